@@ -66,7 +66,7 @@ public import Wire
     }
 
     /// The same as a copy.
-    func copiedValue(of field: HTTPKnownField) -> [UInt8]? {
+    public func copiedValue(of field: HTTPKnownField) -> [UInt8]? {
         guard let value = value(of: field) else { return nil }
         return Array(value)
     }
@@ -81,16 +81,18 @@ public import Wire
     }
 
     /// The request line and the fields.
-    public var headBytes: UnsafeRawBufferPointer {
-        unsafe UnsafeRawBufferPointer(rebasing: bytes[..<Int(head.pointee.headByteCount)])
+    public var headBytes: RawSpan {
+        @_lifetime(borrow self) get { span.extracting(0..<Int(head.pointee.headByteCount)) }
     }
 
     /// Path and query, as the client sent them.
     @inlinable
-    public var rawTarget: UnsafeRawBufferPointer {
-        let path = unsafe head.pointee.path
-        let end = unsafe head.pointee.hasQuery ? head.pointee.query.end : path.end
-        return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(path.start)..<Int(end)])
+    public var rawTarget: RawSpan {
+        @_lifetime(borrow self) get {
+            let path = head.pointee.path
+            let end = head.pointee.hasQuery ? head.pointee.query.end : path.end
+            return span.extracting(Int(path.start)..<Int(end))
+        }
     }
 
     @inlinable public var queryItems: QueryItems { unsafe QueryItems(head.pointee.query) }

@@ -25,7 +25,7 @@ extension Shard {
     /// Authenticates a new stream or WebSocket by a header field, or by `?access_token=` where a
     /// browser cannot set one. An invalid credential counts as anonymous.
     mutating func credential(
-        _ line: Line, _ request: borrowing Request, token: UnsafeRawBufferPointer?
+        _ line: Line, _ request: borrowing Request, token: RawSpan?
     ) -> Credential {
         var caller = self.caller(of: request)
         if caller == .nobody, let token = unsafe token {

@@ -6,7 +6,7 @@ enum FTPConversation: Conversation {
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int {
         guard let session = line.ftp, !session.isOver else { return count }
-        let bytes = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
+        let bytes = RawSpan(unsafeBuffer: .init(start: bytes, count: count))
         if line.number == session.control {
             return unsafe shard.takeFTPCommand(line, session, bytes)
         }

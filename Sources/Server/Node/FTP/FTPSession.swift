@@ -104,9 +104,7 @@ final class FTPListingRun {
 
     private func matches(_ name: [UInt8]) -> Bool {
         guard let pattern else { return true }
-        return unsafe pattern.withUnsafeBytes { pattern in
-            unsafe name.withUnsafeBytes { unsafe Glob.matches(pattern.bytes, $0.bytes) }
-        }
+        return Glob.matches(pattern.bytes, name.bytes)
     }
 }
 

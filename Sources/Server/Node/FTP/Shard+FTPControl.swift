@@ -35,14 +35,14 @@ extension Shard {
     }
 
     mutating func takeFTPCommand(
-        _ line: Line, _ session: FTPSession, _ bytes: UnsafeRawBufferPointer
+        _ line: Line, _ session: FTPSession, _ bytes: RawSpan
     ) -> Int {
         if session.expectsHandshake { return unsafe takeHandshake(line, session, bytes) }
         if let reason = reasonToEnd(session) {
             endFTP(session, because: reason)
             return bytes.count
         }
-        let parsed = unsafe FTPCommand.parse(bytes.bytes)
+        let parsed = unsafe FTPCommand.parse(bytes)
         if parsed == .needMore { return 0 }
         if session.isBusy, !(session.transfer != nil && parsed.interruptsTransfer) {
             line.flags.insert(.awaitsFile)
@@ -59,9 +59,7 @@ extension Shard {
             return byteCount
         case .command(let command, let byteCount):
             if command.verb == .pass, session.name != nil,
-                unsafe command.argument.withUnsafeBytes({
-                    unsafe awaitsSignature(line, ofToken: $0.bytes)
-                })
+                unsafe awaitsSignature(line, ofToken: command.argument.bytes)
             {
                 return 0
             }
@@ -90,7 +88,8 @@ extension Shard {
     mutating func reply(_ session: FTPSession, _ reply: FTPReply) {
         let line = transport.line(session.control)
         guard !session.isOver, line.state == .open else { return }
-        guard unsafe reply.bytes.withUnsafeBytes({ unsafe append(line, $0.bytes, isNeeded: true) })
+        let text = reply.bytes
+        guard append(line, text.bytes, isNeeded: true)
         else {
             return close(line)
         }
@@ -183,7 +182,7 @@ extension Shard {
     /// Everything behind AUTH TLS goes to TLS. So a command that somebody has slipped in before the
     /// handshake makes it fail, and is never carried out.
     private mutating func takeHandshake(
-        _ line: Line, _ session: FTPSession, _ bytes: UnsafeRawBufferPointer
+        _ line: Line, _ session: FTPSession, _ bytes: RawSpan
     ) -> Int {
         // The reply 234 has to leave unencrypted.
         guard line.firstBlock == Connection.noBlock else { return 0 }
@@ -191,7 +190,7 @@ extension Shard {
         if unsafe bytes[0] == 0x16, addTLS(to: line, for: .ftpControl),
             let layer = line.layer
         {
-            unsafe receivedSecured(line, layer, bytes.bytes)
+            unsafe receivedSecured(line, layer, bytes)
         } else {
             close(line)
         }
@@ -225,7 +224,7 @@ extension Shard {
         if isLoading { return endFTP(session, because: FTPReply(421, "The node is still loading")) }
         let secret = command.argument
         // An API key or a token names its user itself.
-        let caller = unsafe caller(token: secret.span.bytes)
+        let caller = unsafe caller(token: secret.bytes)
         if case .user = caller {
             metrics.counters.loginsAccepted &+= 1
             return admit(session, as: credential(of: caller))
@@ -236,12 +235,8 @@ extension Shard {
         }
         session.isAsking = true
         let ticket = awaitAnswer(line, [])
-        let isSent = unsafe name.withUnsafeBytes { name in
-            unsafe secret.withUnsafeBytes {
-                unsafe sendLogin(
-                    name.bytes, $0.bytes, from: session.peer, ticket: ticket, onlyKnown: true)
-            }
-        }
+        let isSent = sendLogin(
+            name.bytes, secret.bytes, from: session.peer, ticket: ticket, onlyKnown: true)
         if !isSent {
             deliverInOrder(ticket) { shard, _, _ in shard.endFTP(session, because: .busy) }
         }

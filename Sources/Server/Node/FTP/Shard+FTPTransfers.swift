@@ -117,7 +117,7 @@ extension Shard {
 
     /// Bytes that cannot be written yet stay in the line's input, which stops reading when it is full.
     mutating func takeFTPData(
-        _ line: Line, _ session: FTPSession, _ bytes: UnsafeRawBufferPointer
+        _ line: Line, _ session: FTPSession, _ bytes: RawSpan
     ) -> Int {
         var count = 0
         if case .upload(let upload) = session.transfer { count = unsafe upload.write(bytes) }
@@ -172,7 +172,8 @@ extension Shard {
     {
         line.phase = .streaming
         if !run.text.isEmpty {
-            guard unsafe run.text.withUnsafeBytes({ unsafe append(line, $0.bytes, isNeeded: true) })
+            let text = run.text
+            guard append(line, text.bytes, isNeeded: true)
             else {
                 return close(line)
             }

@@ -94,7 +94,8 @@ extension Shard {
         download.client.refresh(on: &self)
         guard let table = openFiles() else { return false }
         let access = store.reading(table, download.client.who.asker(atMs: turn.wallMs))
-        return unsafe download.path.bytes.withUnsafeBytes { unsafe access.admits($0.bytes) }
+        let key = download.path.bytes
+        return access.admits(key.bytes)
     }
 
     /// Adds the next piece to a line's output. Call it again when output has left, and from `onReady`.

@@ -26,17 +26,15 @@ struct FileRecord: Sendable {
 
     /// Its ETag.
     var tag: [UInt8] {
-        unsafe Array(unsafeUninitializedCapacity: 2 * EntityTag.bytesMax) { room, count in
-            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
-            EntityTag.write(version: version, stamp: stamp, into: &writer)
-            count = writer.count
+        Array(capacity: 2 * EntityTag.bytesMax) {
+            EntityTag.write(version: version, stamp: stamp, into: &$0)
         }
     }
 
     /// Whether a field such as If-Match names it; nil: the field is malformed.
     func matches(_ field: [UInt8], allowsWeak: Bool) -> Bool? {
         unsafe EntityTag.matches(
-            field.span.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
+            field.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
     }
 }
 
@@ -144,7 +142,7 @@ struct FolderScan: ShardJob {
             }
             let folderKey = Array(key[...slash])
             found.end = folderKey
-            guard unsafe folderKey.withUnsafeBytes({ unsafe access.admits(prefix: $0.bytes) })
+            guard unsafe access.admits(prefix: folderKey.bytes)
             else {
                 continue
             }

@@ -81,9 +81,7 @@ extension Shard {
         let access =
             use == .read
             ? store.reading(call.table, call.asker) : store.writing(call.table, call.asker)
-        return unsafe key.withUnsafeBytes {
-            unsafe isPrefix ? access.admits(prefix: $0.bytes) : access.admits($0.bytes)
-        }
+        return unsafe isPrefix ? access.admits(prefix: key.bytes) : access.admits(key.bytes)
     }
 
     /// `admits`, and fails the call if it does not.

@@ -34,14 +34,14 @@ final class Upload {
     }
 
     /// Copies bytes, and returns how many it has taken.
-    func write(_ bytes: UnsafeRawBufferPointer) -> Int {
+    func write(_ bytes: RawSpan) -> Int {
         var taken = 0
         while taken < bytes.count, failure == nil, filled != filling?.count {
             let piece = filling ?? nextPiece()
             let count = min(piece.count - filled, bytes.count - taken)
             unsafe UnsafeMutableRawBufferPointer(
                 mutating: UnsafeRawBufferPointer(rebasing: piece.bytes[filled...])
-            ).copyMemory(from: UnsafeRawBufferPointer(rebasing: bytes[taken..<taken + count]))
+            ).copyMemory(from: bytes.extracting(taken..<taken + count).unsafeBuffer)
             (filling, filled, taken) = (piece, filled + count, taken + count)
             if filled == piece.count { handOver() }
         }
@@ -73,12 +73,12 @@ final class Upload {
             finishTask(failure, on: &shard)
         }
         files.onWorker {
-            unsafe file.hash(UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]).bytes)
+            unsafe file.hash(piece.span.extracting(0..<count))
             done(nil)
         }
         files.onWorker {
             do throws(FileFailure) {
-                unsafe try file.write(UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]).bytes)
+                unsafe try file.write(piece.span.extracting(0..<count))
                 done(nil)
             } catch {
                 done(error)

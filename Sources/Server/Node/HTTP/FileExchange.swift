@@ -115,17 +115,17 @@ extension Shard {
 
     /// Whether the parsed head is that of an upload which the node will look at.
     @inline(never)
-    func isUpload(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
-        let path = unsafe http.head.pointee.path
-        return unsafe http.head.pointee.method == .put
+    func isUpload(_ line: Line, _ raw: RawSpan) -> Bool {
+        let path = unsafe http.head.path
+        return unsafe http.head.method == .put
             && line.flags.isDisjoint(with: [.refused, .needsTLS])
-            && raw[Int(path.start)..<Int(path.end)].starts(with: "/file/".utf8)
+            && raw.slice(path).begins(with: "/file/")
     }
 
     /// Parses a head again whose body is too long for a record. True: it is an upload.
     @inline(never)
-    mutating func parsesAsUpload(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
-        unsafe HTTPRequestParser.parse(raw.bytes, limits: uploadLimits, into: &http.head.pointee)
+    mutating func parsesAsUpload(_ line: Line, _ raw: RawSpan) -> Bool {
+        unsafe HTTPRequestParser.parse(raw, limits: uploadLimits, into: &http.head)
             == .head
             && isUpload(line, raw)
     }
@@ -133,8 +133,8 @@ extension Shard {
     /// Routes an upload whose body has not arrived. A reply that comes before the body's end closes
     /// the connection.
     @inline(never)
-    mutating func answerUpload(_ line: Line, _ raw: UnsafeRawBufferPointer) {
-        let request = unsafe Request(head: http.head, bytes: raw, body: .init(start: nil, count: 0))
+    mutating func answerUpload(_ line: Line, _ raw: RawSpan) {
+        let request = unsafe http.request(raw)
         let shape = shape(line, request)
         line.flags.insert(.closeAfterReply)
         beginNote(line, request)
@@ -146,10 +146,10 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func takeUploadBody(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Int {
+    mutating func takeUploadBody(_ line: Line, _ bytes: RawSpan) -> Int {
         guard let exchange = exchange(of: line), let upload = exchange.upload else { return 0 }
         var (data, used) = (0..<min(bytes.count, exchange.remaining), bytes.count)
-        switch unsafe exchange.chunks?.decode(bytes.bytes, limits: uploadLimits) {
+        switch unsafe exchange.chunks?.decode(bytes, limits: uploadLimits) {
         case nil: break
         case .needMore: break
         case .data(let start, let count): (data, used) = (start..<start + count, start + count)
@@ -159,12 +159,12 @@ extension Shard {
             refuseRequest(line, violation.status, ErrorText(violation.sentence))
             return used
         }
-        let taken = unsafe upload.write(UnsafeRawBufferPointer(rebasing: bytes[data]))
+        let taken = unsafe upload.write(bytes.extracting(data))
         if exchange.remaining > 0 {
             (exchange.remaining, used) = (exchange.remaining - taken, taken)
         } else if taken < data.count {
             // The decoder cannot take bytes back.
-            exchange.early = unsafe Array(bytes[data.dropFirst(taken)])[...]
+            exchange.early = unsafe Array(bytes.extracting(data.dropFirst(taken)))[...]
         }
         exchange.received += used
         // Setting bytes aside for the next turn would cost more than copying them now.
@@ -207,7 +207,7 @@ extension Shard {
         var writer = unsafe beginReply(line, exchange.shape, status)
         for (name, value) in fields + exchange.fields {
             let bytes = Array(value.utf8)
-            unsafe HTTPReplyHead.field(name, bytes.span.bytes, into: &writer)
+            unsafe HTTPReplyHead.field(name, bytes.bytes, into: &writer)
         }
         return writer
     }

@@ -4,17 +4,18 @@ import Safety
 import Wire
 
 /// One shard's HTTP buffers and caches, allocated once and reused for every request.
+///
+/// It is safe because the memory behind its pointers is never freed.
 @safe struct HTTPState: ~Copyable {
-    /// The head of the request that is being served.
-    let head: UnsafeMutablePointer<HTTPRequestHead>
+    /// Apart from the shard, so that a `Request` can refer to it while the shard changes.
+    private let headMemory: UnsafeMutablePointer<HTTPRequestHead>
     /// Caches for the fast path of GET: parsed request heads, the users whose tokens they carry, and
     /// the table and the owner of the last record that was read.
     var heads = HTTPHeadMemo()
     var callers = SectionCallers()
     var plainTable = PlainTable()
     var plainOwner = PlainOwner()
-    /// Memory to decode a target, which is never longer than a head.
-    let scratch: UnsafeMutablePointer<UInt8>
+    let scratchMemory: UnsafeMutablePointer<UInt8>
     /// Reads whose records are prefetched into the processor's cache before they are answered.
     let aheadReads: ImmortalArray<PlainRead>
     let aheadHashes: ImmortalArray<UInt64>
@@ -46,13 +47,44 @@ import Wire
 
     init(healthBody: UnsafeRawBufferPointer, date: HTTPDate) {
         unsafe self.healthBody = unsafe healthBody
-        unsafe head = .allocate(capacity: 1)
-        unsafe head.initialize(to: HTTPRequestHead())
-        unsafe scratch = .allocate(capacity: Self.scratchBytes)
+        headMemory = .allocate(capacity: 1)
+        headMemory.initialize(to: HTTPRequestHead())
+        scratchMemory = .allocate(capacity: Self.scratchBytes)
         aheadReads = ImmortalArray(count: PlainRead.aheadMax) { _ in PlainRead() }
         aheadHashes = ImmortalArray(count: Shard.fetchedAheadMax) { _ in 0 }
         okHead = ReplyTemplate(.ok, date: date)
         createdHead = ReplyTemplate(.created, date: date)
+    }
+
+    /// The head of the request that is being served.
+    var head: HTTPRequestHead {
+        @_transparent unsafeAddress { UnsafePointer(headMemory) }
+        @_transparent nonmutating unsafeMutableAddress { headMemory }
+    }
+
+    /// Room to decode a target, which is never longer than a head. Each writer begins at the start,
+    /// and overwrites what the last one wrote.
+    var scratch: ByteWriter {
+        @_transparent @_lifetime(immortal) get {
+            ByteWriter(scratchMemory, capacity: Self.scratchBytes)
+        }
+    }
+
+    /// Fills `head` if the bytes begin with a head that `heads` remembers.
+    @inline(always)
+    mutating func recallHead(_ bytes: RawSpan, connection: UInt32, limits: HTTPLimits) -> Bool {
+        heads.recall(bytes, connection: connection, limits: limits, into: &headMemory.pointee)
+    }
+
+    @inline(always)
+    mutating func rememberHead(_ bytes: RawSpan, connection: UInt32) {
+        heads.remember(bytes, connection: connection, headMemory.pointee)
+    }
+
+    /// The request whose head was just parsed from `bytes`. It must not outlive the bytes.
+    @unsafe @inline(always)
+    mutating func request(_ bytes: RawSpan, body: RawSpan = RawSpan()) -> Request {
+        Request(head: headMemory, bytes: bytes.unsafeBuffer, body: body.unsafeBuffer)
     }
 }
 

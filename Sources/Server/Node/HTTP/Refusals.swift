@@ -42,16 +42,24 @@ extension Shard {
     mutating func tokenRefusal(
         _ request: borrowing Request, _ token: [UInt8]? = nil
     ) -> ErrorText {
-        let authorization = unsafe request.field(.authorization)
-        let apiKey = unsafe request.field(.xAPIKey)
+        let authorization = unsafe request.value(of: .authorization)
+        let apiKey = unsafe request.value(of: .xAPIKey)
         if unsafe authorization == nil, unsafe apiKey == nil, let token {
             return unsafe ErrorText(
-                accounts.authenticator.fault(token: token.span.bytes, nowS: turn.wallMs / 1000))
+                accounts.authenticator.fault(token: token.bytes, nowS: turn.wallMs / 1000))
         }
         return unsafe ErrorText(
             accounts.authenticator.fault(
-                authorization: authorization?.bytes, apiKey: apiKey?.bytes, nowS: turn.wallMs / 1000
+                authorization: authorization, apiKey: apiKey, nowS: turn.wallMs / 1000
             ))
+    }
+
+    /// `accessToken` is the value of `?access_token=`, if the request has one.
+    mutating func credential(_ line: Line, _ request: borrowing Request, accessToken: [UInt8]?)
+        -> Credential
+    {
+        guard let accessToken else { return credential(line, request, token: nil) }
+        return credential(line, request, token: accessToken.bytes)
     }
 
     /// Also the reply to a client with a valid token that is not the admin's.
@@ -70,7 +78,7 @@ extension Shard {
     mutating func takes(
         _ known: QueryParameters, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
-        guard let refusal = unsafe known.refusal(of: request.queryItems, in: request.bytes.bytes)
+        guard let refusal = unsafe known.refusal(of: request.queryItems, in: request.span)
         else {
             return true
         }

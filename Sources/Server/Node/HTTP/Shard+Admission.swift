@@ -15,17 +15,17 @@ import Wire
 extension Shard {
     /// Whether a request has to wait until a worker has checked its token's signature.
     @inline(__always)
-    mutating func awaitsSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+    mutating func awaitsSignature(_ line: Line, _ raw: RawSpan) -> Bool {
         guard accounts.signatures != nil else { return false }
         return unsafe mustCheckSignature(line, raw)
     }
 
     @inline(never)
-    private mutating func mustCheckSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
-        let request = unsafe Request(head: http.head, bytes: raw, body: .init(start: nil, count: 0))
+    private mutating func mustCheckSignature(_ line: Line, _ raw: RawSpan) -> Bool {
+        let request = unsafe http.request(raw)
         let place = request.tokenPlace ?? 0..<0
         return unsafe awaitsSignature(
-            line, ofToken: UnsafeRawBufferPointer(rebasing: raw[place]).bytes)
+            line, ofToken: raw.extracting(place))
     }
 
     /// Charges a connection to the sender of its request. Only behind a proxy can that change once
@@ -72,8 +72,8 @@ extension Shard {
 
     /// Whether the client of the request whose head was just parsed must wait after a slow turn.
     @inline(never)
-    mutating func mustWaitAfterSlowTurn(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
-        let request = unsafe Request(head: http.head, bytes: raw, body: .init(start: nil, count: 0))
+    mutating func mustWaitAfterSlowTurn(_ line: Line, _ raw: RawSpan) -> Bool {
+        let request = unsafe http.request(raw)
         guard !isLoading, isCounted(request) else { return false }
         let (sender, client) = (asker(of: request), self.client(of: request, on: line))
         return wait(line, as: Payer(sender, network: client.network))
@@ -82,16 +82,16 @@ extension Shard {
     /// Whether the request whose head is parsed has to wait for a write of another node, or was
     /// refused.
     @inline(never)
-    mutating func awaitsWrite(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+    mutating func awaitsWrite(_ line: Line, _ raw: RawSpan) -> Bool {
         if hasPendingLogWrite(line) {
             let kind = unsafe pathKind(raw)
-            guard unsafe http.head.pointee.method == .post, kind == .append || kind == .log else {
+            guard unsafe http.head.method == .post, kind == .append || kind == .log else {
                 return true
             }
         }
-        let field = unsafe http.head.pointee.range(.xNeedletailToken)
+        let field = unsafe http.head.range(.xNeedletailToken)
         let stamp = field.flatMap {
-            UInt64(unsafe String(decoding: raw[Int($0.start)..<Int($0.end)], as: UTF8.self))
+            UInt64(unsafe String(decoding: raw.slice($0)))
         }
         if store.mapView != nil {
             // Another node may make the reply to a request about a log, which can't be kept for later.
@@ -100,7 +100,7 @@ extension Shard {
         }
         let needsTable = unsafe listsUnknownTable(raw)
         guard line.flags.remove(.hasWrite) == nil, field != nil || needsTable else { return false }
-        let isHead = unsafe http.head.pointee.method == .head
+        let isHead = unsafe http.head.method == .head
         if field != nil, stamp == nil {
             unsafe refuseRequest(
                 line, .badRequest, "X-Needletail-Token takes the value from the reply to a write",
@@ -128,21 +128,21 @@ extension Shard {
 
     /// Whether the request is a strong read of many keys in a table that this node does not know. A
     /// write on another node may have just created the table.
-    private mutating func listsUnknownTable(_ raw: UnsafeRawBufferPointer) -> Bool {
-        let field = unsafe http.head.pointee.range(.xConsistency)
+    private mutating func listsUnknownTable(_ raw: RawSpan) -> Bool {
+        let field = unsafe http.head.range(.xConsistency)
         guard field != nil || store.limits.isStrongByDefault, !isLoading else { return false }
         let wanted = field.flatMap {
-            unsafe Request.consistency(raw.bytes.slice($0))
+            unsafe Request.consistency(raw.slice($0))
         }
-        let path = unsafe http.head.pointee.path
-        let parts = unsafe Array(raw[Int(path.start)..<Int(path.end)]).split(
+        let path = unsafe http.head.path
+        let parts = unsafe Array(raw.slice(path)).split(
             separator: UInt8(ascii: "/"))
         guard needsAgreement(nil, wanted ?? .inherited, isRead: true), let last = parts.last,
             parts.count <= 2,
             ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
         else { return false }
-        let name = parts.count == 2 ? parts[0] : ArraySlice("\(TableName.defaultName)".utf8)
-        return unsafe name.withUnsafeBytes { unsafe store.table($0.bytes, adding: false) } == nil
+        let name = parts.count == 2 ? Array(parts[0]) : Array("\(TableName.defaultName)".utf8)
+        return unsafe store.table(name.bytes, adding: false) == nil
     }
 
     /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it

@@ -20,30 +20,30 @@ extension Shard {
     private static let bodyBytesFirst = 16 * 1024
 
     mutating func beginBody(
-        _ line: Line, _ bytes: UnsafeRawBufferPointer
+        _ line: Line, _ bytes: RawSpan
     ) {
         if unsafe isUpload(line, bytes) { return unsafe answerUpload(line, bytes) }
-        let headCount = unsafe Int(http.head.pointee.headByteCount)
+        let headCount = unsafe Int(http.head.headByteCount)
         let takesBody =
             unsafe !line.flags.contains(.refused)
-            && takesBody(http.head.pointee, bytes)
-        if unsafe http.head.pointee.expectsContinue {
+            && takesBody(http.head, bytes)
+        if unsafe http.head.expectsContinue {
             // The client decides whether it still sends a refused body, so the node could not tell
             // that body from the next request. This reply is final and closes the connection.
             guard takesBody else {
                 line.flags.insert(.closeAfterReply)
-                let body = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-                return unsafe answer(line, Request(head: http.head, bytes: bytes, body: body))
+
+                return unsafe answer(line, http.request(bytes))
             }
         }
         var payer = Payer.backend
         if Self.countedBytes(ofHead: headCount) > 0 {
             payer = unsafe findPayer(
-                of: Request(head: http.head, bytes: bytes, body: .init(start: nil, count: 0)),
+                of: http.request(bytes),
                 on: line)
             guard reserveBody(headCount, for: payer) else { return unsafe refuseBody(line, bytes) }
         }
-        if unsafe http.head.pointee.expectsContinue, bytes.count == headCount {
+        if unsafe http.head.expectsContinue, bytes.count == headCount {
             var writer = unsafe writer(line)
             writer.write(HTTPReplyHead.continueLine)
             commit(line, writer)
@@ -51,7 +51,7 @@ extension Shard {
 
         var chunks: HTTPChunkedDecoder? = nil
         var remaining: UInt64 = 0
-        switch unsafe http.head.pointee.body {
+        switch unsafe http.head.body {
         case .chunked: chunks = HTTPChunkedDecoder()
         case .length(let length): remaining = length
         case .none: break
@@ -62,10 +62,10 @@ extension Shard {
         var request: ArrivingRequest
         if isShort, let block = takeInputBlock() {
             request = unsafe ArrivingRequest(
-                http.head.pointee, bytes.bytes, block: block, at: start(ofInputBlock: block),
+                http.head, bytes, block: block, at: start(ofInputBlock: block),
                 bodyCapacity: Int(remaining))
         } else {
-            request = unsafe ArrivingRequest(http.head.pointee, bytes.bytes)
+            request = unsafe ArrivingRequest(http.head, bytes)
         }
         request.chunks = chunks
         request.remaining = remaining
@@ -77,7 +77,7 @@ extension Shard {
 
     /// Takes bytes of the body and returns how many. The request is answered with its last byte.
     mutating func takeBody(_ line: Line, _ bytes: RawSpan) -> Int {
-        guard let id = line.arriving else { return unsafe takeUploadBody(line, bytes.unsafeBuffer) }
+        guard let id = line.arriving else { return unsafe takeUploadBody(line, bytes) }
         let count = bytes.count
         if http.arriving[id].chunks == nil {
             let here = Int(min(UInt64(count), http.arriving[id].remaining))
@@ -144,7 +144,7 @@ extension Shard {
         return true
     }
 
-    private mutating func refuseBody(_ line: Line, _ raw: UnsafeRawBufferPointer?) {
+    private mutating func refuseBody(_ line: Line, _ raw: RawSpan?) {
         unsafe refuseRequest(
             line, .serviceUnavailable, "Too many request bodies are arriving at once: try again",
             toHead: false, raw: raw)

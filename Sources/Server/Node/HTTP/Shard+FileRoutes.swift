@@ -16,16 +16,14 @@ extension Shard {
     @inline(never)
     mutating func routeFile(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         guard !isLoading else { return replyLoading(line, shape) }
-        let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        let scratch = http.scratch
         guard let target = FileTarget(request, scratch: scratch), let path = FilePath(target.path)
         else {
             return replyError(line, shape, .badRequest, ErrorText(FileFailure.badPath.sentence))
         }
         if let refusal = target.refusal { return replyError(line, shape, .badRequest, refusal) }
         let token = request.parameter("access_token", scratch: scratch).map { Array($0.utf8) }
-        let who = unsafe (token ?? []).withUnsafeBytes {
-            unsafe credential(line, request, token: token == nil ? nil : $0)
-        }
+        let who = credential(line, request, accessToken: token)
         let writes = request.method == .put || request.method == .delete
         let exchange = FileExchange(
             line, store.isInCluster && writes ? shape.union(.withToken) : shape)
@@ -82,9 +80,9 @@ extension Shard {
             ]
         var fields: [(StaticString, String)] = [("Cache-Control", "no-store")]
         if let next = page.next {
-            var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
-            unsafe next.withUnsafeBytes { unsafe Cursor.write($0.bytes, into: &writer) }
-            let cursor = unsafe String(decoding: writer.written, as: UTF8.self)
+            var writer = http.scratch
+            unsafe Cursor.write(next.bytes, into: &writer)
+            let cursor = unsafe String(decoding: writer.bytes())
             json += ",\"cursor\":\"\(cursor)\"".utf8
             fields.append(("Link", "<?limit=\(limit)&cursor=\(cursor)>; rel=\"next\""))
         }
@@ -175,10 +173,10 @@ extension Shard {
         )
         (options.ifMatch, options.ifNoneMatch) = (target.ifMatch, target.ifNoneMatch)
         options.size = target.length.map { target.offset + $0 }
-        exchange.early = unsafe Array(request.body)[...]
+        exchange.early = unsafe Array(request.bodySpan)[...]
         exchange.remaining = (target.length ?? 0) - exchange.early.count
         if target.length == nil { exchange.chunks = HTTPChunkedDecoder() }
-        let asks = unsafe http.head.pointee.expectsContinue && !exchange.hasWholeBody
+        let asks = unsafe http.head.expectsContinue && !exchange.hasWholeBody
         let proceed: FileReply<Upload> = Self.replying(exchange) { shard, line, upload in
             upload.onReady = { $0.resume(exchange) }
             guard asks else { return }
@@ -203,7 +201,7 @@ extension Shard {
     @inline(never)
     mutating func routePiece(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         let (port, files, memory) = (filePort, fileStore, clientMemory)
-        guard let question = unsafe port.open(request.body.bytes),
+        guard let question = unsafe port.open(request.bodySpan),
             case let words = question.text.split(separator: " "),
             words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
         else {

@@ -21,34 +21,32 @@ extension Shard {
             let own = unsafe answerPlainOwnReads(line, bytes, count: count)
             if own > 0 { return own }
         }
-        let raw = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
-        let head = unsafe self.http.head
-        if unsafe http.heads.recall(
-            raw.bytes, connection: line.number, limits: settings.limits, into: &head.pointee)
-        {
+        let raw = RawSpan(unsafeBuffer: .init(start: bytes, count: count))
+
+        if http.recallHead(raw, connection: line.number, limits: settings.limits) {
             return unsafe takeHead(line, raw)
         }
         switch unsafe HTTPRequestParser.parse(
-            raw.bytes, limits: settings.limits, into: &head.pointee)
+            raw, limits: settings.limits, into: &http.head)
         {
         case .needMore: return 0
         case .violation(let violation):
             if violation == .bodyTooLarge, unsafe parsesAsUpload(line, raw) {
                 return unsafe takeLongUpload(line, raw)
             }
-            let isToHead = unsafe raw.starts(with: "HEAD ".utf8)
+            let isToHead = raw.begins(with: "HEAD ")
             unsafe refuseRequest(
                 line, violation.status, ErrorText(violation.sentence), toHead: isToHead, raw: raw)
             return count
         case .head:
-            unsafe http.heads.remember(raw.bytes, connection: line.number, head.pointee)
+            http.rememberHead(raw, connection: line.number)
             return unsafe takeHead(line, raw)
         }
     }
 
     /// Continues with a request whose head is parsed.
-    private mutating func takeHead(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int {
-        let head = unsafe self.http.head
+    private mutating func takeHead(_ line: Line, _ raw: RawSpan) -> Int {
+
         if unsafe mustWait(line, raw) || awaitsSignature(line, raw) { return 0 }
         if turn.isRestricted, unsafe mustWaitAfterSlowTurn(line, raw) { return 0 }
         if store.isInCluster, unsafe awaitsWrite(line, raw) { return 0 }
@@ -62,17 +60,16 @@ extension Shard {
         {
             return refused
         }
-        let headCount = unsafe Int(head.pointee.headByteCount)
-        switch unsafe head.pointee.body {
+        let headCount = unsafe Int(http.head.headByteCount)
+        switch unsafe http.head.body {
         case .none:
-            unsafe answer(line, Request(head: head, bytes: raw, body: nothing))
+            unsafe answer(line, http.request(raw))
             let left = line.turnRequests
             if left & (Self.clockedRequests / 4 - 1) == 0 { watchShare(line) }
             return headCount
         case .length(let length) where length <= UInt64(raw.count - headCount):
-            let body = unsafe UnsafeRawBufferPointer(
-                rebasing: raw[headCount..<headCount + Int(length)])
-            unsafe answer(line, Request(head: head, bytes: raw, body: body))
+            let body = unsafe raw.extracting(headCount..<headCount + Int(length))
+            unsafe answer(line, http.request(raw, body: body))
             watchShare(line)
             return headCount + Int(length)
         case .length, .chunked:
@@ -83,7 +80,7 @@ extension Shard {
 
     /// Kept apart, so that `takeRequest` stays small.
     @inline(never)
-    private mutating func takeLongUpload(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int {
+    private mutating func takeLongUpload(_ line: Line, _ raw: RawSpan) -> Int {
         unsafe takeHead(line, raw)
     }
 
@@ -92,21 +89,20 @@ extension Shard {
     /// reply.
     ///
     /// Mutating so that the shard is passed by address: see docs/internals/compiler-workarounds.md.
-    private mutating func mustWait(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Bool {
+    private mutating func mustWait(_ line: Line, _ bytes: RawSpan) -> Bool {
         let defersReplies = line.flags.contains(.defersReplies)
         guard defersReplies || isLoading else { return false }
         // A switch to another protocol has to wait, too.
-        if defersReplies, unsafe http.head.pointee.isUpgrade { return true }
-        guard unsafe http.head.pointee.method == .get || http.head.pointee.method == .head else {
+        if defersReplies, unsafe http.head.isUpgrade { return true }
+        guard unsafe http.head.method == .get || http.head.method == .head else {
             return false
         }
-        let range = unsafe http.head.pointee.path
-        let raw = unsafe UnsafeRawBufferPointer(
-            rebasing: bytes[Int(range.start)..<Int(range.end)])
+        let range = unsafe http.head.path
+        let raw = unsafe bytes.slice(range)
         let path = unsafe TablePath.parse(
-            raw.bytes, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+            raw, scratch: http.scratch)
         if unsafe path.kind == .subscribe || path.kind == .ownStream
-            || raw.bytes.equals("/subscribe")
+            || raw.equals("/subscribe")
         {
             // While the node loads, other requests are refused. Browsers would not reconnect after
             // a refusal, so a request for a stream waits.
@@ -118,10 +114,6 @@ extension Shard {
         return defersReplies
             && (path.kind == .keys || path.kind == .store || path.kind == .ownKeys
                 || path.kind == .log)
-    }
-
-    private var nothing: UnsafeRawBufferPointer {
-        unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     }
 
     /// Answers one complete request.
@@ -199,7 +191,7 @@ extension Shard {
         guard request.method == .get, request.opening == .none else { return false }
         if request.path.equals("/subscribe") { return true }
         let kind = unsafe TablePath.parse(
-            request.path, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+            request.path, scratch: http.scratch
         ).kind
         return kind == .subscribe || kind == .ownStream
     }
@@ -208,7 +200,7 @@ extension Shard {
 
     /// Sends a complete JSON reply with status 200. Head and body must fit `replyRoomBytes`.
     mutating func replyJSON(
-        _ line: Line, _ shape: ReplyShape, _ body: UnsafeRawBufferPointer
+        _ line: Line, _ shape: ReplyShape, _ body: RawSpan
     ) {
         guard shape.isDisjoint(with: [.closes, .version10, .crossOrigin]) else {
             return unsafe reply(line, shape, .ok, contentType: "application/json", body)
@@ -224,7 +216,7 @@ extension Shard {
     /// Sends a complete reply. Head and body must fit `replyRoomBytes`.
     mutating func reply(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus,
-        contentType: StaticString, _ body: UnsafeRawBufferPointer
+        contentType: StaticString, _ body: RawSpan
     ) {
         var writer = unsafe beginReply(line, shape, status)
         HTTPReplyHead.field("Content-Type", contentType, into: &writer)
@@ -282,7 +274,7 @@ extension Shard {
     /// `raw` begins with the request, for the log.
     mutating func refuseRequest(
         _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool,
-        raw: UnsafeRawBufferPointer?
+        raw: RawSpan?
     ) {
         let isNoted = unsafe beginNote(line, unserved: raw)
         defer { if isNoted { endNote(line) } }
@@ -304,16 +296,16 @@ extension Shard {
     }
 
     /// The bytes that begin with a request which is refused before it is routed.
-    func unserved(_ line: Line, _ raw: UnsafeRawBufferPointer?) -> [UInt8] {
+    func unserved(_ line: Line, _ raw: RawSpan?) -> [UInt8] {
         if let id = line.arriving { return http.arriving[id].copyHeadBytes() }
-        if let raw = unsafe raw { return unsafe Array(raw) }
+        if let raw { return unsafe Array(raw) }
         let input = line.input
         let start = unsafe input.base?.advanced(by: Int(input.start))
         return unsafe Array(UnsafeRawBufferPointer(start: start, count: input.count))
     }
 
     /// Notes a request that is refused before it is routed. False: no note was needed.
-    mutating func beginNote(_ line: Line, unserved raw: UnsafeRawBufferPointer?) -> Bool {
+    mutating func beginNote(_ line: Line, unserved raw: RawSpan?) -> Bool {
         guard logsRefusals, !metrics.notes.isOpen else { return false }
         let head = unsafe unserved(line, raw)
         unsafe beginNote(RequestNote(requestLine: head.bytes.unsafeBuffer), line)

@@ -56,7 +56,7 @@ extension Shard {
             credential(of: caller).asker(atMs: turn.wallMs), route == .allHooks || route == .anyHook
         )
         let start = isOfAll ? "/admin/hooks/".utf8.count : "/hooks/".utf8.count
-        let name = unsafe Array(request.rawPath.dropFirst(start))
+        let name = unsafe Array(request.path.extracting(droppingFirst: start))
         let isList = route == .hooks || route == .allHooks
         var order = HookOrder(
             verb: .get,
@@ -110,19 +110,19 @@ extension Shard {
     {
         var (after, limit): ([UInt8], Int?) = ([], Self.hooksListed)
         var owner: [UInt8]?
-        let all = unsafe request.bytes.bytes
+        let all = unsafe request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             if QueryName.isNamed(all.slice(item.name), "limit") {
                 limit = WholeNumber.parse(all.slice(item.value))
             } else if QueryName.isNamed(all.slice(item.name), "owner") {
-                var name = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+                var name = http.scratch
                 guard Percent.decode(all.slice(item.value), as: .query, into: &name) != nil else {
                     throw RequestRefusal(status: .badRequest, sentence: .badEscape)
                 }
-                owner = unsafe Array(name.written)
+                owner = unsafe Array(name.bytes())
             } else {
-                after = unsafe Array(request.bytes[Int(item.value.start)..<Int(item.value.end)])
+                after = unsafe Array(request.slice(item.value))
             }
         }
         guard let limit, (1...Self.hooksListedMax).contains(limit), after.count < 128 else {

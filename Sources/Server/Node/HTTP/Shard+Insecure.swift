@@ -10,20 +10,21 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         // Members speak plain HTTP to each other's ports, and seal the bodies themselves.
-        if request.method == .post, unsafe request.rawTarget.elementsEqual("/cluster/join".utf8) {
+        if request.method == .post, unsafe request.rawTarget.equals("/cluster/join") {
             return routeJoin(line, request, shape)
         }
-        if request.method == .post, unsafe request.rawTarget.elementsEqual("/cluster/file".utf8) {
+        if request.method == .post, unsafe request.rawTarget.equals("/cluster/file") {
             return routePiece(line, request, shape)
         }
         let reads = request.method == .get || request.method == .head
         var hasSecret =
-            unsafe request.field(.authorization) != nil || request.field(.xAPIKey) != nil
+            unsafe request.value(of: .authorization) != nil || request.value(of: .xAPIKey) != nil
         var items = request.queryItems
-        while let item = unsafe items.next(in: request.bytes.bytes) {
+        while let item = unsafe items.next(in: request.span) {
             if request.slice(item.name).equals("access_token") { hasSecret = true }
         }
-        guard reads, !hasSecret, let host = unsafe request.field(.host), request.target == .origin
+        guard reads, !hasSecret, let host = unsafe request.value(of: .host),
+            request.target == .origin
         else {
             return replyError(
                 line, shape, .forbidden, "This node answers over TLS only: use https://")

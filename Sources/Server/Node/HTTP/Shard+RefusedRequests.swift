@@ -23,18 +23,18 @@ extension Shard {
         // A load balancer asks whether the node is ready, and the console whether it is in local mode.
         let isProbe =
             unsafe request.path.equals("/ready")
-            || request.path.equals("/auth/admin") && request.body.elementsEqual("{}".utf8)
+            || request.path.equals("/auth/admin") && request.bodySpan.equals("{}")
         recordPendingRefusal(of: isProbe ? nil : describe(line, request))
     }
 
     mutating func describe(_ line: Line, _ request: borrowing Request) -> ActivityEvent {
         var event = ActivityEvent(from: client(of: request, on: line))
-        event.request = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
+        event.request = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.path))
         event.topics = topics(of: request)
         guard !isLoading, let place = request.tokenPlace else { return event }
         identify(asker(of: request), in: &event)
         if event.user == nil {
-            unsafe identify(refusedToken: request.bytes.bytes.extracting(place), in: &event)
+            unsafe identify(refusedToken: request.span.extracting(place), in: &event)
         }
         return event
     }
@@ -43,7 +43,7 @@ extension Shard {
         if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
         guard Route.frequent(request.path) == nil else { return [] }
         let path = unsafe TablePath.parse(
-            request.path, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+            request.path, scratch: http.scratch)
         let (table, key) = (Array(path.table), Array(path.key))
         switch path.kind {
         case .subscribe: return subscribedTopics(of: request, path)
@@ -66,14 +66,14 @@ extension Shard {
 
     /// Whether a page has sent the request that is neither the node's own nor in `--cors-origin`.
     mutating func hasForeignOrigin(_ request: borrowing Request) -> Bool {
-        guard !settings.origins.allowsAny, let origin = unsafe request.field(.origin) else {
+        guard !settings.origins.allowsAny, let origin = unsafe request.value(of: .origin) else {
             return false
         }
-        if unsafe settings.origins.number(of: origin.bytes) > 0 { return false }
-        guard let host = unsafe request.field(.host) else { return true }
-        let scheme = unsafe origin.bytes.begins(with: "https://") ? 8 : 7
-        return unsafe !(origin.bytes.begins(with: "http://") || scheme == 8)
-            || !origin.dropFirst(scheme).elementsEqual(host)
+        if unsafe settings.origins.number(of: origin) > 0 { return false }
+        guard let host = unsafe request.value(of: .host) else { return true }
+        let scheme = unsafe origin.begins(with: "https://") ? 8 : 7
+        return unsafe !(origin.begins(with: "http://") || scheme == 8)
+            || !origin.extracting(droppingFirst: scheme).equals(host)
     }
 
     /// The node answers such a request, but the browser keeps the reply from the page.
@@ -87,9 +87,8 @@ extension Shard {
 
     /// Returns the reason. Browsers show it to no script, so the log gets it once a minute.
     mutating func refuseOrigin(of request: borrowing Request) -> String {
-        let origin = unsafe RequestNote.shown(
-            request.field(.origin).map { unsafe Array($0.prefix { $0 != UInt8(ascii: " ") }) } ?? []
-        )
+        let field = request.copiedValue(of: .origin) ?? []
+        let origin = RequestNote.shown(Array(field.prefix { $0 != UInt8(ascii: " ") }))
         let minute = turn.nowMs / 60_000 + 1
         if nodeState.originWarningMinute.max(minute, ordering: .relaxed).oldValue
             < minute

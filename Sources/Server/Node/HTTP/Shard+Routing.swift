@@ -41,7 +41,7 @@ extension Shard {
     private mutating func replyHealthInCluster(_ line: Line, _ shape: ReplyShape) {
         let queueSize = peers.exchange.view.withLock { $0?.unstored ?? 0 }
         let body = Array(nodeState.facts.health(queueSize: queueSize).utf8)
-        unsafe body.withUnsafeBytes { unsafe replyJSON(line, shape, $0) }
+        unsafe replyJSON(line, shape, body.bytes)
     }
 
     @inline(__always)
@@ -55,7 +55,7 @@ extension Shard {
             return routeTest(line, request, shape)
         }
         let path = unsafe TablePath.parse(
-            request.path, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+            request.path, scratch: http.scratch)
         if isLoading, path.kind != .none, request.method != .options {
             return replyLoading(line, shape)
         }
@@ -82,7 +82,7 @@ extension Shard {
         case .badKey: replyError(line, shape, .badRequest, "A key must be 1 to 1024 bytes")
         case .badEncoding:
             unsafe refuseRequest(
-                line, .badRequest, .badEscape, toHead: shape.contains(.headOnly), raw: request.bytes
+                line, .badRequest, .badEscape, toHead: shape.contains(.headOnly), raw: request.span
             )
         case .none: routeNowhere(line, request, shape, path)
         }
@@ -158,9 +158,7 @@ extension Shard {
                 let name = TableName.defaultName
                 return unsafe routeMany(
                     line, request, shape, kind: .store,
-                    table: UnsafeRawBufferPointer(
-                        start: name.utf8Start, count: name.utf8CodeUnitCount
-                    ).bytes)
+                    table: name.bytes)
             }
             replyHome(line, shape)
         case .page, .signup, .session: replyPage(line, request.path, shape)
@@ -200,7 +198,7 @@ extension Shard {
                 : "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
         unsafe replyJSON(
             line, shape,
-            UnsafeRawBufferPointer(start: body.utf8Start, count: body.utf8CodeUnitCount))
+            body.bytes)
     }
 
     /// While the node loads, a record that is not there yet may still appear. So the reply is 503
@@ -225,18 +223,18 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         if let route = Route.fixed(request.path) { return serveFixed(route, line, request, shape) }
-        if unsafe isPusherAPI(request.rawPath) { return routePusherAPI(line, request, shape) }
+        if unsafe isPusherAPI(request.path) { return routePusherAPI(line, request, shape) }
         if routePusherSocket(line, request, shape) { return }
         if Self.hasPage(at: request.path) { return serve(.page, line, request, shape) }
         if !Percent.isPlain(request.path, as: .path) {
-            var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+            var writer = http.scratch
             guard Percent.decode(request.path, as: .path, into: &writer) != nil else {
                 return unsafe refuseRequest(
                     line, .badRequest, .badEscape, toHead: shape.contains(.headOnly),
-                    raw: request.bytes)
+                    raw: request.span)
             }
-            let decoded = unsafe UnsafeRawBufferPointer(writer.written)
-            if let route = unsafe Route.fixed(decoded.bytes) {
+            let decoded = unsafe writer.bytes()
+            if let route = unsafe Route.fixed(decoded) {
                 return serveFixed(route, line, request, shape)
             }
         }
@@ -249,17 +247,17 @@ extension Shard {
         if request.method == .options {
             return replyOptions(line, request, shape, nil)
         }
-        unsafe replyError(line, shape, .notFound, Self.nothingAt(request.rawPath, path))
+        unsafe replyError(line, shape, .notFound, Self.nothingAt(request.path, path))
     }
 
     /// The text of a 404. It suggests the path with `/key/`, because leaving that out is the usual mistake.
     private static func nothingAt(
-        _ path: UnsafeRawBufferPointer, _ parsed: TablePath
+        _ path: RawSpan, _ parsed: TablePath
     ) -> ErrorText {
-        let parts = unsafe path.dropFirst().split(
-            separator: UInt8(ascii: "/"), omittingEmptySubsequences: false)
+        let parts = Array(path).dropFirst()
+            .split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { Array($0) }
         let name = unsafe parts.first.map {
-            unsafe TableName.judge(UnsafeRawBufferPointer(rebasing: $0).bytes)
+            unsafe TableName.judge($0.bytes)
         }
         if parsed.isReserved || name == .reserved {
             return "This version of the node has nothing at this path"
@@ -267,22 +265,20 @@ extension Shard {
         guard unsafe parts.count == 2, name == .good, unsafe !parts[1].isEmpty else {
             return "There is nothing at this path: a record is at /TABLE/key/KEY"
         }
-        let table = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[0]).bytes)
-        let key = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[1]).bytes)
+        let texts = parts.map { SentText($0.bytes) }
         return
-            "There is nothing at this path: the record is at /\(part: table)/key/\(part: key)"
+            "There is nothing at this path: the record is at /\(part: texts[0])/key/\(part: texts[1])"
     }
 
     /// Whether a route takes the request's body. If not, the body is read and discarded.
-    func takesBody(_ head: HTTPRequestHead, _ bytes: UnsafeRawBufferPointer) -> Bool {
+    func takesBody(_ head: HTTPRequestHead, _ bytes: RawSpan) -> Bool {
         guard head.method == .put || head.method == .post || head.method == .patch else {
             return false
         }
-        let raw = unsafe UnsafeRawBufferPointer(
-            rebasing: bytes[Int(head.path.start)..<Int(head.path.end)])
-        if settings.testRoutes, unsafe raw.bytes.equals("/_test/echo") { return true }
+        let raw = unsafe bytes.slice(head.path)
+        if settings.testRoutes, unsafe raw.equals("/_test/echo") { return true }
         let path = unsafe TablePath.parse(
-            raw.bytes, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+            raw, scratch: http.scratch)
         if path.kind == .none, unsafe isPusherAPI(raw) { return true }
         let route: Route? =
             switch path.kind {
@@ -295,7 +291,7 @@ extension Shard {
             case .table: .table
             case .root: .home
             case .ownKey: .ownRecord
-            case .none: unsafe Route.fixed(raw.bytes)
+            case .none: unsafe Route.fixed(raw)
             case .count, .subscribe, .subscribers, .ownKeys, .ownStream, .badTable, .badKey,
                 .badEncoding:
                 nil
@@ -314,7 +310,9 @@ extension Shard {
     ) {
         var writer = unsafe beginReply(line, shape, .noContent)
         writeAllow(route, into: &writer)
-        if shape.contains(.crossOrigin), unsafe request.field(.accessControlRequestMethod) != nil {
+        if shape.contains(.crossOrigin),
+            unsafe request.value(of: .accessControlRequestMethod) != nil
+        {
             HTTPReplyHead.field("Access-Control-Allow-Methods", Self.anyMethod, into: &writer)
             HTTPReplyHead.field(
                 "Access-Control-Allow-Headers",

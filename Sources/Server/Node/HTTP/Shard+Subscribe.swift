@@ -74,9 +74,7 @@ extension Shard {
         listener.network = network
         listener.skipsInitial = query.skipsInitial
         listener.credential =
-            unsafe query.accessToken?.withUnsafeBytes {
-                unsafe credential(line, request, token: $0)
-            } ?? credential(line, request, token: nil)
+            credential(line, request, accessToken: query.accessToken)
         var own: TableNumber?
         if isOwn {
             let asker = listener.credential.asker(atMs: turn.wallMs)
@@ -91,15 +89,13 @@ extension Shard {
         for topic in query.topics {
             let number =
                 unsafe own
-                ?? topic.table.withUnsafeBytes { name in
-                    unsafe awaitedTable(name, for: payer(of: line))
-                }
+                ?? awaitedTable(topic.table.bytes, for: payer(of: line))
             guard let table = number else { return (nil, listener) }
             if store.rules(of: table).read != .open {
                 let access = store.reading(table, listener.credential.asker(atMs: turn.wallMs))
-                let isAdmitted = unsafe topic.bytes.withUnsafeBytes {
-                    unsafe topic.isKey ? access.admits($0.bytes) : access.admits(prefix: $0.bytes)
-                }
+                let isAdmitted =
+                    unsafe topic.isKey
+                    ? access.admits(topic.bytes.bytes) : access.admits(prefix: topic.bytes.bytes)
                 guard isAdmitted else {
                     if isOwn {
                         countUse(by: listener.credential.asker(atMs: turn.wallMs), isServed: false)
@@ -148,16 +144,10 @@ extension Shard {
                 throw RequestRefusal(
                     status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
             }
-            let (table, key) = (path.table, path.key)
-            let admitted = unsafe table.withUnsafeBytes { table in
-                unsafe key.withUnsafeBytes { key in
-                    Result { () throws(RequestRefusal) in
-                        try unsafe admitPresence(
-                            table: table, key: key, asker, lingerMs: query.presences.lingerMs)
-                    }
-                }
-            }
-            listener.presences.append(try admitted.get())
+            let presence = try admitPresence(
+                table: path.table.bytes, key: path.key.bytes, asker,
+                lingerMs: query.presences.lingerMs)
+            listener.presences.append(presence)
             listener.mustAsk = true
         }
     }
@@ -294,9 +284,7 @@ extension Shard {
     private mutating func count(
         _ name: [UInt8], _ key: [UInt8], _ asker: Asker, adding others: Int, ticket: UInt64
     ) -> Submitted {
-        let table = unsafe name.withUnsafeBytes {
-            unsafe store.registry.number(listenedTo: $0.bytes, updating: &store.tables)
-        }
+        let table = unsafe store.registry.number(listenedTo: name.bytes, updating: &store.tables)
         if isForeign(LogName(table: name, key: key)) {
             passCount(KeyName(table: name, key: key), table, asker, adding: others, ticket: ticket)
             return .pending
@@ -320,10 +308,8 @@ extension Shard {
         let first = number
         run(on: Slot.shard(ofGroup: name.group, shards: store.shardCount)) { shard in
             let own = table.map { table in
-                unsafe name.key.withUnsafeBytes { key in
-                    let hash = unsafe shard.store.keyspace.hashing.hash(table, key.bytes)
-                    return unsafe shard.store.events.interest.listeners(of: table, hash, key.bytes)
-                }
+                let hash = shard.store.keyspace.hashing.hash(table, name.key.bytes)
+                return shard.store.events.interest.listeners(of: table, hash, name.key.bytes)
             }
             shard.run(on: first) { shard in
                 unsafe name.key.withUnsafeBytes { key in

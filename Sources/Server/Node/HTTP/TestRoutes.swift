@@ -26,18 +26,8 @@ extension Shard {
         if request.path.equals("/_test/echo") { return replyEcho(line, request, shape) }
         if request.path.equals("/_test/ws") { return openSocket(line, request, shape, .echo) }
         if request.path.equals("/_test/shard") {
-            var body = InlineArray<32, UInt8>(repeating: 0)
-            var span = body.mutableSpan
-            unsafe span.withUnsafeMutableBufferPointer { place in
-                var writer = unsafe ByteWriter(place.baseAddress.unsafelyUnwrapped, capacity: 32)
-                writer.write("{\"shard\":")
-                writer.write(decimal: UInt64(number))
-                writer.write("}")
-                unsafe reply(
-                    line, shape, .ok, contentType: "application/json",
-                    UnsafeRawBufferPointer(writer.written))
-            }
-            return
+            let body = Array("{\"shard\":\(number)}".utf8)
+            return reply(line, shape, .ok, contentType: "application/json", body.bytes)
         }
         if request.path.equals("/_test/damage") { return damage(line, request, shape) }
         if request.path.equals("/_test/compute") {
@@ -99,17 +89,15 @@ extension Shard {
     ) {
         let fields = numbers.map { "\"\($0.key)\":\($0.value)" }
         let body = Array("{\(fields.joined(separator: ","))}".utf8)
-        unsafe body.withUnsafeBytes { unsafe replyJSON(line, shape, $0) }
+        unsafe replyJSON(line, shape, body.bytes)
     }
 
     /// Damages the key `n` of the table `audited` on this node alone.
     private mutating func damage(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         let (key, drops) = (Array("\(number(request, "n"))".utf8), number(request, "drop") == 1)
-        let table = unsafe Array("audited".utf8).withUnsafeBytes {
-            unsafe store.table($0.bytes, adding: false)
-        }
+        let table = "audited".withBytes { store.table($0, adding: false) }
         guard let table else { return replyError(line, shape, .notFound, "There is no such table") }
-        let target = unsafe key.withUnsafeBytes { unsafe store.shard(of: $0.bytes, in: table) }
+        let target = unsafe store.shard(of: key.bytes, in: table)
         run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
         replyFiller(line, shape, count: 0)
     }
@@ -127,8 +115,8 @@ extension Shard {
         var left = Int(count)
         while left > 0 {
             let size = min(left, Self.filler.utf8CodeUnitCount)
-            let bytes = unsafe UnsafeRawBufferPointer(start: Self.filler.utf8Start, count: size)
-            guard unsafe append(line, bytes.bytes) else { return close(line) }
+            let bytes = Self.filler.bytes.extracting(first: size)
+            guard unsafe append(line, bytes) else { return close(line) }
             left -= size
         }
     }
@@ -154,10 +142,10 @@ extension Shard {
     ) {
         var writer = unsafe beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
-        unsafe HTTPReplyHead.framing(.length(UInt64(request.body.count)), into: &writer)
+        unsafe HTTPReplyHead.framing(.length(UInt64(request.bodySpan.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
-        guard unsafe append(line, request.body.bytes) else { return close(line) }
+        guard unsafe append(line, request.bodySpan) else { return close(line) }
     }
 
     mutating func produceFiller(_ line: Line) {
@@ -180,7 +168,7 @@ extension Shard {
             let room = writer.remaining - HTTPChunkWriter.overheadMax
             let size = min(Int(min(left, UInt64(room))), Self.filler.utf8CodeUnitCount)
             if isFramed { HTTPChunkWriter.head(size, into: &writer) }
-            unsafe writer.write(UnsafeRawBufferPointer(start: Self.filler.utf8Start, count: size))
+            unsafe writer.write(Self.filler.bytes.extracting(first: size))
             if isFramed { HTTPChunkWriter.tail(into: &writer) }
             commit(line, writer)
             left -= UInt64(size)
@@ -190,14 +178,14 @@ extension Shard {
 
     /// The number that the query gives for a name, or 0.
     private func number(_ request: borrowing Request, _ name: StaticString) -> UInt64 {
-        let all = unsafe request.bytes.bytes
+        let all = unsafe request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard all.slice(item.name).equals(name) else { continue }
             var value: UInt64 = 0
             let digits = all.slice(item.value)
             for place in 0..<min(digits.byteCount, 18) {
-                let digit = unsafe digits.unsafeLoad(fromByteOffset: place, as: UInt8.self) &- 0x30
+                let digit = digits[place] &- 0x30
                 guard digit < 10 else { return 0 }
                 value = value * 10 + UInt64(digit)
             }

@@ -79,7 +79,7 @@ extension Shard {
     @inline(never)
     mutating func note(
         _ line: Line, _ session: WebSocketID,
-        _ id: UnsafeRawBufferPointer, _ request: SocketRequest?
+        _ id: RawSpan, _ request: SocketRequest?
     ) {
         var note = RequestNote(method: "ws", id: unsafe Array(id))
         note.principal = principalName(

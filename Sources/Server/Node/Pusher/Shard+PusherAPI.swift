@@ -11,7 +11,7 @@ extension Shard {
     /// the backend's share of waiting messages, and a whole turn.
     private static var submittedBytesMax: Int { 256 << 10 }
 
-    func isPusherAPI(_ path: UnsafeRawBufferPointer) -> Bool {
+    func isPusherAPI(_ path: RawSpan) -> Bool {
         guard let app = nodeState.pusherApp, unsafe path.bytes.begins(with: "/apps/")
         else { return false }
         return unsafe APIRequest.isBelowApp(Array(path), of: app)
@@ -20,7 +20,7 @@ extension Shard {
     /// Whether the app's backend has signed the request's head.
     @inline(never)
     mutating func isFromPusherBackend(_ request: borrowing Request) -> Bool {
-        guard unsafe isPusherAPI(request.rawPath), let app = pusherApp else { return false }
+        guard unsafe isPusherAPI(request.path), let app = pusherApp else { return false }
         let target = unsafe Array(request.rawTarget)
         return (try? APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)) != nil
     }
@@ -31,7 +31,7 @@ extension Shard {
         let target = unsafe Array(request.rawTarget)
         do throws(APIRefusal) {
             let head = try APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)
-            begin(try APICall(head, body: unsafe Array(request.body), for: app), line, shape)
+            begin(try APICall(head, body: unsafe Array(request.bodySpan), for: app), line, shape)
         } catch {
             replyError(line, shape, error.status, ErrorText(error.sentence))
         }
@@ -41,7 +41,7 @@ extension Shard {
     @inline(never)
     mutating func routeChannels(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         if isLoading { return replyLoading(line, shape) }
-        let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        let scratch = http.scratch
         let prefix = request.parameter("prefix", scratch: scratch) ?? ""
         begin(APICall(overviewOf: pusherApp, prefix: Array(prefix.utf8)), line, shape)
     }

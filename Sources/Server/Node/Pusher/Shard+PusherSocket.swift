@@ -23,7 +23,7 @@ extension Shard {
         guard let app = pusherApp, request.path.begins(with: "/app/"),
             !line.flags.contains(.operations)
         else { return false }
-        let isKnown = unsafe request.rawPath.dropFirst("/app/".utf8.count).elementsEqual(app.key)
+        let isKnown = Array(request.path).dropFirst("/app/".utf8.count).elementsEqual(app.key)
         guard case .open(let key) = request.opening else {
             if isKnown { openSocket(line, request, shape, .pusher) }
             return isKnown
@@ -52,12 +52,12 @@ extension Shard {
     }
 
     private func speaksVersion(of request: borrowing Request) -> Bool {
-        let all = unsafe request.bytes.bytes
+        let all = unsafe request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard QueryName.isNamed(all.slice(item.name), "protocol") else { continue }
             return PusherClient.speaks(
-                unsafe all.slice(item.value).withUnsafeBytes { unsafe Array($0) })
+                Array(all.slice(item.value)))
         }
         return true
     }

@@ -12,9 +12,8 @@ extension Shard {
     /// Nil while the node loads, or if it can have no more tables.
     mutating func pusherTable() -> TableNumber? {
         if isLoading { return nil }
-        return unsafe ChannelKey.table.withUnsafeBytes {
-            unsafe store.table($0.bytes, adding: true)
-        }
+        let name = ChannelKey.table
+        return store.table(name.bytes, adding: true)
     }
 
     /// Carries out work on a key, wherever it lives. `then` gets nil if there is no room for it.

@@ -139,8 +139,8 @@ extension Shard {
     }
 
     /// Whether other nodes may have records in a shared table that this node does not know.
-    mutating func mayBeElsewhere(_ name: UnsafeRawBufferPointer) -> Bool {
-        unsafe store.mapView?.map.isSpread(.shared, table: name) == true
+    mutating func mayBeElsewhere(_ name: RawSpan) -> Bool {
+        unsafe store.mapView?.map.isSpread(.shared, table: name.unsafeBuffer) == true
     }
 
     /// Asks the replicas about a spread table of the shared space. nil: it has no records.

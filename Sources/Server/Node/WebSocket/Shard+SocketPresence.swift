@@ -17,7 +17,7 @@ extension Shard {
         let asker = listener.credential.asker(atMs: turn.wallMs)
         guard asker.isSignedIn else {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .unauthorized, http.sockets[session].tokenRefusal
+                line, id: request.id, .unauthorized, http.sockets[session].tokenRefusal
             )
         }
         let wanted: StreamPresence
@@ -26,22 +26,22 @@ extension Shard {
                 table: request.table.unsafeBuffer, key: request.key.unsafeBuffer, asker,
                 lingerMs: request.lingerMs)
         } catch {
-            return unsafe sendError(line, id: request.id.unsafeBuffer, error.status, error.sentence)
+            return unsafe sendError(line, id: request.id, error.status, error.sentence)
         }
         if case .none = line.stream {
             _ = openStream(line, format: .webSocket, [], listener, mayGrow: true)
         }
         guard case .events(let stream) = line.stream else {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .serviceUnavailable, "There are too many streams"
+                line, id: request.id, .serviceUnavailable, "There are too many streams"
             )
         }
         guard Set(presences(of: stream).map(\.name) + [wanted.name]).count <= PresenceQuery.keysMax
         else {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .contentTooLarge, PresenceQuery.tooMany)
+                line, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
         }
-        let ticket = unsafe ask(line, session, request.id.unsafeBuffer)
+        let ticket = unsafe ask(line, session, request.id)
         beginPresence(stream, wanted) { shard, refusal, _ in
             shard.sendAnswer(
                 refusal ?? Outcome(status: .ok, body: .none), to: shard.number, ticket: ticket)
@@ -55,9 +55,9 @@ extension Shard {
             releasePresences(of: stream, where: { $0.name == name })
         else {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .notFound,
+                line, id: request.id, .notFound,
                 "This connection does not hold the key")
         }
-        unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
+        unsafe sendSocketAnswer(line, request.id, .ok)
     }
 }

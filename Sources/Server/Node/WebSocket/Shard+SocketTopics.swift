@@ -42,7 +42,7 @@ extension Shard {
         guard let table = unsafe awaitedTable(request.table.unsafeBuffer, for: payer(of: line))
         else {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .insufficientStorage, .tooManyTables)
+                line, id: request.id, .insufficientStorage, .tooManyTables)
         }
         var listener = Listener()
         listener.network = network
@@ -52,12 +52,12 @@ extension Shard {
         let wanted = topics(of: request, in: table)
         let access = store.reading(table, asker)
         let refused = wanted.first { topic in
-            unsafe !topic.key.withUnsafeBytes {
-                unsafe topic.isKey ? access.admits($0.bytes) : access.admits(prefix: $0.bytes)
-            }
+            let name = topic.key.bytes
+            let isAdmitted = unsafe topic.isKey ? access.admits(name) : access.admits(prefix: name)
+            return !isAdmitted
         }
         if listener.needsToken, let refused {
-            return unsafe sendRefusal(line, session, request.id.unsafeBuffer, refused, asker)
+            return unsafe sendRefusal(line, session, request.id, refused, asker)
         }
         listener.skipsInitial = !request.initial
         if let text = request.lastEventID, request.from == nil {
@@ -76,7 +76,7 @@ extension Shard {
         }
         guard (before ?? 0) + wanted.count <= SubscribeQuery.topicsMax else {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .contentTooLarge,
+                line, id: request.id, .contentTooLarge,
                 "A connection may have at most 256 topics")
         }
         let isOpen =
@@ -84,10 +84,10 @@ extension Shard {
             ?? openStream(line, format: .webSocket, wanted, listener, mayGrow: true)
         guard isOpen else {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .serviceUnavailable,
+                line, id: request.id, .serviceUnavailable,
                 "There are too many subscriptions")
         }
-        unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
+        unsafe sendSocketAnswer(line, request.id, .ok)
         startStream(line, listener)
     }
 
@@ -120,9 +120,9 @@ extension Shard {
         }
         guard count > 0 else {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .notFound, "There is no such subscription")
+                line, id: request.id, .notFound, "There is no such subscription")
         }
-        unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
+        unsafe sendSocketAnswer(line, request.id, .ok)
     }
 
     mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {
@@ -135,10 +135,9 @@ extension Shard {
             var topics: [Wanted] = []
             var seen = Set<[UInt8]>()
             var names = KeyNames(raw)
-            unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: Key.bytesMax) { room in
-                guard let base = room.baseAddress else { return }
+            ByteWriter.withScratch(capacity: Key.bytesMax) { scratch in
                 while true {
-                    var writer = unsafe ByteWriter(base, capacity: room.count)
+                    var writer = scratch
                     guard let key = names.next(into: &writer) else { return }
                     let bytes = Array(key)
                     guard seen.insert(bytes).inserted else { continue }

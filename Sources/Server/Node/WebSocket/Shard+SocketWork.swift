@@ -42,23 +42,23 @@ extension Shard {
                 }
             }
             switch unsafe SocketRequest.parse(
-                message, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+                message, scratch: http.scratch)
             {
             case .request(let request):
                 if line.flags.contains(.logsRefusals) {
-                    unsafe note(line, session, request.id.unsafeBuffer, request)
+                    unsafe note(line, session, request.id, request)
                 }
                 if accounts.rates.countsAll, !mayAsk(session) {
                     return unsafe sendError(
-                        line, id: request.id.unsafeBuffer, .tooManyRequests, ErrorText.overRate)
+                        line, id: request.id, .tooManyRequests, ErrorText.overRate)
                 }
                 operation = request.operation.name
                 runSocketRequest(line, session, request, asker)
             case .refused(let id, let sentence):
                 if line.flags.contains(.logsRefusals) {
-                    unsafe note(line, session, id.unsafeBuffer, nil)
+                    unsafe note(line, session, id, nil)
                 }
-                unsafe sendError(line, id: id.unsafeBuffer, .badRequest, sentence)
+                unsafe sendError(line, id: id, .badRequest, sentence)
             }
         }
     }
@@ -72,7 +72,7 @@ extension Shard {
         defer { recordPendingRefusal(of: event) }
         guard
             case .request(let request) = unsafe SocketRequest.parse(
-                message, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+                message, scratch: http.scratch)
         else { return }
         event.request = "ws:\(request.operation.name)"
         let (table, key) = (Array(request.table), Array(request.key))
@@ -113,13 +113,13 @@ extension Shard {
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .serviceUnavailable,
+                line, id: request.id, .serviceUnavailable,
                 ErrorText(Self.unexplainedMemory))
         }
         var work = unsafe TableWork(
             kind: .get, asker: asker, table: 0, hash: 0, key: request.key.unsafeBuffer)
         switch request.operation {
-        case .ping: return unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
+        case .ping: return unsafe sendSocketAnswer(line, request.id, .ok)
         case .auth: return renew(line, session, request)
         case .keys: return list(line, session, request, work)
         case .subscribe: return subscribe(line, session, request)
@@ -130,7 +130,7 @@ extension Shard {
         case .put, .delete, .publish, .append:
             if !asker.isSignedIn {
                 return unsafe sendError(
-                    line, id: request.id.unsafeBuffer, .unauthorized,
+                    line, id: request.id, .unauthorized,
                     http.sockets[session].tokenRefusal)
             }
             work.kind = request.operation == .delete ? .delete : .put
@@ -138,7 +138,7 @@ extension Shard {
         }
         if request.value.count > store.limits.valueBytesMax {
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .contentTooLarge,
+                line, id: request.id, .contentTooLarge,
                 .valueTooLong(request.value.count, max: store.limits.valueBytesMax))
         }
         unsafe work.value = unsafe request.value.unsafeBuffer
@@ -150,13 +150,13 @@ extension Shard {
             if !work.grows, case let name = Array(request.table), isSpread(named: name) {
                 let id = request.id
                 let submitted = pass(work, inUnknown: name, from: line) {
-                    unsafe $0.ask(line, session, id.unsafeBuffer)
+                    unsafe $0.ask(line, session, id)
                 }
-                return unsafe answer(line, id.unsafeBuffer, submitted)
+                return unsafe answer(line, id, submitted)
             }
             if !work.grows, confirmsAbsence(line, session, request) { return }
             return unsafe sendSocketAnswer(
-                line, request.id.unsafeBuffer,
+                line, request.id,
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
         }
         work.table = table
@@ -169,17 +169,16 @@ extension Shard {
         let submitted =
             work.kind == .append
             ? work.with(request.appending) { work in
-                submit(work, from: line) { unsafe $0.ask(line, session, id.unsafeBuffer) }
+                submit(work, from: line) { unsafe $0.ask(line, session, id) }
             }
             : submit(work, from: isMessage ? nil : line) {
-                unsafe $0.ask(line, session, id.unsafeBuffer)
+                unsafe $0.ask(line, session, id)
             }
-        unsafe answer(line, id.unsafeBuffer, submitted)
+        unsafe answer(line, id, submitted)
     }
 
     @inline(__always)
-    private mutating func answer(_ line: Line, _ id: UnsafeRawBufferPointer, _ submitted: Submitted)
-    {
+    private mutating func answer(_ line: Line, _ id: RawSpan, _ submitted: Submitted) {
         switch submitted {
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }
@@ -196,19 +195,17 @@ extension Shard {
     ) -> Bool {
         guard needsAgreement(nil, .inherited, isRead: true) else { return false }
         guard mayWaitForCluster else {
-            unsafe sendError(line, id: request.id.unsafeBuffer, .serviceUnavailable, .tooBusy)
+            unsafe sendError(line, id: request.id, .serviceUnavailable, .tooBusy)
             return true
         }
         let (name, ticket) = unsafe (
-            Array(request.table), ask(line, session, request.id.unsafeBuffer)
+            Array(request.table), ask(line, session, request.id)
         )
         let absent: Outcome =
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound
         let answer = { (shard: inout Shard, isAgreed: Bool) in
-            let table = unsafe name.withUnsafeBytes {
-                unsafe shard.store.table($0.bytes, adding: false)
-            }
+            let table = unsafe shard.store.table(name.bytes, adding: false)
             let why: StaticString =
                 isAgreed ? "The table is new, and nothing was changed: try again" : Self.noMajority
             shard.sendAnswer(
@@ -225,15 +222,15 @@ extension Shard {
     ) {
         let table = store.table(request.table, adding: false)
         let name =
-            unsafe table == nil && mayBeElsewhere(request.table.unsafeBuffer)
+            unsafe table == nil && mayBeElsewhere(request.table)
             ? Array(request.table) : nil
         guard table != nil || name != nil else {
             if confirmsAbsence(line, session, request) { return }
-            return unsafe sendError(line, id: request.id.unsafeBuffer, .notFound, .noSuchTable)
+            return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
         }
         if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
             let topic = Wanted(table: table, isKey: false, key: Array(request.prefix))
-            return unsafe sendRefusal(line, session, request.id.unsafeBuffer, topic, work.asker)
+            return unsafe sendRefusal(line, session, request.id, topic, work.asker)
         }
         var query = ListQuery()
         query.prefix = request.prefix
@@ -259,7 +256,7 @@ extension Shard {
             let fault = accounts.authenticator.fault(
                 token: request.token, nowS: turn.wallMs / 1000)
             return unsafe sendError(
-                line, id: request.id.unsafeBuffer, .unauthorized, ErrorText(fault))
+                line, id: request.id, .unauthorized, ErrorText(fault))
         }
         var credential = http.sockets[session].credential
         credential.renew(with: self.credential(of: caller))
@@ -269,7 +266,7 @@ extension Shard {
             subscribers[stream].credential = credential
             subscribers[stream].flags.remove(.isExpiring)
         }
-        unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
+        unsafe sendSocketAnswer(line, request.id, .ok)
         if case .events(let stream) = line.stream, endIfPresenceIsLost(line, stream) { return }
         settle(line)
     }
@@ -277,7 +274,7 @@ extension Shard {
     /// Sends the error for a topic that the client may not read.
     mutating func sendRefusal(
         _ line: Line, _ session: WebSocketID,
-        _ id: UnsafeRawBufferPointer, _ topic: Wanted, _ asker: Asker
+        _ id: RawSpan, _ topic: Wanted, _ asker: Asker
     ) {
         guard asker.isSignedIn else {
             return unsafe sendError(line, id: id, .unauthorized, http.sockets[session].tokenRefusal)
@@ -292,7 +289,7 @@ extension Shard {
     /// Reserves a pending-reply slot for an operation that is answered later. Returns its ticket.
     mutating func ask(
         _ line: Line, _ session: WebSocketID,
-        _ id: UnsafeRawBufferPointer
+        _ id: RawSpan
     ) -> UInt64 {
         let question = unsafe SocketQuestion(
             connection: line.number, session: http.sockets[session].serial, id: Array(id))
@@ -315,12 +312,10 @@ extension Shard {
             return
         }
         if hasReplyRoom(line) {
-            unsafe question.id.withUnsafeBytes { id in
-                let shown = unsafe SocketAnswer(
-                    id: id.bytes, status: answer.status, body: answer.body.bytes,
-                    isRecord: answer.tag != nil)
-                unsafe sendSocketAnswer(line, shown, answer.error, long)
-            }
+            let shown = SocketAnswer(
+                id: question.id.bytes, status: answer.status, body: answer.body,
+                isRecord: answer.tag != nil)
+            sendSocketAnswer(line, shown, answer.error, long)
         } else {
             close(line)
         }
@@ -349,64 +344,63 @@ extension Shard {
         commit(line, writer)
         let tail = SocketAnswer.tail
         let isSent: Bool
-        if let long, let start = unsafe long.bytes.baseAddress,
-            let from = unsafe rest.unsafeBuffer.baseAddress
-        {
-            let place = unsafe from - start
-            isSent = append(line, LongPart(long, place..<(place + rest.count)))
+        if let long, !rest.isEmpty, let place = long.span.byteOffsets(of: rest) {
+            isSent = append(line, LongPart(long, place))
         } else {
             isSent = append(line, rest)
         }
         let isWhole =
             unsafe isSent
-            && append(line, UnsafeRawBufferPointer(start: tail.utf8Start, count: 1).bytes)
+            && append(line, tail.bytes)
         if !isWhole { close(line) }
     }
 
     /// Sends an answer that has only a status.
     mutating func sendSocketAnswer(
-        _ line: Line, _ id: UnsafeRawBufferPointer, _ status: HTTPStatus
+        _ line: Line, _ id: RawSpan, _ status: HTTPStatus
     ) {
         unsafe sendSocketAnswer(
             line,
             SocketAnswer(
-                id: id.bytes, status: status,
+                id: id, status: status,
                 body: RawSpan()), nil)
     }
 
     private mutating func sendSocketAnswer(
-        _ line: Line, _ id: UnsafeRawBufferPointer, _ outcome: Outcome
+        _ line: Line, _ id: RawSpan, _ outcome: Outcome
     ) {
         let count = outcome.bodyCount(store.owners)
-        func send(_ body: RawSpan, _ long: SharedBytes? = nil) {
-            let answer = unsafe SocketAnswer(
-                id: id.bytes, status: outcome.status, body: body, isRecord: outcome.tag != nil)
-            sendSocketAnswer(line, answer, long == nil ? outcome.error : nil, long)
-        }
-        // The request's decoded text is no longer needed, so the scratch memory can be reused.
         if count <= HTTPState.scratchBytes {
-            var writer = unsafe ByteWriter(http.scratch, capacity: count)
+            // The request's decoded text is no longer needed, so the scratch memory can be reused.
+            var writer = http.scratch
             outcome.writeBody(store.owners, into: &writer)
-            return send(writer.bytes())
+            sendSocketAnswer(line, id, outcome, body: writer.bytes())
+        } else if let long = sharedText(outcome, count: count) {
+            sendSocketAnswer(line, id, outcome, body: long.span, long)
+        } else {
+            let body = outcome.copyBody(store.owners, count: count)
+            sendSocketAnswer(line, id, outcome, body: body.bytes)
         }
-        if let long = sharedText(outcome, count: count) {
-            return unsafe send(long.bytes.bytes, long)
-        }
-        let body = outcome.copyBody(store.owners, count: count)
-        send(body.bytes)
+    }
+
+    private mutating func sendSocketAnswer(
+        _ line: Line, _ id: RawSpan, _ outcome: Outcome, body: RawSpan, _ long: SharedBytes? = nil
+    ) {
+        let answer = SocketAnswer(
+            id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
+        sendSocketAnswer(line, answer, outcome.error, long)
     }
 
     mutating func sendError(
-        _ line: Line, id: UnsafeRawBufferPointer, _ status: HTTPStatus,
+        _ line: Line, id: RawSpan, _ status: HTTPStatus,
         _ sentence: ErrorText
     ) {
         let count = sentence.bodyCount
-        unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
-            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
+        ByteWriter.withScratch(capacity: count) { writer in
             sentence.write(into: &writer)
-            let body = unsafe UnsafeRawBufferPointer(writer.written)
+            let body = unsafe writer.bytes()
             unsafe sendSocketAnswer(
-                line, SocketAnswer(id: id.bytes, status: status, body: body.bytes), sentence)
+                line, SocketAnswer(id: id, status: status, body: body), sentence)
         }
     }
 

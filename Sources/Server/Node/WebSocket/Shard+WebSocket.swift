@@ -31,10 +31,10 @@ extension Shard {
     ) {
         switch request.opening {
         case .open(let key):
-            let credential = unsafe credential(line, request, token: accessToken(request))
+            let credential = unsafe credential(line, request, accessToken: accessToken(request))
             // The socket opens for an anonymous client, and later errors no longer know the token.
             if !credential.hasSignedIn, let place = request.tokenPlace {
-                let reason = unsafe tokenRefusal(request, Array(request.bytes[place]))
+                let reason = unsafe tokenRefusal(request, Array(request.span.extracting(place)))
                 recordRefusal(line, .unauthorized, reason)
             }
             upgrade(line, request, shape, key: key, purpose, credential)
@@ -85,7 +85,7 @@ extension Shard {
         var writer = unsafe writer(line)
         metrics.counters.countAnswer(.switchingProtocols)
         HTTPReplyHead.start(.switchingProtocols, keepAlive: true, date: turn.date, into: &writer)
-        unsafe WebSocketHandshake.writeAccept(key: request.bytes.bytes.slice(key), into: &writer)
+        unsafe WebSocketHandshake.writeAccept(key: request.span.slice(key), into: &writer)
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
 
@@ -110,16 +110,16 @@ extension Shard {
         return turn.nowMs + half + UInt64(line.number &* 2_654_435_761) % max(half, 1)
     }
 
-    private mutating func accessToken(_ request: borrowing Request) -> UnsafeRawBufferPointer? {
-        let all = unsafe request.bytes.bytes
+    private mutating func accessToken(_ request: borrowing Request) -> [UInt8]? {
+        let all = unsafe request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard QueryName.isNamed(all.slice(item.name), "access_token") else { continue }
-            var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+            var writer = http.scratch
             guard Percent.decode(all.slice(item.value), as: .query, into: &writer) != nil else {
                 return nil
             }
-            return unsafe UnsafeRawBufferPointer(writer.written)
+            return Array(writer.bytes())
         }
         return nil
     }
@@ -303,7 +303,7 @@ extension Shard {
             }
             var writer = unsafe writer(line)
             unsafe WebSocketFrame.control(
-                .ping, UnsafeRawBufferPointer(start: nil, count: 0).bytes, into: &writer)
+                .ping, RawSpan(), into: &writer)
             commit(line, writer)
             http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
         }

@@ -146,12 +146,7 @@ import Wire
 
     /// `count` is the result of `bodyCount`.
     func copyBody(_ owners: OwnerNumbers, count: Int) -> [UInt8] {
-        unsafe Array(unsafeUninitializedCapacity: count) { room, written in
-            guard let start = room.baseAddress else { return }
-            var writer = unsafe ByteWriter(start, capacity: count)
-            writeBody(owners, into: &writer)
-            written = writer.count
-        }
+        Array(capacity: count) { writeBody(owners, into: &$0) }
     }
 
     func writeBody(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
@@ -240,7 +235,7 @@ extension CommitPoint {
 extension Store {
     /// The error for a write whose table could not be created.
     @inline(never)
-    mutating func tableRefusal(_ name: UnsafeRawBufferPointer, _ asker: Asker) -> Outcome {
+    mutating func tableRefusal(_ name: RawSpan, _ asker: Asker) -> Outcome {
         guard unsafe mayWrite(inNew: name.bytes, asker) else {
             return .error(.forbidden, Store.mayNotWrite(registry.inherited, asker))
         }

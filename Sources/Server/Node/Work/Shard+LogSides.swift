@@ -12,13 +12,13 @@ extension Shard {
     @discardableResult
     mutating func change(
         _ write: LogWrite, _ places: [Range<Int>] = [],
-        of body: UnsafeRawBufferPointer = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        of body: RawSpan = RawSpan()
     ) throws(DurableReply) -> LogOffset {
         let limit = store.limits.valueBytesMax
         if let long = places.first(where: { $0.count > limit }) {
             throw .error(.contentTooLarge, .valueTooLong(long.count, max: limit))
         }
-        let entries = places.map { unsafe NewLogEntry(.init(rebasing: body[$0])) }
+        let entries = places.map { unsafe NewLogEntry(body.extracting($0).unsafeBuffer) }
         let reply = store.writeLog(write, entries)
         switch reply.status {
         case .done: return reply.end
@@ -43,10 +43,8 @@ extension Shard {
             var command = unsafe Command(
                 .put, key, by: .system, reach: .all, value: Value(.bytes, value))
             command.isSequel = isSequel
-            return unsafe name.withUnsafeBytes {
-                unsafe store.changeSide($0.bytes, of: key, command, chargesGuest: chargesGuest)
-                    .status
-            }
+            return unsafe store.changeSide(name.bytes, of: key, command, chargesGuest: chargesGuest)
+                .status
         }
         guard status == .created || status == .updated else {
             throw DurableReply(outcome(refused: status))
@@ -55,7 +53,7 @@ extension Shard {
 
     /// Appends, and notes the log's new end in the sides, as one transaction.
     mutating func change(
-        _ write: LogWrite, _ places: [Range<Int>], of body: UnsafeRawBufferPointer,
+        _ write: LogWrite, _ places: [Range<Int>], of body: RawSpan,
         noting sides: [AppendNote]
     ) throws(DurableReply) -> LogOffset {
         // Nothing can undo the append, so the sides get their memory and journal room before it.

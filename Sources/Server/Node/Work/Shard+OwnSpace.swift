@@ -20,11 +20,10 @@ extension Shard {
     /// too many.
     mutating func ownTable(of user: Identifier) -> TableNumber? {
         let space = Self.space(of: user)
-        let name = unsafe UnsafeRawBufferPointer(
-            start: TableName.defaultName.utf8Start, count: TableName.defaultName.utf8CodeUnitCount)
-        if let known = unsafe store.tables.number(of: name.bytes, in: space) { return known }
+        let name = unsafe TableName.defaultName.bytes
+        if let known = unsafe store.tables.number(of: name, in: space) { return known }
         return unsafe store.registry.number(
-            of: name.bytes, in: space, adding: true, updating: &store.tables)
+            of: name, in: space, adding: true, updating: &store.tables)
     }
 
     /// Converts the outcome for a record to the reply format of `/v1/kv`.

@@ -9,40 +9,47 @@ extension Shard {
     /// Gives fields other values, and removes those that the patch says are `null`. A number or an object
     /// becomes its text, as a Redis client would write it.
     mutating func patchFields(
-        _ command: consuming Command, _ patch: UnsafeRawBufferPointer
+        _ command: consuming Command, _ patch: RawSpan
     ) -> Outcome {
-        guard unsafe JSONKind(of: patch.bytes) == .object else {
+        guard unsafe JSONKind(of: patch) == .object else {
             return .error(
                 .conflict, "A patch for a hash must be an object: or replace the hash with PUT")
         }
         // The shortest member has six bytes, with its comma.
         let bytes = patch.count + (patch.count / 5 + 1) * Self.overheadBytes
-        let room = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes, alignment: 8)
-        let text = UnsafeMutableRawBufferPointer.allocate(byteCount: patch.count, alignment: 8)
-        defer {
-            unsafe room.deallocate()
-            unsafe text.deallocate()
+        return withUnsafeTemporaryAllocation(byteCount: bytes + patch.count, alignment: 8) {
+            [command] memory in
+            patchFields(
+                command, patch, room: .init(rebasing: memory[..<bytes]),
+                text: .init(rebasing: memory[bytes...]))
         }
+    }
+
+    /// `room` takes the edits, and `text` one decoded member at a time.
+    private mutating func patchFields(
+        _ command: consuming Command, _ patch: RawSpan, room: UnsafeMutableRawBufferPointer,
+        text: UnsafeMutableRawBufferPointer
+    ) -> Outcome {
         var edits = unsafe MemberEdits(in: room)
-        var members = unsafe JSONMembers(patch.bytes)
+        var members = unsafe JSONMembers(patch)
         reading: while true {
             switch members.next() {
             case .end: break reading
             case .invalid(let offset, let reason):
                 return Outcome(status: .badRequest, body: .notJSON(offset, reason))
             case .member(let member):
-                let name = unsafe UnsafeRawBufferPointer(rebasing: patch[member.name])
-                let value = unsafe UnsafeRawBufferPointer(rebasing: patch[member.value])
-                let nameCount = unsafe JSONString.decode(name.bytes, into: text) ?? 0
+                let name = unsafe patch.extracting(member.name)
+                let value = unsafe patch.extracting(member.value)
+                let nameCount = unsafe JSONString.decode(name, into: text) ?? 0
                 let field = unsafe UnsafeRawBufferPointer(rebasing: text[..<nameCount])
-                if unsafe JSONKind(of: value.bytes) == .null {
+                if unsafe JSONKind(of: value) == .null {
                     unsafe edits.remove(field.bytes)
-                } else if unsafe JSONKind(of: value.bytes) == .string {
+                } else if unsafe JSONKind(of: value) == .string {
                     let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: text[nameCount...])
-                    let count = unsafe JSONString.decode(value.bytes, into: rest) ?? 0
+                    let count = unsafe JSONString.decode(value, into: rest) ?? 0
                     unsafe edits.put(field.bytes, rest.bytes.extracting(..<count))
                 } else {
-                    unsafe edits.put(field.bytes, value.bytes)
+                    unsafe edits.put(field.bytes, value)
                 }
             }
         }

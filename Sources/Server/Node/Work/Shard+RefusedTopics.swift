@@ -18,7 +18,7 @@ extension Shard {
     /// The error for a write whose table could not be created.
     @inline(never)
     mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
-        let outcome = unsafe name.withUnsafeBytes { unsafe store.tableRefusal($0, work.asker) }
+        let outcome = unsafe store.tableRefusal(name.bytes, work.asker)
         return naming(unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)
     }
 

@@ -223,7 +223,7 @@ extension Shard {
     /// Whether a condition field matches the record. Nil if the field is malformed, even if there
     /// is no record: a malformed condition must not let a write pass.
     private static func matches(
-        _ field: UnsafeRawBufferPointer, _ record: Record?, allowsWeak: Bool
+        _ field: RawSpan, _ record: Record?, allowsWeak: Bool
     ) -> Bool? {
         unsafe EntityTag.matches(
             field.bytes, version: record?.version ?? 0, stamp: record?.stamp ?? Stamp(rawValue: 0),
@@ -239,7 +239,7 @@ extension Shard {
     }
 
     private mutating func patch(
-        _ command: consuming Command, _ record: Record, _ patch: UnsafeRawBufferPointer
+        _ command: consuming Command, _ record: Record, _ patch: RawSpan
     ) -> Outcome {
         if record.kind == .hash { return unsafe patchFields(command, patch) }
         guard record.kind == .json, unsafe JSONKind(of: record.value.bytes) == .object else {
@@ -248,10 +248,17 @@ extension Shard {
             )
         }
         if record.mayBeLongText { replyMemory.countRendering(record.valueCount) }
-        let most = unsafe JSONMergePatch.countMax(patch: patch.bytes, target: record.value.bytes)
-        let room = UnsafeMutableRawBufferPointer.allocate(byteCount: most, alignment: 8)
-        defer { unsafe room.deallocate() }
-        switch unsafe JSONMergePatch.apply(patch.bytes, to: record.value.bytes, into: room) {
+        let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value.bytes)
+        return withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { [command] room in
+            merge(patch, into: record, command, room: room)
+        }
+    }
+
+    private mutating func merge(
+        _ patch: RawSpan, into record: Record, _ command: consuming Command,
+        room: UnsafeMutableRawBufferPointer
+    ) -> Outcome {
+        switch unsafe JSONMergePatch.apply(patch, to: record.value.bytes, into: room) {
         case .merged(let count):
             guard count <= store.limits.valueBytesMax else {
                 return .error(

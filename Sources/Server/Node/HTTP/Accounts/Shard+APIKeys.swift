@@ -42,7 +42,7 @@ extension Shard {
                 "You have reached the limit of 100 API keys: delete one")
         }
         let nowMs = UInt64(turn.wallMs)
-        let secret = unsafe APIKey.make(random: Randomness.bytes(APIKey.randomBytes).span.bytes)
+        let secret = unsafe APIKey.make(random: Randomness.bytes(APIKey.randomBytes).bytes)
         let id = Randomness.identifier()
         let key = StoredKey(
             id: principal.user == .admin && settings.isLocalMode ? id.forLocalAdmin : id,

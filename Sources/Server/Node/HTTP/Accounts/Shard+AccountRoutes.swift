@@ -25,7 +25,7 @@ extension Shard {
         let secret: UnsafeRawBufferPointer
         do throws(RequestRefusal) {
             unsafe (name, secret) = try AccountBody.login(
-                request, http.scratch, HTTPState.scratchBytes)
+                request, http.scratchMemory, HTTPState.scratchBytes)
         } catch {
             return replyError(line, shape, error.status, error.sentence)
         }
@@ -37,7 +37,7 @@ extension Shard {
         let isNear = address.isLoopback && !request.isForwarded
         let ticket = awaitAnswer(line, shape)
         // From here on the login has its own copy of the secret.
-        defer { unsafe explicit_bzero(http.scratch + name.count, secret.count) }
+        defer { unsafe explicit_bzero(http.scratchMemory + name.count, secret.count) }
         if unsafe !sendLogin(
             name.bytes, secret.bytes, from: address, ticket: ticket, onlyKnown: !mayCreate,
             isLocal: isNear)
@@ -133,8 +133,8 @@ extension Shard {
         guard let principal = person(line, request, shape) else { return }
         var everywhere = false
         // Clients that always send JSON send an empty object.
-        if unsafe request.body.count > 0, unsafe !request.body.bytes.equals("{}") {
-            switch unsafe AccountBody.flag("all", in: request.body.bytes) {
+        if unsafe request.bodySpan.count > 0, unsafe !request.bodySpan.equals("{}") {
+            switch unsafe AccountBody.flag("all", in: request.bodySpan) {
             case .some(let value): everywhere = value
             case .none:
                 return replyError(
@@ -158,9 +158,9 @@ extension Shard {
     ) {
         guard let principal = person(line, request, shape) else { return }
         let room = unsafe UnsafeMutableRawBufferPointer(
-            start: http.scratch, count: HTTPState.scratchBytes)
-        defer { unsafe wipe(http.scratch, HTTPState.scratchBytes) }
-        guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.body.bytes, room)
+            start: http.scratchMemory, count: HTTPState.scratchBytes)
+        defer { unsafe wipe(http.scratchMemory, HTTPState.scratchBytes) }
+        guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.bodySpan, room)
         else {
             return replyError(
                 line, shape, .badRequest,
@@ -183,7 +183,7 @@ extension Shard {
     ) {
         if isLoading { return replyLoading(line, shape) }
         var form = asked
-        let all = unsafe request.bytes.bytes
+        let all = unsafe request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             let period = all.slice(item.value)
@@ -222,7 +222,7 @@ extension Shard {
     ) {
         var place = 0
         var limit = AccountService.usersPerPageMax
-        let all = unsafe request.bytes.bytes
+        let all = unsafe request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             let isLimit = QueryName.isNamed(all.slice(item.name), "limit")
@@ -238,7 +238,7 @@ extension Shard {
     mutating func routeUser(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         var state = Account.State.deleted
         if request.method == .patch {
-            guard let isActive = unsafe AccountBody.flag("is_active", in: request.body.bytes) else {
+            guard let isActive = unsafe AccountBody.flag("is_active", in: request.bodySpan) else {
                 return replyError(
                     line, shape, .badRequest, "The body must look like {\"is_active\":false}")
             }

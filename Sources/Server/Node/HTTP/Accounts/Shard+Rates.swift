@@ -14,10 +14,10 @@ extension Shard {
     ///
     /// The rest of an incomplete body is not read: the connection closes after the reply.
     @inline(never)
-    mutating func refuseOverRate(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int? {
+    mutating func refuseOverRate(_ line: Line, _ raw: RawSpan) -> Int? {
         guard !isLoading, !line.flags.contains(.refused) else { return nil }
-        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        let request = unsafe Request(head: http.head, bytes: raw, body: nothing)
+
+        let request = unsafe http.request(raw)
         guard isCounted(request), let sender = subject(of: request, line) else { return nil }
         let verdict = accounts.rates.buckets.take(sender, nowNs: turn.startNs)
         if verdict.allowed { return nil }
@@ -25,8 +25,8 @@ extension Shard {
         beginNote(line, request)
         defer { endNote(line) }
 
-        var used = unsafe Int(http.head.pointee.headByteCount)
-        switch unsafe http.head.pointee.body {
+        var used = unsafe Int(http.head.headByteCount)
+        switch unsafe http.head.body {
         case .none: break
         case .length(let length) where length <= UInt64(raw.count - used): used += Int(length)
         case .length, .chunked:
@@ -52,10 +52,10 @@ extension Shard {
 
     /// Whether the request whose head was just parsed is for `/v1`.
     @inline(__always)
-    func isOwnPath(_ raw: UnsafeRawBufferPointer) -> Bool {
-        let path = unsafe http.head.pointee.path
+    func isOwnPath(_ raw: RawSpan) -> Bool {
+        let path = unsafe http.head.path
         guard path.end >= path.start + 4 else { return false }
-        return unsafe raw.loadUnaligned(fromByteOffset: Int(path.start), as: UInt32.self)
+        return unsafe raw.integer(at: Int(path.start), as: UInt32.self)
             == UInt32(littleEndian: 0x2F31_762F)
     }
 
@@ -70,9 +70,9 @@ extension Shard {
 
     private mutating func countRefusal(of subject: RateSubject) {
         var user = RecordOwner.anonymous
-        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+
         if case .user(let id) = subject,
-            let number = unsafe store.owners.number(adding: id, name: nameless.bytes)
+            let number = unsafe store.owners.number(adding: id, name: RawSpan())
         {
             user = RecordOwner(rawValue: number)
         }

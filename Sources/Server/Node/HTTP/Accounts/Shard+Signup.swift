@@ -19,15 +19,15 @@ extension Shard {
             replyLoading(line, shape)
             return nil
         }
-        if let type = unsafe request.field(.contentType), unsafe !Request.isJSON(type.bytes) {
+        if let type = unsafe request.value(of: .contentType), unsafe !Request.isJSON(type) {
             replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
             return nil
         }
-        guard unsafe request.body.count <= bytesMax else {
+        guard unsafe request.bodySpan.count <= bytesMax else {
             replyError(line, shape, .contentTooLarge, "The request body is too large")
             return nil
         }
-        return unsafe Array(request.body)
+        return unsafe Array(request.bodySpan)
     }
 
     mutating func routeSignup(
@@ -83,14 +83,10 @@ extension Shard {
             }
         }
         let ticket = awaitAnswer(line, shape)
-        let isAsked = unsafe name.withUnsafeBytes { name in
-            unsafe password.withUnsafeBytes { password in
-                unsafe sendLogin(
-                    name.bytes, password.bytes, from: address, ticket: ticket,
-                    onlyKnown: form == .session,
-                    isLocal: isNear, email: asked.email, form: form)
-            }
-        }
+        let isAsked = unsafe sendLogin(
+            name.bytes, password.bytes, from: address, ticket: ticket,
+            onlyKnown: form == .session,
+            isLocal: isNear, email: asked.email, form: form)
         if !isAsked { deliverBusy(ticket) }
     }
 
@@ -106,7 +102,7 @@ extension Shard {
                 line, shape, .badRequest, "The body needs one field, refresh_token, a string")
         }
         let verdict = unsafe accounts.authenticator.refreshClaims(
-            token.span.bytes, nowS: turn.wallMs / 1000)
+            token.bytes, nowS: turn.wallMs / 1000)
         guard case .valid(let claims) = verdict, claims.subject != .admin || settings.hasAdmin
         else {
             return replyError(

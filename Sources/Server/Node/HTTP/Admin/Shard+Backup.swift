@@ -79,7 +79,7 @@ extension Shard {
                 beginBackupReply(line, owedHead, bytes: totalBytes, lost: backup.lostFiles)
                 snapshots.backups[line.number]?.owedHead = nil
             }
-            guard unsafe bytes.withUnsafeBytes({ unsafe append(line, $0.bytes, isNeeded: true) })
+            guard unsafe append(line, bytes.bytes, isNeeded: true)
             else {
                 return close(line)
             }
@@ -99,7 +99,7 @@ extension Shard {
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
         if lost > 0 {
             let count = Array("\(lost)".utf8)
-            unsafe HTTPReplyHead.field("Lost-Files", count.span.bytes, into: &writer)
+            unsafe HTTPReplyHead.field("Lost-Files", count.bytes, into: &writer)
         }
         if let bytes { HTTPReplyHead.framing(.length(UInt64(bytes)), into: &writer) }
         HTTPReplyHead.finish(into: &writer)
@@ -128,8 +128,8 @@ extension Shard {
         if let refusal = clusterRefusal {
             return replyError(line, shape, .serviceUnavailable, refusal)
         }
-        guard unsafe !request.body.isEmpty else { return admitRestore(line, shape) }
-        var read = unsafe Unpacker(Array(request.body))
+        guard unsafe !request.bodySpan.isEmpty else { return admitRestore(line, shape) }
+        var read = unsafe Unpacker(Array(request.bodySpan))
         guard let job = RestoreJob.take(&read, on: &self) else {
             return replyError(
                 line, shape, .badRequest,
@@ -222,10 +222,7 @@ extension Shard {
                         line, shape, .serviceUnavailable,
                         "The snapshot failed: the node's log says why")
                 }
-                unsafe body.withUnsafeBytes { bytes in
-                    unsafe shard.reply(
-                        line, shape, .ok, contentType: "application/json", bytes)
-                }
+                shard.reply(line, shape, .ok, contentType: "application/json", body.bytes)
             }
         }
     }

@@ -35,7 +35,7 @@ extension Shard {
             let history = nodeState.history.withLock { $0 }
             return replyText(line, shape, "application/json", history.json)
         }
-        let form = unsafe MetricsForm(accept: request.field(.accept).map { unsafe Array($0) })
+        let form = unsafe MetricsForm(accept: request.copiedValue(of: .accept))
         var snapshot = snapshot()
         snapshot.problems = currentProblems
         let text =
@@ -69,7 +69,7 @@ extension Shard {
     }
 
     private func asks(_ request: borrowing Request, for name: StaticString) -> Bool {
-        let all = unsafe request.bytes.bytes
+        let all = unsafe request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             if all.slice(item.name).equals(name) { return all.slice(item.value).equals("1") }
@@ -99,7 +99,7 @@ extension Shard {
     mutating func routeConnections(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        let scratch = http.scratch
         guard request.method == .delete else {
             let all = request.parameter("all", scratch: scratch) ?? "0"
             guard all == "0" || all == "1" else {
@@ -118,7 +118,7 @@ extension Shard {
         guard Percent.decode(name, as: .path, into: &writer) != nil else {
             return replyError(line, shape, .badRequest, .badEscape)
         }
-        let address = unsafe String(decoding: writer.written, as: UTF8.self)
+        let address = unsafe String(decoding: writer.bytes())
         guard let node = request.parameter("node", scratch: scratch), node != ownAddress else {
             let ticket = awaitAnswer(line, shape)
             return answer(.close(address)) { $0.replyClosed($1, ticket: ticket) }
@@ -146,7 +146,7 @@ extension Shard {
     /// `GET /admin/activity`
     @inline(never)
     mutating func routeActivity(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        let scratch = http.scratch
         guard let limit = Int(request.parameter("limit", scratch: scratch) ?? "100"),
             (1...1000).contains(limit)
         else { return replyError(line, shape, .badRequest, "limit must be 1 to 1000") }
@@ -186,7 +186,7 @@ extension Shard {
     mutating func routeJoin(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         // Limit the size: anybody may send this request, and it is queued before it is
         // authenticated.
-        guard unsafe request.body.count <= 8 * 1024 else {
+        guard unsafe request.bodySpan.count <= 8 * 1024 else {
             return replyError(line, shape, .contentTooLarge, "A join request must be at most 8 KiB")
         }
         guard !isLoading else { return replyLoading(line, shape) }
@@ -196,7 +196,7 @@ extension Shard {
                 "This node runs alone: nobody can join it without CLUSTER_SECRET in its environment"
             )
         }
-        let body = unsafe Array(request.body)
+        let body = unsafe Array(request.bodySpan)
         let ticket = awaitAnswer(line, shape)
         var call = JoinCall(shard: number, ticket: ticket)
         call.host = SocketAddress.local(of: transport.fd(of: line)).map(ClusterBootstrap.host) ?? ""

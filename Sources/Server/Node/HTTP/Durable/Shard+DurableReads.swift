@@ -88,7 +88,7 @@ extension Shard {
             let total = count + (isChunked ? String(count, radix: 16).utf8.count + 4 : 0)
             body = SharedBytes.make(total, countedIn: clientMemory, for: replyMemory.payer) {
                 [batch] in
-                guard isEvents else { return unsafe $0.write(batch.bytes.span.bytes) }
+                guard isEvents else { return unsafe $0.write(batch.bytes.bytes) }
                 if isChunked { HTTPChunkWriter.head(count, into: &$0) }
                 batch.writeEvents(cursor: cursor, into: &$0)
                 if isChunked { HTTPChunkWriter.tail(into: &$0) }
@@ -154,8 +154,7 @@ extension Shard {
             let fields = unsafe EntryFields(RawSpan(unsafeBuffer: entry.bytes))
             count = fields.jsonCount
             guard count <= most else { break }
-            unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
-                var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
+            ByteWriter.withScratch(capacity: count) { writer in
                 fields.writeJSON(into: &writer)
                 batch.add(writer.bytes())
             }
@@ -240,7 +239,7 @@ extension Shard {
         if isOpen { return startStream(line, listener) }
         guard isChunked else { return _ = line.flags.insert(.closeAfterReply) }
         let last = Array("0\r\n\r\n".utf8)
-        if unsafe !last.withUnsafeBytes({ unsafe append(line, $0.bytes) }) { close(line) }
+        if unsafe !append(line, last.bytes) { close(line) }
     }
 
     /// The next events of a reader. If it can't go on, its reply ends, and its next request is told why.

@@ -58,7 +58,7 @@ extension Shard {
     /// `run` checks access itself. `bytes` become its `work.value`. If the client has left, the call ends.
     mutating func step<Value>(
         _ call: DurableCall, at name: LogName, writes: Bool,
-        bytes: UnsafeRawBufferPointer = unsafe UnsafeRawBufferPointer(start: nil, count: 0),
+        bytes: RawSpan = RawSpan(),
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
     ) {
@@ -124,7 +124,7 @@ extension Shard {
     /// A step whose failure is the call's reply.
     mutating func step<Value>(
         _ call: DurableCall, at name: LogName, writes: Bool,
-        bytes: UnsafeRawBufferPointer = unsafe UnsafeRawBufferPointer(start: nil, count: 0),
+        bytes: RawSpan = RawSpan(),
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         next: @escaping (inout Shard, Value) -> Void
     ) {
@@ -139,7 +139,7 @@ extension Shard {
     }
 
     mutating func table(named name: LogName) -> TableNumber? {
-        unsafe name.table.withUnsafeBytes { unsafe store.table($0.bytes, adding: false) }
+        unsafe store.table(name.table.bytes, adding: false)
     }
 
     // MARK: On the log's shard
@@ -241,8 +241,8 @@ extension Shard {
         // `Location` can be longer than the room of a head.
         var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
         let long = body.flatMap { hasBody && $0.count > ReplyMemory.inlineBytesMax ? $0 : nil }
-        if let body, hasBody, long == nil { unsafe rest += body.bytes }
-        let isSent = unsafe rest.withUnsafeBytes { unsafe append(line, $0.bytes) }
+        if let body, hasBody, long == nil { unsafe rest.append(bytes: body.span) }
+        let isSent = unsafe append(line, rest.bytes)
         if !isSent || long.map({ append(line, LongPart($0)) }) == false { close(line) }
     }
 }

@@ -24,13 +24,13 @@ extension Shard {
         guard store.mapView != nil, isForeign(call.name) || awaitsOwnWrites(call.name) else {
             return carryOut(call, request)
         }
-        unsafe passLog(call, line, body: request.body)
+        unsafe passLog(call, line, body: request.bodySpan)
     }
 
     mutating func carryOut(_ call: DurableCall, _ request: borrowing Request) {
         switch request.method {
         case .put: create(call)
-        case .post: unsafe append(call, request.body)
+        case .post: unsafe append(call, request.bodySpan)
         case .delete: delete(call)
         default:
             let isKnown = table(named: call.name) != nil
@@ -49,11 +49,9 @@ extension Shard {
 
     private mutating func logCredential(_ line: Line, _ request: borrowing Request) -> Credential {
         let writes = request.method != .get && request.method != .head
-        let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        let scratch = http.scratch
         let token = writes ? nil : request.parameter("access_token", scratch: scratch)
-        return unsafe Array((token ?? "").utf8).withUnsafeBytes {
-            unsafe self.credential(line, request, token: token == nil ? nil : $0)
-        }
+        return credential(line, request, accessToken: token.map { Array($0.utf8) })
     }
 
     mutating func admit(
@@ -69,7 +67,7 @@ extension Shard {
             name, try DurableRequest(request, table: name.table), credential, consistency, line,
             writes && store.isInCluster ? shape.union(.withToken) : shape)
         if request.method == .put || request.method == .post {
-            guard let options = unsafe AppendOptions(request.queryItems, request.bytes.bytes) else {
+            guard let options = unsafe AppendOptions(request.queryItems, request.span) else {
                 throw .bad(.badRetention)
             }
             call.retention = options
@@ -77,19 +75,18 @@ extension Shard {
         // In a cluster another node may know the table, and only the leader can tell about the log.
         if makesTable, request.method == .put || (writes && store.isInCluster) {
             let asker = credential.asker(atMs: turn.wallMs)
-            let refusal = unsafe name.table.withUnsafeBytes { table in
-                unsafe store.table(table.bytes, for: asker, writes: true) == nil
-                    ? DurableReply(store.tableRefusal(table, asker)) : nil
-            }
+            let refusal =
+                store.table(name.table.bytes, for: asker, writes: true) == nil
+                ? DurableReply(store.tableRefusal(name.table.bytes, asker)) : nil
             if let refusal { throw refusal }
         }
         if store.mapView != nil { call.head = unsafe Array(request.headBytes) }
         if request.method == .put {
             call.location = request.url(isSecure: transport.isSecure(line))
             call.body = unsafe SharedBytes.make(
-                request.body.count, countedIn: clientMemory, for: replyMemory.payer
+                request.bodySpan.count, countedIn: clientMemory, for: replyMemory.payer
             ) {
-                unsafe $0.write(request.body)
+                unsafe $0.write(request.bodySpan)
             }
             guard call.body != nil else { throw .later(ErrorText(Outcome.tooMuchHeld)) }
         }
@@ -111,7 +108,7 @@ extension Shard {
 
     mutating func create(_ call: DurableCall, mayRelease: Bool = true) {
         guard let body = call.body else { return }
-        unsafe step(call, at: call.name, writes: true, bytes: body.bytes) {
+        unsafe step(call, at: call.name, writes: true, bytes: body.span) {
             (shard, work, key) throws(DurableReply) in
             try shard.create(call, work, key)
         } next: { (shard, creation: Creation) in
@@ -187,7 +184,7 @@ extension Shard {
 
     // MARK: POST
 
-    private mutating func append(_ call: DurableCall, _ body: UnsafeRawBufferPointer) {
+    private mutating func append(_ call: DurableCall, _ body: RawSpan) {
         // One step keeps its order among the connection's requests, unless only it is strong.
         call.pausesLine = call.consistency == .strong
         unsafe step(call, at: call.name, writes: true, bytes: body) {

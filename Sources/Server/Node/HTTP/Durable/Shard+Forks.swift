@@ -132,12 +132,12 @@ extension Shard {
         let held = SharedBytes.make(
             copy.slice.count, countedIn: clientMemory, for: replyMemory.payer
         ) {
-            unsafe $0.write(copy.slice.span.bytes)
+            unsafe $0.write(copy.slice.bytes)
         }
         guard let slice = held else {
             return abandonFork(call, copy, .later(ErrorText(Outcome.tooMuchHeld)))
         }
-        unsafe step(call, at: call.name, writes: true, bytes: slice.bytes) {
+        unsafe step(call, at: call.name, writes: true, bytes: slice.span) {
             (shard, work, key) throws(DurableReply) in
             defer { withExtendedLifetime(slice) {} }
             return try shard.writeSlice(call, point, copy, work, key)
@@ -222,8 +222,8 @@ extension Shard {
             configure(&write, call, copy.lifetime)
             let skipped = copy.part.count
             own += copy.part
-            unsafe own += body.bytes
-            places = try unsafe AppendRules.entries(in: body.bytes.bytes, copy.type)
+            unsafe own.append(bytes: body.span)
+            places = try unsafe AppendRules.entries(in: body.span, copy.type)
                 .map { $0.lowerBound + skipped..<$0.upperBound + skipped }
             if skipped > 0 { places.insert(0..<skipped, at: 0) }
         } else {

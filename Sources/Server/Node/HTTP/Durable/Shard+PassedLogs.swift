@@ -57,18 +57,18 @@ extension Shard {
     }
 
     /// What the request whose head was just parsed is about.
-    func pathKind(_ raw: UnsafeRawBufferPointer) -> TablePath.Kind {
-        let range = unsafe http.head.pointee.path
-        let path = unsafe UnsafeRawBufferPointer(rebasing: raw[Int(range.start)..<Int(range.end)])
+    func pathKind(_ raw: RawSpan) -> TablePath.Kind {
+        let range = unsafe http.head.path
+        let path = unsafe raw.slice(range)
         return unsafe TablePath.parse(
-            path.bytes, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+            path.bytes, scratch: http.scratch
         ).kind
     }
 
     // MARK: The first node
 
     /// Takes over the connection, which must have no pending reply, until the reply has ended.
-    mutating func passLog(_ call: DurableCall, _ line: Line, body: UnsafeRawBufferPointer) {
+    mutating func passLog(_ call: DurableCall, _ line: Line, body: RawSpan) {
         let (shape, live) = (call.shape, call.request.live)
         guard live == .no || (!takesNoStreams && mayListen(line, as: call.payer)),
             let passed = unsafe passLog(
@@ -78,7 +78,7 @@ extension Shard {
         passed.take = { [unowned passed] shard, part in
             switch part {
             case .bytes(let bytes):
-                guard unsafe bytes.withUnsafeBytes({ unsafe shard.append(line, $0.bytes) }) else {
+                guard unsafe shard.append(line, bytes.bytes) else {
                     return shard.close(line)
                 }
                 if line.blockCount >= ShardSettings.frameBlocksMax { passed.flow?.isPaused = true }
@@ -258,17 +258,13 @@ extension Shard {
     private mutating func withRequest(
         _ head: [UInt8], body: [UInt8], _ use: (inout Shard, borrowing Request) -> Void
     ) -> Bool {
-        let (parsed, limits) = unsafe (http.head, settings.limits)
-        return unsafe head.withUnsafeBytes { head in
-            guard
-                case .head = unsafe HTTPRequestParser.parse(
-                    head.bytes, limits: limits, into: &parsed.pointee)
-            else { return false }
-            unsafe body.withUnsafeBytes {
-                unsafe use(&self, Request(head: parsed, bytes: head, body: $0))
-            }
-            return true
-        }
+        guard
+            case .head = HTTPRequestParser.parse(
+                head.bytes, limits: settings.limits, into: &http.head)
+        else { return false }
+        let request = http.request(head.bytes, body: body.bytes)
+        withExtendedLifetime((head, body)) { use(&self, request) }
+        return true
     }
 
     private mutating func answer(

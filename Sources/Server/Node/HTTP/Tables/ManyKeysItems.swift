@@ -5,15 +5,11 @@ import Wire
 
 /// The keys and values in the body of a request about many keys. Of items with the same key, only
 /// the last one counts.
-///
-/// It is safe because it owns the copy of the body that it walks, and hands out items as pointers.
-@safe final class ManyKeysItems {
-    /// Valid until `next` returns another item.
-    typealias Item = (key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer)
+final class ManyKeysItems {
+    /// `value` is a range of `body`.
+    typealias Item = (key: [UInt8], value: Range<Int>)
 
-    /// The body, and behind it the room to decode a key.
-    private let memory: UnsafeMutablePointer<UInt8>
-    private let bodyCount: Int
+    let body: [UInt8]
     private let start: ManyBody
     private var walk: ManyBody
     /// The positions of the items that a later item overrides, in ascending order.
@@ -24,46 +20,36 @@ import Wire
     private(set) var isAtEnd = false
 
     init(_ kind: ManyKeysRequest.Kind, copying body: RawSpan) {
-        let room = ManyBody.scratchBytesMin
-        unsafe memory = .allocate(capacity: body.count + room)
-        let copy = unsafe UnsafeMutableRawBufferPointer(start: memory, count: body.count)
-        unsafe copy.copyMemory(from: body.unsafeBuffer)
-        bodyCount = body.count
+        self.body = Array(body)
         start = kind == .read ? .keys(body) : .store(body)
         walk = start
     }
 
-    private var body: RawSpan {
-        @_lifetime(borrow self) get {
-            unsafe RawSpan(unsafeBuffer: .init(start: memory, count: bodyCount))
-        }
-    }
-
-    private var scratch: ByteWriter {
-        @_lifetime(borrow self) get {
-            unsafe ByteWriter(memory + bodyCount, capacity: ManyBody.scratchBytesMin)
-        }
-    }
-
-    deinit { unsafe memory.deallocate() }
-
     /// Reads the whole body once, and finds the repeated keys. Call it before `next`.
-    func check(hashing: KeyHash) -> ManyBody.Refusal? {
-        switch start.check(body, scratch: scratch) {
+    func check(hashing: KeyHash, scratch: ByteWriter) -> ManyBody.Refusal? {
+        let body = body
+        switch start.check(body.bytes, scratch: scratch) {
         case .failure(let refusal): return refusal
         case .success(let count):
             overridden = start.overridden(
-                in: body, count: count, hashing: hashing, scratch: scratch)
+                in: body.bytes, count: count, hashing: hashing, scratch: scratch)
             return nil
         }
     }
 
     func next() -> Item? {
-        if let item = unsafe returned.take() { return unsafe item }
-        while case .item(let key, let value) = walk.next(in: body, scratch: scratch) {
+        if let item = returned.take() { return item }
+        return ByteWriter.withScratch(capacity: ManyBody.scratchBytesMin) { readItem(scratch: $0) }
+    }
+
+    private func readItem(scratch: ByteWriter) -> Item? {
+        let body = body
+        let bytes = body.bytes
+        while case .item(let key, let value) = walk.next(in: bytes, scratch: scratch) {
             defer { position += 1 }
             guard skippedCount < overridden.count, overridden[skippedCount] == position else {
-                return unsafe (key.unsafeBuffer, value.unsafeBuffer)
+                // A list of keys has no values.
+                return (Array(key), bytes.byteOffsets(of: value) ?? 0..<0)
             }
             skippedCount += 1
         }

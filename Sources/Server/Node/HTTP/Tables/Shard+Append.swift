@@ -49,22 +49,22 @@ extension Shard {
         if let refusal = prepareWrite(&work, request) {
             throw RequestRefusal(status: refusal.status, sentence: refusal.sentence)
         }
-        guard var options = unsafe AppendOptions(request.queryItems, request.bytes.bytes) else {
+        guard var options = unsafe AppendOptions(request.queryItems, request.span) else {
             throw .bad(.badRetention)
         }
         unsafe work.ifMatch = unsafe request.field(.ifMatch)
-        if let field = unsafe request.field(.ifNoneMatch) {
+        if let field = unsafe request.value(of: .ifNoneMatch) {
             guard unsafe field.bytes.equals("*") else {
                 throw .bad("An append takes only If-None-Match: *")
             }
             options.isOnlyIfAbsent = true
         }
-        if let field = unsafe request.field(.idempotencyKey) {
+        if let field = unsafe request.value(of: .idempotencyKey) {
             guard (1...255).contains(field.count) else {
                 throw .bad("Idempotency-Key must be 1 to 255 bytes")
             }
             options.idempotencyKey = unsafe store.digest(
-                ofIdempotencyKey: field, for: work.key, by: work.asker.principal)
+                ofIdempotencyKey: field.unsafeBuffer, for: work.key, by: work.asker.principal)
         }
         return options
     }
@@ -75,7 +75,7 @@ extension Shard {
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
         do throws(RequestRefusal) {
-            guard let text = unsafe try LogFrom.text(in: request.queryItems, request.bytes.bytes)
+            guard let text = unsafe try LogFrom.text(in: request.queryItems, request.span)
             else {
                 return nil
             }

@@ -125,7 +125,7 @@ extension Shard {
             let prefix = listing.prefix
             guard
                 let refusal = unsafe shard.refusal(
-                    ofPrefix: prefix.bytes.unsafeBuffer, in: table, to: asker)
+                    ofPrefix: prefix.bytes, in: table, to: asker)
             else {
                 return shard.startListing(line, listing, of: table)
             }
@@ -190,7 +190,7 @@ extension Shard {
         dropListing(line)
         guard hasReplyRoom(line) else { return close(line) }
         guard let question else { return replyError(line, shape, status, sentence) }
-        unsafe sendError(line, id: question.id.bytes.unsafeBuffer, status, sentence)
+        unsafe sendError(line, id: question.id.bytes, status, sentence)
     }
 
     /// Continues as far as the pages and the client's reading allow.
@@ -464,7 +464,7 @@ extension Shard {
         let prefix = listing.prefix
         let path = listing.path
         let last = listing.lastKey
-        var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        var writer = http.scratch
         var query = ListQuery()
         query.prefix = prefix.bytes
         query.limit = listing.limit

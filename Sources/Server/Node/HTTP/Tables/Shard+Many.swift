@@ -67,13 +67,13 @@ extension Shard {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
         if kind == .store, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
-        if let type = unsafe request.field(.contentType), unsafe !Request.isJSON(type.bytes) {
+        if let type = unsafe request.value(of: .contentType), unsafe !Request.isJSON(type) {
             return replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
         }
         guard let consistency = request.consistency else {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
-        switch unsafe TTL.find(in: request.queryItems, request.bytes.bytes) {
+        switch unsafe TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .lasts(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return replyError(line, shape, .badRequest, .badTTL)
@@ -84,23 +84,23 @@ extension Shard {
         let unknownTable = table == nil && kind == .read ? Array(name) : nil
         guard table != nil || unknownTable.map({ isSpread(named: $0) }) == true else {
             return unsafe kind == .store
-                ? replyOutcome(line, shape, store.tableRefusal(name.unsafeBuffer, work.asker))
+                ? replyOutcome(line, shape, store.tableRefusal(name, work.asker))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
         work.table = table ?? 0
         let shape = needsAgreement(work) ? shape.union(.agreed) : shape
         addLocalRights(&work, line, request)
         let held = HeldBytes(countedIn: clientMemory, for: payer(of: line))
-        unsafe replyMemory.dropUnusedTexts(for: request.body.count)
-        guard unsafe held.grow(by: request.body.count) else {
+        unsafe replyMemory.dropUnusedTexts(for: request.bodySpan.count)
+        guard unsafe held.grow(by: request.bodySpan.count) else {
             replyMemory.callForRoom()
             return replyError(
                 line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
-        let items = unsafe ManyKeysItems(kind, copying: request.body.bytes)
-        if let refusal = items.check(hashing: store.keyspace.hashing) {
+        let items = unsafe ManyKeysItems(kind, copying: request.bodySpan)
+        if let refusal = items.check(hashing: store.keyspace.hashing, scratch: http.scratch) {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
-            return unsafe replyError(line, shape, status, refusal.sentence(in: request.body.bytes))
+            return unsafe replyError(line, shape, status, refusal.sentence(in: request.bodySpan))
         }
         let hasToken = store.isInCluster && kind == .store
         let ticket = awaitAnswer(line, hasToken ? shape.union(.withToken) : shape, pauses: true)
@@ -118,7 +118,7 @@ extension Shard {
                 request.window.count < ManyKeysRequest.windowMax
             {
                 guard let item = unsafe request.items.next() else { break }
-                guard unsafe ask(request, key: item.key.bytes, value: item.value.bytes) else {
+                guard ask(request, for: item) else {
                     unsafe request.items.putBack(item)
                     if request.inFlight == 0 {
                         mail.postponed.append { $0.continueManyKeys(request) }
@@ -149,6 +149,14 @@ extension Shard {
     }
 
     /// False: the key's shard can't take the request now.
+    private mutating func ask(_ request: ManyKeysRequest, for item: ManyKeysItems.Item) -> Bool {
+        let key = item.key
+        let body = request.items.body
+        // The work refers to both.
+        defer { extendLifetime((key, body)) }
+        return ask(request, key: key.bytes, value: body.bytes.extracting(item.value))
+    }
+
     private mutating func ask(
         _ request: ManyKeysRequest,
         key: RawSpan, value: RawSpan
@@ -202,7 +210,7 @@ extension Shard {
                 request.position, outcome.position)
             let count = outcome.bodyCount(store.owners)
             if work.kind == .get, let long = sharedText(outcome, count: count) {
-                unsafe partReplied(request, slot, outcome.status, nil, long.bytes.bytes, long)
+                unsafe partReplied(request, slot, outcome.status, nil, long.span, long)
                 return true
             }
             let body = outcome.copyBody(store.owners, count: count)

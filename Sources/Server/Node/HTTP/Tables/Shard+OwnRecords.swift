@@ -61,7 +61,7 @@ extension Shard {
         work.needsSync = consistency == .strong
         if work.kind == .get {
             // The only parameter is `local`. A replica answers from its own copy.
-            let all = unsafe request.bytes.bytes
+            let all = unsafe request.span
             var items = request.queryItems
             while let item = items.next(in: all) {
                 if !all.slice(item.value).equals("1") { return (.badRequest, "local must be 1") }
@@ -69,7 +69,7 @@ extension Shard {
             }
         }
         guard work.kind == .put else { return nil }
-        switch unsafe TTL.find(in: request.queryItems, request.bytes.bytes) {
+        switch unsafe TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .lasts(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return (.badRequest, .badTTL)
@@ -79,7 +79,7 @@ extension Shard {
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
-        if let type = unsafe request.field(.contentType) {
+        if let type = unsafe request.value(of: .contentType) {
             guard let number = unsafe store.contentTypes.number(of: type.bytes, for: work.asker)
             else {
                 return (

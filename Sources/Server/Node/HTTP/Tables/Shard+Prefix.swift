@@ -32,11 +32,11 @@ extension Shard {
         // The query is decoded into the memory that has the table's name.
         let table = store.table(path.table, adding: false)
         let name =
-            unsafe table == nil && mayBeElsewhere(path.table.unsafeBuffer) ? Array(path.table) : nil
+            unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         let query: ListQuery
         switch unsafe ListQuery.parse(
             request.queryItems, request.span,
-            scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+            scratch: http.scratch)
         {
         case .malformed(let sentence):
             return replyError(line, shape, .badRequest, ErrorText(sentence))
@@ -44,7 +44,7 @@ extension Shard {
         }
         if let table,
             let (status, why) = unsafe refusal(
-                ofPrefix: query.prefix.unsafeBuffer, in: table, to: asker, deletes: deletes)
+                ofPrefix: query.prefix, in: table, to: asker, deletes: deletes)
         {
             let topic = store.text(in: table, key: Array(query.prefix), isKey: false)
             return replyError(
@@ -73,7 +73,7 @@ extension Shard {
             shard.replyTally(PrefixTally(result), as: deletes ? "deleted" : "count", ticket: ticket)
         }
         let prefix = Array(query.prefix)
-        let hasToken = unsafe request.field(.xNeedletailToken) != nil
+        let hasToken = unsafe request.value(of: .xNeedletailToken) != nil
         let freshness = freshness(of: table, deletes ? .eventual : consistency, hasToken: hasToken)
         let run = { (shard: inout Shard, table: TableNumber) in
             let walk = PrefixWalk(table, prefix: prefix)
@@ -92,9 +92,8 @@ extension Shard {
             guard case .success(let table?) = result else {
                 return finish(&shard, result.map { _ in PrefixTally(count: 0) })
             }
-            let refusal = unsafe prefix.withUnsafeBytes {
-                unsafe shard.refusal(ofPrefix: $0, in: table, to: asker, deletes: deletes)
-            }
+            let refusal = unsafe shard.refusal(
+                ofPrefix: prefix.bytes, in: table, to: asker, deletes: deletes)
             guard let (status, why) = refusal else { return run(&shard, table) }
             finish(&shard, .success(PrefixTally(.error(status, why))))
         }

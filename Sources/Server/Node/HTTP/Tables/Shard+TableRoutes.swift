@@ -16,7 +16,7 @@ extension Shard {
     ) {
         let table = store.table(path.table, adding: false)
         let name =
-            unsafe table == nil && mayBeElsewhere(path.table.unsafeBuffer) ? Array(path.table) : nil
+            unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         listTable(line, request, shape, table, withRecords: withRecords, name: name)
     }
 
@@ -34,7 +34,7 @@ extension Shard {
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
         switch unsafe ListQuery.parse(
             request.queryItems, request.span,
-            scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+            scratch: http.scratch)
         {
         case .malformed(let sentence):
             if isOwn { countUse(by: asker, isServed: false) }
@@ -50,9 +50,9 @@ extension Shard {
             }
             if isOwn { countUse(by: asker, isServed: true) }
             unsafe beginListing(
-                line, shape, table, path: Array(request.rawPath), withRecords: withRecords,
+                line, shape, table, path: Array(request.path), withRecords: withRecords,
                 credential, query, exists: isOwn, consistency: consistency,
-                hasToken: request.field(.xNeedletailToken) != nil, name: name)
+                hasToken: request.value(of: .xNeedletailToken) != nil, name: name)
         }
     }
 
@@ -62,15 +62,15 @@ extension Shard {
     ) {
         guard request.method == .put else {
             guard let table = store.table(path.table, adding: false) else {
-                return unsafe mayBeElsewhere(path.table.unsafeBuffer)
+                return unsafe mayBeElsewhere(path.table)
                     ? replySettings(line, shape, ofUnknown: Array(path.table))
                     : replyError(line, shape, .notFound, .noSuchTable)
             }
             return replySettings(line, shape, table)
         }
-        switch unsafe TableSettingsBody.parse(request.body.bytes) {
+        switch unsafe TableSettingsBody.parse(request.bodySpan) {
         case .refused(let refusal):
-            replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body.bytes))
+            replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.bodySpan))
         case .settings(var settings):
             guard let table = store.table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
@@ -111,7 +111,7 @@ extension Shard {
 
     /// Why an asker may not read, or delete, the keys with a prefix.
     mutating func refusal(
-        ofPrefix prefix: UnsafeRawBufferPointer, in table: TableNumber, to asker: Asker,
+        ofPrefix prefix: RawSpan, in table: TableNumber, to asker: Asker,
         deletes: Bool = false
     ) -> (status: HTTPStatus, sentence: StaticString)? {
         let access = deletes ? store.writing(table, asker) : store.reading(table, asker)
@@ -143,7 +143,7 @@ extension Shard {
     mutating func replySettings(
         _ line: Line, _ shape: ReplyShape, _ table: TableNumber
     ) {
-        var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        var writer = http.scratch
         let name = unsafe store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
         unsafe TableSettingsBody.write(
             name.bytes,
@@ -151,7 +151,7 @@ extension Shard {
             consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
             logs: store.logsRule(of: table),
             into: &writer)
-        unsafe replyJSON(line, shape, UnsafeRawBufferPointer(writer.written))
+        unsafe replyJSON(line, shape, writer.bytes())
     }
 
     /// Stores the settings that an admin has sent for a table. They take effect, and the admin gets
@@ -189,14 +189,7 @@ extension Shard {
     ) {
         var info = store.tables[table]
         settings.apply(to: &info, inherited: store.tables.inherited)
-        var room = InlineArray<128, UInt8>(repeating: 0)
-        var span = room.mutableSpan
-        let value = unsafe span.withUnsafeMutableBufferPointer { place in
-            var writer = unsafe ByteWriter(
-                place.baseAddress.unsafelyUnwrapped, capacity: place.count)
-            TableSettingsBody.writeStored(info, into: &writer)
-            return unsafe Array(writer.written)
-        }
+        let value = [UInt8](capacity: 128) { TableSettingsBody.writeStored(info, into: &$0) }
         let name = unsafe store.tables.name(table).map { unsafe Array($0) } ?? []
         pinLease()
         store(name, value, in: ReservedTable.settings) { shard, answer in

@@ -46,7 +46,7 @@ extension Shard {
                 path.table, for: work.asker, writes: work.kind == .put)
         else {
             if work.kind != .put,
-                unsafe pass(work, inUnknown: path.table.unsafeBuffer, line, request, shape)
+                unsafe pass(work, inUnknown: path.table, line, request, shape)
             {
                 return
             }
@@ -87,7 +87,7 @@ extension Shard {
     /// is not spread.
     @inline(never)
     private mutating func pass(
-        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ line: Line,
+        _ work: TableWork, inUnknown table: RawSpan, _ line: Line,
         _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
         guard store.mapView != nil, case let name = unsafe Array(table), isSpread(named: name)
@@ -132,12 +132,12 @@ extension Shard {
     mutating func prepareWrite(
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
-        if let type = unsafe request.field(.contentType),
-            unsafe !Request.isJSON(type.bytes, orPatch: work.kind == .patch)
+        if let type = unsafe request.value(of: .contentType),
+            unsafe !Request.isJSON(type, orPatch: work.kind == .patch)
         {
             return (.unsupportedMediaType, .notSentAsJSON)
         }
-        switch unsafe TTL.find(in: request.queryItems, request.bytes.bytes) {
+        switch unsafe TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .lasts(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return (.badRequest, .badTTL)
@@ -145,12 +145,12 @@ extension Shard {
         if work.kind == .patch {
             unsafe work.value = unsafe request.body
         } else {
-            switch unsafe BodyMember.value.find(in: request.body.bytes) {
+            switch unsafe BodyMember.value.find(in: request.bodySpan) {
             case .found(let place):
-                unsafe work.value = unsafe UnsafeRawBufferPointer(rebasing: request.body[place])
+                unsafe work.value = request.bodySpan.extracting(place).unsafeBuffer
             case .refused(let fault):
                 return unsafe (
-                    .badRequest, BodyMember.value.sentence(fault, in: request.body.bytes)
+                    .badRequest, BodyMember.value.sentence(fault, in: request.bodySpan)
                 )
             }
         }
@@ -234,7 +234,7 @@ extension Shard {
         let writer = unsafe beginAnswer(line, shape, status, tag: nil, extras, count: bytes.count)
         commit(line, writer)
         if shape.contains(.headOnly) { return }
-        if unsafe !bytes.withUnsafeBytes({ unsafe append(line, $0.bytes) }) { close(line) }
+        if unsafe !append(line, bytes.bytes) { close(line) }
     }
 
     /// Writes a reply whose text was put together here.
