@@ -241,8 +241,8 @@ extension Shard {
     mutating func routeSubscribers(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
-        var work = unsafe TableWork(kind: .listeners, table: 0, hash: 0, key: path.key.unsafeBuffer)
-        _ = identify(request, &work)
+        var work = unsafe TableWork(kind: .listeners, key: path.key.unsafeBuffer)
+        work.asker = identify(request) ?? .nobody
         guard
             let table = store.registry.number(
                 listenedTo: path.table, updating: &store.tables)
@@ -250,15 +250,10 @@ extension Shard {
             if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
             return replyOutcome(line, shape, Outcome(status: .ok, body: .count(0)))
         }
-        work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
-        addLocalRights(&work, line, request)
+        address(&work, to: table, line, request)
         if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
-        switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
-        case .done(let outcome): replyOutcome(line, shape, outcome)
-        case .pending: break
-        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
-        }
+        let submitted = submit(work, ticket: { $0.awaitAnswer(line, shape) })
+        replyUnlessPending(line, shape, submitted)
     }
 
     /// Asks the other nodes first. The key's shard then checks the client's rights and adds its own count.
@@ -290,12 +285,9 @@ extension Shard {
             return .pending
         }
         guard let table else { return .done(countWithoutTable(others, for: asker)) }
-        return unsafe key.withUnsafeBytes { key in
-            let work = unsafe TableWork(
-                kind: .listeners, asker: asker, table: table,
-                hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
-            return work.with(subscribersCounted: others) {
-                submit($0, mayPass: false, ticket: { _ in ticket })
+        return withWork(.listeners, as: asker, in: table, key: key) { shard, work in
+            work.with(subscribersCounted: others) {
+                shard.submit($0, mayPass: false, ticket: { _ in ticket })
             }
         }
     }
@@ -314,7 +306,7 @@ extension Shard {
             shard.run(on: first) { shard in
                 unsafe name.key.withUnsafeBytes { key in
                     let work = unsafe TableWork(
-                        kind: .listeners, form: .total, asker: asker, table: 0, hash: 0, key: key)
+                        kind: .listeners, form: .total, asker: asker, key: key)
                     work.with(subscribersCounted: others + (own ?? 0)) {
                         shard.pass($0, inUnknown: name.table, ticket: ticket)
                     }

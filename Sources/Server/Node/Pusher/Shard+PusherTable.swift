@@ -23,14 +23,9 @@ extension Shard {
         then: @escaping (inout Shard, WorkAnswer?) -> Void
     ) {
         guard let table = pusherTable() else { return then(&self, nil) }
-        unsafe key.bytes.withUnsafeBytes { key in
-            unsafe value.withUnsafeBytes { value in
-                let work = unsafe TableWork(
-                    kind: kind, asker: asker, table: table,
-                    hash: store.keyspace.hashing.hash(table, key.bytes), ttlMs: ttlMs, key: key,
-                    value: value)
-                _ = submit(work, then: then)
-            }
+        withWork(kind, as: asker, in: table, key: key.bytes, value: value.bytes) { shard, work in
+            work.ttlMs = ttlMs
+            _ = shard.submit(work, then: then)
         }
     }
 }

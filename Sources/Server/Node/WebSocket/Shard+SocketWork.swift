@@ -117,7 +117,7 @@ extension Shard {
                 ErrorText(Self.unexplainedMemory))
         }
         var work = unsafe TableWork(
-            kind: .get, asker: asker, table: 0, hash: 0, key: request.key.unsafeBuffer)
+            kind: .get, asker: asker, key: request.key.unsafeBuffer)
         switch request.operation {
         case .ping: return unsafe sendSocketAnswer(line, request.id, .ok)
         case .auth: return renew(line, session, request)
@@ -159,8 +159,7 @@ extension Shard {
                 line, request.id,
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
         }
-        work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
+        work.address(to: table, store.keyspace.hashing)
 
         let id = request.id
         // A message is checked like a put, but the cluster has nothing to agree on.

@@ -11,7 +11,10 @@ import Wire
 /// An outcome may contain a record, which is in the arena and valid only until the keyspace
 /// changes. So an outcome is written, to a reply or into a message, before anything else is carried
 /// out.
+///
+/// It is safe because each member that reads the borrowed body is `@unsafe`.
 @safe struct Outcome {
+    /// It is safe because it only keeps pointers and records, and reads through none of them.
     @safe enum Body {
         case none
         case record(Record)
@@ -82,7 +85,7 @@ import Wire
             status: .serviceUnavailable, body: block == .moved ? .moved : .error(block.sentence))
     }
 
-    var error: ErrorText? {
+    @unsafe var error: ErrorText? {
         switch body {
         case .error(let sentence): ErrorText(sentence)
         case .sentence(let sentence): unsafe ErrorText(copying: sentence.bytes)
@@ -114,7 +117,7 @@ import Wire
         )
     }
 
-    func bodyCount(_ owners: OwnerNumbers) -> Int {
+    @unsafe func bodyCount(_ owners: OwnerNumbers) -> Int {
         switch body {
         case .none, .later: 0
         case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
@@ -145,11 +148,11 @@ import Wire
     }
 
     /// `count` is the result of `bodyCount`.
-    func copyBody(_ owners: OwnerNumbers, count: Int) -> [UInt8] {
+    @unsafe func copyBody(_ owners: OwnerNumbers, count: Int) -> [UInt8] {
         Array(capacity: count) { writeBody(owners, into: &$0) }
     }
 
-    func writeBody(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
+    @unsafe func writeBody(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
         switch body {
         case .none, .later: break
         case .withoutValue(let record):
@@ -194,6 +197,8 @@ import Wire
 
 /// `{"success":true,"key":k,"primary_node":"http://host:port","replicas":0}`. Valid until the next
 /// `TableWork` runs.
+///
+/// It is safe because each member that reads through its pointers is `@unsafe`.
 @safe struct StoredText {
     let key: UnsafeRawBufferPointer
     /// The address, quoted.
@@ -204,12 +209,12 @@ import Wire
     // No other node has acknowledged an eventual write when it is answered.
     private static let ending: StaticString = ",\"replicas\":0}"
 
-    var byteCount: Int {
+    @unsafe var byteCount: Int {
         unsafe Self.opening.utf8CodeUnitCount + LooseText.byteCount(key.bytes)
             + Self.middle.utf8CodeUnitCount + node.count + Self.ending.utf8CodeUnitCount
     }
 
-    func write(into writer: inout ByteWriter) {
+    @unsafe func write(into writer: inout ByteWriter) {
         writer.write(Self.opening)
         unsafe LooseText.write(key.bytes, into: &writer)
         writer.write(Self.middle)
@@ -218,7 +223,7 @@ import Wire
     }
 
     /// The same for a strong write. `replicas` has one digit, so the length is the same.
-    func write(replicas: Int, into writer: inout ByteWriter) {
+    @unsafe func write(replicas: Int, into writer: inout ByteWriter) {
         write(into: &writer)
         let text = unsafe UnsafeMutableRawBufferPointer(
             mutating: UnsafeRawBufferPointer(writer.written))

@@ -37,7 +37,7 @@ extension Shard {
     mutating func mayPatch(_ record: Record, _ work: TableWork) -> Bool {
         guard record.mayBeLongText, !store.hasTooManyParts(record) else { return true }
         if !work.isDraft, replyMemory.hasMadeEnoughText() { return false }
-        let count = unsafe record.valueCount + work.value.count
+        let count = unsafe record.valueCount + work.valueCount
         return store.hasRoom(
             forText: min(count, store.textBytesMax(isCopied: record.kind == .json)))
     }

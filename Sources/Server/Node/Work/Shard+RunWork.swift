@@ -53,8 +53,8 @@ extension Shard {
         }
 
         // The reply contains the record, so there must be memory for it before anything is written.
-        if unsafe work.value.count > ReplyMemory.inlineBytesMax,
-            unsafe !clientMemory.admitsReply(to: work.value.count, for: Payer(work.asker))
+        if unsafe work.valueCount > ReplyMemory.inlineBytesMax,
+            unsafe !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.asker))
         {
             replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)

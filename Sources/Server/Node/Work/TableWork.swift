@@ -8,6 +8,9 @@ import Storage
 ///
 /// The bytes belong to the caller and are valid during the call. For another shard, they are copied
 /// into the message. If they are many, they get memory of their own that the message carries.
+///
+/// It is safe because it hands out its bytes only as pointers, and each member that reads through
+/// them is `@unsafe`.
 @safe struct TableWork {
     /// The numbers of kinds and forms travel between nodes.
     enum Kind: UInt8 {
@@ -45,6 +48,8 @@ import Storage
 
     /// What only some work needs. No work needs two of these, so they share one field, which keeps
     /// the work and its message small. Only code that copies work uses the bytes.
+    ///
+    /// It is safe because it only keeps a pointer, and each use of that is marked.
     @safe struct Argument {
         enum Kind: UInt8 { case none, ifNoneMatch, from, appendOptions, logStep, subscribers }
 
@@ -66,21 +71,24 @@ import Storage
     /// The reply gives the length of its body, but no body.
     var isHead = false
     var asker = Asker.nobody
-    var table: TableNumber
-    var hash: UInt64
+    /// A route checks its request before it may create a table. It then sets both with `address`.
+    var table: TableNumber = 0
+    var hash: UInt64 = 0
     /// 0: the record does not expire.
     var ttlMs: Int64 = 0
-    var key: UnsafeRawBufferPointer
+    var key = UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
     var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The header field as it was sent; nil if it is absent.
     var ifMatch: UnsafeRawBufferPointer? = nil
     var argument = Argument()
 
+    var valueCount: Int { value.count }
+
     /// Whether the work may need more memory.
     var grows: Bool {
         unsafe kind == .put || kind == .patch || kind == .append
-            || (kind == .logStep && !value.isEmpty)
+            || (kind == .logStep && valueCount > 0)
     }
 
     /// Whether it writes a log, whatever the key holds now.
@@ -90,6 +98,32 @@ import Storage
     var readsFirst: Bool {
         unsafe kind == .patch || kind == .append || kind == .logStep
             || (kind != .get && (ifMatch != nil || ifNoneMatch != nil))
+    }
+}
+
+extension TableWork {
+    /// Sets the table, and the hash that depends on it.
+    @unsafe @inline(always)
+    mutating func address(to table: TableNumber, _ hashing: KeyHash) {
+        self.table = table
+        hash = hashing.hash(table, key.bytes)
+    }
+}
+
+extension Shard {
+    /// Lends complete work on a key to `body`.
+    mutating func withWork<Value>(
+        _ kind: TableWork.Kind, form: TableWork.Form = .record, as asker: Asker,
+        in table: TableNumber,
+        key: [UInt8], value: RawSpan = RawSpan(), _ body: (inout Shard, inout TableWork) -> Value
+    ) -> Value {
+        key.withUnsafeBytes { key in
+            value.withUnsafeBytes { value in
+                var work = TableWork(kind: kind, form: form, asker: asker, key: key, value: value)
+                work.address(to: table, store.keyspace.hashing)
+                return body(&self, &work)
+            }
+        }
     }
 }
 
@@ -107,15 +141,15 @@ extension TableWork {
         set { unsafe set(.from, to: newValue) }
     }
 
-    var appendOptions: AppendOptions { load(.appendOptions) ?? AppendOptions() }
+    @unsafe var appendOptions: AppendOptions { load(.appendOptions) ?? AppendOptions() }
 
-    var logStep: LogStep? {
+    @unsafe var logStep: LogStep? {
         let step: Unmanaged<LogStep>? = unsafe load(.logStep)
         return unsafe step?.takeUnretainedValue()
     }
 
     /// The subscribers that were counted before the work reached the key's shard.
-    var subscribersCounted: Int { load(.subscribers) ?? 0 }
+    @unsafe var subscribersCounted: Int { load(.subscribers) ?? 0 }
 
     func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
         lend(options, as: .appendOptions, body)
@@ -142,7 +176,7 @@ extension TableWork {
         }
     }
 
-    private func load<Plain: BitwiseCopyable>(_ kind: Argument.Kind) -> Plain? {
+    @unsafe private func load<Plain: BitwiseCopyable>(_ kind: Argument.Kind) -> Plain? {
         unsafe bytes(of: kind)?.loadUnaligned(as: Plain.self)
     }
 

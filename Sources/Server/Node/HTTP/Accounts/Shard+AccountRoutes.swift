@@ -62,9 +62,7 @@ extension Shard {
         case .local where isLocal(line, request): return true
         case .local, .closed: break
         }
-        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var work = unsafe TableWork(kind: .put, table: 0, hash: 0, key: nothing)
-        return identify(request, &work) && work.asker.mayAdminister
+        return identify(request)?.mayAdminister == true
     }
 
     /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
@@ -193,25 +191,17 @@ extension Shard {
                 return replyError(line, shape, .badRequest, "period must be hour or day")
             }
         }
-        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var asker = unsafe TableWork(kind: .get, table: 0, hash: 0, key: nothing)
-        guard let user = tenant(line, request, shape, &asker) else { return }
+        guard let (user, asker) = tenant(line, request, shape) else { return }
         if let database = accounts.database {
-            let owner = asker.asker.principal.rawValue
+            let owner = asker.principal.rawValue
             ask(database, .showUsage(Self.view(form), owner: owner), for: user, line, shape)
             return
         }
         var id: [UInt8] = []
         user.append(to: &id)
-        unsafe id.withUnsafeBytes { id in
-            let work = unsafe TableWork(
-                kind: .get, form: form, asker: .admin, table: ReservedTable.usage,
-                hash: store.keyspace.hashing.hash(ReservedTable.usage, id.bytes), key: id)
-            switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
-            case .done(let outcome): replyOutcome(line, shape, outcome)
-            case .pending: break
-            case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
-            }
+        withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) { shard, work in
+            let submitted = shard.submit(work, ticket: { $0.awaitAnswer(line, shape) })
+            shard.replyUnlessPending(line, shape, submitted)
         }
     }
 

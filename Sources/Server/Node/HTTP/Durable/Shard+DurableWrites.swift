@@ -199,7 +199,7 @@ extension Shard {
         _ call: DurableCall, _ work: TableWork, _ key: Key
     ) throws(DurableReply) -> DurableReply {
         let (request, record) = (call.request, try livingLog(for: work, key))
-        let (log, hasBody) = (Log(record), unsafe !work.value.isEmpty)
+        let (log, hasBody) = (Log(record), unsafe work.valueCount > 0)
         let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
         let sequenceSide = request.sequence.map { _ in Array("sequence".utf8) }
         var rules = AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)

@@ -226,15 +226,13 @@ struct PrefixDeletion: GatherJob {
 
     /// nil: the key holds a strong log, and the result comes in `agreed`.
     private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
-        unsafe key.withUnsafeBytes { key -> Outcome? in
-            let hash = unsafe shard.store.keyspace.hashing.hash(walk.table, key.bytes)
-            if shard.hasLocks, shard.mustWait(hash) { return .later }
-            if unsafe shard.store.events.interest.listeners(of: walk.table, hash, key.bytes) > 0 {
+        let asker = credential.asker(atMs: shard.turn.wallMs)
+        return shard.withWork(.delete, as: asker, in: walk.table, key: key) {
+            shard, work -> Outcome? in
+            if shard.hasLocks, shard.mustWait(work.hash) { return .later }
+            if shard.store.events.interest.listeners(of: work.table, work.hash, key.bytes) > 0 {
                 eventsAhead += 1
             }
-            let work = unsafe TableWork(
-                kind: .delete, asker: credential.asker(atMs: shard.turn.wallMs),
-                table: walk.table, hash: hash, key: key)
             guard shard.mustDivert(work) else { return shard.runWork(work) }
             guard shard.mayWaitForCluster else { return .later }
             propose(work, on: &shard)

@@ -13,10 +13,10 @@ extension Shard {
     ) {
         if seemsUnfit, unfitness == .cutOff { return replyUnfit(.cutOff, line, shape) }
         var shape = shape
-        var work = unsafe TableWork(kind: .append, table: 0, hash: 0, key: path.key.unsafeBuffer)
-        guard identify(request, &work) else {
+        guard let asker = identify(request) else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
+        var work = TableWork(kind: .append, asker: asker, key: path.key.unsafeBuffer)
         if store.isInCluster { shape.insert(.withToken) }
         let options: AppendOptions
         do throws(RequestRefusal) {
@@ -27,17 +27,11 @@ extension Shard {
         guard let table = store.table(path.table, for: work.asker, writes: true) else {
             return replyOutcome(line, shape, tableRefusal(Array(path.table), work))
         }
-        work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
-        addLocalRights(&work, line, request)
+        address(&work, to: table, line, request)
         let submitted = work.with(options) { [shape] work in
             submit(work, from: line) { $0.awaitAnswer(line, shape) }
         }
-        switch submitted {
-        case .done(let outcome): replyOutcome(line, shape, outcome)
-        case .pending: break
-        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
-        }
+        replyUnlessPending(line, shape, submitted)
     }
 
     private mutating func prepareAppend(

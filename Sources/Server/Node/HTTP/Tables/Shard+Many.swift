@@ -59,11 +59,9 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, kind: ManyKeysRequest.Kind,
         table name: RawSpan
     ) {
-        var work = unsafe TableWork(
-            kind: kind == .read ? .get : .check, table: 0, hash: 0,
-            key: UnsafeRawBufferPointer(start: nil, count: 0))
-        let isKnown = identify(request, &work)
-        if kind == .store, !isKnown {
+        let sender = identify(request)
+        var work = TableWork(kind: kind == .read ? .get : .check, asker: sender ?? .nobody)
+        if kind == .store, sender == nil {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
         if kind == .store, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }

@@ -10,13 +10,13 @@ extension Shard {
     /// The user who sent the request. nil: the request is not authenticated, and the error reply
     /// has been sent.
     mutating func tenant(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ work: inout TableWork
-    ) -> Identifier? {
-        guard identify(request, &work) else {
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) -> (user: Identifier, asker: Asker)? {
+        guard let asker = identify(request) else {
             replyError(line, shape, .unauthorized, tokenRefusal(request))
             return nil
         }
-        return store.owners.identifier(of: work.asker.principal.rawValue)
+        return (store.owners.identifier(of: asker.principal.rawValue), asker)
     }
 
     /// `/v1/kv/{key}`
@@ -24,14 +24,15 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         var work = unsafe TableWork(
-            kind: .get, form: .value, table: 0, hash: 0, key: path.key.unsafeBuffer)
+            kind: .get, form: .value, key: path.key.unsafeBuffer)
         switch request.method {
         case .get, .head: work.kind = .get
         case .put: work.kind = .put
         default: work.kind = .delete
         }
         let shape = store.isInCluster && work.kind != .get ? shape.union(.withToken) : shape
-        guard let user = tenant(line, request, shape, &work) else { return }
+        guard let (user, asker) = tenant(line, request, shape) else { return }
+        work.asker = asker
         unsafe work.ifMatch = unsafe request.field(.ifMatch)
         unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
         if let refusal = prepareValue(&work, request) {
@@ -41,14 +42,10 @@ extension Shard {
         guard let table = ownTable(of: user) else {
             return replyError(line, shape, .insufficientStorage, .tooManyTables)
         }
-        work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
+        work.address(to: table, store.keyspace.hashing)
         work.isHead = shape.contains(.headOnly)
-        switch submit(work, from: line, ticket: { $0.awaitAnswer(line, shape) }) {
-        case .done(let outcome): replyOutcome(line, shape, outcome)
-        case .pending: break
-        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
-        }
+        let submitted = submit(work, from: line, ticket: { $0.awaitAnswer(line, shape) })
+        replyUnlessPending(line, shape, submitted)
     }
 
     /// Checks the query, the size and the consistency, which needs no record. nil: all are valid.
@@ -75,7 +72,7 @@ extension Shard {
         case .malformed: return (.badRequest, .badTTL)
         }
         unsafe work.value = unsafe request.body
-        let count = unsafe work.value.count
+        let count = unsafe work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
@@ -116,9 +113,7 @@ extension Shard {
         guard request.path.begins(with: "/v1/") else {
             return replyError(line, shape, .notFound, "There is nothing at this path: try /v1/kv")
         }
-        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var work = unsafe TableWork(kind: .get, table: 0, hash: 0, key: nothing)
-        guard let user = tenant(line, request, shape, &work) else { return }
+        guard let (user, _) = tenant(line, request, shape) else { return }
         guard let table = ownTable(of: user) else {
             return replyError(line, shape, .insufficientStorage, .tooManyTables)
         }

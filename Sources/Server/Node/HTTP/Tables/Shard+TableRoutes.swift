@@ -127,13 +127,11 @@ extension Shard {
     mutating func isAdmin(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
-        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var work = unsafe TableWork(kind: .put, table: 0, hash: 0, key: nothing)
-        if !identify(request, &work) {
+        guard let asker = identify(request) else {
             replyError(line, shape, .unauthorized, tokenRefusal(request))
             return false
         }
-        if !work.asker.mayAdminister {
+        if !asker.mayAdminister {
             replyError(line, shape, .forbidden, adminNeeded)
             return false
         }

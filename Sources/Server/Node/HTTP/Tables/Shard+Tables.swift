@@ -18,7 +18,7 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         var shape = request.shapeOfLongReply(shape)
-        var work = unsafe TableWork(kind: .get, table: 0, hash: 0, key: path.key.unsafeBuffer)
+        var work = unsafe TableWork(kind: .get, key: path.key.unsafeBuffer)
         switch request.method {
         case .get, .head: work.kind = .get
         case .put: work.kind = .put
@@ -27,7 +27,9 @@ extension Shard {
         }
         unsafe work.ifMatch = unsafe request.field(.ifMatch)
         unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
-        if !identify(request, &work) {
+        if let asker = identify(request) {
+            work.asker = asker
+        } else {
             guard work.kind == .get else {
                 return replyError(line, shape, .unauthorized, tokenRefusal(request))
             }
@@ -69,18 +71,13 @@ extension Shard {
         if !accounts.rates.countsAll {
             unsafe http.plainTable.remember(request.rawPath, key: path.key.unsafeBuffer, table)
         }
-        work.table = table
         // On one node 'strong' means that the write is on the disk.
         work.needsSync = consistency == .strong
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
-        addLocalRights(&work, line, request)
+        address(&work, to: table, line, request)
         work.isHead = shape.contains(.headOnly)
 
-        switch submit(work, from: line, ticket: { [shape] in $0.awaitAnswer(line, shape) }) {
-        case .done(let outcome): replyOutcome(line, shape, outcome)
-        case .pending: break
-        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
-        }
+        let submitted = submit(work, from: line, ticket: { [shape] in $0.awaitAnswer(line, shape) })
+        replyUnlessPending(line, shape, submitted)
     }
 
     /// Other nodes may have records in a spread table that this node does not know. False: the table
@@ -97,24 +94,30 @@ extension Shard {
         var work = work
         addLocalRights(&work, line, request)
         work.isHead = shape.contains(.headOnly)
-        switch pass(work, inUnknown: name, from: line, ticket: { $0.awaitAnswer(line, shape) }) {
-        case .done(let outcome): replyOutcome(line, shape, outcome)
-        case .pending: break
-        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
-        }
+        let submitted = pass(
+            work, inUnknown: name, from: line, ticket: { $0.awaitAnswer(line, shape) })
+        replyUnlessPending(line, shape, submitted)
         return true
     }
 
-    /// Finds out who sent the request. False: it has no valid credentials, so it may not write.
-    mutating func identify(_ request: borrowing Request, _ work: inout TableWork) -> Bool {
+    /// Who sent the request. Nil: it has no valid credentials, so it may not write.
+    mutating func identify(_ request: borrowing Request) -> Asker? {
         switch caller(of: request) {
-        case .nobody, .invalid: return false
+        case .nobody, .invalid: return nil
         case let caller:
-            work.asker = caller.asker
             if request.method == .get { rememberCaller(credential(of: caller), of: request) }
             if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
-            return true
+            return caller.asker
         }
+    }
+
+    /// Completes a request's work once its table is known: the hash, and a local sender's rights.
+    @inline(always)
+    mutating func address(
+        _ work: inout TableWork, to table: TableNumber, _ line: Line, _ request: borrowing Request
+    ) {
+        work.address(to: table, store.keyspace.hashing)
+        addLocalRights(&work, line, request)
     }
 
     /// Checks the query and the body, which needs no record. Nil: both are valid.
@@ -154,7 +157,7 @@ extension Shard {
                 )
             }
         }
-        let count = unsafe work.value.count
+        let count = unsafe work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
@@ -162,6 +165,15 @@ extension Shard {
     }
 
     // MARK: Replies
+
+    @inline(always)
+    mutating func replyUnlessPending(_ line: Line, _ shape: ReplyShape, _ submitted: Submitted) {
+        switch submitted {
+        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .pending: break
+        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+    }
 
     /// Writes an outcome of this shard as a reply.
     mutating func replyOutcome(_ line: Line, _ shape: ReplyShape, _ outcome: Outcome) {
