@@ -76,6 +76,19 @@ extension Shard {
         if transport.isPaced, work.asker.isPrivileged {
             _ = nodeState.publishingBackends.withLock { $0.insert(owner.rawValue) }
         }
+        distribute(work, by: owner, isJSON: isJSON)
+        return Outcome(status: .accepted, body: .text("{\"message\":\"Published\"}"))
+    }
+
+    /// Only other shards, other nodes and Redis channels need a copy of the message.
+    private mutating func distribute(_ work: TableWork, by owner: RecordOwner, isJSON: Bool) {
+        guard nodeState.shardCount > 1 || store.isInCluster || !resp.channels.isEmpty else {
+            let message = LentMessage(
+                table: store.tableName(work.table), key: work.key.bytes, value: work.value.bytes,
+                ownerName: store.owners.name(of: owner.rawValue), isJSON: isJSON,
+                timeMs: turn.wallMs)
+            return store.publish(message, in: work.table, by: owner)
+        }
         let id = store.owners.identifier(of: owner.rawValue)
         let message = unsafe TopicMessage(
             table: Array(store.tableName(work.table)), key: Array(work.key),
@@ -84,7 +97,6 @@ extension Shard {
         spread(message)
         store.publish(message, in: work.table, by: owner)
         deliverToChannel(message, in: work.table, by: owner)
-        return Outcome(status: .accepted, body: .text("{\"message\":\"Published\"}"))
     }
 
     /// Keeps the work of a publisher until its topic has room, behind its earlier messages to the key.

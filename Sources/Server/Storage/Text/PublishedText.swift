@@ -4,30 +4,86 @@ public import Keyspace
 import Safety
 import Wire
 
+/// What subscribers learn of a `TopicMessage`, lent for one call.
+public struct LentMessage: ~Escapable {
+    let table: RawSpan
+    let key: RawSpan
+    let value: RawSpan
+    let ownerName: RawSpan
+    let isJSON: Bool
+    let timeMs: Int64
+
+    @_lifetime(copy table, copy key, copy value, copy ownerName)
+    public init(
+        table: RawSpan, key: RawSpan, value: RawSpan, ownerName: RawSpan, isJSON: Bool,
+        timeMs: Int64
+    ) {
+        self.table = table
+        self.key = key
+        self.value = value
+        self.ownerName = ownerName
+        self.isJSON = isJSON
+        self.timeMs = timeMs
+    }
+}
+
+extension TopicMessage {
+    fileprivate func lend<Value>(to use: (LentMessage) -> Value) -> Value {
+        use(
+            LentMessage(
+                table: table.bytes, key: key.bytes, value: value.bytes, ownerName: ownerName.bytes,
+                isJSON: isJSON, timeMs: timeMs))
+    }
+}
+
 /// A message that is not stored, as subscribers receive it:
 /// `{"event":"Published","table":"t","key":"k","value":{"value":V,"timestamp":ms,"owner":"alice"}}`.
 enum PublishedText {
-    static func make(_ message: TopicMessage) -> [UInt8] {
-        var text =
-            Array("{\"event\":\"Published\",\"table\":".utf8) + LooseText.quoted(message.table)
-        text += ",\"key\":".utf8
-        text += LooseText.quoted(message.key)
-        text += ",\"value\":{\"value\":".utf8
-        let isText = unsafe message.value.withUnsafeBytes { unsafe UTF8Text.isValid($0.bytes) }
-        if message.isJSON {
-            text += message.value
-        } else if isText {
-            text += LooseText.quoted(message.value)
-        } else {
-            text.append(0x22)
-            let value = message.value
-            Base64.append(value.bytes, .standard, to: &text)
-            text.append(0x22)
+    /// More than the names of the fields, the punctuation and the timestamp take.
+    private static let fixedBytesMax = 160
+
+    static func make(_ message: TopicMessage) -> [UInt8] { message.lend { make($0) } }
+
+    static func make(_ message: LentMessage) -> [UInt8] {
+        let isText = UTF8Text.isValid(message.value)
+        let valueCount =
+            if message.isJSON {
+                message.value.count
+            } else if isText {
+                LooseText.byteCount(message.value)
+            } else {
+                Base64.encodedCount(message.value.count, .standard)
+            }
+        let namesCount =
+            LooseText.byteCount(message.table) + LooseText.byteCount(message.key)
+            + LooseText.byteCount(message.ownerName)
+        var text = [UInt8](capacity: fixedBytesMax + namesCount + valueCount) { writer in
+            writer.write("{\"event\":\"Published\",\"table\":")
+            LooseText.write(message.table, into: &writer)
+            writer.write(",\"key\":")
+            LooseText.write(message.key, into: &writer)
+            writer.write(",\"value\":{\"value\":")
+            if message.isJSON {
+                writer.write(message.value)
+            } else if isText {
+                LooseText.write(message.value, into: &writer)
+            } else {
+                writer.write("\"")
+                Base64.write(message.value, .standard, into: &writer)
+                writer.write("\"")
+            }
+            writer.write(",\"timestamp\":")
+            writer.write(decimal: Int(message.timeMs))
+            writer.write(",\"owner\":")
+            if message.ownerName.isEmpty {
+                writer.write("null")
+            } else {
+                LooseText.write(message.ownerName, into: &writer)
+            }
+            if !isText { writer.write(",\"encoding\":\"base64\"") }
+            writer.write("}}")
         }
-        text += ",\"timestamp\":\(message.timeMs),\"owner\":".utf8
-        text += message.ownerName.isEmpty ? Array("null".utf8) : LooseText.quoted(message.ownerName)
-        text += (isText ? "}}" : ",\"encoding\":\"base64\"}}").utf8
-        unsafe text.withUnsafeMutableBytes { unsafe EventStream.flatten($0) }
+        text.withUnsafeMutableBytes { unsafe EventStream.flatten($0) }
         return text
     }
 }
@@ -44,20 +100,26 @@ extension Store {
     public mutating func publish(
         _ message: TopicMessage, in table: TableNumber, by owner: Principal
     ) {
+        message.lend { publish($0, in: table, by: owner, isLost: message.isLost) }
+    }
+
+    public mutating func publish(
+        _ message: LentMessage, in table: TableNumber, by owner: Principal, isLost: Bool = false
+    ) {
         guard events.hasSubscribers else { return }
-        unsafe message.key.withUnsafeBytes { key in
-            let hash = unsafe keyspace.hashing.hash(table, key.bytes)
-            let interest = unsafe events.interest.interest(in: table, hash, key.bytes)
-            guard interest.hasListeners else { return }
-            let text = message.isLost ? [] : PublishedText.make(message)
-            var entry = RecentChanges.Entry(
-                .updated, stamp: Stamp(rawValue: 0), position: 0, hash: hash, table: table,
-                owner: owner, interest: interest.shards, atNs: turnStartNs, keyCount: key.count,
-                textCount: text.count)
-            entry.isMessage = true
-            let memory = unsafe events.recent.append(entry)
-            unsafe UnsafeMutableRawBufferPointer(start: memory, count: key.count + text.count)
-                .copyBytes(from: message.key + text)
-        }
+        let key = message.key
+        let hash = keyspace.hashing.hash(table, key)
+        let interest = events.interest.interest(in: table, hash, key)
+        guard interest.hasListeners else { return }
+        let text = isLost ? [] : PublishedText.make(message)
+        var entry = RecentChanges.Entry(
+            .updated, stamp: Stamp(rawValue: 0), position: 0, hash: hash, table: table,
+            owner: owner, interest: interest.shards, atNs: turnStartNs, keyCount: key.count,
+            textCount: text.count)
+        entry.isMessage = true
+        let memory = events.recent.append(entry)
+        var writer = ByteWriter(over: .init(start: memory, count: key.count + text.count))
+        writer.write(key)
+        writer.write(text.bytes)
     }
 }
