@@ -14,7 +14,7 @@ private let allowedCalls = """
     makeSession(_:allowsInline:) manyKeysReplied(_:_:_:_:) postReply(_:_:telling:last:to:ticket:)
     produce(_:) publishTopology() questionAnswered(_:_:_:) rateCommands(overS:atS:)
     receiveAbandoned(_:from:) receiveCommand(_:from:isFollower:) receiveInvalidated(_:)
-    receiveList(_:from:) receivePage(_:from:) receiveReadAnswer(_:) receiveReply(_:from:)
+    receiveList(_:from:) receiveReadAnswer(_:) receiveReply(_:from:)
     refuseCommands(_:_:)
     refuseStream(_:_:) replyAnswer(_:_:_:_:) replyBody(_:_:_:_:_:) sendGoodbye(to:_:)
     sendInvalidations() sentTooMuch serveWaiting() takeFTPEnd(_:result:) unblock(_:error:)

@@ -47,13 +47,13 @@ extension Shard {
     }
 
     private func exchange(of line: Line) -> FileExchange? {
-        guard case .file(let reference) = line.stream else { return nil }
-        return unsafe reference.takeUnretainedValue()
+        guard case .file(let id) = line.stream else { return nil }
+        return http.fileExchanges[id]
     }
 
     mutating func begin(_ exchange: FileExchange, on line: Line) {
         line.phase = .streaming
-        line.stream = unsafe .file(.passRetained(exchange))
+        line.stream = unsafe .file(http.fileExchanges.insertWithinLimit(exchange))
     }
 
     mutating func resume(_ exchange: FileExchange) {
@@ -249,8 +249,8 @@ extension Shard {
 
     /// Ends the connection's exchange, if it has one.
     mutating func dropFile(_ line: Line) {
-        guard case .file(let reference) = line.stream else { return }
-        let exchange = unsafe reference.takeRetainedValue()
+        guard case .file(let id) = line.stream else { return }
+        let exchange = http.fileExchanges.remove(id)
         if let upload = exchange.upload.take() { abortUpload(upload) }
         exchange.download?.onReady = nil
         (exchange.isOver, exchange.next, exchange.download) = (true, nil, nil)

@@ -29,6 +29,7 @@ import Wire
     var listingSerial: UInt32 = 0
     var socketSerial: UInt32 = 0
     var arriving = Slab<ArrivingRequest>(countMax: slotsMax)
+    var fileExchanges = Slab<FileExchange>(countMax: slotsMax)
     var listings = Slab<Listing>(countMax: slotsMax)
     /// A request about many keys has one slot for each key whose answer is pending.
     var awaitedKeys = Slab<ManyKeysRequest>(countMax: slotsMax)

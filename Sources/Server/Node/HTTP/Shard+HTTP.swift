@@ -327,7 +327,7 @@ extension Shard {
     /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
     mutating func produce(_ line: Line) {
         replyMemory.payer = payer(of: line)
-        if let listing = listing(of: line) { return continueListing(line, listing) }
+        if let listing = http.listing(of: line) { return continueListing(line, listing) }
         if case .filler = line.stream { produceFiller(line) }
         if case .backup = line.stream { continueBackup(line) }
         if case .file = line.stream { continueFile(line) }

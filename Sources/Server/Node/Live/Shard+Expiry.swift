@@ -36,7 +36,7 @@ extension Shard {
             let line = transport.line(index)
             // A listing's reply has begun, so only closing the connection can signal that it is
             // incomplete.
-            if let listing = listing(of: line),
+            if let listing = http.listing(of: line),
                 isEnded(listing.credential, ends)
             {
                 close(line)

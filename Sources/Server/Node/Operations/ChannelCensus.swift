@@ -31,7 +31,7 @@ private struct ChannelCensus: ShardJob {
         guard query.subscriptions, !numbers.isEmpty else { return .done(census) }
         nextLine += numbers.count
         for line in numbers.map({ shard.transport.line($0) }) where line.state == .open {
-            for channel in shard.pusherConnection(of: line)?.client.channels ?? []
+            for channel in shard.http.pusherConnection(of: line)?.client.channels ?? []
             where query.covers(channel) {
                 census.add(1, to: channel)
             }

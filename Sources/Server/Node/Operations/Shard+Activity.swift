@@ -200,7 +200,7 @@ extension Shard {
 
     /// Who has signed in on the line, even if the token has expired since.
     mutating func userName(of line: Line) -> String? {
-        if let id = pusherConnection(of: line)?.client.userID {
+        if let id = http.pusherConnection(of: line)?.client.userID {
             return "pusher:" + String(decoding: id, as: UTF8.self)
         }
         guard let credential = credential(of: line), credential.hasSignedIn else { return nil }

@@ -61,10 +61,10 @@ final class PusherConnection: StreamTranslator {
     func miss(in shard: inout Shard) { shard.stepClient(self) { _ in [.close(.missedEvents)] } }
 }
 
-extension Shard {
+extension HTTPState {
     func pusherConnection(of line: Line) -> PusherConnection? {
         guard let session = line.webSocket else { return nil }
-        return http.sockets[session].translator as? PusherConnection
+        return sockets[session].translator as? PusherConnection
     }
 }
 

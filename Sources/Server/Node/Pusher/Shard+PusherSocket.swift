@@ -66,13 +66,13 @@ extension Shard {
     @inline(never)
     mutating func hasUnreadAnswers(_ line: Line) -> Bool {
         holdsEvents(line)
-            && pusherConnection(of: line)?.unsentBytes ?? 0 >= PusherConnection.unsentBytesMax
+            && http.pusherConnection(of: line)?.unsentBytes ?? 0 >= PusherConnection.unsentBytesMax
     }
 
     mutating func receivePusherMessage(
         _ line: Line, _ message: RawSpan, from address: IPAddress
     ) {
-        guard let connection = pusherConnection(of: line) else { return }
+        guard let connection = http.pusherConnection(of: line) else { return }
         let (start, nowMs) = (Clock.ticks(), turn.nowMs)
         stepClient(connection) { $0.receive(Array(message), at: nowMs) }
         if tookLong(since: start) {
@@ -184,7 +184,7 @@ extension Shard {
         if let frame = why.frame { _ = sendTranslated(frame, to: stream) }
         runLater(on: number) { shard in
             let line = connection.line
-            guard line.state == .open, shard.pusherConnection(of: line) === connection,
+            guard line.state == .open, shard.http.pusherConnection(of: line) === connection,
                 let session = line.webSocket
             else { return }
             shard.end(line, session, WebSocketCode(rawValue: why.code), why.reason)

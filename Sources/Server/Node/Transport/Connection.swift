@@ -177,7 +177,7 @@ struct Connection {
     case filler(UInt64)
     case listing(ListingID)
     case backup
-    case file(Unmanaged<FileExchange>)
+    case file(SlotID<FileExchange>)
     /// Another node makes the reply: see `PassedLogRequest`.
     case passed
     /// Live updates: the number of the stream.

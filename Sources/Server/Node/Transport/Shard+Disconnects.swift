@@ -265,7 +265,7 @@ extension Shard {
     private mutating func addBuffers(of line: Line, to count: inout BufferCount) {
         var own = transport.hasSocket(line) ? 0 : ConnectionLimit.streamBytes
         if line.input.block == Connection.noBlock { own += Int(line.input.capacity) }
-        if let listing = listing(of: line) { own += listing.bufferBytes }
+        if let listing = http.listing(of: line) { own += listing.bufferBytes }
         var block = line.firstBlock
         while block != Connection.noBlock {
             if Int(block) >= transport.pool.capacity {

@@ -258,7 +258,7 @@ extension Shard {
     mutating func outputLeft(_ line: Line) {
         if line.flags.contains(.defersReplies) { sendReady(line) }
         if case .http2 = line.session { transport.awaitFrames(of: line.number) }
-        if line.phase == .streaming || listingID(of: line) != nil {
+        if line.phase == .streaming || http.listingID(of: line) != nil {
             produce(line)
         }
         if line.input.count > 0 {

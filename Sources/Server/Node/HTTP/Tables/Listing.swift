@@ -95,15 +95,15 @@ final class Listing {
     var bufferBytes: Int { pages.reduce(2 * heldBytes) { $0 + $1.capacity + $1.longCount } }
 }
 
-extension Shard {
+extension HTTPState {
     /// Unlike `listing(of:)` it touches no reference count, so hot paths may ask.
     @inline(always)
     func listingID(of line: Line) -> ListingID? {
         if case .listing(let id) = line.stream { return id }
         guard let session = line.webSocket else { return nil }
-        return http.sockets[session].listing
+        return sockets[session].listing
     }
 
     /// The listing in progress on the connection.
-    func listing(of line: Line) -> Listing? { listingID(of: line).map { http.listings[$0] } }
+    func listing(of line: Line) -> Listing? { listingID(of: line).map { listings[$0] } }
 }

@@ -85,7 +85,7 @@ extension Shard {
         let (index, serial) = (line.number, listing.serial)
         return { shard, result in
             let line = shard.transport.line(index)
-            guard line.state == .open, let listing = shard.listing(of: line),
+            guard line.state == .open, let listing = shard.http.listing(of: line),
                 listing.serial == serial
             else { return }
             switch result {
@@ -166,7 +166,7 @@ extension Shard {
         let (index, serial) = (line.number, listing.serial)
         let isWaiting = afterAgreement { shard, isAgreed in
             let line = shard.transport.line(index)
-            guard line.state == .open, let listing = shard.listing(of: line),
+            guard line.state == .open, let listing = shard.http.listing(of: line),
                 listing.serial == serial
             else { return }
             listing.stage = .begun
@@ -477,13 +477,13 @@ extension Shard {
     /// Whether a listing is in progress and has sent nothing yet.
     @inline(never)
     mutating func owesListHead(_ line: Line) -> Bool {
-        guard let listing = listing(of: line) else { return false }
+        guard let listing = http.listing(of: line) else { return false }
         return listing.stage != .streaming
     }
 
     /// Replies with 503 to a listing that has waited too long for memory.
     mutating func refuseListing(_ line: Line) {
-        guard let shape = listing(of: line)?.shape, hasReplyRoom(line) else {
+        guard let shape = http.listing(of: line)?.shape, hasReplyRoom(line) else {
             return close(line)
         }
         dropListing(line)
@@ -492,7 +492,7 @@ extension Shard {
 
     /// Ends a listing, whether it is complete or its client has gone.
     mutating func dropListing(_ line: Line) {
-        guard let id = listingID(of: line) else { return }
+        guard let id = http.listingID(of: line) else { return }
         let listing = http.listings.remove(id)
         if case .webSocket(let session) = line.session {
             http.sockets[session].listing = nil
@@ -622,7 +622,7 @@ extension Shard {
         _ page: ListingPage, for request: Message.List, from shard: Int
     ) {
         guard Int(request.connection) < transport.slotCount,
-            let listing = listing(of: transport.line(request.connection)),
+            let listing = http.listing(of: transport.line(request.connection)),
             listing.serial == request.serial
         else {
             var unwanted = page
