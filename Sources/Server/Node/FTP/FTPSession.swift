@@ -91,7 +91,9 @@ final class FTPListingRun {
     private let memory: TransferMemory
 
     init(_ form: FTPListing, of folder: FilePath, _ memory: TransferMemory) {
-        (self.form, self.folder, self.memory) = (form, folder, memory)
+        self.form = form
+        self.folder = folder
+        self.memory = memory
     }
 
     func add(_ entries: [FileEntry], next: [UInt8]?, nowMs: Int64) {

@@ -64,7 +64,8 @@ extension Shard {
                 return 0
             }
             line.deadlineMeaning = .idle
-            let (asker, start) = (session.credential.asker(atMs: turn.wallMs), Clock.ticks())
+            let asker = session.credential.asker(atMs: turn.wallMs)
+            let start = Clock.ticks()
             if !command.verb.isPublic, !asker.isSignedIn {
                 reply(session, 530, "Log in with USER and PASS")
             } else if !command.verb.isPublic, command.verb != .abor, refusesForMemory(asker) {

@@ -16,7 +16,8 @@ extension Shard {
     private static var uploadGraceMs: UInt64 { 2 }
 
     mutating func beginTransfer(_ command: FTPCommand, _ session: FTPSession) {
-        let (offset, who) = (session.offset, session.credential)
+        let offset = session.offset
+        let who = session.credential
         session.offset = 0
         let told = session.toldPartial.take()
         if transport.requiresTLS, !session.protectsData {

@@ -29,8 +29,12 @@ final class Download {
         _ entry: FileEntry, _ version: HeldVersion, _ range: Range<Int>, at path: FilePath,
         _ client: TransferClient, _ memory: TransferMemory
     ) {
-        (self.entry, self.version, self.range) = (entry, version, range)
-        (self.path, self.client, self.memory) = (path, client, memory)
+        self.entry = entry
+        self.version = version
+        self.range = range
+        self.path = path
+        self.client = client
+        self.memory = memory
     }
 
     /// A piece that no output refers to any more, or a new one.
@@ -110,9 +114,11 @@ extension Shard {
         let count = min(download.range.count, download.memory.pieceSize(after: download.moved))
         let piece = download.freePiece(count)
         download.range = download.range.dropFirst(count)
-        (download.moved, download.isReading) = (download.moved + count, true)
+        download.moved = download.moved + count
+        download.isReading = true
         let done = fileInbox.later { (shard, isRead: Bool) in
-            (download.isReading, download.hasFailed) = (false, !isRead)
+            download.isReading = false
+            download.hasFailed = !isRead
             download.ready = LongPart(piece, 0..<count)
             download.onReady?(&shard)
         }

@@ -14,14 +14,19 @@ struct FileRecord: Sendable {
     /// 0: never.
     var expiresAtMs: Int64 = 0
 
-    init(key: [UInt8], _ entry: FileEntry) { (self.key, self.entry) = (key, entry) }
+    init(key: [UInt8], _ entry: FileEntry) {
+        self.key = key
+        self.entry = entry
+    }
 
     init?(_ record: Record) {
         guard record.kind == .json, let entry = unsafe FileEntry(json: record.value.bytes) else {
             return nil
         }
         unsafe self.init(key: Array(record.key), entry)
-        (version, stamp, expiresAtMs) = (record.version, record.stamp, record.expiresAt)
+        version = record.version
+        stamp = record.stamp
+        expiresAtMs = record.expiresAt
     }
 
     /// Its ETag.
@@ -63,7 +68,8 @@ struct FileLookup: ShardJob {
     private var walk: PrefixWalk
 
     init(_ table: TableNumber, _ path: FilePath) {
-        (self.table, self.path) = (table, path)
+        self.table = table
+        self.path = path
         walk = PrefixWalk(table, prefix: path.folderKey)
     }
 

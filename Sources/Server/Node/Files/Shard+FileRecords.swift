@@ -26,7 +26,8 @@ struct TransferClient {
     private var endsSeen: Int
 
     init(_ who: Credential, _ payer: Payer, on shard: inout Shard) {
-        (self.who, self.payer) = (who, payer)
+        self.who = who
+        self.payer = payer
         endsSeen = shard.accounts.authenticator.endsSoFar
     }
 

@@ -111,7 +111,8 @@ extension Shard {
         then: @escaping FileReply<Void>
     ) {
         guard let call = beginCall(as: who, then), require(call, .write, path.bytes) else { return }
-        let (files, target) = (fileStore, uploadTarget(path, who))
+        let files = fileStore
+        let target = uploadTarget(path, who)
         lookUp(path, call) { shard, place in
             guard place.file != nil else {
                 let failure: FileFailure = place.isFolder ? .isFolder : .notFound
@@ -172,7 +173,8 @@ extension Shard {
                 if target.isFolder { return call.fail(.exists) }
                 if let file = source.file {
                     // To go on with an older attempt at the new name would replace this file.
-                    let (files, partial) = (shard.fileStore, shard.uploadTarget(to, who))
+                    let files = shard.fileStore
+                    let partial = shard.uploadTarget(to, who)
                     return shard.move(file, to: to, call) { _, result in
                         if case .success = result { files.dropPartial(partial) { _ in } }
                         call.reply(result)

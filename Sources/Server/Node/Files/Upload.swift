@@ -29,8 +29,13 @@ final class Upload {
         _ file: UploadFile, _ path: FilePath, _ options: UploadOptions, _ client: TransferClient,
         _ memory: TransferMemory, on shard: inout Shard
     ) {
-        (self.file, self.path, self.options, self.client) = (file, path, options, client)
-        (files, inbox, self.memory) = (shard.fileStore, shard.fileInbox, memory)
+        self.file = file
+        self.path = path
+        self.options = options
+        self.client = client
+        files = shard.fileStore
+        inbox = shard.fileInbox
+        self.memory = memory
     }
 
     /// Copies bytes, and returns how many it has taken.
@@ -42,7 +47,9 @@ final class Upload {
             unsafe UnsafeMutableRawBufferPointer(
                 mutating: UnsafeRawBufferPointer(rebasing: piece.bytes[filled...])
             ).copyMemory(from: bytes.extracting(taken..<taken + count).unsafeBuffer)
-            (filling, filled, taken) = (piece, filled + count, taken + count)
+            filling = piece
+            filled = filled + count
+            taken = taken + count
             if filled == piece.count { handOver() }
         }
         isBlocked = taken < bytes.count
@@ -51,7 +58,8 @@ final class Upload {
 
     /// Runs `step` when all that was taken is written, or has failed.
     fileprivate func flush(then step: @escaping (inout Shard) -> Void) {
-        (onReady, onFlushed) = (nil, step)
+        onReady = nil
+        onFlushed = step
         handOver()
         guard tasks == 0 else { return }
         tasks = 1
@@ -66,8 +74,11 @@ final class Upload {
 
     private func handOver() {
         guard tasks == 0, failure == nil, let piece = filling.take() else { return }
-        let (file, count) = (file, filled)
-        (tasks, filled, moved) = (2, 0, moved + count)
+        let file = file
+        let count = filled
+        tasks = 2
+        filled = 0
+        moved = moved + count
         let done = inbox.later { [self] (shard, failure: FileFailure?) in
             if tasks == 1 { spare = piece }
             finishTask(failure, on: &shard)
@@ -87,7 +98,8 @@ final class Upload {
     }
 
     private func finishTask(_ newFailure: FileFailure?, on shard: inout Shard) {
-        (failure, tasks) = (failure ?? newFailure, tasks - 1)
+        failure = failure ?? newFailure
+        tasks = tasks - 1
         guard tasks == 0 else { return }
         if onFlushed != nil || filled == filling?.count { handOver() }
         if tasks == 0, let step = onFlushed.take() { return step(&shard) }
@@ -185,7 +197,8 @@ extension Shard {
             return call.reply(published.map { FileRecord(key: [], $0.0) })
         }
         var record = FileRecord(key: upload.path.bytes, bytes)
-        (record.entry.name, record.entry.timeMs) = (upload.path.name, turn.wallMs)
+        record.entry.name = upload.path.name
+        record.entry.timeMs = turn.wallMs
         record.entry.type = MediaType.of(upload.path.name, given: upload.options.type)
         let ttlMs = upload.options.ttlMs > 0 ? upload.options.ttlMs : settings.fileTTLMs
         let change = FileChange(

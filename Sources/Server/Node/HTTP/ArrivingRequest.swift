@@ -43,7 +43,7 @@ typealias ArrivingRequestID = SlotID<ArrivingRequest>
     ) {
         self.head = head
         self.block = block
-        unsafe self.memory = unsafe memory
+        unsafe self.memory = memory
         self.bodyCapacity = bodyCapacity
         unsafe Self.copy(bytes.extracting(0..<Int(head.headByteCount)), to: memory)
     }
@@ -59,7 +59,7 @@ typealias ArrivingRequestID = SlotID<ArrivingRequest>
     mutating func growBody(to capacity: Int) {
         invariant(block == nil, "a body has outgrown its block")
         invariant(capacity >= bodyCount, "a body would lose bytes")
-        unsafe memory = unsafe Self.resized(memory, to: headCount + capacity)
+        unsafe memory = Self.resized(memory, to: headCount + capacity)
         bodyCapacity = capacity
     }
 
@@ -73,7 +73,9 @@ typealias ArrivingRequestID = SlotID<ArrivingRequest>
     func withRequest<Value>(_ use: (borrowing Request) -> Value) -> Value {
         let bytes = unsafe UnsafeRawBufferPointer(start: memory, count: headCount)
         let body = unsafe UnsafeRawBufferPointer(start: memory + headCount, count: bodyCount)
-        return unsafe withUnsafePointer(to: head) { unsafe use(Request(head: $0, bytes: bytes, body: body)) }
+        return unsafe withUnsafePointer(to: head) {
+            unsafe use(Request(head: $0, bytes: bytes, body: body))
+        }
     }
 
     private static func copy(_ bytes: RawSpan, to place: UnsafeMutableRawPointer) {

@@ -35,7 +35,10 @@ final class FileExchange {
 
     var hasWholeBody: Bool { remaining == 0 && chunks == nil }
 
-    init(_ line: Line, _ shape: ReplyShape) { (self.line, self.shape) = (line.number, shape) }
+    init(_ line: Line, _ shape: ReplyShape) {
+        self.line = line.number
+        self.shape = shape
+    }
 }
 
 extension Shard {
@@ -148,12 +151,17 @@ extension Shard {
     @inline(never)
     mutating func takeUploadBody(_ line: Line, _ bytes: RawSpan) -> Int {
         guard let exchange = exchange(of: line), let upload = exchange.upload else { return 0 }
-        var (data, used) = (0..<min(bytes.count, exchange.remaining), bytes.count)
+        var data = 0..<min(bytes.count, exchange.remaining)
+        var used = bytes.count
         switch unsafe exchange.chunks?.decode(bytes, limits: uploadLimits) {
         case nil: break
         case .needMore: break
-        case .data(let start, let count): (data, used) = (start..<start + count, start + count)
-        case .end(let consumed): (exchange.chunks, used) = (nil, consumed)
+        case .data(let start, let count):
+            data = start..<start + count
+            used = start + count
+        case .end(let consumed):
+            exchange.chunks = nil
+            used = consumed
         case .violation(let violation):
             dropFile(line)
             refuseRequest(line, violation.status, ErrorText(violation.sentence))
@@ -161,7 +169,8 @@ extension Shard {
         }
         let taken = unsafe upload.write(bytes.extracting(data))
         if exchange.remaining > 0 {
-            (exchange.remaining, used) = (exchange.remaining - taken, taken)
+            exchange.remaining = exchange.remaining - taken
+            used = taken
         } else if taken < data.count {
             // The decoder cannot take bytes back.
             exchange.early = unsafe Array(bytes.extracting(data.dropFirst(taken)))[...]
@@ -253,7 +262,10 @@ extension Shard {
         let exchange = http.fileExchanges.remove(id)
         if let upload = exchange.upload.take() { abortUpload(upload) }
         exchange.download?.onReady = nil
-        (exchange.isOver, exchange.next, exchange.download) = (true, nil, nil)
-        (line.stream, line.phase) = (.none, .head)
+        exchange.isOver = true
+        exchange.next = nil
+        exchange.download = nil
+        line.stream = .none
+        line.phase = .head
     }
 }

@@ -47,7 +47,7 @@ import Wire
     private static let slotsMax = Int(Int32.max)
 
     init(healthBody: UnsafeRawBufferPointer, date: HTTPDate) {
-        unsafe self.healthBody = unsafe healthBody
+        unsafe self.healthBody = healthBody
         headMemory = .allocate(capacity: 1)
         headMemory.initialize(to: HTTPRequestHead())
         scratchMemory = .allocate(capacity: Self.scratchBytes)

@@ -75,7 +75,8 @@ extension Shard {
     mutating func mustWaitAfterSlowTurn(_ line: Line, _ raw: RawSpan) -> Bool {
         let request = unsafe http.request(raw)
         guard !isLoading, isCounted(request) else { return false }
-        let (sender, client) = (asker(of: request), self.client(of: request, on: line))
+        let sender = asker(of: request)
+        let client = self.client(of: request, on: line)
         return wait(line, as: Payer(sender, network: client.network))
     }
 
@@ -99,7 +100,8 @@ extension Shard {
             peers.passing.tokens[line.number] = stamp.map { Stamp(rawValue: $0) }
         }
         let needsTable = unsafe listsUnknownTable(raw)
-        guard line.flags.remove(.hasWrite) == nil, field != nil || needsTable else { return false }
+        let hasWaited = line.flags.remove(.hasWrite) != nil
+        guard !hasWaited, field != nil || needsTable else { return false }
         let isHead = unsafe http.head.method == .head
         if field != nil, stamp == nil {
             unsafe refuseRequest(
@@ -151,7 +153,8 @@ extension Shard {
         _ line: Line, isHead: Bool
     ) -> (inout Shard, StaticString?) -> Void {
         peers.leaseWaiters.lastWait += 1
-        let (index, wait) = (line.number, ClusterWait.write(wait: peers.leaseWaiters.lastWait))
+        let index = line.number
+        let wait = ClusterWait.write(wait: peers.leaseWaiters.lastWait)
         awaitCluster(line, wait)
         return { shard, refusal in
             guard let line = shard.endWait(of: index, wait) else { return }

@@ -90,7 +90,7 @@ extension Shard {
         while rest != 0 {
             let place = rest.trailingZeroBitCount
             rest &= rest &- 1
-            unsafe reads[place].record = unsafe store.keyspace.fetch(reads[place].hash)
+            unsafe reads[place].record = store.keyspace.fetch(reads[place].hash)
         }
         return ~local & Self.firstBits(count)
     }

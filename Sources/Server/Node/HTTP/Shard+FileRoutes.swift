@@ -123,7 +123,8 @@ extension Shard {
         _ file: FileRecord, at path: FilePath, _ target: FileTarget, for client: TransferClient,
         _ line: Line, _ exchange: FileExchange
     ) {
-        let (entry, tag) = (file.entry, String(decoding: file.tag, as: UTF8.self))
+        let entry = file.entry
+        let tag = String(decoding: file.tag, as: UTF8.self)
         let verdict = target.verdict(
             size: entry.size, timeMs: entry.timeMs, version: file.version, stamp: file.stamp)
         let (status, range): (HTTPStatus, Range<Int>)
@@ -141,9 +142,12 @@ extension Shard {
         case .beyondEnd:
             exchange.fields.append(("Content-Range", "bytes */\(entry.size)"))
             return refuse(exchange, line, .badOffset)
-        case .whole: (status, range) = (.ok, 0..<entry.size)
+        case .whole:
+            status = .ok
+            range = 0..<entry.size
         case .part(let part):
-            (status, range) = (.partialContent, part)
+            status = .partialContent
+            range = part
             fields.append(
                 ("Content-Range", "bytes \(part.lowerBound)-\(part.upperBound - 1)/\(entry.size)"))
         }
@@ -168,10 +172,11 @@ extension Shard {
         for client: TransferClient, _ exchange: FileExchange
     ) {
         var options = UploadOptions()
-        (options.start, options.type, options.ttlMs) = (
-            .at(target.offset), target.type, target.ttlMs
-        )
-        (options.ifMatch, options.ifNoneMatch) = (target.ifMatch, target.ifNoneMatch)
+        options.start = .at(target.offset)
+        options.type = target.type
+        options.ttlMs = target.ttlMs
+        options.ifMatch = target.ifMatch
+        options.ifNoneMatch = target.ifNoneMatch
         options.size = target.length.map { target.offset + $0 }
         exchange.early = unsafe Array(request.bodySpan)[...]
         exchange.remaining = (target.length ?? 0) - exchange.early.count
@@ -200,7 +205,9 @@ extension Shard {
     /// `POST /cluster/file`: another member asks for a piece.
     @inline(never)
     mutating func routePiece(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        let (port, files, memory) = (filePort, fileStore, clientMemory)
+        let port = filePort
+        let files = fileStore
+        let memory = clientMemory
         guard let question = unsafe port.open(request.bodySpan),
             case let words = question.text.split(separator: " "),
             words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])

@@ -29,7 +29,8 @@ extension Shard {
         }
         if order.writes, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
         // Later requests of the connection must see the result.
-        let (ticket, home) = (awaitAnswer(line, shape, pauses: true), number)
+        let ticket = awaitAnswer(line, shape, pauses: true)
+        let home = number
         run(on: 0) { shard in
             shard.carryOut(order) { shard, answer in
                 shard.run(on: home) { $0.replyHooks(answer, ticket: ticket) }
@@ -52,15 +53,15 @@ extension Shard {
         guard case .user(let principal) = caller else {
             throw RequestRefusal(status: .unauthorized, sentence: tokenRefusal(request))
         }
-        let (asker, isOfAll) = (
-            credential(of: caller).asker(atMs: turn.wallMs), route == .allHooks || route == .anyHook
-        )
+        let asker = credential(of: caller).asker(atMs: turn.wallMs)
+        let isOfAll = route == .allHooks || route == .anyHook
         let start = isOfAll ? "/admin/hooks/".utf8.count : "/hooks/".utf8.count
         let name = unsafe Array(request.path.extracting(droppingFirst: start))
         let isList = route == .hooks || route == .allHooks
+        let hookName = isList ? [] : name
         var order = HookOrder(
             verb: .get,
-            id: isOfAll ? (isList ? [] : name) : HookRecord.id(principal.user, isList ? [] : name),
+            id: isOfAll ? hookName : HookRecord.id(principal.user, hookName),
             asker: asker, isOfAll: isOfAll)
         guard isList || isOfAll || HookBody.isName(name) else {
             throw RequestRefusal(

@@ -22,7 +22,7 @@ import Wire
         let name = owners.name(of: number)
         guard name.count > 0, LooseText.isWord(name) else { return false }
         self.number = number
-        unsafe self.name = unsafe name.unsafeBuffer
+        unsafe self.name = name.unsafeBuffer
         return true
     }
 }
@@ -76,7 +76,7 @@ extension Shard {
                 served: served, requestsMax: requestsMax, isAlone: true)
             guard asked > 0 else { break }
             for place in 0..<asked {
-                unsafe reads[place].record = unsafe store.keyspace.fetch(reads[place].hash)
+                unsafe reads[place].record = store.keyspace.fetch(reads[place].hash)
             }
             for place in 0..<asked {
                 let name = unsafe reads[place].name(in: bytes)

@@ -44,7 +44,8 @@ extension Shard {
         guard Route.frequent(request.path) == nil else { return [] }
         let path = unsafe TablePath.parse(
             request.path, scratch: http.scratch)
-        let (table, key) = (Array(path.table), Array(path.key))
+        let table = Array(path.table)
+        let key = Array(path.key)
         switch path.kind {
         case .subscribe: return subscribedTopics(of: request, path)
         case .key, .subscribers, .publish, .append, .log, .keys, .store, .count:

@@ -191,11 +191,13 @@ extension Shard {
         // Reads still work at the memory limit, so the node stays in service.
         let isFull = store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
         let body: StaticString =
-            !isFull
-            ? "{\"status\":\"ready\"}"
-            : store.limits.evicts
-                ? "{\"status\":\"ready\",\"memory\":\"at --max-memory: least recently used records are evicted\"}"
-                : "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
+            if !isFull {
+                "{\"status\":\"ready\"}"
+            } else if store.limits.evicts {
+                "{\"status\":\"ready\",\"memory\":\"at --max-memory: least recently used records are evicted\"}"
+            } else {
+                "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
+            }
         unsafe replyJSON(
             line, shape,
             body.bytes)

@@ -260,7 +260,8 @@ extension Shard {
     private mutating func countInCluster(
         _ line: Line, _ shape: ReplyShape, _ path: TablePath, _ asker: Asker
     ) {
-        let (name, key) = (Array(path.table), Array(path.key))
+        let name = Array(path.table)
+        let key = Array(path.key)
         let ticket = awaitAnswer(line, shape)
         askPeers(.subscribers(table: name, key: key)) { shard, count in
             let submitted = count.map { shard.count(name, key, asker, adding: $0, ticket: ticket) }

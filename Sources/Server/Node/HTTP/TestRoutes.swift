@@ -94,7 +94,8 @@ extension Shard {
 
     /// Damages the key `n` of the table `audited` on this node alone.
     private mutating func damage(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        let (key, drops) = (Array("\(number(request, "n"))".utf8), number(request, "drop") == 1)
+        let key = Array("\(number(request, "n"))".utf8)
+        let drops = number(request, "drop") == 1
         let table = "audited".withBytes { store.table($0, adding: false) }
         guard let table else { return replyError(line, shape, .notFound, "There is no such table") }
         let target = unsafe store.shard(of: key.bytes, in: table)

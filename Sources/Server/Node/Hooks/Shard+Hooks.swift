@@ -112,7 +112,8 @@ extension Shard {
 
     @inline(never)
     mutating func tendHooks() {
-        let (exchange, service) = (hooks, hooks.service)
+        let exchange = hooks
+        let service = hooks.service
         exchange.isCalled.store(false, ordering: .sequentiallyConsistent)
         if isLoading { return exchange.setAlarm(turn.wallMs + Checkpoint.periodMs, &store) }
         service.receiveAnswers(&store)

@@ -33,7 +33,10 @@ private final class Parcel {
         overtakenCount: Int,
         reply: @escaping Reply
     ) {
-        (self.route, self.runs, self.deadlineMs, self.reply) = (route, runs, deadlineMs, reply)
+        self.route = route
+        self.runs = runs
+        self.deadlineMs = deadlineMs
+        self.reply = reply
         self.beganMs = beganMs
         self.overtakenCount = overtakenCount
         results = Array(repeating: RunResult(), count: runs.count)
@@ -166,7 +169,9 @@ extension Shard {
     }
 
     private mutating func start(_ place: Int, of parcel: Parcel) {
-        let (run, deadlineMs, output) = (parcel.runs[place], parcel.deadlineMs, StepOutput())
+        let run = parcel.runs[place]
+        let deadlineMs = parcel.deadlineMs
+        let output = StepOutput()
         guard let table = table(run.table, in: .shared, adding: false) else {
             return answered(place, of: parcel, RunResult(delay: "The table is not there yet"))
         }
@@ -186,7 +191,8 @@ extension Shard {
             if answer?.status != .ok {
                 result = unsafe RunResult(delay: answer?.error?.string ?? "The node is too busy")
                 if answer?.status == .contentTooLarge {
-                    (result.failures, result.delay) = ([result.delay], "")
+                    result.failures = [result.delay]
+                    result.delay = ""
                 }
             }
             shard.answered(place, of: parcel, result)
@@ -210,7 +216,8 @@ extension Shard {
 
     /// Messages go one at a time, so that none overtakes one that is refused.
     private mutating func publishNext(_ place: Int, of parcel: Parcel, in table: TableNumber) {
-        let (run, sentCount) = (parcel.runs[place], parcel.results[place].failures.count)
+        let run = parcel.runs[place]
+        let sentCount = parcel.results[place].failures.count
         guard sentCount < run.calls.count else {
             return answered(place, of: parcel, parcel.results[place])
         }

@@ -76,7 +76,8 @@ extension Shard {
         var write = LogWrite(key, by: .postgres, reach: .all)
         write.retention = options.retention(replacing: log.retention)
         var next = LastAppend(end: log.end, closes: false, nil)
-        (next.epoch, next.sequence) = (applied, run.calls.last?.number ?? applied)
+        next.epoch = applied
+        next.sequence = run.calls.last?.number ?? applied
         _ = try unsafe change(
             write, run.calls.map(\.place), of: work.value,
             noting: [(Self.outboxSide, next, isCharged: false)])
@@ -100,7 +101,7 @@ extension Shard {
         }
         let type: StaticString = "application/json"
         var write = LogWrite(key, by: .postgres, reach: .all)
-        unsafe write.contentType = unsafe UnsafeRawBufferPointer(
+        unsafe write.contentType = UnsafeRawBufferPointer(
             start: type.utf8Start, count: type.utf8CodeUnitCount)
         try unsafe change(write)
         guard let record = store.keyspace.get(key, at: turn.wallMs) else { throw .incomplete }

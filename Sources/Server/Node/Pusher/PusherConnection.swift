@@ -19,7 +19,10 @@ final class PusherConnection: StreamTranslator {
     var unsentBytes = 0
     private var held: HeldBytes?
 
-    init(_ line: Line, _ client: PusherClient) { (self.line, self.client) = (line, client) }
+    init(_ line: Line, _ client: PusherClient) {
+        self.line = line
+        self.client = client
+    }
 
     /// Counts the client's state as client memory. False: that, or its payer's share, is used up.
     func countMemory(_ reservation: () -> HeldBytes) -> Bool {

@@ -45,8 +45,12 @@ extension Shard {
             end(line, session, .tryAgainLater, PusherClose.overCapacity.reason)
             return true
         }
-        let refusal: PusherClose? =
-            !isKnown ? .unknownApp : !speaksVersion(of: request) ? .unknownProtocol : nil
+        var refusal: PusherClose?
+        if !isKnown {
+            refusal = .unknownApp
+        } else if !speaksVersion(of: request) {
+            refusal = .unknownProtocol
+        }
         stepClient(connection) { [refusal.map(PusherClient.Action.close) ?? $0.greeting] }
         return true
     }
@@ -73,7 +77,8 @@ extension Shard {
         _ line: Line, _ message: RawSpan, from address: IPAddress
     ) {
         guard let connection = http.pusherConnection(of: line) else { return }
-        let (start, nowMs) = (Clock.ticks(), turn.nowMs)
+        let start = Clock.ticks()
+        let nowMs = turn.nowMs
         stepClient(connection) { $0.receive(Array(message), at: nowMs) }
         if tookLong(since: start) {
             charge(.nobody, since: start, for: "pusher", at: address)

@@ -31,7 +31,8 @@ extension Shard {
                     line, session, .unsupportedData, "Operations must be text frames, not binary")
             }
             let asker = http.sockets[session].credential.asker(atMs: turn.wallMs)
-            let (address, start) = (http.sockets[session].address, Clock.ticks())
+            let address = http.sockets[session].address
+            let start = Clock.ticks()
             var operation: StaticString = "-"
             beginServing(line)
             defer {
@@ -75,7 +76,8 @@ extension Shard {
                 message, scratch: http.scratch)
         else { return }
         event.request = "ws:\(request.operation.name)"
-        let (table, key) = (Array(request.table), Array(request.key))
+        let table = Array(request.table)
+        let key = Array(request.key)
         switch request.operation {
         case .ping: break
         case .auth: identify(refusedToken: request.token, in: &event)
@@ -141,10 +143,10 @@ extension Shard {
                 line, id: request.id, .contentTooLarge,
                 .valueTooLong(request.value.count, max: store.limits.valueBytesMax))
         }
-        unsafe work.value = unsafe request.value.unsafeBuffer
+        unsafe work.value = request.value.unsafeBuffer
         work.ttlMs = request.ttlMs
-        unsafe work.ifMatch = unsafe request.ifMatch?.unsafeBuffer
-        unsafe work.ifNoneMatch = unsafe request.ifNoneMatch?.unsafeBuffer
+        unsafe work.ifMatch = request.ifMatch?.unsafeBuffer
+        unsafe work.ifNoneMatch = request.ifNoneMatch?.unsafeBuffer
         guard let table = store.table(request.table, for: asker, writes: work.grows)
         else {
             if !work.grows, case let name = Array(request.table), isSpread(named: name) {
@@ -197,9 +199,8 @@ extension Shard {
             unsafe sendError(line, id: request.id, .serviceUnavailable, .tooBusy)
             return true
         }
-        let (name, ticket) = unsafe (
-            Array(request.table), ask(line, session, request.id)
-        )
+        let name = Array(request.table)
+        let ticket = ask(line, session, request.id)
         let absent: Outcome =
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound

@@ -33,7 +33,7 @@ extension Shard {
             retention = log.retention
         }
         let type: StaticString = "application/json"
-        unsafe write.contentType = unsafe UnsafeRawBufferPointer(
+        unsafe write.contentType = UnsafeRawBufferPointer(
             start: type.utf8Start, count: type.utf8CodeUnitCount)
         write.retention = options.retention(replacing: retention)
         if work.ttlMs > 0 { write.expiry = command.expiry }

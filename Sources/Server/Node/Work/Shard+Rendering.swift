@@ -12,7 +12,8 @@ extension Shard {
         guard let (form, record) = outcome.recordShown else { return }
         let isRead = work.kind == .get || outcome.status == .preconditionFailed
         let mayWait = isRead && !work.isDraft
-        let (shown, owners) = (outcome, store.owners)
+        let shown = outcome
+        let owners = store.owners
         switch store.render(
             form, record, of: work.table,
             work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,

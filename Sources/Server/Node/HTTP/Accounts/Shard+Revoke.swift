@@ -51,7 +51,8 @@ extension Shard {
         let nowS = asked.issuedUpToS
         let revocation = accounts.authenticator.joined(asked)
         let end = EndedLogins.End.application(revocation)
-        let (ticket, home) = (awaitAnswer(line, shape), number)
+        let ticket = awaitAnswer(line, shape)
+        let home = number
         applyEnd(end)
         store(
             Array(end.identifier.text.utf8), end.encoded, in: ReservedTable.logins,

@@ -34,9 +34,8 @@ extension Shard {
         guard !line.flags.contains(.defersReplies) else {
             return replyError(line, shape, .conflict, "Wait for earlier replies before a backup")
         }
-        let (rules, waker) = (
-            nodeState.options.current.sharedRules, nodeState.wakers[number]
-        )
+        let rules = nodeState.options.current.sharedRules
+        let waker = nodeState.wakers[number]
         guard let backup = LiveBackup(snapshotter, rules: rules, waking: waker) else {
             return replyError(line, shape, .conflict, "Another backup is in progress")
         }
@@ -163,7 +162,8 @@ extension Shard {
             return replyError(
                 line, shape, .conflict, "A restore needs all nodes: start the missing ones")
         }
-        let (ticket, options) = (awaitAnswer(line, shape), nodeState.options.current)
+        let ticket = awaitAnswer(line, shape)
+        let options = nodeState.options.current
         let rules = RestoredOptions.required.map { "\"\($0.rule(options[$0]))\"" }.joined(
             separator: ",")
         runOnAllShards(SingleStep { $0.store.keyspace.count(of: ReservedTable.accounts) }) {

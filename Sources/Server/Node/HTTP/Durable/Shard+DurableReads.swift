@@ -63,7 +63,8 @@ extension Shard {
     private mutating func read(
         _ call: DurableCall, _ work: TableWork, _ key: Key, cursor: UInt64
     ) throws(DurableReply) -> Found {
-        let (request, record) = (call.request, try livingLog(for: work, key))
+        let request = call.request
+        let record = try livingLog(for: work, key)
         let log = Log(record)
         if call.shape.contains(.headOnly) {
             let reply = DurableReply(.ok).with("Content-Type", log.type.text)
@@ -71,7 +72,8 @@ extension Shard {
             return Found(reply: reply.at(log.end, isClosed: log.isClosed))
         }
         var batch = try self.batch(of: log, from: request.place)
-        let (isPublic, isEvents) = (store.shows(record, to: .nobody), request.live == .events)
+        let isPublic = store.shows(record, to: .nobody)
+        let isEvents = request.live == .events
         let reply =
             isEvents
             ? batch.eventsReply

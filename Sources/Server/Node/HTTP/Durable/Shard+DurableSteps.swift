@@ -35,8 +35,12 @@ final class DurableCall {
         _ name: LogName, _ request: DurableRequest, _ credential: Credential,
         _ consistency: TableConsistency, _ line: Line, _ shape: ReplyShape
     ) {
-        (self.name, self.request, self.credential) = (name, request, credential)
-        (self.consistency, self.line, self.shape) = (consistency, line, shape)
+        self.name = name
+        self.request = request
+        self.credential = credential
+        self.consistency = consistency
+        self.line = line
+        self.shape = shape
     }
 }
 

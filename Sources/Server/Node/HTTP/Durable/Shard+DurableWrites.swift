@@ -134,7 +134,7 @@ extension Shard {
             let name = Array(type.text.utf8)
             let end = try unsafe name.span.withUnsafeBytes {
                 text throws(DurableReply) in
-                unsafe write.contentType = unsafe text
+                unsafe write.contentType = text
                 return try unsafe change(
                     write, AppendRules.entries(in: work.value.bytes, type), of: work.value)
             }
@@ -198,8 +198,10 @@ extension Shard {
     private mutating func append(
         _ call: DurableCall, _ work: TableWork, _ key: Key
     ) throws(DurableReply) -> DurableReply {
-        let (request, record) = (call.request, try livingLog(for: work, key))
-        let (log, hasBody) = (Log(record), unsafe work.valueCount > 0)
+        let request = call.request
+        let record = try livingLog(for: work, key)
+        let log = Log(record)
+        let hasBody = unsafe work.valueCount > 0
         let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
         let sequenceSide = request.sequence.map { _ in Array("sequence".utf8) }
         var rules = AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
@@ -212,7 +214,8 @@ extension Shard {
         write.closes = request.closes
         write.retention = call.retention.retention(replacing: log.retention)
 
-        let (before, text) = (log.end, request.sequence ?? [])
+        let before = log.end
+        let text = request.sequence ?? []
         var sides: [AppendNote] = []
         if let producerSide {
             let last = LastAppend(end: before, closes: request.closes, request.producer)

@@ -189,7 +189,8 @@ extension Shard {
             lifetime: call.request.lifetime ?? Self.lifetime(of: source), start: log.start,
             through: cursor.offset, reached: log.start)
         cursor.holesLeft = LogCursor.holesPerStep
-        var (left, append) = (point.extra, Stamp?.none)
+        var left = point.extra
+        var append = Stamp?.none
         while left > 0 {
             // The entries of one append share their stamp.
             guard let entry = store.next(&cursor),
@@ -215,8 +216,9 @@ extension Shard {
         else { throw .error(.conflict, "Another request has written the fork's key meanwhile") }
         var write = logWrite(by: work, key)
         write.start = copy.start
-        unsafe write.copied = unsafe work.value
-        var (own, places) = ([UInt8](), [Range<Int>]())
+        unsafe write.copied = work.value
+        var own = [UInt8]()
+        var places = [Range<Int>]()
         if copy.reached == copy.through, let body = call.body {
             write.status = 0
             configure(&write, call, copy.lifetime)
@@ -231,15 +233,17 @@ extension Shard {
             write.expiry = .at(turn.wallMs + Self.unfinishedMs)
         }
         // One buffer holds the content type, the note and the entries.
-        let (type, note) = (Array(copy.type.text.utf8), point.stored)
+        let type = Array(copy.type.text.utf8)
+        let note = point.stored
         var next = copy
-        (next.slice, next.part) = ([], [])
+        next.slice = []
+        next.part = []
         let joined = own + type + note
         next.end = try unsafe joined.span.withUnsafeBytes { all throws(DurableReply) in
             if record == nil {
-                unsafe write.contentType = unsafe .init(
+                unsafe write.contentType = .init(
                     rebasing: all[own.count...].prefix(type.count))
-                unsafe write.note = unsafe .init(rebasing: all.suffix(note.count))
+                unsafe write.note = .init(rebasing: all.suffix(note.count))
             }
             return try unsafe change(write, places, of: all)
         }
@@ -317,7 +321,8 @@ extension Shard {
             try remove(key, created: record.created, if: Log(record).durableStatus)
         } else if !kin.isDeleted {
             var write = logWrite(by: work, key)
-            (write.status, write.closes) = (DurableStatus.deleted.rawValue, true)
+            write.status = DurableStatus.deleted.rawValue
+            write.closes = true
             // One write trims only so much. The retention takes the rest.
             write.trim = LogTrim(count: 0)
             write.retention = Log(record).retention
@@ -408,7 +413,10 @@ extension Shard.Copy {
         let offsets = (0..<4).map { _ in
             LogOffset(stamp: from.takeStamp(), ordinal: from.take(UInt32.self))
         }
-        (start, through, reached, end) = (offsets[0], offsets[1], offsets[2], offsets[3])
+        start = offsets[0]
+        through = offsets[1]
+        reached = offsets[2]
+        end = offsets[3]
         (partCount, forkCreated) = (Int(from.take(Int64.self)), from.takeStamps().first)
         (slice, part) = (from.takeBytes(), from.takeBytes())
     }

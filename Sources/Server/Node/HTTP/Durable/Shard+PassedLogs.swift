@@ -28,7 +28,9 @@ final class PassedLogRequest {
     fileprivate init(
         _ name: KeyName, _ request: [UInt8], _ memory: HeldBytes, isWrite: Bool, at nowMs: UInt64
     ) {
-        (self.name, self.request, self.memory) = (name, request, memory)
+        self.name = name
+        self.request = request
+        self.memory = memory
         (self.isWrite, retry) = (isWrite, Retry(at: nowMs))
     }
 }
@@ -69,7 +71,8 @@ extension Shard {
 
     /// Takes over the connection, which must have no pending reply, until the reply has ended.
     mutating func passLog(_ call: DurableCall, _ line: Line, body: RawSpan) {
-        let (shape, live) = (call.shape, call.request.live)
+        let shape = call.shape
+        let live = call.request.live
         guard live == .no || (!takesNoStreams && mayListen(line, as: call.payer)),
             let passed = unsafe passLog(
                 call, at: call.name, step: nil, Array(body), token: clientToken(of: line))
@@ -84,7 +87,8 @@ extension Shard {
                 if line.blockCount >= ShardSettings.frameBlocksMax { passed.flow?.isPaused = true }
             case .end(let failure):
                 shard.peers.passing.logRequests[line.number] = nil
-                (line.phase, line.stream) = (.head, .none)
+                line.phase = .head
+                line.stream = .none
                 if let failure, !passed.hasBytes, shard.hasReplyRoom(line) {
                     shard.send(failure, on: line, shape)
                 } else if failure != nil || live == .events {
@@ -94,7 +98,8 @@ extension Shard {
             }
         }
         peers.passing.logRequests[line.number] = passed
-        (line.phase, line.stream) = (.streaming, .passed)
+        line.phase = .streaming
+        line.stream = .passed
     }
 
     /// Runs a step of a fork or a deletion at a replica of another log.
@@ -214,16 +219,20 @@ extension Shard {
 
     mutating func acceptLogRequest(_ flow: Flow, _ first: [UInt8]) {
         var outer = Unpacker(first)
-        let (target, writes) = (outer.takeKeyName(), outer.takeStamps())
+        let target = outer.takeKeyName()
+        let writes = outer.takeStamps()
         var from = Unpacker(outer.takeBytes())
         guard serves(target), let name = LogName(stored: from.takeBytes()[...]),
             let asker = takeAsker(&from, for: flow), let line = admitGuest(on: flow)
         else { return refuse(flow) }
         let credential = Credential(
             asker: asker, endsAtMs: from.take(Int64.self), login: from.take(UInt64.self))
-        let (network, location) = (from.take(UInt64.self), from.takeOptional())
-        let (token, head) = (from.takeStamps().first, from.takeBytes())
-        let (step, bytes) = (ForkStep(rawValue: from.take(UInt8.self)), from.takeBytes())
+        let network = from.take(UInt64.self)
+        let location = from.takeOptional()
+        let token = from.takeStamps().first
+        let head = from.takeBytes()
+        let step = ForkStep(rawValue: from.take(UInt8.self))
+        let bytes = from.takeBytes()
         line.session = .http
         let begin = { (shard: inout Shard, hasWrites: Bool) in
             guard flow.isOpen else { return }

@@ -68,7 +68,8 @@ struct GatheredPage: GatheredAnswer {
             page.add(key.bytes, textCount: text.count) { $0.write(text.bytes) }
         }
         if let end { page.end(after: end.bytes) }
-        (page.isLast, page.tableCount) = (end == nil, tableCount)
+        page.isLast = end == nil
+        page.tableCount = tableCount
         page.hold(countedIn: memory)
         return page
     }

@@ -162,7 +162,9 @@ struct PrefixDeletion: GatherJob {
             guard results.count == proposedCount else { return .waits }
             let tally = PrefixTally(joining: results)
             if tally.failure != nil { return .done(tally) }
-            (count, proposedCount, agreed) = (count + tally.count, 0, nil)
+            count = count + tally.count
+            proposedCount = 0
+            agreed = nil
         }
         let isAtEnd = keys.isEmpty && walk.isAtEnd
         // Events leave only when their writes are safe.
@@ -175,7 +177,9 @@ struct PrefixDeletion: GatherJob {
         if isAtEnd { return .done(PrefixTally(count: count)) }
         if eventsAhead >= Self.eventsAheadMax {
             let flag = Guarded(false)
-            (isDelivered, eventsAhead, waitsSinceMs) = (flag, 0, nil)
+            isDelivered = flag
+            eventsAhead = 0
+            waitsSinceMs = nil
             shard.runOnAllShards(DeliveryPause()) { _, _ in flag.withLock { $0 = true } }
             return .more
         }
@@ -212,7 +216,8 @@ struct PrefixDeletion: GatherJob {
             }
             switch outcome.status {
             case .ok:
-                (count, position) = (count + 1, outcome.position)
+                count = count + 1
+                position = outcome.position
                 if needsSync { shard.store.syncBeforeRevealing() }
             // The record, its owner or the rules have changed since the key was found.
             case .notFound, .unauthorized, .forbidden: break

@@ -46,7 +46,7 @@ extension Shard {
         guard var options = unsafe AppendOptions(request.queryItems, request.span) else {
             throw .bad(.badRetention)
         }
-        unsafe work.ifMatch = unsafe request.field(.ifMatch)
+        unsafe work.ifMatch = request.field(.ifMatch)
         if let field = unsafe request.value(of: .ifNoneMatch) {
             guard unsafe field.bytes.equals("*") else {
                 throw .bad("An append takes only If-None-Match: *")
@@ -74,7 +74,7 @@ extension Shard {
                 return nil
             }
             work.form = .place
-            unsafe work.from = unsafe text.unsafeBuffer
+            unsafe work.from = text.unsafeBuffer
         } catch {
             return (error.status, error.sentence)
         }

@@ -82,7 +82,8 @@ extension Shard {
         _ line: Line, _ listing: Listing,
         _ step: @escaping (inout Shard, Line, Listing, Value) -> Void
     ) -> (inout Shard, Result<Value, GatherFailure>) -> Void {
-        let (index, serial) = (line.number, listing.serial)
+        let index = line.number
+        let serial = listing.serial
         return { shard, result in
             let line = shard.transport.line(index)
             guard line.state == .open, let listing = shard.http.listing(of: line),
@@ -163,7 +164,8 @@ extension Shard {
     /// Begins the listing once this node has all strong writes that were acknowledged.
     private mutating func awaitAgreement(_ line: Line, _ listing: Listing) {
         listing.stage = .awaitsAgreement
-        let (index, serial) = (line.number, listing.serial)
+        let index = line.number
+        let serial = listing.serial
         let isWaiting = afterAgreement { shard, isAgreed in
             let line = shard.transport.line(index)
             guard line.state == .open, let listing = shard.http.listing(of: line),
@@ -186,7 +188,8 @@ extension Shard {
         _ line: Line, _ listing: Listing, _ status: HTTPStatus,
         _ sentence: ErrorText
     ) {
-        let (shape, question) = (listing.shape, listing.question)
+        let shape = listing.shape
+        let question = listing.question
         dropListing(line)
         guard hasReplyRoom(line) else { return close(line) }
         guard let question else { return replyError(line, shape, status, sentence) }

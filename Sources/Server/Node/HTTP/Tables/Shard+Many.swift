@@ -162,7 +162,7 @@ extension Shard {
         var work = request.work
         if request.kind == .store {
             work.kind = request.isChecking ? .check : .put
-            unsafe work.value = unsafe value.unsafeBuffer
+            unsafe work.value = value.unsafeBuffer
             if value.count > store.limits.valueBytesMax {
                 request.refusal = (
                     .contentTooLarge,
@@ -171,7 +171,7 @@ extension Shard {
                 return true
             }
         }
-        unsafe work.key = unsafe key.unsafeBuffer
+        unsafe work.key = key.unsafeBuffer
         work.hash = store.keyspace.hashing.hash(work.table, key)
         let slot = request.window.count
         let target = store.shard(of: key, in: work.table)
@@ -322,7 +322,8 @@ extension Shard {
         }
         // The reply reveals this shard's own writes, which may still wait for the disk.
         if request.work.needsSync { store.syncBeforeRevealing() }
-        let (position, ticket) = (request.position, request.ticket)
+        let position = request.position
+        let ticket = request.ticket
         if store.commitPoint.mustDelay(position), let (status, error) = refusal {
             error.withBytes {
                 let outcome = unsafe Outcome(

@@ -33,8 +33,8 @@ extension Shard {
         let shape = store.isInCluster && work.kind != .get ? shape.union(.withToken) : shape
         guard let (user, asker) = tenant(line, request, shape) else { return }
         work.asker = asker
-        unsafe work.ifMatch = unsafe request.field(.ifMatch)
-        unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
+        unsafe work.ifMatch = request.field(.ifMatch)
+        unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
         if let refusal = prepareValue(&work, request) {
             countUse(by: work.asker, isServed: false)
             return replyError(line, shape, refusal.status, refusal.sentence)
@@ -71,7 +71,7 @@ extension Shard {
         case .lasts(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return (.badRequest, .badTTL)
         }
-        unsafe work.value = unsafe request.body
+        unsafe work.value = request.body
         let count = unsafe work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))

@@ -100,7 +100,8 @@ extension Shard {
     }
 
     private mutating func replyTally(_ tally: PrefixTally, as name: String, ticket: UInt64) {
-        let (count, failure) = (tally.count, tally.failure)
+        let count = tally.count
+        let failure = tally.failure
         deliverInOrder(ticket) { shard, line, shape in
             guard let (status, sentence) = failure else {
                 return shard.replyText(

@@ -25,8 +25,8 @@ extension Shard {
         case .patch: work.kind = .patch
         default: work.kind = .delete
         }
-        unsafe work.ifMatch = unsafe request.field(.ifMatch)
-        unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
+        unsafe work.ifMatch = request.field(.ifMatch)
+        unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
         if let asker = identify(request) {
             work.asker = asker
         } else {
@@ -146,7 +146,7 @@ extension Shard {
         case .malformed: return (.badRequest, .badTTL)
         }
         if work.kind == .patch {
-            unsafe work.value = unsafe request.body
+            unsafe work.value = request.body
         } else {
             switch unsafe BodyMember.value.find(in: request.bodySpan) {
             case .found(let place):
