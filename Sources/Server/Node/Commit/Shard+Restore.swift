@@ -29,9 +29,9 @@ struct RestoreJob: GatherJob {
     let hasLogs: Bool
     var groups: GroupSet?
     private var items: ArraySlice<Item>
-    private var tally = PrefixTally(count: 0)
+    private var tally = PrefixResult(count: 0)
     /// Set while a strong write waits for the cluster.
-    private var verdict: Guarded<PrefixTally?>?
+    private var verdict: Guarded<PrefixResult?>?
 
     /// nil: the bytes are no such records, or the node has too many tables.
     static func take(_ read: inout Unpacker, on shard: inout Shard) -> Self? {
@@ -76,7 +76,7 @@ struct RestoreJob: GatherJob {
         for item in wanted { packer.put(item.bytes) }
     }
 
-    mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
+    mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
         if let verdict { return verdict.withLock { $0 }.map { .done($0) } ?? .waits }
         let number = shard.number
         let count = shard.store.shardCount
@@ -87,19 +87,19 @@ struct RestoreJob: GatherJob {
         guard let item = items.first else {
             if shard.store.makeSafe(shard.store.keyspace.position) { return .done(tally) }
             return shard.store.journal?.value.trouble == nil
-                ? .waits : .done(PrefixTally(shard.store.journalRefusal))
+                ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
-        if let refusal = shard.writeRefusal { return .done(PrefixTally(refusal)) }
+        if let refusal = shard.writeRefusal { return .done(PrefixResult(refusal)) }
         if shard.store.isStrong(table) || (hasLogs && shard.store.hasStrongLogs(table)) {
             verdict = shard.propose(items.filter(isMine))
             return .waits
         }
         if shard.hasLocks, shard.mustWait(shard.store.hash(of: item.name)) { return .waits }
         guard shard.store.hasJournalRoom(changes: 2, valueBytes: item.bytes.count) else {
-            return .done(PrefixTally(shard.store.journalRefusal))
+            return .done(PrefixResult(shard.store.journalRefusal))
         }
         guard shard.store.mayGrow(by: item.bytes.count), shard.restore(item) else {
-            return .done(PrefixTally(.outOfMemory))
+            return .done(PrefixResult(.outOfMemory))
         }
         items.removeFirst()
         tally.count += 1
@@ -140,17 +140,18 @@ extension Shard {
         }
     }
 
-    fileprivate mutating func propose(_ items: [RestoreJob.Item]) -> Guarded<PrefixTally?> {
-        let verdict = Guarded<PrefixTally?>(nil)
+    fileprivate mutating func propose(_ items: [RestoreJob.Item]) -> Guarded<PrefixResult?> {
+        let verdict = Guarded<PrefixResult?>(nil)
         let bytes = items.reduce(0) { $0 + $1.bytes.count }
         let request = StrongRequest(
             items.map(\.name), writes: true, growthBytes: bytes,
             run: { shard in
                 let isWhole = items.allSatisfy { shard.restore($0) }
-                let tally = isWhole ? PrefixTally(count: items.count) : PrefixTally(.outOfMemory)
+                let tally = isWhole ? PrefixResult(count: items.count) : PrefixResult(.outOfMemory)
                 return { _ in verdict.withLock { $0 = tally } }
             },
-            fail: { _, failure in verdict.withLock { $0 = PrefixTally(Self.outcome(of: failure)) } }
+            fail: { _, failure in verdict.withLock { $0 = PrefixResult(Self.outcome(of: failure)) }
+            }
         )
         propose(request, bytes: bytes, for: .backend, on: number)
         return verdict

@@ -54,7 +54,7 @@ extension Shard {
         return http.fileExchanges[id]
     }
 
-    mutating func begin(_ exchange: FileExchange, on line: Line) {
+    mutating func beginExchange(_ exchange: FileExchange, on line: Line) {
         line.phase = .streaming
         line.stream = unsafe .file(http.fileExchanges.insertWithinLimit(exchange))
     }

@@ -29,7 +29,7 @@ extension Shard {
             line, store.isInCluster && writes ? shape.union(.withToken) : shape)
         if !who.hasSignedIn { exchange.tokenRefusal = tokenRefusal(request, token) }
         exchange.request = describe(line, request)
-        begin(exchange, on: line)
+        beginExchange(exchange, on: line)
         var address = IPAddress(high: 0, low: 0)
         if !who.hasSignedIn {
             address = self.client(of: request, on: line)
@@ -222,7 +222,7 @@ extension Shard {
             return replyError(line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
         let exchange = FileExchange(line, shape)
-        begin(exchange, on: line)
+        beginExchange(exchange, on: line)
         let reply = fileInbox.later(
             Self.replying(exchange) { (shard, line, sealed: [UInt8]) in
                 shard.endExchange(exchange, line, .ok, sealed, type: "application/octet-stream")

@@ -26,8 +26,8 @@ struct SightCheck: GatherJob {
     let asker: Asker
     var groups: GroupSet?
 
-    func step(on shard: inout Shard) -> JobStep<PrefixTally> {
-        .done(PrefixTally(count: shard.store.shows(subject, to: asker) ? 1 : 0))
+    func step(on shard: inout Shard) -> JobStep<PrefixResult> {
+        .done(PrefixResult(count: shard.store.shows(subject, to: asker) ? 1 : 0))
     }
 
     func pack(into packer: inout Packer, on shard: inout Shard) {

@@ -73,7 +73,7 @@ extension Shard {
             if let group = route.group, store.mapView?.served.has(group) == false {
                 pass(runs, toReplicaOf: group, deadlineMs: round.deadlineMs, reply)
             } else {
-                begin(runs, route, deadlineMs: round.deadlineMs, reply)
+                beginParcel(runs, route, deadlineMs: round.deadlineMs, reply)
             }
         }
     }
@@ -116,7 +116,7 @@ extension Shard {
             case let routes = Set(runs.map { route(of: $0) }), routes.count == 1,
             case let route?? = routes.first
         else { return refuse(flow) }
-        begin(runs, route, deadlineMs: turn.nowMs + UInt64(untilMs - turn.wallMs)) {
+        beginParcel(runs, route, deadlineMs: turn.nowMs + UInt64(untilMs - turn.wallMs)) {
             shard, results in
             if flow.isOpen { shard.send(RunResult.pack(results), on: flow) }
         }
@@ -124,7 +124,7 @@ extension Shard {
 
     // MARK: On this node
 
-    private mutating func begin(
+    private mutating func beginParcel(
         _ runs: [CallRun], _ route: RunRoute, deadlineMs: UInt64, _ reply: @escaping Parcel.Reply
     ) {
         proceed(

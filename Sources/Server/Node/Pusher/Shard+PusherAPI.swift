@@ -31,7 +31,8 @@ extension Shard {
         let target = unsafe Array(request.rawTarget)
         do throws(APIRefusal) {
             let head = try APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)
-            begin(try APICall(head, body: unsafe Array(request.bodySpan), for: app), line, shape)
+            beginPusherCall(
+                try APICall(head, body: unsafe Array(request.bodySpan), for: app), line, shape)
         } catch {
             replyError(line, shape, error.status, ErrorText(error.sentence))
         }
@@ -43,10 +44,10 @@ extension Shard {
         if isLoading { return replyLoading(line, shape) }
         let scratch = http.scratch
         let prefix = request.parameter("prefix", scratch: scratch) ?? ""
-        begin(APICall(overviewOf: pusherApp, prefix: Array(prefix.utf8)), line, shape)
+        beginPusherCall(APICall(overviewOf: pusherApp, prefix: Array(prefix.utf8)), line, shape)
     }
 
-    private mutating func begin(_ call: APICall, _ line: Line, _ shape: ReplyShape) {
+    private mutating func beginPusherCall(_ call: APICall, _ line: Line, _ shape: ReplyShape) {
         if let why = unfitness, why == .wrongData || !call.messages.isEmpty {
             return replyUnfit(why, line, shape)
         }

@@ -143,8 +143,8 @@ extension Shard {
                 "The cluster map does not list the table as spread yet: try again")
         }
         let ticket = awaitAnswer(line, shape)
-        let finish = { (shard: inout Shard, result: Result<PrefixTally, GatherFailure>) in
-            let tally = PrefixTally(result)
+        let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
+            let tally = PrefixResult(result)
             let body: ReplyBody =
                 tally.failure.map { .error(ErrorText($0.sentence)) }
                 ?? ReplyBody(json: "{\"restored\":true}")

@@ -8,7 +8,7 @@ import Storage
 import Wire
 
 /// How many records one shard has counted or deleted, and why it has stopped early.
-struct PrefixTally: GatheredAnswer {
+struct PrefixResult: GatheredAnswer {
     var count = 0
     var failure: (status: HTTPStatus, sentence: String)?
 
@@ -18,14 +18,14 @@ struct PrefixTally: GatheredAnswer {
         failure = (refusal.status, refusal.error?.string ?? "The node could not finish the request")
     }
 
-    init(_ gathered: Result<PrefixTally, GatherFailure>) {
+    init(_ gathered: Result<PrefixResult, GatherFailure>) {
         switch gathered {
-        case .success(let tally): self = tally
+        case .success(let result): self = result
         case .failure(let why): failure = (.serviceUnavailable, "\(why.sentence)")
         }
     }
 
-    init(joining parts: [PrefixTally]) {
+    init(joining parts: [PrefixResult]) {
         count = parts.reduce(0) { $0 + $1.count }
         failure = parts.compactMap(\.failure).first
     }
@@ -47,8 +47,8 @@ struct PrefixTally: GatheredAnswer {
     }
 
     /// The number of an expired token's topic list may soon stand for another list.
-    fileprivate static var expired: PrefixTally {
-        PrefixTally(.error(.unauthorized, "The token expired during the request"))
+    fileprivate static var expired: PrefixResult {
+        PrefixResult(.error(.unauthorized, "The token expired during the request"))
     }
 }
 
@@ -72,7 +72,7 @@ struct PrefixCount: GatherJob {
         shard.takeWalk(&read, flow).map { Self(walk: $0, credential: $1) }
     }
 
-    mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
+    mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
         guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
         if let asked = client, shard.turn.nowMs > asked.askedMs + Shard.halfOpenMsMax {
             client?.askedMs = shard.turn.nowMs
@@ -84,7 +84,8 @@ struct PrefixCount: GatherJob {
             }
         }
         if isAbandoned.withLock({ $0 }) {
-            return .done(PrefixTally(.error(.serviceUnavailable, "The client has stopped sending")))
+            return .done(
+                PrefixResult(.error(.serviceUnavailable, "The client has stopped sending")))
         }
         let isAsked = shard.store.filter(groups, in: walk.table)
         let access = shard.store.reading(walk.table, credential.asker(atMs: shard.turn.wallMs))
@@ -93,7 +94,7 @@ struct PrefixCount: GatherJob {
             if isAsked($0), unsafe access.covers($0) { found += 1 }
         }
         count += found
-        return walk.isAtEnd ? .done(PrefixTally(count: count)) : .more
+        return walk.isAtEnd ? .done(PrefixResult(count: count)) : .more
     }
 }
 
@@ -132,7 +133,7 @@ struct PrefixDeletion: GatherJob {
     private var isDelivered: Guarded<Bool>?
     /// The deletions of strong logs that wait for agreement, and the results of the answered ones.
     private var proposedCount = 0
-    private var agreed: Guarded<[PrefixTally]>?
+    private var agreed: Guarded<[PrefixResult]>?
 
     init(_ walk: PrefixWalk, _ credential: Credential, endsSeen: Int, needsSync: Bool) {
         self.walk = walk
@@ -141,7 +142,7 @@ struct PrefixDeletion: GatherJob {
         self.needsSync = needsSync
     }
 
-    var doneSoFar: PrefixTally? { PrefixTally(count: count) }
+    var doneSoFar: PrefixResult? { PrefixResult(count: count) }
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
         shard.pack(walk, credential, into: &packer)
@@ -155,14 +156,14 @@ struct PrefixDeletion: GatherJob {
         }
     }
 
-    mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
+    mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
         if isDelivered?.withLock({ $0 }) == false { return .waits }
         isDelivered = nil
         if let results = agreed?.withLock({ $0 }) {
             guard results.count == proposedCount else { return .waits }
-            let tally = PrefixTally(joining: results)
-            if tally.failure != nil { return .done(tally) }
-            count = count + tally.count
+            let result = PrefixResult(joining: results)
+            if result.failure != nil { return .done(result) }
+            count = count + result.count
             proposedCount = 0
             agreed = nil
         }
@@ -170,11 +171,11 @@ struct PrefixDeletion: GatherJob {
         // Events leave only when their writes are safe.
         if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
             if shard.store.journal?.value.trouble != nil {
-                return .done(PrefixTally(shard.store.journalRefusal))
+                return .done(PrefixResult(shard.store.journalRefusal))
             }
             return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")
         }
-        if isAtEnd { return .done(PrefixTally(count: count)) }
+        if isAtEnd { return .done(PrefixResult(count: count)) }
         if eventsAhead >= Self.eventsAheadMax {
             let flag = Guarded(false)
             isDelivered = flag
@@ -187,12 +188,12 @@ struct PrefixDeletion: GatherJob {
         if let ends = shard.accounts.authenticator.ends(since: &endsSeen),
             credential.isEnded(by: ends, shard.store.owners)
         {
-            return .done(PrefixTally(.error(.unauthorized, "The login ended during the request")))
+            return .done(PrefixResult(.error(.unauthorized, "The login ended during the request")))
         }
         if let refusal = shard.store.isStrong(walk.table)
             ? Self.notInStrongTable : shard.writeRefusal
         {
-            return .done(PrefixTally(refusal))
+            return .done(PrefixResult(refusal))
         }
         if keys.isEmpty {
             let isAsked = shard.store.filter(groups, in: walk.table)
@@ -221,7 +222,7 @@ struct PrefixDeletion: GatherJob {
                 if needsSync { shard.store.syncBeforeRevealing() }
             // The record, its owner or the rules have changed since the key was found.
             case .notFound, .unauthorized, .forbidden: break
-            default: return .done(PrefixTally(outcome))
+            default: return .done(PrefixResult(outcome))
             }
             keys.removeFirst()
             waitsSinceMs = nil
@@ -250,20 +251,20 @@ struct PrefixDeletion: GatherJob {
         agreed = results
         proposedCount += 1
         let ticket = shard.mail.pending.ticket { _, answer in
-            var tally = PrefixTally(count: answer.status == .ok ? 1 : 0)
+            var result = PrefixResult(count: answer.status == .ok ? 1 : 0)
             if answer.status.rawValue >= 500 {
-                tally.failure = unsafe (answer.status, answer.error?.string ?? "")
+                result.failure = unsafe (answer.status, answer.error?.string ?? "")
             }
-            results.withLock { [tally] in $0.append(tally) }
+            results.withLock { [result] in $0.append(result) }
         }
         shard.propose(work, ticket: ticket, divertedFrom: shard.number)
     }
 
-    private mutating func wait(at nowMs: UInt64, _ reason: StaticString) -> JobStep<PrefixTally> {
+    private mutating func wait(at nowMs: UInt64, _ reason: StaticString) -> JobStep<PrefixResult> {
         let sinceMs = waitsSinceMs ?? nowMs
         waitsSinceMs = sinceMs
         if nowMs - sinceMs < Self.patienceMs { return .waits }
-        return .done(PrefixTally(.error(.serviceUnavailable, reason)))
+        return .done(PrefixResult(.error(.serviceUnavailable, reason)))
     }
 }
 

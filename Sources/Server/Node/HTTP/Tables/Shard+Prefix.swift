@@ -68,9 +68,10 @@ extension Shard {
         // Later requests of the connection must see the result.
         let ticket = awaitAnswer(
             line, store.isInCluster && deletes ? shape.union(.withToken) : shape, pauses: true)
-        let finish = { (shard: inout Shard, result: Result<PrefixTally, GatherFailure>) in
+        let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             shard.mail.prefixRequests.give(1, from: payer)
-            shard.replyTally(PrefixTally(result), as: deletes ? "deleted" : "count", ticket: ticket)
+            shard.replyPrefixResult(
+                PrefixResult(result), as: deletes ? "deleted" : "count", ticket: ticket)
         }
         let prefix = Array(query.prefix)
         let hasToken = unsafe request.value(of: .xNeedletailToken) != nil
@@ -87,21 +88,22 @@ extension Shard {
             shard.gather(job, in: table, having: freshness, then: finish)
         }
         if let table { return run(&self, table) }
-        guard let name else { return finish(&self, .success(PrefixTally(count: 0))) }
+        guard let name else { return finish(&self, .success(PrefixResult(count: 0))) }
         findTable(name, having: freshness) { shard, result in
             guard case .success(let table?) = result else {
-                return finish(&shard, result.map { _ in PrefixTally(count: 0) })
+                return finish(&shard, result.map { _ in PrefixResult(count: 0) })
             }
             let refusal = unsafe shard.refusal(
                 ofPrefix: prefix.bytes, in: table, to: asker, deletes: deletes)
             guard let (status, why) = refusal else { return run(&shard, table) }
-            finish(&shard, .success(PrefixTally(.error(status, why))))
+            finish(&shard, .success(PrefixResult(.error(status, why))))
         }
     }
 
-    private mutating func replyTally(_ tally: PrefixTally, as name: String, ticket: UInt64) {
-        let count = tally.count
-        let failure = tally.failure
+    private mutating func replyPrefixResult(_ result: PrefixResult, as name: String, ticket: UInt64)
+    {
+        let count = result.count
+        let failure = result.failure
         deliverInOrder(ticket) { shard, line, shape in
             guard let (status, sentence) = failure else {
                 return shard.replyText(

@@ -187,9 +187,9 @@ extension Shard {
         guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
         countCommand(facts)
         resp.tableWalks += 1
-        let finish = { (shard: inout Shard, parts: [PrefixTally]) in
+        let finish = { (shard: inout Shard, parts: [PrefixResult]) in
             shard.resp.tableWalks -= 1
-            let tally = PrefixTally(joining: parts)
+            let tally = PrefixResult(joining: parts)
             if let failure = tally.failure {
                 return answer(&shard, RESPText.error("ERR \(failure.sentence)"))
             }
