@@ -82,15 +82,15 @@ public import Wire
 
     /// The request line and the fields.
     public var headBytes: RawSpan {
-        @_lifetime(borrow self) get { span.extracting(0..<Int(head.pointee.headByteCount)) }
+        @_lifetime(borrow self) get { unsafe span.extracting(0..<Int(head.pointee.headByteCount)) }
     }
 
     /// Path and query, as the client sent them.
     @inlinable
     public var rawTarget: RawSpan {
         @_lifetime(borrow self) get {
-            let path = head.pointee.path
-            let end = head.pointee.hasQuery ? head.pointee.query.end : path.end
+            let path = unsafe head.pointee.path
+            let end = unsafe head.pointee.hasQuery ? head.pointee.query.end : path.end
             return span.extracting(Int(path.start)..<Int(end))
         }
     }

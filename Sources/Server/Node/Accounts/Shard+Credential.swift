@@ -28,8 +28,8 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, token: RawSpan?
     ) -> Credential {
         var caller = self.caller(of: request)
-        if caller == .nobody, let token = unsafe token {
-            caller = unsafe self.caller(token: token.bytes)
+        if caller == .nobody, let token = token {
+            caller = self.caller(token: token)
         }
         var credential = credential(of: caller)
         if isLocal(line, request) { credential.addLocalRights() }

@@ -1,3 +1,5 @@
+import Safety
+
 /// FTP on a line, which is a session's control connection, its passive listener or its data
 /// connection.
 enum FTPConversation: Conversation {
@@ -6,12 +8,12 @@ enum FTPConversation: Conversation {
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int {
         guard let session = line.ftp, !session.isOver else { return count }
-        let bytes = RawSpan(unsafeBuffer: .init(start: bytes, count: count))
+        let bytes = unsafe RawSpan(unsafeBuffer: .init(start: bytes, count: count))
         if line.number == session.control {
-            return unsafe shard.takeFTPCommand(line, session, bytes)
+            return shard.takeFTPCommand(line, session, bytes)
         }
         if line.number == session.data?.line {
-            return unsafe shard.takeFTPData(line, session, bytes)
+            return shard.takeFTPData(line, session, bytes)
         }
         return count
     }

@@ -2,6 +2,7 @@ import Accounts
 import Files
 import Identity
 import Pools
+import Safety
 import Storage
 import Wire
 

@@ -5,6 +5,7 @@ import Identity
 import Keyspace
 import Machine
 import Monitoring
+import Safety
 import Storage
 import TLS
 import Wire
@@ -37,12 +38,12 @@ extension Shard {
     mutating func takeFTPCommand(
         _ line: Line, _ session: FTPSession, _ bytes: RawSpan
     ) -> Int {
-        if session.expectsHandshake { return unsafe takeHandshake(line, session, bytes) }
+        if session.expectsHandshake { return takeHandshake(line, session, bytes) }
         if let reason = reasonToEnd(session) {
             endFTP(session, because: reason)
             return bytes.count
         }
-        let parsed = unsafe FTPCommand.parse(bytes)
+        let parsed = FTPCommand.parse(bytes)
         if parsed == .needMore { return 0 }
         if session.isBusy, !(session.transfer != nil && parsed.interruptsTransfer) {
             line.flags.insert(.awaitsFile)
@@ -59,7 +60,7 @@ extension Shard {
             return byteCount
         case .command(let command, let byteCount):
             if command.verb == .pass, session.name != nil,
-                unsafe awaitsSignature(line, ofToken: command.argument.bytes)
+                awaitsSignature(line, ofToken: command.argument.bytes)
             {
                 return 0
             }
@@ -188,10 +189,10 @@ extension Shard {
         // The reply 234 has to leave unencrypted.
         guard line.firstBlock == Connection.noBlock else { return 0 }
         session.expectsHandshake = false
-        if unsafe bytes[0] == 0x16, addTLS(to: line, for: .ftpControl),
+        if bytes[0] == 0x16, addTLS(to: line, for: .ftpControl),
             let layer = line.layer
         {
-            unsafe receivedSecured(line, layer, bytes)
+            receivedSecured(line, layer, bytes)
         } else {
             close(line)
         }
@@ -225,7 +226,7 @@ extension Shard {
         if isLoading { return endFTP(session, because: FTPReply(421, "The node is still loading")) }
         let secret = command.argument
         // An API key or a token names its user itself.
-        let caller = unsafe caller(token: secret.bytes)
+        let caller = caller(token: secret.bytes)
         if case .user = caller {
             metrics.counters.loginsAccepted &+= 1
             return admit(session, as: credential(of: caller))

@@ -1,6 +1,7 @@
 import Accounts
 import Files
 import Monitoring
+import Safety
 import TLS
 import Wire
 
@@ -121,7 +122,7 @@ extension Shard {
         _ line: Line, _ session: FTPSession, _ bytes: RawSpan
     ) -> Int {
         var count = 0
-        if case .upload(let upload) = session.transfer { count = unsafe upload.write(bytes) }
+        if case .upload(let upload) = session.transfer { count = upload.write(bytes) }
         session.data?.receivedCount += count
         // The disk limits an upload, and copying is quick. So it gets more than a request's share.
         line.turnBytes &+= Int32(truncatingIfNeeded: count - count / 8)

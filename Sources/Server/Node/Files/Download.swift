@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import Files
 import Keyspace
+import Safety
 import Storage
 
 /// One version of a file on its way to a client. A worker reads one piece while the other is sent.

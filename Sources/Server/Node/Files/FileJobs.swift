@@ -38,7 +38,7 @@ struct FileRecord: Sendable {
 
     /// Whether a field such as If-Match names it; nil: the field is malformed.
     func matches(_ field: [UInt8], allowsWeak: Bool) -> Bool? {
-        unsafe EntityTag.matches(
+        EntityTag.matches(
             field.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
     }
 }
@@ -148,7 +148,7 @@ struct FolderScan: ShardJob {
             }
             let folderKey = Array(key[...slash])
             found.end = folderKey
-            guard unsafe access.admits(prefix: folderKey.bytes)
+            guard access.admits(prefix: folderKey.bytes)
             else {
                 continue
             }

@@ -4,6 +4,7 @@ import Files
 import HTTPAPI
 import Keyspace
 import Pools
+import Safety
 import Storage
 import Wire
 
@@ -82,7 +83,7 @@ extension Shard {
         let access =
             use == .read
             ? store.reading(call.table, call.asker) : store.writing(call.table, call.asker)
-        return unsafe isPrefix ? access.admits(prefix: key.bytes) : access.admits(key.bytes)
+        return isPrefix ? access.admits(prefix: key.bytes) : access.admits(key.bytes)
     }
 
     /// `admits`, and fails the call if it does not.
@@ -123,7 +124,7 @@ extension Shard {
         _ change: FileChange, _ call: FileCall<Value>, then: @escaping FileReply<(UInt64, Stamp)?>
     ) {
         let reply = fileInbox.later(then)
-        if let why = writeRefusal?.error { return reply(.failure(.unavailable(why.string))) }
+        if let why = unsafe writeRefusal?.error { return reply(.failure(.unavailable(why.string))) }
         let isStrong = store.isStrong(call.table)
         guard !isStrong, change.ifMatch != nil || change.ifNoneMatch != nil else {
             return submit(change, call, isStrong: isStrong, reply)

@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import Files
 import Keyspace
+import Safety
 import Storage
 
 /// A file on its way from a client. The shard fills one piece while workers hash and write the other.
@@ -84,12 +85,12 @@ final class Upload {
             finishTask(failure, on: &shard)
         }
         files.onWorker {
-            unsafe file.hash(piece.span.extracting(0..<count))
+            file.hash(piece.span.extracting(0..<count))
             done(nil)
         }
         files.onWorker {
             do throws(FileFailure) {
-                unsafe try file.write(piece.span.extracting(0..<count))
+                try file.write(piece.span.extracting(0..<count))
                 done(nil)
             } catch {
                 done(error)

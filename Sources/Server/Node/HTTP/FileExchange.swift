@@ -2,6 +2,7 @@ import Buffers
 import Files
 import HTTPAPI
 import Monitoring
+import Safety
 import Storage
 import Wire
 
@@ -56,7 +57,7 @@ extension Shard {
 
     mutating func beginExchange(_ exchange: FileExchange, on line: Line) {
         line.phase = .streaming
-        line.stream = unsafe .file(http.fileExchanges.insertWithinLimit(exchange))
+        line.stream = .file(http.fileExchanges.insertWithinLimit(exchange))
     }
 
     mutating func resume(_ exchange: FileExchange) {
@@ -99,7 +100,7 @@ extension Shard {
             }
         }
         guard let upload = exchange.upload else { return }
-        let taken = unsafe exchange.early.withUnsafeBytes { unsafe upload.write($0) }
+        let taken = unsafe exchange.early.withUnsafeBytes { unsafe upload.write($0.bytes) }
         exchange.early = taken == exchange.early.count ? [] : exchange.early.dropFirst(taken)
         if upload.failure != nil || exchange.hasWholeBody && exchange.early.isEmpty {
             exchange.upload = nil
@@ -119,8 +120,8 @@ extension Shard {
     /// Whether the parsed head is that of an upload which the node will look at.
     @inline(never)
     func isUpload(_ line: Line, _ raw: RawSpan) -> Bool {
-        let path = unsafe http.head.path
-        return unsafe http.head.method == .put
+        let path = http.head.path
+        return http.head.method == .put
             && line.flags.isDisjoint(with: [.refused, .needsTLS])
             && raw.slice(path).begins(with: "/file/")
     }
@@ -128,7 +129,7 @@ extension Shard {
     /// Parses a head again whose body is too long for a record. True: it is an upload.
     @inline(never)
     mutating func parsesAsUpload(_ line: Line, _ raw: RawSpan) -> Bool {
-        unsafe HTTPRequestParser.parse(raw, limits: uploadLimits, into: &http.head)
+        HTTPRequestParser.parse(raw, limits: uploadLimits, into: &http.head)
             == .head
             && isUpload(line, raw)
     }
@@ -153,7 +154,7 @@ extension Shard {
         guard let exchange = exchange(of: line), let upload = exchange.upload else { return 0 }
         var data = 0..<min(bytes.count, exchange.remaining)
         var used = bytes.count
-        switch unsafe exchange.chunks?.decode(bytes, limits: uploadLimits) {
+        switch exchange.chunks?.decode(bytes, limits: uploadLimits) {
         case nil: break
         case .needMore: break
         case .data(let start, let count):
@@ -167,13 +168,13 @@ extension Shard {
             refuseRequest(line, violation.status, ErrorText(violation.sentence))
             return used
         }
-        let taken = unsafe upload.write(bytes.extracting(data))
+        let taken = upload.write(bytes.extracting(data))
         if exchange.remaining > 0 {
             exchange.remaining = exchange.remaining - taken
             used = taken
         } else if taken < data.count {
             // The decoder cannot take bytes back.
-            exchange.early = unsafe Array(bytes.extracting(data.dropFirst(taken)))[...]
+            exchange.early = Array(bytes.extracting(data.dropFirst(taken)))[...]
         }
         exchange.received += used
         // Setting bytes aside for the next turn would cost more than copying them now.
@@ -216,7 +217,7 @@ extension Shard {
         var writer = unsafe beginReply(line, exchange.shape, status)
         for (name, value) in fields + exchange.fields {
             let bytes = Array(value.utf8)
-            unsafe HTTPReplyHead.field(name, bytes.bytes, into: &writer)
+            HTTPReplyHead.field(name, bytes.bytes, into: &writer)
         }
         return writer
     }

@@ -48,9 +48,9 @@ import Wire
 
     init(healthBody: UnsafeRawBufferPointer, date: HTTPDate) {
         unsafe self.healthBody = healthBody
-        headMemory = .allocate(capacity: 1)
-        headMemory.initialize(to: HTTPRequestHead())
-        scratchMemory = .allocate(capacity: Self.scratchBytes)
+        unsafe headMemory = .allocate(capacity: 1)
+        unsafe headMemory.initialize(to: HTTPRequestHead())
+        unsafe scratchMemory = .allocate(capacity: Self.scratchBytes)
         aheadReads = ImmortalArray(count: PlainRead.aheadMax) { _ in PlainRead() }
         aheadHashes = ImmortalArray(count: Shard.fetchedAheadMax) { _ in 0 }
         okHead = ReplyTemplate(.ok, date: date)
@@ -59,33 +59,34 @@ import Wire
 
     /// The head of the request that is being served.
     var head: HTTPRequestHead {
-        @_transparent unsafeAddress { UnsafePointer(headMemory) }
-        @_transparent nonmutating unsafeMutableAddress { headMemory }
+        @_transparent unsafeAddress { unsafe UnsafePointer(headMemory) }
+        @_transparent nonmutating unsafeMutableAddress { unsafe headMemory }
     }
 
     /// Room to decode a target, which is never longer than a head. Each writer begins at the start,
     /// and overwrites what the last one wrote.
     var scratch: ByteWriter {
         @_transparent @_lifetime(immortal) get {
-            ByteWriter(scratchMemory, capacity: Self.scratchBytes)
+            unsafe ByteWriter(scratchMemory, capacity: Self.scratchBytes)
         }
     }
 
     /// Fills `head` if the bytes begin with a head that `heads` remembers.
     @inline(always)
     mutating func recallHead(_ bytes: RawSpan, connection: UInt32, limits: HTTPLimits) -> Bool {
-        heads.recall(bytes, connection: connection, limits: limits, into: &headMemory.pointee)
+        unsafe heads.recall(
+            bytes, connection: connection, limits: limits, into: &headMemory.pointee)
     }
 
     @inline(always)
     mutating func rememberHead(_ bytes: RawSpan, connection: UInt32) {
-        heads.remember(bytes, connection: connection, headMemory.pointee)
+        unsafe heads.remember(bytes, connection: connection, headMemory.pointee)
     }
 
     /// The request whose head was just parsed from `bytes`. It must not outlive the bytes.
     @unsafe @inline(always)
     mutating func request(_ bytes: RawSpan, body: RawSpan = RawSpan()) -> Request {
-        Request(head: headMemory, bytes: bytes.unsafeBuffer, body: body.unsafeBuffer)
+        unsafe Request(head: headMemory, bytes: bytes.unsafeBuffer, body: body.unsafeBuffer)
     }
 }
 

@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Machine
+import Safety
 import Wire
 
 extension ErrorText {
@@ -42,13 +43,13 @@ extension Shard {
     mutating func tokenRefusal(
         _ request: borrowing Request, _ token: [UInt8]? = nil
     ) -> ErrorText {
-        let authorization = unsafe request.value(of: .authorization)
-        let apiKey = unsafe request.value(of: .xAPIKey)
-        if unsafe authorization == nil, unsafe apiKey == nil, let token {
-            return unsafe ErrorText(
+        let authorization = request.value(of: .authorization)
+        let apiKey = request.value(of: .xAPIKey)
+        if authorization == nil, apiKey == nil, let token {
+            return ErrorText(
                 accounts.authenticator.fault(token: token.bytes, nowS: turn.wallMs / 1000))
         }
-        return unsafe ErrorText(
+        return ErrorText(
             accounts.authenticator.fault(
                 authorization: authorization, apiKey: apiKey, nowS: turn.wallMs / 1000
             ))
@@ -78,7 +79,7 @@ extension Shard {
     mutating func takes(
         _ known: QueryParameters, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
-        guard let refusal = unsafe known.refusal(of: request.queryItems, in: request.span)
+        guard let refusal = known.refusal(of: request.queryItems, in: request.span)
         else {
             return true
         }

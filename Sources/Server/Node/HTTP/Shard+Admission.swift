@@ -7,6 +7,7 @@ import Keyspace
 import Machine
 import Pools
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -17,14 +18,14 @@ extension Shard {
     @inline(__always)
     mutating func awaitsSignature(_ line: Line, _ raw: RawSpan) -> Bool {
         guard accounts.signatures != nil else { return false }
-        return unsafe mustCheckSignature(line, raw)
+        return mustCheckSignature(line, raw)
     }
 
     @inline(never)
     private mutating func mustCheckSignature(_ line: Line, _ raw: RawSpan) -> Bool {
         let request = unsafe http.request(raw)
         let place = request.tokenPlace ?? 0..<0
-        return unsafe awaitsSignature(
+        return awaitsSignature(
             line, ofToken: raw.extracting(place))
     }
 
@@ -85,26 +86,26 @@ extension Shard {
     @inline(never)
     mutating func awaitsWrite(_ line: Line, _ raw: RawSpan) -> Bool {
         if hasPendingLogWrite(line) {
-            let kind = unsafe pathKind(raw)
-            guard unsafe http.head.method == .post, kind == .append || kind == .log else {
+            let kind = pathKind(raw)
+            guard http.head.method == .post, kind == .append || kind == .log else {
                 return true
             }
         }
-        let field = unsafe http.head.range(.xNeedletailToken)
+        let field = http.head.range(.xNeedletailToken)
         let stamp = field.flatMap {
-            UInt64(unsafe String(decoding: raw.slice($0)))
+            UInt64(String(decoding: raw.slice($0)))
         }
         if store.mapView != nil {
             // Another node may make the reply to a request about a log, which can't be kept for later.
-            if line.flags.contains(.defersReplies), unsafe pathKind(raw) == .log { return true }
+            if line.flags.contains(.defersReplies), pathKind(raw) == .log { return true }
             peers.passing.tokens[line.number] = stamp.map { Stamp(rawValue: $0) }
         }
-        let needsTable = unsafe listsUnknownTable(raw)
+        let needsTable = listsUnknownTable(raw)
         let hasWaited = line.flags.remove(.hasWrite) != nil
         guard !hasWaited, field != nil || needsTable else { return false }
-        let isHead = unsafe http.head.method == .head
+        let isHead = http.head.method == .head
         if field != nil, stamp == nil {
-            unsafe refuseRequest(
+            refuseRequest(
                 line, .badRequest, "X-Needletail-Token takes the value from the reply to a write",
                 toHead: isHead, raw: raw)
             return true
@@ -131,20 +132,20 @@ extension Shard {
     /// Whether the request is a strong read of many keys in a table that this node does not know. A
     /// write on another node may have just created the table.
     private mutating func listsUnknownTable(_ raw: RawSpan) -> Bool {
-        let field = unsafe http.head.range(.xConsistency)
+        let field = http.head.range(.xConsistency)
         guard field != nil || store.limits.isStrongByDefault, !isLoading else { return false }
         let wanted = field.flatMap {
-            unsafe Request.consistency(raw.slice($0))
+            Request.consistency(raw.slice($0))
         }
-        let path = unsafe http.head.path
-        let parts = unsafe Array(raw.slice(path)).split(
+        let path = http.head.path
+        let parts = Array(raw.slice(path)).split(
             separator: UInt8(ascii: "/"))
         guard needsAgreement(nil, wanted ?? .inherited, isRead: true), let last = parts.last,
             parts.count <= 2,
             ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
         else { return false }
         let name = parts.count == 2 ? Array(parts[0]) : Array("\(TableName.defaultName)".utf8)
-        return unsafe store.table(name.bytes, adding: false) == nil
+        return store.table(name.bytes, adding: false) == nil
     }
 
     /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it

@@ -13,7 +13,7 @@ import Wire
 /// It is safe because it only keeps pointers, and each use of them is marked.
 @safe struct AskedRead {
     var head: UnsafePointer<Message.Reads>? = nil
-    var name = UnsafeRawBufferPointer(start: nil, count: 0)
+    var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     var table: TableNumber = 0
     var hash: UInt64 = 0
     var ticket: UInt64 = 0
@@ -35,15 +35,15 @@ extension Shard {
     mutating func answerOrAsk(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber
     ) -> Int {
-        let reads = unsafe http.aheadReads
+        let reads = http.aheadReads
         let remote = unsafe findShards(bytes, count: count, table: table)
-        let caller = unsafe remote == 0 ? nil : forwardedCaller(line, reads[0].section)
+        let caller = remote == 0 ? nil : forwardedCaller(line, reads[0].section)
         var served = 0
         while served < count {
-            if unsafe reads[served].shard == number {
+            if reads[served].shard == number {
                 let key = unsafe Key(table, reads[served].name(in: bytes), hash: reads[served].hash)
                 guard
-                    let record = unsafe store.keyspace.get(
+                    let record = store.keyspace.get(
                         key, near: reads[served].record, at: turn.wallMs),
                     let size = plainSize(record),
                     let place = unsafe reservePlainReply(line, size, isFirst: served == 0)
@@ -52,7 +52,7 @@ extension Shard {
                 metrics.counters.answers2xx &+= 1
             } else {
                 guard let caller, let ticket = awaitAnswerIfRoom(line, caller.shape) else { break }
-                unsafe reads[served].ticket = ticket
+                reads[served].ticket = ticket
             }
             served &+= 1
         }
@@ -69,7 +69,7 @@ extension Shard {
     private mutating func findShards(
         _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber
     ) -> UInt32 {
-        let reads = unsafe http.aheadReads
+        let reads = http.aheadReads
         let offset = store.tables[table].slotOffset
         let shards = nodeState.shardCount
         // This also spares the loop the checks of its division.
@@ -79,18 +79,18 @@ extension Shard {
             let name = unsafe reads[place].name(in: bytes)
             let slot = unsafe Slot.of(name.bytes, offset: offset)
             let shard = Slot.shard(ofGroup: Slot.group(slot), shards: shards)
-            unsafe reads[place].shard = shard
+            reads[place].shard = shard
             guard shard == number else { continue }
             local |= 1 &<< UInt32(truncatingIfNeeded: place)
             let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
-            unsafe reads[place].hash = hash
+            reads[place].hash = hash
             store.keyspace.prepare(hash)
         }
         var rest = local
         while rest != 0 {
             let place = rest.trailingZeroBitCount
             rest &= rest &- 1
-            unsafe reads[place].record = store.keyspace.fetch(reads[place].hash)
+            reads[place].record = store.keyspace.fetch(reads[place].hash)
         }
         return ~local & Self.firstBits(count)
     }
@@ -139,12 +139,12 @@ extension Shard {
     private mutating func askReads(
         _ chosen: UInt32, _ bytes: UnsafePointer<UInt8>, _ head: Message.Reads
     ) {
-        let reads = unsafe http.aheadReads
+        let reads = http.aheadReads
         // Less than `Message.requestBytesMax`, for which `serve` has found room in every mailbox.
         let partBytes = PlainRead.aheadMax &* (MessageParts.headBytes &+ Key.bytesMax)
         var unsent = chosen
         while unsent != 0 {
-            let target = unsafe reads[unsent.trailingZeroBitCount].shard
+            let target = reads[unsent.trailingZeroBitCount].shard
             let box = mailbox(to: target)
             guard var message = unsafe box.begin(head, partBytes: partBytes) else {
                 return invariant(false, "reads were served without room in a mailbox")
@@ -154,11 +154,11 @@ extension Shard {
             while rest != 0 {
                 let place = rest.trailingZeroBitCount
                 rest &= rest &- 1
-                guard unsafe reads[place].shard == target else {
+                guard reads[place].shard == target else {
                     unsent |= 1 &<< UInt32(truncatingIfNeeded: place)
                     continue
                 }
-                let count = unsafe reads[place].keyCount
+                let count = reads[place].keyCount
                 unsafe message.addPart(ticket: reads[place].ticket, count: count)
                     .copyMemory(from: bytes + reads[place].key, byteCount: count)
             }
@@ -185,9 +185,9 @@ extension Shard {
     /// first one is needed.
     @inline(never)
     mutating func answerAskedReads(_ count: Int, from shard: Int) {
-        let asked = unsafe mail.askedReads
+        let asked = mail.askedReads
         for place in 0..<count {
-            unsafe asked[place].record = store.keyspace.fetch(asked[place].hash)
+            asked[place].record = store.keyspace.fetch(asked[place].hash)
         }
         // Prefetched records are valid until the keyspace changes, as it may on the general path.
         var isNear = true
@@ -195,7 +195,7 @@ extension Shard {
         while next < count {
             let end = answerTogether(next..<count, isNear: isNear, to: shard)
             if end == next {
-                unsafe answerAsWork(asked[next], to: shard)
+                answerAsWork(asked[next], to: shard)
                 isNear = false
             }
             next = max(end, next &+ 1)
@@ -206,9 +206,9 @@ extension Shard {
     /// Returns the place of the first one that is left.
     @inline(always)
     private mutating func answerTogether(_ places: Range<Int>, isNear: Bool, to shard: Int) -> Int {
-        let asked = unsafe mail.askedReads
+        let asked = mail.askedReads
         var next = places.lowerBound
-        let table = unsafe asked[next].table
+        let table = asked[next].table
         // The table may have stopped being public since the read was forwarded.
         guard store.rules(of: table).read == .open, !(store.agreesOnLogs && hasDivertedWrites),
             mail.backlogs[shard].isEmpty
@@ -216,13 +216,13 @@ extension Shard {
         let mayWait = hasLocks
         // It has no room until the first reply is known, so that no message is empty.
         var message = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
-        while next < places.upperBound, unsafe asked[next].table == table {
-            let hash = unsafe asked[next].hash
+        while next < places.upperBound, asked[next].table == table {
+            let hash = asked[next].hash
             if mayWait, mustWait(hash) { break }
-            if !isNear { unsafe asked[next].record = store.keyspace.fetch(hash) }
+            if !isNear { asked[next].record = store.keyspace.fetch(hash) }
             let key = unsafe Key(table, asked[next].name, hash: hash)
             guard
-                let record = unsafe store.keyspace.get(
+                let record = store.keyspace.get(
                     key, near: asked[next].record, at: turn.wallMs),
                 let size = plainSize(record)
             else { break }
@@ -246,7 +246,9 @@ extension Shard {
     /// Takes the general path.
     @inline(never)
     private mutating func answerAsWork(_ read: AskedRead, to shard: Int) {
-        guard let head = read.head?.pointee else { invariantBroken("a read without a message") }
+        guard let head = unsafe read.head?.pointee else {
+            invariantBroken("a read without a message")
+        }
         var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
         work.asker = head.asker
         replyMemory.payer = head.payer

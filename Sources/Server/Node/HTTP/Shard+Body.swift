@@ -22,12 +22,12 @@ extension Shard {
     mutating func beginBody(
         _ line: Line, _ bytes: RawSpan
     ) {
-        if unsafe isUpload(line, bytes) { return unsafe answerUpload(line, bytes) }
-        let headCount = unsafe Int(http.head.headByteCount)
+        if isUpload(line, bytes) { return answerUpload(line, bytes) }
+        let headCount = Int(http.head.headByteCount)
         let takesBody =
-            unsafe !line.flags.contains(.refused)
+            !line.flags.contains(.refused)
             && takesBody(http.head, bytes)
-        if unsafe http.head.expectsContinue {
+        if http.head.expectsContinue {
             // The client decides whether it still sends a refused body, so the node could not tell
             // that body from the next request. This reply is final and closes the connection.
             guard takesBody else {
@@ -41,9 +41,9 @@ extension Shard {
             payer = unsafe findPayer(
                 of: http.request(bytes),
                 on: line)
-            guard reserveBody(headCount, for: payer) else { return unsafe refuseBody(line, bytes) }
+            guard reserveBody(headCount, for: payer) else { return refuseBody(line, bytes) }
         }
-        if unsafe http.head.expectsContinue, bytes.count == headCount {
+        if http.head.expectsContinue, bytes.count == headCount {
             var writer = unsafe writer(line)
             writer.write(HTTPReplyHead.continueLine)
             commit(line, writer)
@@ -51,7 +51,7 @@ extension Shard {
 
         var chunks: HTTPChunkedDecoder? = nil
         var remaining: UInt64 = 0
-        switch unsafe http.head.body {
+        switch http.head.body {
         case .chunked: chunks = HTTPChunkedDecoder()
         case .length(let length): remaining = length
         case .none: break
@@ -65,7 +65,7 @@ extension Shard {
                 http.head, bytes, block: block, at: start(ofInputBlock: block),
                 bodyCapacity: Int(remaining))
         } else {
-            request = unsafe ArrivingRequest(http.head, bytes)
+            request = ArrivingRequest(http.head, bytes)
         }
         request.chunks = chunks
         request.remaining = remaining
@@ -77,7 +77,7 @@ extension Shard {
 
     /// Takes bytes of the body and returns how many. The request is answered with its last byte.
     mutating func takeBody(_ line: Line, _ bytes: RawSpan) -> Int {
-        guard let id = line.arriving else { return unsafe takeUploadBody(line, bytes) }
+        guard let id = line.arriving else { return takeUploadBody(line, bytes) }
         let count = bytes.count
         if http.arriving[id].chunks == nil {
             let here = Int(min(UInt64(count), http.arriving[id].remaining))
@@ -137,7 +137,7 @@ extension Shard {
             http.arriving[id].payer = payer
         }
         if !reserveBody(capacity - before, for: http.arriving[id].payer) {
-            unsafe refuseBody(line, nil)
+            refuseBody(line, nil)
             return false
         }
         http.arriving[id].growBody(to: capacity)
@@ -145,7 +145,7 @@ extension Shard {
     }
 
     private mutating func refuseBody(_ line: Line, _ raw: RawSpan?) {
-        unsafe refuseRequest(
+        refuseRequest(
             line, .serviceUnavailable, "Too many request bodies are arriving at once: try again",
             toHead: false, raw: raw)
     }

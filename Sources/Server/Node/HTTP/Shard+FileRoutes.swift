@@ -6,6 +6,7 @@ import Identity
 import Keyspace
 import Pools
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -81,8 +82,8 @@ extension Shard {
         var fields: [(StaticString, String)] = [("Cache-Control", "no-store")]
         if let next = page.next {
             var writer = http.scratch
-            unsafe Cursor.write(next.bytes, into: &writer)
-            let cursor = unsafe String(decoding: writer.bytes())
+            Cursor.write(next.bytes, into: &writer)
+            let cursor = String(decoding: writer.bytes())
             json += ",\"cursor\":\"\(cursor)\"".utf8
             fields.append(("Link", "<?limit=\(limit)&cursor=\(cursor)>; rel=\"next\""))
         }
@@ -178,10 +179,10 @@ extension Shard {
         options.ifMatch = target.ifMatch
         options.ifNoneMatch = target.ifNoneMatch
         options.size = target.length.map { target.offset + $0 }
-        exchange.early = unsafe Array(request.bodySpan)[...]
+        exchange.early = Array(request.bodySpan)[...]
         exchange.remaining = (target.length ?? 0) - exchange.early.count
         if target.length == nil { exchange.chunks = HTTPChunkedDecoder() }
-        let asks = unsafe http.head.expectsContinue && !exchange.hasWholeBody
+        let asks = http.head.expectsContinue && !exchange.hasWholeBody
         let proceed: FileReply<Upload> = Self.replying(exchange) { shard, line, upload in
             upload.onReady = { $0.resume(exchange) }
             guard asks else { return }
@@ -208,7 +209,7 @@ extension Shard {
         let port = filePort
         let files = fileStore
         let memory = clientMemory
-        guard let question = unsafe port.open(request.bodySpan),
+        guard let question = port.open(request.bodySpan),
             case let words = question.text.split(separator: " "),
             words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
         else {

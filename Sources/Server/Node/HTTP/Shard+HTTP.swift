@@ -21,59 +21,59 @@ extension Shard {
             let own = unsafe answerPlainOwnReads(line, bytes, count: count)
             if own > 0 { return own }
         }
-        let raw = RawSpan(unsafeBuffer: .init(start: bytes, count: count))
+        let raw = unsafe RawSpan(unsafeBuffer: .init(start: bytes, count: count))
 
         if http.recallHead(raw, connection: line.number, limits: settings.limits) {
-            return unsafe takeHead(line, raw)
+            return takeHead(line, raw)
         }
-        switch unsafe HTTPRequestParser.parse(
+        switch HTTPRequestParser.parse(
             raw, limits: settings.limits, into: &http.head)
         {
         case .needMore: return 0
         case .violation(let violation):
-            if violation == .bodyTooLarge, unsafe parsesAsUpload(line, raw) {
-                return unsafe takeLongUpload(line, raw)
+            if violation == .bodyTooLarge, parsesAsUpload(line, raw) {
+                return takeLongUpload(line, raw)
             }
             let isToHead = raw.begins(with: "HEAD ")
-            unsafe refuseRequest(
+            refuseRequest(
                 line, violation.status, ErrorText(violation.sentence), toHead: isToHead, raw: raw)
             return count
         case .head:
             http.rememberHead(raw, connection: line.number)
-            return unsafe takeHead(line, raw)
+            return takeHead(line, raw)
         }
     }
 
     /// Continues with a request whose head is parsed.
     private mutating func takeHead(_ line: Line, _ raw: RawSpan) -> Int {
 
-        if unsafe mustWait(line, raw) || awaitsSignature(line, raw) { return 0 }
-        if turn.isRestricted, unsafe mustWaitAfterSlowTurn(line, raw) { return 0 }
-        if store.isInCluster, unsafe awaitsWrite(line, raw) { return 0 }
+        if mustWait(line, raw) || awaitsSignature(line, raw) { return 0 }
+        if turn.isRestricted, mustWaitAfterSlowTurn(line, raw) { return 0 }
+        if store.isInCluster, awaitsWrite(line, raw) { return 0 }
         line.turnRequests &-= 1
         // The head is complete, so its deadline ends. The next head gets its own.
         if line.deadlineMeaning == .head {
             line.deadlineMeaning = .idle
         }
-        if unsafe accounts.rates.countsAll || isOwnPath(raw),
-            let refused = unsafe refuseOverRate(line, raw)
+        if accounts.rates.countsAll || isOwnPath(raw),
+            let refused = refuseOverRate(line, raw)
         {
             return refused
         }
-        let headCount = unsafe Int(http.head.headByteCount)
-        switch unsafe http.head.body {
+        let headCount = Int(http.head.headByteCount)
+        switch http.head.body {
         case .none:
             unsafe answer(line, http.request(raw))
             let left = line.turnRequests
             if left & (Self.clockedRequests / 4 - 1) == 0 { watchShare(line) }
             return headCount
         case .length(let length) where length <= UInt64(raw.count - headCount):
-            let body = unsafe raw.extracting(headCount..<headCount + Int(length))
+            let body = raw.extracting(headCount..<headCount + Int(length))
             unsafe answer(line, http.request(raw, body: body))
             watchShare(line)
             return headCount + Int(length)
         case .length, .chunked:
-            unsafe beginBody(line, raw)
+            beginBody(line, raw)
             return headCount
         }
     }
@@ -81,7 +81,7 @@ extension Shard {
     /// Kept apart, so that `takeRequest` stays small.
     @inline(never)
     private mutating func takeLongUpload(_ line: Line, _ raw: RawSpan) -> Int {
-        unsafe takeHead(line, raw)
+        takeHead(line, raw)
     }
 
     /// Whether the request must wait until all earlier requests of the connection are answered. A
@@ -93,15 +93,15 @@ extension Shard {
         let defersReplies = line.flags.contains(.defersReplies)
         guard defersReplies || isLoading else { return false }
         // A switch to another protocol has to wait, too.
-        if defersReplies, unsafe http.head.isUpgrade { return true }
-        guard unsafe http.head.method == .get || http.head.method == .head else {
+        if defersReplies, http.head.isUpgrade { return true }
+        guard http.head.method == .get || http.head.method == .head else {
             return false
         }
-        let range = unsafe http.head.path
-        let raw = unsafe bytes.slice(range)
-        let path = unsafe TablePath.parse(
+        let range = http.head.path
+        let raw = bytes.slice(range)
+        let path = TablePath.parse(
             raw, scratch: http.scratch)
-        if unsafe path.kind == .subscribe || path.kind == .ownStream
+        if path.kind == .subscribe || path.kind == .ownStream
             || raw.equals("/subscribe")
         {
             // While the node loads, other requests are refused. Browsers would not reconnect after
@@ -190,7 +190,7 @@ extension Shard {
     mutating func asksForStream(_ request: borrowing Request) -> Bool {
         guard request.method == .get, request.opening == .none else { return false }
         if request.path.equals("/subscribe") { return true }
-        let kind = unsafe TablePath.parse(
+        let kind = TablePath.parse(
             request.path, scratch: http.scratch
         ).kind
         return kind == .subscribe || kind == .ownStream
@@ -203,13 +203,13 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, _ body: RawSpan
     ) {
         guard shape.isDisjoint(with: [.closes, .version10, .crossOrigin]) else {
-            return unsafe reply(line, shape, .ok, contentType: "application/json", body)
+            return reply(line, shape, .ok, contentType: "application/json", body)
         }
         var writer = unsafe writer(line)
         metrics.counters.answers2xx &+= 1
         http.okHead.write(contentLength: body.count, into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        if !shape.contains(.headOnly) { unsafe writer.write(body) }
+        if !shape.contains(.headOnly) { writer.write(body) }
         commit(line, writer)
     }
 
@@ -222,7 +222,7 @@ extension Shard {
         HTTPReplyHead.field("Content-Type", contentType, into: &writer)
         HTTPReplyHead.framing(.length(UInt64(body.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        if !shape.contains(.headOnly) { unsafe writer.write(body) }
+        if !shape.contains(.headOnly) { writer.write(body) }
         commit(line, writer)
     }
 
@@ -268,7 +268,7 @@ extension Shard {
     mutating func refuseRequest(
         _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool = false
     ) {
-        unsafe refuseRequest(line, status, sentence, toHead: toHead, raw: nil)
+        refuseRequest(line, status, sentence, toHead: toHead, raw: nil)
     }
 
     /// `raw` begins with the request, for the log.
@@ -276,9 +276,9 @@ extension Shard {
         _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool,
         raw: RawSpan?
     ) {
-        let isNoted = unsafe beginNote(line, unserved: raw)
+        let isNoted = beginNote(line, unserved: raw)
         defer { if isNoted { endNote(line) } }
-        let head = unsafe unserved(line, raw)
+        let head = unserved(line, raw)
         var shape = ReplyShape(origin: settings.origins.number(inHead: head.bytes))
         shape.insert(.closes)
         let method = line.arriving.map { http.arriving[$0].head.method }
@@ -298,7 +298,7 @@ extension Shard {
     /// The bytes that begin with a request which is refused before it is routed.
     func unserved(_ line: Line, _ raw: RawSpan?) -> [UInt8] {
         if let id = line.arriving { return http.arriving[id].copyHeadBytes() }
-        if let raw { return unsafe Array(raw) }
+        if let raw { return Array(raw) }
         let input = line.input
         let start = unsafe input.base?.advanced(by: Int(input.start))
         return unsafe Array(UnsafeRawBufferPointer(start: start, count: input.count))
@@ -307,7 +307,7 @@ extension Shard {
     /// Notes a request that is refused before it is routed. False: no note was needed.
     mutating func beginNote(_ line: Line, unserved raw: RawSpan?) -> Bool {
         guard logsRefusals, !metrics.notes.isOpen else { return false }
-        let head = unsafe unserved(line, raw)
+        let head = unserved(line, raw)
         unsafe beginNote(RequestNote(requestLine: head.bytes.unsafeBuffer), line)
         return true
     }

@@ -6,6 +6,7 @@ import Identity
 import Keyspace
 import Machine
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -56,7 +57,7 @@ extension Shard {
         let asker = credential(of: caller).asker(atMs: turn.wallMs)
         let isOfAll = route == .allHooks || route == .anyHook
         let start = isOfAll ? "/admin/hooks/".utf8.count : "/hooks/".utf8.count
-        let name = unsafe Array(request.path.extracting(droppingFirst: start))
+        let name = Array(request.path.extracting(droppingFirst: start))
         let isList = route == .hooks || route == .allHooks
         let hookName = isList ? [] : name
         var order = HookOrder(
@@ -111,7 +112,7 @@ extension Shard {
     {
         var (after, limit): ([UInt8], Int?) = ([], Self.hooksListed)
         var owner: [UInt8]?
-        let all = unsafe request.span
+        let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             if QueryName.isNamed(all.slice(item.name), "limit") {
@@ -121,9 +122,9 @@ extension Shard {
                 guard Percent.decode(all.slice(item.value), as: .query, into: &name) != nil else {
                     throw RequestRefusal(status: .badRequest, sentence: .badEscape)
                 }
-                owner = unsafe Array(name.bytes())
+                owner = Array(name.bytes())
             } else {
-                after = unsafe Array(request.slice(item.value))
+                after = Array(request.slice(item.value))
             }
         }
         guard let limit, (1...Self.hooksListedMax).contains(limit), after.count < 128 else {

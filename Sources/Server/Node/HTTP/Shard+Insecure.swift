@@ -10,20 +10,20 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         // Members speak plain HTTP to each other's ports, and seal the bodies themselves.
-        if request.method == .post, unsafe request.rawTarget.equals("/cluster/join") {
+        if request.method == .post, request.rawTarget.equals("/cluster/join") {
             return routeJoin(line, request, shape)
         }
-        if request.method == .post, unsafe request.rawTarget.equals("/cluster/file") {
+        if request.method == .post, request.rawTarget.equals("/cluster/file") {
             return routePiece(line, request, shape)
         }
         let reads = request.method == .get || request.method == .head
         var hasSecret =
-            unsafe request.value(of: .authorization) != nil || request.value(of: .xAPIKey) != nil
+            request.value(of: .authorization) != nil || request.value(of: .xAPIKey) != nil
         var items = request.queryItems
-        while let item = unsafe items.next(in: request.span) {
+        while let item = items.next(in: request.span) {
             if request.slice(item.name).equals("access_token") { hasSecret = true }
         }
-        guard reads, !hasSecret, let host = unsafe request.value(of: .host),
+        guard reads, !hasSecret, let host = request.value(of: .host),
             request.target == .origin
         else {
             return replyError(
@@ -32,8 +32,8 @@ extension Shard {
         var reply = unsafe beginReply(line, shape, .permanentRedirect)
         HTTPReplyHead.begin("Location", into: &reply)
         reply.write("https://")
-        unsafe reply.write(host)
-        unsafe reply.write(request.rawTarget)
+        reply.write(host)
+        reply.write(request.rawTarget)
         finishError(line, shape, .permanentRedirect, "This node answers over TLS only", reply)
     }
 }

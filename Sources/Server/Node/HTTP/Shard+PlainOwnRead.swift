@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Safety
 import Storage
 import Identity
 import Keyspace
@@ -31,10 +32,10 @@ extension Shard {
             !acceptsNoMoreRequests, !seemsUnfit, !isLoading, !hasLocks,
             !(store.isInCluster && (store.limits.isStrongByDefault || store.mapView != nil))
         else { return 0 }
-        let reads = unsafe http.aheadReads
+        let reads = http.aheadReads
         let asked = unsafe parseOwnReads(line, bytes, count: count)
         guard asked > 0,
-            let asker = unsafe http.callers.asker(
+            let asker = http.callers.asker(
                 reads[0].section, nowMs: turn.wallMs, ends: accounts.authenticator.ends),
             asker.isSignedIn
         else { return 0 }
@@ -72,7 +73,7 @@ extension Shard {
             of: asker.principal.rawValue)
         line.turnRequests &-= Int32(served)
         if line.deadlineMeaning == .head { line.deadlineMeaning = .idle }
-        return unsafe reads[served - 1].end
+        return reads[served - 1].end
     }
 
     /// Fills `aheadReads` with the first requests that have the same header fields. Returns their
@@ -80,7 +81,7 @@ extension Shard {
     private mutating func parseOwnReads(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
-        let reads = unsafe http.aheadReads
+        let reads = http.aheadReads
         let askedMax = min(PlainRead.aheadMax, Int(line.turnRequests))
         var asked = 0
         var at = 0
@@ -91,13 +92,13 @@ extension Shard {
                     raw.bytes, keyPlace: Self.ownKeyPlace, connection: line.number,
                     limits: settings.limits),
                 keyEnd > Self.ownKeyPlace, keyEnd &- Self.ownKeyPlace <= Key.bytesMax,
-                unsafe asked == 0 || section == reads[0].section
+                asked == 0 || section == reads[0].section
             else { break }
-            unsafe reads[asked].key = at &+ Self.ownKeyPlace
-            unsafe reads[asked].keyCount = keyEnd &- Self.ownKeyPlace
-            unsafe reads[asked].section = section
+            reads[asked].key = at &+ Self.ownKeyPlace
+            reads[asked].keyCount = keyEnd &- Self.ownKeyPlace
+            reads[asked].section = section
             at &+= headEnd
-            unsafe reads[asked].end = at
+            reads[asked].end = at
             asked &+= 1
         }
         return asked

@@ -68,7 +68,7 @@ extension Shard {
         var writer = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
         var used = 0
         var served: Int32 = 0
-        let reads = unsafe http.aheadReads
+        let reads = http.aheadReads
         answering: while keyAt > 0, served < requestsMax {
             // Prefetch the records of the whole pipeline before the first one is needed.
             let asked = unsafe parseAhead(
@@ -76,13 +76,13 @@ extension Shard {
                 served: served, requestsMax: requestsMax, isAlone: true)
             guard asked > 0 else { break }
             for place in 0..<asked {
-                unsafe reads[place].record = store.keyspace.fetch(reads[place].hash)
+                reads[place].record = store.keyspace.fetch(reads[place].hash)
             }
             for place in 0..<asked {
                 let name = unsafe reads[place].name(in: bytes)
                 let key = unsafe Key(table, name, hash: reads[place].hash)
                 guard
-                    let record = unsafe store.keyspace.get(
+                    let record = store.keyspace.get(
                         key, near: reads[place].record, at: turn.wallMs),
                     unsafe isPublic
                         || (shown.section == reads[place].section
@@ -96,7 +96,7 @@ extension Shard {
                 guard writer.hasRoom(size.total) else { break answering }
                 unsafe writePlainReply(
                     record, size, to: UnsafeMutableRawPointer(writer.reserve(size.count)))
-                unsafe used = reads[place].end
+                used = reads[place].end
                 served &+= 1
             }
         }
@@ -115,14 +115,14 @@ extension Shard {
     ) -> Int {
         var keyAt = keyAt
         let table = http.plainTable.number
-        let reads = unsafe http.aheadReads
+        let reads = http.aheadReads
         let asked = unsafe parseAhead(
             line, bytes, from: 0, count: count, keyAt: &keyAt, into: reads, table: table,
             served: 0, requestsMax: line.turnRequests, isAlone: false)
         let served = unsafe answerOrAsk(line, bytes, count: asked, table: table)
         guard served > 0 else { return 0 }
         noteServed(line, Int32(truncatingIfNeeded: served))
-        return unsafe reads[served &- 1].end
+        return reads[served &- 1].end
     }
 
     @inline(always)
@@ -153,19 +153,19 @@ extension Shard {
                 ),
                 keyEnd > keyAt, keyEnd &- keyAt <= Key.bytesMax,
                 // Reads that travel together have one sender.
-                unsafe isAlone || asked == 0 || section == reads[0].section
+                isAlone || asked == 0 || section == reads[0].section
             else { break }
             let name = unsafe UnsafeRawBufferPointer(rebasing: raw[keyAt..<keyEnd])
             // Field by field, because copying the whole struct would be a call.
             let place = asked
-            unsafe reads[place].key = at &+ keyAt
-            unsafe reads[place].keyCount = keyEnd &- keyAt
-            unsafe reads[place].end = at &+ headEnd
-            unsafe reads[place].section = section
+            reads[place].key = at &+ keyAt
+            reads[place].keyCount = keyEnd &- keyAt
+            reads[place].end = at &+ headEnd
+            reads[place].section = section
             asked &+= 1
             if isAlone {
                 let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
-                unsafe reads[place].hash = hash
+                reads[place].hash = hash
                 // `fetchAhead` has already prefetched the first request of the turn.
                 if asked > 1 { store.keyspace.prepare(hash) }
             }

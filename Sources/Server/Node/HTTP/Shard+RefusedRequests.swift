@@ -22,19 +22,19 @@ extension Shard {
         guard request.fitsHead else { return recordPendingRefusal(of: describe(line)) }
         // A load balancer asks whether the node is ready, and the console whether it is in local mode.
         let isProbe =
-            unsafe request.path.equals("/ready")
+            request.path.equals("/ready")
             || request.path.equals("/auth/admin") && request.bodySpan.equals("{}")
         recordPendingRefusal(of: isProbe ? nil : describe(line, request))
     }
 
     mutating func describe(_ line: Line, _ request: borrowing Request) -> ActivityEvent {
         var event = ActivityEvent(from: client(of: request, on: line))
-        event.request = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.path))
+        event.request = "\(request.method.name) " + RequestNote.shown(Array(request.path))
         event.topics = topics(of: request)
         guard !isLoading, let place = request.tokenPlace else { return event }
         identify(asker(of: request), in: &event)
         if event.user == nil {
-            unsafe identify(refusedToken: request.span.extracting(place), in: &event)
+            identify(refusedToken: request.span.extracting(place), in: &event)
         }
         return event
     }
@@ -42,7 +42,7 @@ extension Shard {
     private mutating func topics(of request: borrowing Request) -> [String] {
         if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
         guard Route.frequent(request.path) == nil else { return [] }
-        let path = unsafe TablePath.parse(
+        let path = TablePath.parse(
             request.path, scratch: http.scratch)
         let table = Array(path.table)
         let key = Array(path.key)
@@ -67,13 +67,13 @@ extension Shard {
 
     /// Whether a page has sent the request that is neither the node's own nor in `--cors-origin`.
     mutating func hasForeignOrigin(_ request: borrowing Request) -> Bool {
-        guard !settings.origins.allowsAny, let origin = unsafe request.value(of: .origin) else {
+        guard !settings.origins.allowsAny, let origin = request.value(of: .origin) else {
             return false
         }
-        if unsafe settings.origins.number(of: origin) > 0 { return false }
-        guard let host = unsafe request.value(of: .host) else { return true }
-        let scheme = unsafe origin.begins(with: "https://") ? 8 : 7
-        return unsafe !(origin.begins(with: "http://") || scheme == 8)
+        if settings.origins.number(of: origin) > 0 { return false }
+        guard let host = request.value(of: .host) else { return true }
+        let scheme = origin.begins(with: "https://") ? 8 : 7
+        return !(origin.begins(with: "http://") || scheme == 8)
             || !origin.extracting(droppingFirst: scheme).equals(host)
     }
 

@@ -34,14 +34,14 @@ extension Shard {
     @inline(__always)
     private mutating func replyHealth(_ line: Line, _ shape: ReplyShape) {
         if store.isInCluster { return replyHealthInCluster(line, shape) }
-        unsafe replyJSON(line, shape, http.healthBody)
+        unsafe replyJSON(line, shape, http.healthBody.bytes)
     }
 
     @inline(never)
     private mutating func replyHealthInCluster(_ line: Line, _ shape: ReplyShape) {
         let queueSize = peers.exchange.view.withLock { $0?.unstored ?? 0 }
         let body = Array(nodeState.facts.health(queueSize: queueSize).utf8)
-        unsafe replyJSON(line, shape, body.bytes)
+        replyJSON(line, shape, body.bytes)
     }
 
     @inline(__always)
@@ -54,7 +54,7 @@ extension Shard {
         if settings.testRoutes, request.path.begins(with: "/_test/") {
             return routeTest(line, request, shape)
         }
-        let path = unsafe TablePath.parse(
+        let path = TablePath.parse(
             request.path, scratch: http.scratch)
         if isLoading, path.kind != .none, request.method != .options {
             return replyLoading(line, shape)
@@ -81,7 +81,7 @@ extension Shard {
         case .badTable: replyError(line, shape, .badRequest, .badTable)
         case .badKey: replyError(line, shape, .badRequest, "A key must be 1 to 1024 bytes")
         case .badEncoding:
-            unsafe refuseRequest(
+            refuseRequest(
                 line, .badRequest, .badEscape, toHead: shape.contains(.headOnly), raw: request.span
             )
         case .none: routeNowhere(line, request, shape, path)
@@ -156,7 +156,7 @@ extension Shard {
         case .home:
             if request.method == .post {
                 let name = TableName.defaultName
-                return unsafe routeMany(
+                return routeMany(
                     line, request, shape, kind: .store,
                     table: name.bytes)
             }
@@ -198,7 +198,7 @@ extension Shard {
             } else {
                 "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
             }
-        unsafe replyJSON(
+        replyJSON(
             line, shape,
             body.bytes)
     }
@@ -225,18 +225,18 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         if let route = Route.fixed(request.path) { return serveFixed(route, line, request, shape) }
-        if unsafe isPusherAPI(request.path) { return routePusherAPI(line, request, shape) }
+        if isPusherAPI(request.path) { return routePusherAPI(line, request, shape) }
         if routePusherSocket(line, request, shape) { return }
         if Self.hasPage(at: request.path) { return serve(.page, line, request, shape) }
         if !Percent.isPlain(request.path, as: .path) {
             var writer = http.scratch
             guard Percent.decode(request.path, as: .path, into: &writer) != nil else {
-                return unsafe refuseRequest(
+                return refuseRequest(
                     line, .badRequest, .badEscape, toHead: shape.contains(.headOnly),
                     raw: request.span)
             }
-            let decoded = unsafe writer.bytes()
-            if let route = unsafe Route.fixed(decoded) {
+            let decoded = writer.bytes()
+            if let route = Route.fixed(decoded) {
                 return serveFixed(route, line, request, shape)
             }
         }
@@ -249,7 +249,7 @@ extension Shard {
         if request.method == .options {
             return replyOptions(line, request, shape, nil)
         }
-        unsafe replyError(line, shape, .notFound, Self.nothingAt(request.path, path))
+        replyError(line, shape, .notFound, Self.nothingAt(request.path, path))
     }
 
     /// The text of a 404. It suggests the path with `/key/`, because leaving that out is the usual mistake.
@@ -258,13 +258,13 @@ extension Shard {
     ) -> ErrorText {
         let parts = Array(path).dropFirst()
             .split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { Array($0) }
-        let name = unsafe parts.first.map {
-            unsafe TableName.judge($0.bytes)
+        let name = parts.first.map {
+            TableName.judge($0.bytes)
         }
         if parsed.isReserved || name == .reserved {
             return "This version of the node has nothing at this path"
         }
-        guard unsafe parts.count == 2, name == .good, unsafe !parts[1].isEmpty else {
+        guard parts.count == 2, name == .good, !parts[1].isEmpty else {
             return "There is nothing at this path: a record is at /TABLE/key/KEY"
         }
         let texts = parts.map { SentText($0.bytes) }
@@ -277,11 +277,11 @@ extension Shard {
         guard head.method == .put || head.method == .post || head.method == .patch else {
             return false
         }
-        let raw = unsafe bytes.slice(head.path)
-        if settings.testRoutes, unsafe raw.equals("/_test/echo") { return true }
-        let path = unsafe TablePath.parse(
+        let raw = bytes.slice(head.path)
+        if settings.testRoutes, raw.equals("/_test/echo") { return true }
+        let path = TablePath.parse(
             raw, scratch: http.scratch)
-        if path.kind == .none, unsafe isPusherAPI(raw) { return true }
+        if path.kind == .none, isPusherAPI(raw) { return true }
         let route: Route? =
             switch path.kind {
             case .key: .record
@@ -293,7 +293,7 @@ extension Shard {
             case .table: .table
             case .root: .home
             case .ownKey: .ownRecord
-            case .none: unsafe Route.fixed(raw)
+            case .none: Route.fixed(raw)
             case .count, .subscribe, .subscribers, .ownKeys, .ownStream, .badTable, .badKey,
                 .badEncoding:
                 nil
@@ -313,7 +313,7 @@ extension Shard {
         var writer = unsafe beginReply(line, shape, .noContent)
         writeAllow(route, into: &writer)
         if shape.contains(.crossOrigin),
-            unsafe request.value(of: .accessControlRequestMethod) != nil
+            request.value(of: .accessControlRequestMethod) != nil
         {
             HTTPReplyHead.field("Access-Control-Allow-Methods", Self.anyMethod, into: &writer)
             HTTPReplyHead.field(

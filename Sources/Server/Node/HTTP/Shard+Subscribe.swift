@@ -89,12 +89,12 @@ extension Shard {
         for topic in query.topics {
             let number =
                 unsafe own
-                ?? awaitedTable(topic.table.bytes, for: payer(of: line))
+                ?? awaitedTable(topic.table.bytes.unsafeBuffer, for: payer(of: line))
             guard let table = number else { return (nil, listener) }
             if store.rules(of: table).read != .open {
                 let access = store.reading(table, listener.credential.asker(atMs: turn.wallMs))
                 let isAdmitted =
-                    unsafe topic.isKey
+                    topic.isKey
                     ? access.admits(topic.bytes.bytes) : access.admits(prefix: topic.bytes.bytes)
                 guard isAdmitted else {
                     if isOwn {
@@ -144,8 +144,8 @@ extension Shard {
                 throw RequestRefusal(
                     status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
             }
-            let presence = try admitPresence(
-                table: path.table.bytes, key: path.key.bytes, asker,
+            let presence = try unsafe admitPresence(
+                table: path.table.bytes.unsafeBuffer, key: path.key.bytes.unsafeBuffer, asker,
                 lingerMs: query.presences.lingerMs)
             listener.presences.append(presence)
             listener.mustAsk = true
@@ -280,7 +280,7 @@ extension Shard {
     private mutating func count(
         _ name: [UInt8], _ key: [UInt8], _ asker: Asker, adding others: Int, ticket: UInt64
     ) -> Submitted {
-        let table = unsafe store.registry.number(listenedTo: name.bytes, updating: &store.tables)
+        let table = store.registry.number(listenedTo: name.bytes, updating: &store.tables)
         if isForeign(LogName(table: name, key: key)) {
             passCount(KeyName(table: name, key: key), table, asker, adding: others, ticket: ticket)
             return .pending

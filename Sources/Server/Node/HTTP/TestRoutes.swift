@@ -89,7 +89,7 @@ extension Shard {
     ) {
         let fields = numbers.map { "\"\($0.key)\":\($0.value)" }
         let body = Array("{\(fields.joined(separator: ","))}".utf8)
-        unsafe replyJSON(line, shape, body.bytes)
+        replyJSON(line, shape, body.bytes)
     }
 
     /// Damages the key `n` of the table `audited` on this node alone.
@@ -98,7 +98,7 @@ extension Shard {
         let drops = number(request, "drop") == 1
         let table = "audited".withBytes { store.table($0, adding: false) }
         guard let table else { return replyError(line, shape, .notFound, "There is no such table") }
-        let target = unsafe store.shard(of: key.bytes, in: table)
+        let target = store.shard(of: key.bytes, in: table)
         run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
         replyFiller(line, shape, count: 0)
     }
@@ -117,7 +117,7 @@ extension Shard {
         while left > 0 {
             let size = min(left, Self.filler.utf8CodeUnitCount)
             let bytes = Self.filler.bytes.extracting(first: size)
-            guard unsafe append(line, bytes) else { return close(line) }
+            guard append(line, bytes) else { return close(line) }
             left -= size
         }
     }
@@ -143,10 +143,10 @@ extension Shard {
     ) {
         var writer = unsafe beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
-        unsafe HTTPReplyHead.framing(.length(UInt64(request.bodySpan.count)), into: &writer)
+        HTTPReplyHead.framing(.length(UInt64(request.bodySpan.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
-        guard unsafe append(line, request.bodySpan) else { return close(line) }
+        guard append(line, request.bodySpan) else { return close(line) }
     }
 
     mutating func produceFiller(_ line: Line) {
@@ -169,7 +169,7 @@ extension Shard {
             let room = writer.remaining - HTTPChunkWriter.overheadMax
             let size = min(Int(min(left, UInt64(room))), Self.filler.utf8CodeUnitCount)
             if isFramed { HTTPChunkWriter.head(size, into: &writer) }
-            unsafe writer.write(Self.filler.bytes.extracting(first: size))
+            writer.write(Self.filler.bytes.extracting(first: size))
             if isFramed { HTTPChunkWriter.tail(into: &writer) }
             commit(line, writer)
             left -= UInt64(size)
@@ -179,7 +179,7 @@ extension Shard {
 
     /// The number that the query gives for a name, or 0.
     private func number(_ request: borrowing Request, _ name: StaticString) -> UInt64 {
-        let all = unsafe request.span
+        let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard all.slice(item.name).equals(name) else { continue }

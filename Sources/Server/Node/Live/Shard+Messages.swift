@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 import Monitoring
 import Pools
+import RedisCommands
 import Safety
 import Storage
 import Wire
@@ -83,8 +84,9 @@ extension Shard {
     /// Only other shards, other nodes and Redis channels need a copy of the message.
     private mutating func distribute(_ work: TableWork, by owner: RecordOwner, isJSON: Bool) {
         guard nodeState.shardCount > 1 || store.isInCluster || !resp.channels.isEmpty else {
-            let message = LentMessage(
-                table: store.tableName(work.table), key: work.key.bytes, value: work.value.bytes,
+            let message = unsafe LentMessage(
+                table: store.tableName(work.table).bytes, key: work.key.bytes,
+                value: work.value.bytes,
                 ownerName: store.owners.name(of: owner.rawValue), isJSON: isJSON,
                 timeMs: turn.wallMs)
             return store.publish(message, in: work.table, by: owner)

@@ -166,6 +166,6 @@ extension Shard {
 
 extension RequestRefusal {
     init(_ outcome: Outcome) {
-        self.init(status: outcome.status, sentence: outcome.error ?? "")
+        unsafe self.init(status: outcome.status, sentence: outcome.error ?? "")
     }
 }

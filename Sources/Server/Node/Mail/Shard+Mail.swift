@@ -310,8 +310,7 @@ extension Shard {
         while let key = keys.next() {
             let hash = unsafe store.keyspace.hashing.hash(
                 head.pointee.table, key.bytes)
-            checkIndex(count, count: 2 * PlainRead.aheadMax)
-            mail.askedReads[count] = AskedRead(
+            mail.askedReads[count] = unsafe AskedRead(
                 head: head, name: key.bytes.unsafeBuffer, table: head.pointee.table, hash: hash,
                 ticket: key.ticket)
             store.keyspace.prepare(hash)
@@ -453,14 +452,14 @@ extension Shard {
 extension Outcome {
     @inline(__always)
     fileprivate func mailedCount(_ owners: OwnerNumbers) -> Int {
-        if reason == .none { return bodyCount(owners) }
-        return error?.withBytes { $0.count } ?? 0
+        if reason == .none { return unsafe bodyCount(owners) }
+        return unsafe error?.withBytes { $0.count } ?? 0
     }
 
     @inline(__always)
     fileprivate func writeMailed(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
-        if reason == .none { return writeBody(owners, into: &writer) }
-        error?.withBytes { writer.write($0) }
+        if reason == .none { return unsafe writeBody(owners, into: &writer) }
+        unsafe error?.withBytes { writer.write($0) }
     }
 }
 

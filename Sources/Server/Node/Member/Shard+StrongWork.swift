@@ -112,14 +112,14 @@ extension Shard {
         let owners = store.owners
         let replicas = peers.replicas
         let isRead = unsafe kept.work.kind == .get || outcome.status == .preconditionFailed
-        if outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
+        if unsafe outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
             outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
-        let body = SharedBytes(outcome.bodyCount(owners), countedIn: clientMemory) {
+        let body = unsafe SharedBytes(outcome.bodyCount(owners), countedIn: clientMemory) {
             guard case .stored(let text) = outcome.body else {
-                return outcome.writeBody(owners, into: &$0)
+                return unsafe outcome.writeBody(owners, into: &$0)
             }
-            text.write(replicas: replicas, into: &$0)
+            unsafe text.write(replicas: replicas, into: &$0)
         }
         outcome.extras.isAgreed = true
         if outcome.reason == .none { outcome.body = unsafe .made(body.bytes) }

@@ -81,7 +81,7 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ id: RawSpan, _ request: SocketRequest?
     ) {
-        var note = RequestNote(method: "ws", id: unsafe Array(id))
+        var note = RequestNote(method: "ws", id: Array(id))
         note.principal = principalName(
             http.sockets[session].credential.asker(atMs: turn.wallMs))
         if let request {

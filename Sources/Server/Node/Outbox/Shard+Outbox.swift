@@ -137,7 +137,7 @@ extension Shard {
     private mutating func proceed(_ parcel: Parcel) {
         let route = parcel.route
         if turn.nowMs >= parcel.deadlineMs { return delayRest(of: parcel, "The node is too busy") }
-        if let why = writeRefusal?.error { return delayRest(of: parcel, why.string) }
+        if let why = unsafe writeRefusal?.error { return delayRest(of: parcel, why.string) }
         switch route.isStored && !route.isStrong ? requestLease(route.group) : .here {
         case .here: startRuns(of: parcel)
         case .refused(let block):

@@ -41,10 +41,10 @@ extension Shard {
             let outcome = write(call, work, key)
             let isApplied = outcome.status.rawValue < 300 || outcome.status == .notFound
             guard isApplied || outcome.status.isFinal else {
-                result.delay = outcome.error?.string ?? ""
+                result.delay = unsafe outcome.error?.string ?? ""
                 break
             }
-            result.failures.append(isApplied ? nil : outcome.error?.string ?? "Refused")
+            unsafe result.failures.append(isApplied ? nil : outcome.error?.string ?? "Refused")
         }
         return result
     }
@@ -79,7 +79,7 @@ extension Shard {
         next.epoch = applied
         next.sequence = run.calls.last?.number ?? applied
         _ = try unsafe change(
-            write, run.calls.map(\.place), of: work.value,
+            write, run.calls.map(\.place), of: work.value.bytes,
             noting: [(Self.outboxSide, next, isCharged: false)])
         return run.calls.count
     }
@@ -103,7 +103,7 @@ extension Shard {
         var write = LogWrite(key, by: .postgres, reach: .all)
         unsafe write.contentType = UnsafeRawBufferPointer(
             start: type.utf8Start, count: type.utf8CodeUnitCount)
-        try unsafe change(write)
+        try change(write)
         guard let record = store.keyspace.get(key, at: turn.wallMs) else { throw .incomplete }
         return record
     }

@@ -12,27 +12,27 @@ extension Shard {
     private static var submittedBytesMax: Int { 256 << 10 }
 
     func isPusherAPI(_ path: RawSpan) -> Bool {
-        guard let app = nodeState.pusherApp, unsafe path.bytes.begins(with: "/apps/")
+        guard let app = nodeState.pusherApp, path.begins(with: "/apps/")
         else { return false }
-        return unsafe APIRequest.isBelowApp(Array(path), of: app)
+        return APIRequest.isBelowApp(Array(path), of: app)
     }
 
     /// Whether the app's backend has signed the request's head.
     @inline(never)
     mutating func isFromPusherBackend(_ request: borrowing Request) -> Bool {
-        guard unsafe isPusherAPI(request.path), let app = pusherApp else { return false }
-        let target = unsafe Array(request.rawTarget)
+        guard isPusherAPI(request.path), let app = pusherApp else { return false }
+        let target = Array(request.rawTarget)
         return (try? APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)) != nil
     }
 
     @inline(never)
     mutating func routePusherAPI(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         guard !isLoading, let app = pusherApp else { return replyLoading(line, shape) }
-        let target = unsafe Array(request.rawTarget)
+        let target = Array(request.rawTarget)
         do throws(APIRefusal) {
             let head = try APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)
             beginPusherCall(
-                try APICall(head, body: unsafe Array(request.bodySpan), for: app), line, shape)
+                try APICall(head, body: Array(request.bodySpan), for: app), line, shape)
         } catch {
             replyError(line, shape, error.status, ErrorText(error.sentence))
         }

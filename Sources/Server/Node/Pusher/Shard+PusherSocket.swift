@@ -56,7 +56,7 @@ extension Shard {
     }
 
     private func speaksVersion(of request: borrowing Request) -> Bool {
-        let all = unsafe request.span
+        let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard QueryName.isNamed(all.slice(item.name), "protocol") else { continue }

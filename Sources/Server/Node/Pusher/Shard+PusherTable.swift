@@ -1,5 +1,6 @@
 import Keyspace
 import Pusher
+import Safety
 import Storage
 
 /// The table `pusher`, which the node reads and writes for Pusher's clients and backends.

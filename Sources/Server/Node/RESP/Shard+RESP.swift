@@ -164,7 +164,7 @@ extension Shard {
     /// Makes the processor fetch the records of a pipeline's commands in parallel, before the first
     /// command runs. A single command gains nothing from this.
     private mutating func prefetchRecords(_ bytes: RawSpan, _ table: TableNumber) {
-        let hashes = unsafe http.aheadHashes
+        let hashes = http.aheadHashes
         var at = 0
         var count = 0
         while count < Self.prefetchedMax,
@@ -173,11 +173,11 @@ extension Shard {
             let name = bytes.extracting(key)
             let hash = store.keyspace.hashing.hash(table, name)
             store.keyspace.prepare(hash)
-            unsafe hashes[count] = hash
+            hashes[count] = hash
             at = end
             count &+= 1
         }
-        for place in 0..<count { unsafe store.keyspace.fetch(hashes[place]) }
+        for place in 0..<count { store.keyspace.fetch(hashes[place]) }
     }
 
     /// Whether the pipeline's next command may be processed in this pass.

@@ -24,7 +24,7 @@ extension Shard {
             return store.databaseTable(number, beside: context.table).map { .table($0) }
                 ?? .refused("ERR DB index is out of range")
         }
-        guard unsafe TableName.judge(word.unsafeBuffer) == .good else {
+        guard TableName.judge(word) == .good else {
             return .refused(
                 "ERR a table name must be 1 to 128 of A-Za-z0-9._-, not begin with . or _, and not be reserved"
             )

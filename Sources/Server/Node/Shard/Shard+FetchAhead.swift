@@ -20,7 +20,7 @@ extension Shard {
     /// parsed. Many connections with one request each gain as much as one pipeline.
     mutating func fetchAhead(_ batch: Span<Completion>) {
         guard batch.count > 1, nodeState.shardCount == 1 else { return }
-        let hashes = unsafe http.aheadHashes
+        let hashes = http.aheadHashes
         var count = 0
         for place in 0..<batch.count where count < Self.fetchedAheadMax {
             let completion = batch[place]
@@ -31,10 +31,10 @@ extension Shard {
                     Int(completion.result))
             else { continue }
             store.keyspace.prepare(hash)
-            unsafe hashes[count] = hash
+            hashes[count] = hash
             count &+= 1
         }
-        for place in 0..<count { unsafe store.keyspace.fetch(hashes[place]) }
+        for place in 0..<count { store.keyspace.fetch(hashes[place]) }
     }
 
     /// The hash of the first request's key, if that request is plain and its path has arrived

@@ -108,7 +108,7 @@ struct Shard: ~Copyable {
                 shared: state.value.stores, limits: start.limits, registry: start.registry,
                 owners: start.owners, contentTypes: start.contentTypes,
                 grants: start.accounts.shared.grants, durability: start.durability,
-                outbox: unsafe ClusterOutbox(
+                outbox: ClusterOutbox(
                     origin: start.exchange.startsAs, newestStamp: start.exchange.newestStamp),
                 clientMemory: state.value.clientMemory, log: start.log))
         return Shard(start, turn: turn, transport: transport, mail: mail, store: store)

@@ -122,7 +122,7 @@ extension Shard {
         packer.put(Array(store.contentTypes.text(work.contentType)))
         packer.put(work.needsSync)
         packer.put(work.isHead)
-        packer.put(work.kind == .listeners ? Int64(work.subscribersCounted) : work.ttlMs)
+        unsafe packer.put(work.kind == .listeners ? Int64(work.subscribersCounted) : work.ttlMs)
         packer.put(addsTable)
         packer.put(stamps: token.map { [$0] } ?? [])
         packer.put(unsafe Array(work.value))
@@ -131,7 +131,7 @@ extension Shard {
             packer.put(optional: unsafe (work.ifNoneMatch ?? work.from).map { unsafe Array($0) })
             return packer.bytes
         }
-        let options = work.appendOptions
+        let options = unsafe work.appendOptions
         packer.put(Int64(options.count ?? -1))
         packer.put(Int64(options.bytes ?? -1))
         packer.put(options.ageMs ?? -1)

@@ -173,11 +173,11 @@ extension Shard {
 
     private mutating func answer(_ outcome: Outcome, _ key: PassedKey, number: UInt32) {
         let owners = store.owners
-        let count = outcome.bodyCount(owners)
+        let count = unsafe outcome.bodyCount(owners)
         let body = unsafe [UInt8](unsafeUninitializedCapacity: count) { room, written in
             guard let start = room.baseAddress, count > 0 else { return }
             var writer = unsafe ByteWriter(start, capacity: count)
-            outcome.writeBody(owners, into: &writer)
+            unsafe outcome.writeBody(owners, into: &writer)
             written = writer.count
         }
         let passed = PassedAnswer(

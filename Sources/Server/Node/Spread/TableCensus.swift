@@ -1,5 +1,6 @@
 import Cluster
 import Keyspace
+import Safety
 import Storage
 
 /// The sizes of tables, by their names.

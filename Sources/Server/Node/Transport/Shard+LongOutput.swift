@@ -194,7 +194,7 @@ extension Shard {
         let name = store.textName(form, record, of: outcome.table)
         let owners = store.owners
         return replyMemory.sharedText(name, count: count, isNeeded: true) {
-            outcome.writeBody(owners, into: &$0)
+            unsafe outcome.writeBody(owners, into: &$0)
         }
     }
 }

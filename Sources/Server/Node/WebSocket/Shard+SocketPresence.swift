@@ -16,7 +16,7 @@ extension Shard {
         listener.credential = http.sockets[session].credential
         let asker = listener.credential.asker(atMs: turn.wallMs)
         guard asker.isSignedIn else {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .unauthorized, http.sockets[session].tokenRefusal
             )
         }
@@ -26,22 +26,22 @@ extension Shard {
                 table: request.table.unsafeBuffer, key: request.key.unsafeBuffer, asker,
                 lingerMs: request.lingerMs)
         } catch {
-            return unsafe sendError(line, id: request.id, error.status, error.sentence)
+            return sendError(line, id: request.id, error.status, error.sentence)
         }
         if case .none = line.stream {
             _ = openStream(line, format: .webSocket, [], listener, mayGrow: true)
         }
         guard case .events(let stream) = line.stream else {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .serviceUnavailable, "There are too many streams"
             )
         }
         guard Set(presences(of: stream).map(\.name) + [wanted.name]).count <= PresenceQuery.keysMax
         else {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
         }
-        let ticket = unsafe ask(line, session, request.id)
+        let ticket = ask(line, session, request.id)
         beginPresence(stream, wanted) { shard, refusal, _ in
             shard.sendAnswer(
                 refusal ?? Outcome(status: .ok, body: .none), to: shard.number, ticket: ticket)
@@ -54,10 +54,10 @@ extension Shard {
             case let name = RecordName(table: table, key: Array(request.key)),
             releasePresences(of: stream, where: { $0.name == name })
         else {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .notFound,
                 "This connection does not hold the key")
         }
-        unsafe sendSocketAnswer(line, request.id, .ok)
+        sendSocketAnswer(line, request.id, .ok)
     }
 }

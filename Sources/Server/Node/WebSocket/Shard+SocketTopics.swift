@@ -41,7 +41,7 @@ extension Shard {
         let network = http.sockets[session].address.network
         guard let table = unsafe awaitedTable(request.table.unsafeBuffer, for: payer(of: line))
         else {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .insufficientStorage, .tooManyTables)
         }
         var listener = Listener()
@@ -57,7 +57,7 @@ extension Shard {
             return !isAdmitted
         }
         if listener.needsToken, let refused {
-            return unsafe sendRefusal(line, session, request.id, refused, asker)
+            return sendRefusal(line, session, request.id, refused, asker)
         }
         listener.skipsInitial = !request.initial
         if let text = request.lastEventID, request.from == nil {
@@ -75,7 +75,7 @@ extension Shard {
             Int(subscribers[$0].subscriptionCount)
         }
         guard (before ?? 0) + wanted.count <= SubscribeQuery.topicsMax else {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .contentTooLarge,
                 "A connection may have at most 256 topics")
         }
@@ -83,11 +83,11 @@ extension Shard {
             stream.map { listen($0, wanted, listener) }
             ?? openStream(line, format: .webSocket, wanted, listener, mayGrow: true)
         guard isOpen else {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .serviceUnavailable,
                 "There are too many subscriptions")
         }
-        unsafe sendSocketAnswer(line, request.id, .ok)
+        sendSocketAnswer(line, request.id, .ok)
         startStream(line, listener)
     }
 
@@ -119,10 +119,10 @@ extension Shard {
             }
         }
         guard count > 0 else {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .notFound, "There is no such subscription")
         }
-        unsafe sendSocketAnswer(line, request.id, .ok)
+        sendSocketAnswer(line, request.id, .ok)
     }
 
     mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {

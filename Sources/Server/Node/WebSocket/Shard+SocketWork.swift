@@ -42,24 +42,24 @@ extension Shard {
                     watchShare(line)
                 }
             }
-            switch unsafe SocketRequest.parse(
+            switch SocketRequest.parse(
                 message, scratch: http.scratch)
             {
             case .request(let request):
                 if line.flags.contains(.logsRefusals) {
-                    unsafe note(line, session, request.id, request)
+                    note(line, session, request.id, request)
                 }
                 if accounts.rates.countsAll, !mayAsk(session) {
-                    return unsafe sendError(
+                    return sendError(
                         line, id: request.id, .tooManyRequests, ErrorText.overRate)
                 }
                 operation = request.operation.name
                 runSocketRequest(line, session, request, asker)
             case .refused(let id, let sentence):
                 if line.flags.contains(.logsRefusals) {
-                    unsafe note(line, session, id, nil)
+                    note(line, session, id, nil)
                 }
-                unsafe sendError(line, id: id, .badRequest, sentence)
+                sendError(line, id: id, .badRequest, sentence)
             }
         }
     }
@@ -72,7 +72,7 @@ extension Shard {
         var event = describe(line)
         defer { recordPendingRefusal(of: event) }
         guard
-            case .request(let request) = unsafe SocketRequest.parse(
+            case .request(let request) = SocketRequest.parse(
                 message, scratch: http.scratch)
         else { return }
         event.request = "ws:\(request.operation.name)"
@@ -114,14 +114,14 @@ extension Shard {
         if turn.isRestricted, refusesForMemory(asker),
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .serviceUnavailable,
                 ErrorText(Self.unexplainedMemory))
         }
         var work = unsafe TableWork(
             kind: .get, asker: asker, key: request.key.unsafeBuffer)
         switch request.operation {
-        case .ping: return unsafe sendSocketAnswer(line, request.id, .ok)
+        case .ping: return sendSocketAnswer(line, request.id, .ok)
         case .auth: return renew(line, session, request)
         case .keys: return list(line, session, request, work)
         case .subscribe: return subscribe(line, session, request)
@@ -131,7 +131,7 @@ extension Shard {
         case .get: break
         case .put, .delete, .publish, .append:
             if !asker.isSignedIn {
-                return unsafe sendError(
+                return sendError(
                     line, id: request.id, .unauthorized,
                     http.sockets[session].tokenRefusal)
             }
@@ -139,7 +139,7 @@ extension Shard {
             if request.operation == .append { work.kind = .append }
         }
         if request.value.count > store.limits.valueBytesMax {
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .contentTooLarge,
                 .valueTooLong(request.value.count, max: store.limits.valueBytesMax))
         }
@@ -152,16 +152,16 @@ extension Shard {
             if !work.grows, case let name = Array(request.table), isSpread(named: name) {
                 let id = request.id
                 let submitted = pass(work, inUnknown: name, from: line) {
-                    unsafe $0.ask(line, session, id)
+                    $0.ask(line, session, id)
                 }
-                return unsafe answer(line, id, submitted)
+                return answer(line, id, submitted)
             }
             if !work.grows, confirmsAbsence(line, session, request) { return }
-            return unsafe sendSocketAnswer(
+            return sendSocketAnswer(
                 line, request.id,
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
         }
-        work.address(to: table, store.keyspace.hashing)
+        unsafe work.address(to: table, store.keyspace.hashing)
 
         let id = request.id
         // A message is checked like a put, but the cluster has nothing to agree on.
@@ -170,12 +170,12 @@ extension Shard {
         let submitted =
             work.kind == .append
             ? work.with(request.appending) { work in
-                submit(work, from: line) { unsafe $0.ask(line, session, id) }
+                submit(work, from: line) { $0.ask(line, session, id) }
             }
             : submit(work, from: isMessage ? nil : line) {
-                unsafe $0.ask(line, session, id)
+                $0.ask(line, session, id)
             }
-        unsafe answer(line, id, submitted)
+        answer(line, id, submitted)
     }
 
     @inline(__always)
@@ -183,9 +183,9 @@ extension Shard {
         switch submitted {
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }
-            unsafe sendSocketAnswer(line, id, outcome)
+            sendSocketAnswer(line, id, outcome)
         case .pending: break
-        case .busy: unsafe sendError(line, id: id, .serviceUnavailable, .tooBusy)
+        case .busy: sendError(line, id: id, .serviceUnavailable, .tooBusy)
         }
     }
 
@@ -196,7 +196,7 @@ extension Shard {
     ) -> Bool {
         guard needsAgreement(nil, .inherited, isRead: true) else { return false }
         guard mayWaitForCluster else {
-            unsafe sendError(line, id: request.id, .serviceUnavailable, .tooBusy)
+            sendError(line, id: request.id, .serviceUnavailable, .tooBusy)
             return true
         }
         let name = Array(request.table)
@@ -205,7 +205,7 @@ extension Shard {
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound
         let answer = { (shard: inout Shard, isAgreed: Bool) in
-            let table = unsafe shard.store.table(name.bytes, adding: false)
+            let table = shard.store.table(name.bytes, adding: false)
             let why: StaticString =
                 isAgreed ? "The table is new, and nothing was changed: try again" : Self.noMajority
             shard.sendAnswer(
@@ -222,15 +222,15 @@ extension Shard {
     ) {
         let table = store.table(request.table, adding: false)
         let name =
-            unsafe table == nil && mayBeElsewhere(request.table)
+            table == nil && mayBeElsewhere(request.table)
             ? Array(request.table) : nil
         guard table != nil || name != nil else {
             if confirmsAbsence(line, session, request) { return }
-            return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
+            return sendError(line, id: request.id, .notFound, .noSuchTable)
         }
         if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
             let topic = Wanted(table: table, isKey: false, key: Array(request.prefix))
-            return unsafe sendRefusal(line, session, request.id, topic, work.asker)
+            return sendRefusal(line, session, request.id, topic, work.asker)
         }
         var query = ListQuery()
         query.prefix = request.prefix
@@ -255,7 +255,7 @@ extension Shard {
         guard case .user = caller else {
             let fault = accounts.authenticator.fault(
                 token: request.token, nowS: turn.wallMs / 1000)
-            return unsafe sendError(
+            return sendError(
                 line, id: request.id, .unauthorized, ErrorText(fault))
         }
         var credential = http.sockets[session].credential
@@ -266,7 +266,7 @@ extension Shard {
             subscribers[stream].credential = credential
             subscribers[stream].flags.remove(.isExpiring)
         }
-        unsafe sendSocketAnswer(line, request.id, .ok)
+        sendSocketAnswer(line, request.id, .ok)
         if case .events(let stream) = line.stream, endIfPresenceIsLost(line, stream) { return }
         settle(line)
     }
@@ -277,9 +277,9 @@ extension Shard {
         _ id: RawSpan, _ topic: Wanted, _ asker: Asker
     ) {
         guard asker.isSignedIn else {
-            return unsafe sendError(line, id: id, .unauthorized, http.sockets[session].tokenRefusal)
+            return sendError(line, id: id, .unauthorized, http.sockets[session].tokenRefusal)
         }
-        unsafe sendError(
+        sendError(
             line, id: id, .forbidden,
             mayNotRead(topic.table, key: topic.key, isKey: topic.isKey, asker))
     }
@@ -291,7 +291,7 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ id: RawSpan
     ) -> UInt64 {
-        let question = unsafe SocketQuestion(
+        let question = SocketQuestion(
             connection: line.number, session: http.sockets[session].serial, id: Array(id))
         http.sockets[session].pendingCount += 1
         return mail.pending.ticket(
@@ -312,10 +312,10 @@ extension Shard {
             return
         }
         if hasReplyRoom(line) {
-            let shown = SocketAnswer(
-                id: question.id.bytes, status: answer.status, body: answer.body,
+            let shown = unsafe SocketAnswer(
+                id: question.id.bytes, status: answer.status, body: answer.body.bytes,
                 isRecord: answer.tag != nil)
-            sendSocketAnswer(line, shown, answer.error, long)
+            unsafe sendSocketAnswer(line, shown, answer.error, long)
         } else {
             close(line)
         }
@@ -350,7 +350,7 @@ extension Shard {
             isSent = append(line, rest)
         }
         let isWhole =
-            unsafe isSent
+            isSent
             && append(line, tail.bytes)
         if !isWhole { close(line) }
     }
@@ -359,7 +359,7 @@ extension Shard {
     mutating func sendSocketAnswer(
         _ line: Line, _ id: RawSpan, _ status: HTTPStatus
     ) {
-        unsafe sendSocketAnswer(
+        sendSocketAnswer(
             line,
             SocketAnswer(
                 id: id, status: status,
@@ -369,16 +369,16 @@ extension Shard {
     private mutating func sendSocketAnswer(
         _ line: Line, _ id: RawSpan, _ outcome: Outcome
     ) {
-        let count = outcome.bodyCount(store.owners)
+        let count = unsafe outcome.bodyCount(store.owners)
         if count <= HTTPState.scratchBytes {
             // The request's decoded text is no longer needed, so the scratch memory can be reused.
             var writer = http.scratch
-            outcome.writeBody(store.owners, into: &writer)
+            unsafe outcome.writeBody(store.owners, into: &writer)
             sendSocketAnswer(line, id, outcome, body: writer.bytes())
         } else if let long = sharedText(outcome, count: count) {
             sendSocketAnswer(line, id, outcome, body: long.span, long)
         } else {
-            let body = outcome.copyBody(store.owners, count: count)
+            let body = unsafe outcome.copyBody(store.owners, count: count)
             sendSocketAnswer(line, id, outcome, body: body.bytes)
         }
     }
@@ -388,7 +388,7 @@ extension Shard {
     ) {
         let answer = SocketAnswer(
             id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
-        sendSocketAnswer(line, answer, outcome.error, long)
+        unsafe sendSocketAnswer(line, answer, outcome.error, long)
     }
 
     mutating func sendError(
@@ -398,8 +398,8 @@ extension Shard {
         let count = sentence.bodyCount
         ByteWriter.withScratch(capacity: count) { writer in
             sentence.write(into: &writer)
-            let body = unsafe writer.bytes()
-            unsafe sendSocketAnswer(
+            let body = writer.bytes()
+            sendSocketAnswer(
                 line, SocketAnswer(id: id, status: status, body: body), sentence)
         }
     }

@@ -31,10 +31,10 @@ extension Shard {
     ) {
         switch request.opening {
         case .open(let key):
-            let credential = unsafe credential(line, request, accessToken: accessToken(request))
+            let credential = credential(line, request, accessToken: accessToken(request))
             // The socket opens for an anonymous client, and later errors no longer know the token.
             if !credential.hasSignedIn, let place = request.tokenPlace {
-                let reason = unsafe tokenRefusal(request, Array(request.span.extracting(place)))
+                let reason = tokenRefusal(request, Array(request.span.extracting(place)))
                 recordRefusal(line, .unauthorized, reason)
             }
             upgrade(line, request, shape, key: key, purpose, credential)
@@ -85,7 +85,7 @@ extension Shard {
         var writer = unsafe writer(line)
         metrics.counters.countAnswer(.switchingProtocols)
         HTTPReplyHead.start(.switchingProtocols, keepAlive: true, date: turn.date, into: &writer)
-        unsafe WebSocketHandshake.writeAccept(key: request.span.slice(key), into: &writer)
+        WebSocketHandshake.writeAccept(key: request.span.slice(key), into: &writer)
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
 
@@ -111,7 +111,7 @@ extension Shard {
     }
 
     private mutating func accessToken(_ request: borrowing Request) -> [UInt8]? {
-        let all = unsafe request.span
+        let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard QueryName.isNamed(all.slice(item.name), "access_token") else { continue }
@@ -302,7 +302,7 @@ extension Shard {
                 return abort(line)
             }
             var writer = unsafe writer(line)
-            unsafe WebSocketFrame.control(
+            WebSocketFrame.control(
                 .ping, RawSpan(), into: &writer)
             commit(line, writer)
             http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs

@@ -128,7 +128,7 @@ import Wire
             RecordText.byteCount(
                 record, owner: owners.name(of: record.owner.rawValue))
         case .value(let record): RecordText.byteCount(valueOf: record)
-        case .stored(let text): text.byteCount
+        case .stored(let text): unsafe text.byteCount
         case .made(let text): text.count
         case .text(let text): text.utf8CodeUnitCount
         case .count(let count): 10 + ByteWriter.decimalDigits(of: UInt64(count))
@@ -143,13 +143,13 @@ import Wire
                 + 9 + ByteWriter.decimalDigits(of: UInt64(count))
         case .error(let sentence): ErrorText.bodyCount(sentence)
         case .sentence(let sentence): unsafe ErrorText.bodyCount(sentence.bytes)
-        case .moved, .overQuota, .notJSON: error?.bodyCount ?? 0
+        case .moved, .overQuota, .notJSON: unsafe error?.bodyCount ?? 0
         }
     }
 
     /// `count` is the result of `bodyCount`.
     @unsafe func copyBody(_ owners: OwnerNumbers, count: Int) -> [UInt8] {
-        Array(capacity: count) { writeBody(owners, into: &$0) }
+        Array(capacity: count) { unsafe writeBody(owners, into: &$0) }
     }
 
     @unsafe func writeBody(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
@@ -163,7 +163,7 @@ import Wire
             RecordText.write(
                 record, owner: owners.name(of: record.owner.rawValue), into: &writer)
         case .value(let record): RecordText.write(valueOf: record, into: &writer)
-        case .stored(let text): text.write(into: &writer)
+        case .stored(let text): unsafe text.write(into: &writer)
         case .made(let text): unsafe writer.write(text)
         case .text(let text): writer.write(text)
         case .count(let count):
@@ -190,7 +190,7 @@ import Wire
             writer.write("}")
         case .error(let sentence): ErrorText.write(sentence, into: &writer)
         case .sentence(let sentence): unsafe ErrorText.write(sentence.bytes, into: &writer)
-        case .moved, .overQuota, .notJSON: error?.write(into: &writer)
+        case .moved, .overQuota, .notJSON: unsafe error?.write(into: &writer)
         }
     }
 }
@@ -224,7 +224,7 @@ import Wire
 
     /// The same for a strong write. `replicas` has one digit, so the length is the same.
     @unsafe func write(replicas: Int, into writer: inout ByteWriter) {
-        write(into: &writer)
+        unsafe write(into: &writer)
         let text = unsafe UnsafeMutableRawBufferPointer(
             mutating: UnsafeRawBufferPointer(writer.written))
         unsafe text[text.count - 2] += UInt8(replicas)
@@ -241,7 +241,7 @@ extension Store {
     /// The error for a write whose table could not be created.
     @inline(never)
     mutating func tableRefusal(_ name: RawSpan, _ asker: Asker) -> Outcome {
-        guard unsafe mayWrite(inNew: name.bytes, asker) else {
+        guard mayWrite(inNew: name, asker) else {
             return .error(.forbidden, Store.mayNotWrite(registry.inherited, asker))
         }
         return .error(

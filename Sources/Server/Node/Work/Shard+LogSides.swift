@@ -1,5 +1,6 @@
 import HTTPAPI
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -43,7 +44,7 @@ extension Shard {
             var command = unsafe Command(
                 .put, key, by: .system, reach: .all, value: Value(.bytes, value))
             command.isSequel = isSequel
-            return unsafe store.changeSide(name.bytes, of: key, command, chargesGuest: chargesGuest)
+            return store.changeSide(name.bytes, of: key, command, chargesGuest: chargesGuest)
                 .status
         }
         guard status == .created || status == .updated else {
@@ -67,7 +68,7 @@ extension Shard {
             throw DurableReply(outcome(refused: .unwritable))
         }
         defer { store.releaseJournalRoom(room) }
-        let end = try unsafe change(write, places, of: body)
+        let end = try change(write, places, of: body)
         store.releaseJournalRoom(room)
         room = 0
         for case (let name, var last, _) in sides {
@@ -108,7 +109,7 @@ extension Shard {
 
 extension DurableReply {
     init(_ outcome: Outcome) {
-        self.init(outcome.status, error: outcome.error)
+        unsafe self.init(outcome.status, error: outcome.error)
         if status == .serviceUnavailable, error != nil { self = with("Retry-After", "1") }
     }
 }

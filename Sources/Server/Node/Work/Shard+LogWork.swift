@@ -20,7 +20,7 @@ extension Shard {
     mutating func appendOutcome(
         _ work: TableWork, _ command: borrowing Command, _ record: Record?
     ) -> Outcome {
-        let options = work.appendOptions
+        let options = unsafe work.appendOptions
         var write = LogWrite(command.key, by: command.principal, reach: command.reach)
         var retention = LogRetention()
         if let record {
@@ -61,7 +61,7 @@ extension Shard {
     @inline(never)
     mutating func repeatedAppend(_ work: TableWork) -> Outcome? {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
-        guard let digest = work.appendOptions.idempotencyKey,
+        guard let digest = unsafe work.appendOptions.idempotencyKey,
             let first = store.rememberedAppend(digest, to: key)
         else { return nil }
         guard unsafe first.has(NewLogEntry(work.value)) else {
@@ -105,7 +105,7 @@ extension Shard {
     /// Runs a step on the log's shard.
     @inline(never)
     mutating func runLogStep(_ work: TableWork, _ key: Key) -> Outcome {
-        guard let step = work.logStep else { return .keyNotFound }
+        guard let step = unsafe work.logStep else { return .keyNotFound }
         guard step.run(&self, work, key) else { return .later }
         var outcome = Outcome(status: .ok, body: .none)
         // A write waits even if it changed nothing: the answer to a repetition confirms the original.

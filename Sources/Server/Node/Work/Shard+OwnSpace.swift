@@ -1,6 +1,7 @@
 import HTTPAPI
 import Identity
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -20,9 +21,9 @@ extension Shard {
     /// too many.
     mutating func ownTable(of user: Identifier) -> TableNumber? {
         let space = Self.space(of: user)
-        let name = unsafe TableName.defaultName.bytes
-        if let known = unsafe store.tables.number(of: name, in: space) { return known }
-        return unsafe store.registry.number(
+        let name = TableName.defaultName.bytes
+        if let known = store.tables.number(of: name, in: space) { return known }
+        return store.registry.number(
             of: name, in: space, adding: true, updating: &store.tables)
     }
 

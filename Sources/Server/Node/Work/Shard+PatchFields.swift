@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Wire
 
 /// A merge patch on a hash, which HTTP shows as an object of strings.
@@ -11,15 +12,15 @@ extension Shard {
     mutating func patchFields(
         _ command: consuming Command, _ patch: RawSpan
     ) -> Outcome {
-        guard unsafe JSONKind(of: patch) == .object else {
+        guard JSONKind(of: patch) == .object else {
             return .error(
                 .conflict, "A patch for a hash must be an object: or replace the hash with PUT")
         }
         // The shortest member has six bytes, with its comma.
         let bytes = patch.count + (patch.count / 5 + 1) * Self.overheadBytes
-        return withUnsafeTemporaryAllocation(byteCount: bytes + patch.count, alignment: 8) {
+        return unsafe withUnsafeTemporaryAllocation(byteCount: bytes + patch.count, alignment: 8) {
             [command] memory in
-            patchFields(
+            unsafe patchFields(
                 command, patch, room: .init(rebasing: memory[..<bytes]),
                 text: .init(rebasing: memory[bytes...]))
         }
@@ -31,20 +32,20 @@ extension Shard {
         text: UnsafeMutableRawBufferPointer
     ) -> Outcome {
         var edits = unsafe MemberEdits(in: room)
-        var members = unsafe JSONMembers(patch)
+        var members = JSONMembers(patch)
         reading: while true {
             switch members.next() {
             case .end: break reading
             case .invalid(let offset, let reason):
                 return Outcome(status: .badRequest, body: .notJSON(offset, reason))
             case .member(let member):
-                let name = unsafe patch.extracting(member.name)
-                let value = unsafe patch.extracting(member.value)
+                let name = patch.extracting(member.name)
+                let value = patch.extracting(member.value)
                 let nameCount = unsafe JSONString.decode(name, into: text) ?? 0
                 let field = unsafe UnsafeRawBufferPointer(rebasing: text[..<nameCount])
-                if unsafe JSONKind(of: value) == .null {
+                if JSONKind(of: value) == .null {
                     unsafe edits.remove(field.bytes)
-                } else if unsafe JSONKind(of: value) == .string {
+                } else if JSONKind(of: value) == .string {
                     let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: text[nameCount...])
                     let count = unsafe JSONString.decode(value, into: rest) ?? 0
                     unsafe edits.put(field.bytes, rest.bytes.extracting(..<count))

@@ -2,6 +2,7 @@ import Buffers
 import HTTPAPI
 import Keyspace
 import Monitoring
+import Safety
 import Storage
 import Wire
 
@@ -18,7 +19,7 @@ extension Shard {
     /// The error for a write whose table could not be created.
     @inline(never)
     mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
-        let outcome = unsafe store.tableRefusal(name.bytes, work.asker)
+        let outcome = store.tableRefusal(name.bytes, work.asker)
         return naming(unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)
     }
 
@@ -42,7 +43,8 @@ extension Shard {
     }
 
     private mutating func naming(_ topic: String, _ outcome: Outcome) -> Outcome {
-        guard outcome.status == .forbidden, let sentence = outcome.error?.naming(topic).string
+        guard outcome.status == .forbidden,
+            let sentence = unsafe outcome.error?.naming(topic).string
         else { return outcome }
         let memory = unsafe mail.sentence.take(sentence.utf8.count)
         unsafe memory.copyBytes(from: sentence.utf8)

@@ -17,7 +17,8 @@ extension Shard {
         switch store.render(
             form, record, of: work.table,
             work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,
-            measure: { shown.bodyCount(owners) }, write: { shown.writeBody(owners, into: &$0) })
+            measure: { unsafe shown.bodyCount(owners) },
+            write: { unsafe shown.writeBody(owners, into: &$0) })
         {
         case .length(let count) where work.isHead:
             outcome.body = .none
@@ -38,7 +39,7 @@ extension Shard {
     mutating func mayPatch(_ record: Record, _ work: TableWork) -> Bool {
         guard record.mayBeLongText, !store.hasTooManyParts(record) else { return true }
         if !work.isDraft, replyMemory.hasMadeEnoughText() { return false }
-        let count = unsafe record.valueCount + work.valueCount
+        let count = record.valueCount + work.valueCount
         return store.hasRoom(
             forText: min(count, store.textBytesMax(isCopied: record.kind == .json)))
     }

@@ -49,12 +49,12 @@ extension Shard {
                 work.form == .total
                 ? 0
                 : unsafe store.events.interest.listeners(of: work.table, work.hash, work.key.bytes)
-            return Outcome(status: .ok, body: .count(count + work.subscribersCounted))
+            return unsafe Outcome(status: .ok, body: .count(count + work.subscribersCounted))
         }
 
         // The reply contains the record, so there must be memory for it before anything is written.
-        if unsafe work.valueCount > ReplyMemory.inlineBytesMax,
-            unsafe !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.asker))
+        if work.valueCount > ReplyMemory.inlineBytesMax,
+            !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.asker))
         {
             replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
@@ -97,7 +97,7 @@ extension Shard {
             if let refusal = readRefusal(work, record) { return refusal }
             guard mayPatch(record, work) else { return .later }
             command.expiry = work.ttlMs > 0 ? command.expiry : .keep
-            return unsafe patch(command, record, work.value)
+            return unsafe patch(command, record, work.value.bytes)
         }
         return outcome(of: command)
     }
@@ -202,7 +202,7 @@ extension Shard {
     /// Why a precondition refuses a write; nil if all hold.
     private mutating func conditionRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         if let field = unsafe work.ifMatch {
-            guard let matches = unsafe Self.matches(field, record, allowsWeak: false) else {
+            guard let matches = unsafe Self.matches(field.bytes, record, allowsWeak: false) else {
                 return Self.malformedTag
             }
             guard let record else {
@@ -212,7 +212,7 @@ extension Shard {
             if !matches { return preconditionFailed(work, record) }
         }
         if let field = unsafe work.ifNoneMatch {
-            guard let matches = unsafe Self.matches(field, record, allowsWeak: true) else {
+            guard let matches = unsafe Self.matches(field.bytes, record, allowsWeak: true) else {
                 return Self.malformedTag
             }
             if matches, let record { return preconditionFailed(work, record) }
@@ -225,8 +225,8 @@ extension Shard {
     private static func matches(
         _ field: RawSpan, _ record: Record?, allowsWeak: Bool
     ) -> Bool? {
-        unsafe EntityTag.matches(
-            field.bytes, version: record?.version ?? 0, stamp: record?.stamp ?? Stamp(rawValue: 0),
+        EntityTag.matches(
+            field, version: record?.version ?? 0, stamp: record?.stamp ?? Stamp(rawValue: 0),
             allowsWeak: allowsWeak)
     }
 
@@ -241,7 +241,7 @@ extension Shard {
     private mutating func patch(
         _ command: consuming Command, _ record: Record, _ patch: RawSpan
     ) -> Outcome {
-        if record.kind == .hash { return unsafe patchFields(command, patch) }
+        if record.kind == .hash { return patchFields(command, patch) }
         guard record.kind == .json, unsafe JSONKind(of: record.value.bytes) == .object else {
             return .error(
                 .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
@@ -249,8 +249,9 @@ extension Shard {
         }
         if record.mayBeLongText { replyMemory.countRendering(record.valueCount) }
         let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value.bytes)
-        return withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { [command] room in
-            merge(patch, into: record, command, room: room)
+        return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) {
+            [command] room in
+            unsafe merge(patch, into: record, command, room: room)
         }
     }
 

@@ -53,7 +53,7 @@ extension Shard {
         if let line, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
             if needsAgreement(work) {
-                guard mayWaitForCluster, unsafe mayPropose(bytes: work.valueCount) else {
+                guard mayWaitForCluster, mayPropose(bytes: work.valueCount) else {
                     return .busy
                 }
                 propose(work, from: line, ticket: ticket(&self))

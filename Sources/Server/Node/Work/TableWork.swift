@@ -76,18 +76,18 @@ import Storage
     var hash: UInt64 = 0
     /// 0: the record does not expire.
     var ttlMs: Int64 = 0
-    var key = UnsafeRawBufferPointer(start: nil, count: 0)
+    var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
     var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The header field as it was sent; nil if it is absent.
     var ifMatch: UnsafeRawBufferPointer? = nil
     var argument = Argument()
 
-    var valueCount: Int { value.count }
+    var valueCount: Int { unsafe value.count }
 
     /// Whether the work may need more memory.
     var grows: Bool {
-        unsafe kind == .put || kind == .patch || kind == .append
+        kind == .put || kind == .patch || kind == .append
             || (kind == .logStep && valueCount > 0)
     }
 
@@ -106,7 +106,7 @@ extension TableWork {
     @unsafe @inline(always)
     mutating func address(to table: TableNumber, _ hashing: KeyHash) {
         self.table = table
-        hash = hashing.hash(table, key.bytes)
+        hash = unsafe hashing.hash(table, key.bytes)
     }
 }
 
@@ -117,10 +117,11 @@ extension Shard {
         in table: TableNumber,
         key: [UInt8], value: RawSpan = RawSpan(), _ body: (inout Shard, inout TableWork) -> Value
     ) -> Value {
-        key.withUnsafeBytes { key in
-            value.withUnsafeBytes { value in
-                var work = TableWork(kind: kind, form: form, asker: asker, key: key, value: value)
-                work.address(to: table, store.keyspace.hashing)
+        unsafe key.withUnsafeBytes { key in
+            unsafe value.withUnsafeBytes { value in
+                var work = unsafe TableWork(
+                    kind: kind, form: form, asker: asker, key: key, value: value)
+                unsafe work.address(to: table, store.keyspace.hashing)
                 return body(&self, &work)
             }
         }
@@ -141,7 +142,7 @@ extension TableWork {
         set { unsafe set(.from, to: newValue) }
     }
 
-    @unsafe var appendOptions: AppendOptions { load(.appendOptions) ?? AppendOptions() }
+    @unsafe var appendOptions: AppendOptions { unsafe load(.appendOptions) ?? AppendOptions() }
 
     @unsafe var logStep: LogStep? {
         let step: Unmanaged<LogStep>? = unsafe load(.logStep)
@@ -149,7 +150,7 @@ extension TableWork {
     }
 
     /// The subscribers that were counted before the work reached the key's shard.
-    @unsafe var subscribersCounted: Int { load(.subscribers) ?? 0 }
+    @unsafe var subscribersCounted: Int { unsafe load(.subscribers) ?? 0 }
 
     func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
         lend(options, as: .appendOptions, body)

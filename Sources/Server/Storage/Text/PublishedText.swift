@@ -83,7 +83,7 @@ enum PublishedText {
             if !isText { writer.write(",\"encoding\":\"base64\"") }
             writer.write("}}")
         }
-        text.withUnsafeMutableBytes { unsafe EventStream.flatten($0) }
+        unsafe text.withUnsafeMutableBytes { unsafe EventStream.flatten($0) }
         return text
     }
 }
@@ -117,8 +117,8 @@ extension Store {
             owner: owner, interest: interest.shards, atNs: turnStartNs, keyCount: key.count,
             textCount: text.count)
         entry.isMessage = true
-        let memory = events.recent.append(entry)
-        var writer = ByteWriter(over: .init(start: memory, count: key.count + text.count))
+        let memory = unsafe events.recent.append(entry)
+        var writer = unsafe ByteWriter(over: .init(start: memory, count: key.count + text.count))
         writer.write(key)
         writer.write(text.bytes)
     }

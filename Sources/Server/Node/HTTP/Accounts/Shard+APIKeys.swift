@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Safety
 import Storage
 import Buffers
 import Identity
@@ -42,7 +43,7 @@ extension Shard {
                 "You have reached the limit of 100 API keys: delete one")
         }
         let nowMs = UInt64(turn.wallMs)
-        let secret = unsafe APIKey.make(random: Randomness.bytes(APIKey.randomBytes).bytes)
+        let secret = APIKey.make(random: Randomness.bytes(APIKey.randomBytes).bytes)
         let id = Randomness.identifier()
         let key = StoredKey(
             id: principal.user == .admin && settings.isLocalMode ? id.forLocalAdmin : id,

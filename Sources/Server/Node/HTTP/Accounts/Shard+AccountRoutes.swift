@@ -131,8 +131,8 @@ extension Shard {
         guard let principal = person(line, request, shape) else { return }
         var everywhere = false
         // Clients that always send JSON send an empty object.
-        if unsafe request.bodySpan.count > 0, unsafe !request.bodySpan.equals("{}") {
-            switch unsafe AccountBody.flag("all", in: request.bodySpan) {
+        if request.bodySpan.count > 0, !request.bodySpan.equals("{}") {
+            switch AccountBody.flag("all", in: request.bodySpan) {
             case .some(let value): everywhere = value
             case .none:
                 return replyError(
@@ -181,7 +181,7 @@ extension Shard {
     ) {
         if isLoading { return replyLoading(line, shape) }
         var form = asked
-        let all = unsafe request.span
+        let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             let period = all.slice(item.value)
@@ -212,7 +212,7 @@ extension Shard {
     ) {
         var place = 0
         var limit = AccountService.usersPerPageMax
-        let all = unsafe request.span
+        let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             let isLimit = QueryName.isNamed(all.slice(item.name), "limit")
@@ -228,7 +228,7 @@ extension Shard {
     mutating func routeUser(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         var state = Account.State.deleted
         if request.method == .patch {
-            guard let isActive = unsafe AccountBody.flag("is_active", in: request.bodySpan) else {
+            guard let isActive = AccountBody.flag("is_active", in: request.bodySpan) else {
                 return replyError(
                     line, shape, .badRequest, "The body must look like {\"is_active\":false}")
             }

@@ -25,8 +25,8 @@ extension Shard {
         beginNote(line, request)
         defer { endNote(line) }
 
-        var used = unsafe Int(http.head.headByteCount)
-        switch unsafe http.head.body {
+        var used = Int(http.head.headByteCount)
+        switch http.head.body {
         case .none: break
         case .length(let length) where length <= UInt64(raw.count - used): used += Int(length)
         case .length, .chunked:
@@ -53,9 +53,9 @@ extension Shard {
     /// Whether the request whose head was just parsed is for `/v1`.
     @inline(__always)
     func isOwnPath(_ raw: RawSpan) -> Bool {
-        let path = unsafe http.head.path
+        let path = http.head.path
         guard path.end >= path.start + 4 else { return false }
-        return unsafe raw.integer(at: Int(path.start), as: UInt32.self)
+        return raw.integer(at: Int(path.start), as: UInt32.self)
             == UInt32(littleEndian: 0x2F31_762F)
     }
 
@@ -72,7 +72,7 @@ extension Shard {
         var user = RecordOwner.anonymous
 
         if case .user(let id) = subject,
-            let number = unsafe store.owners.number(adding: id, name: RawSpan())
+            let number = store.owners.number(adding: id, name: RawSpan())
         {
             user = RecordOwner(rawValue: number)
         }

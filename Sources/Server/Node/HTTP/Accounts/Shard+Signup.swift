@@ -2,6 +2,7 @@ import Accounts
 import HTTPAPI
 import Identity
 import Keyspace
+import Safety
 import Wire
 
 /// `POST /signup`, `/login` and `/token/refresh`: accounts with an e-mail address, and logins that
@@ -19,15 +20,15 @@ extension Shard {
             replyLoading(line, shape)
             return nil
         }
-        if let type = unsafe request.value(of: .contentType), unsafe !Request.isJSON(type) {
+        if let type = request.value(of: .contentType), !Request.isJSON(type) {
             replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
             return nil
         }
-        guard unsafe request.bodySpan.count <= bytesMax else {
+        guard request.bodySpan.count <= bytesMax else {
             replyError(line, shape, .contentTooLarge, "The request body is too large")
             return nil
         }
-        return unsafe Array(request.bodySpan)
+        return Array(request.bodySpan)
     }
 
     mutating func routeSignup(
@@ -83,7 +84,7 @@ extension Shard {
             }
         }
         let ticket = awaitAnswer(line, shape)
-        let isAsked = unsafe sendLogin(
+        let isAsked = sendLogin(
             name.bytes, password.bytes, from: address, ticket: ticket,
             onlyKnown: form == .session,
             isLocal: isNear, email: asked.email, form: form)
@@ -101,7 +102,7 @@ extension Shard {
             return replyError(
                 line, shape, .badRequest, "The body needs one field, refresh_token, a string")
         }
-        let verdict = unsafe accounts.authenticator.refreshClaims(
+        let verdict = accounts.authenticator.refreshClaims(
             token.bytes, nowS: turn.wallMs / 1000)
         guard case .valid(let claims) = verdict, claims.subject != .admin || settings.hasAdmin
         else {

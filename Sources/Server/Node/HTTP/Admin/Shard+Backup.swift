@@ -78,7 +78,7 @@ extension Shard {
                 beginBackupReply(line, owedHead, bytes: totalBytes, lost: backup.lostFiles)
                 snapshots.backups[line.number]?.owedHead = nil
             }
-            guard unsafe append(line, bytes.bytes, isNeeded: true)
+            guard append(line, bytes.bytes, isNeeded: true)
             else {
                 return close(line)
             }
@@ -98,7 +98,7 @@ extension Shard {
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
         if lost > 0 {
             let count = Array("\(lost)".utf8)
-            unsafe HTTPReplyHead.field("Lost-Files", count.bytes, into: &writer)
+            HTTPReplyHead.field("Lost-Files", count.bytes, into: &writer)
         }
         if let bytes { HTTPReplyHead.framing(.length(UInt64(bytes)), into: &writer) }
         HTTPReplyHead.finish(into: &writer)
@@ -127,8 +127,8 @@ extension Shard {
         if let refusal = clusterRefusal {
             return replyError(line, shape, .serviceUnavailable, refusal)
         }
-        guard unsafe !request.bodySpan.isEmpty else { return admitRestore(line, shape) }
-        var read = unsafe Unpacker(Array(request.bodySpan))
+        guard !request.bodySpan.isEmpty else { return admitRestore(line, shape) }
+        var read = Unpacker(Array(request.bodySpan))
         guard let job = RestoreJob.take(&read, on: &self) else {
             return replyError(
                 line, shape, .badRequest,

@@ -35,7 +35,7 @@ extension Shard {
             let history = nodeState.history.withLock { $0 }
             return replyText(line, shape, "application/json", history.json)
         }
-        let form = unsafe MetricsForm(accept: request.copiedValue(of: .accept))
+        let form = MetricsForm(accept: request.copiedValue(of: .accept))
         var snapshot = snapshot()
         snapshot.problems = currentProblems
         let text =
@@ -69,7 +69,7 @@ extension Shard {
     }
 
     private func asks(_ request: borrowing Request, for name: StaticString) -> Bool {
-        let all = unsafe request.span
+        let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             if all.slice(item.name).equals(name) { return all.slice(item.value).equals("1") }
@@ -118,7 +118,7 @@ extension Shard {
         guard Percent.decode(name, as: .path, into: &writer) != nil else {
             return replyError(line, shape, .badRequest, .badEscape)
         }
-        let address = unsafe String(decoding: writer.bytes())
+        let address = String(decoding: writer.bytes())
         guard let node = request.parameter("node", scratch: scratch), node != ownAddress else {
             let ticket = awaitAnswer(line, shape)
             return answer(.close(address)) { $0.replyClosed($1, ticket: ticket) }
@@ -186,7 +186,7 @@ extension Shard {
     mutating func routeJoin(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         // Limit the size: anybody may send this request, and it is queued before it is
         // authenticated.
-        guard unsafe request.bodySpan.count <= 8 * 1024 else {
+        guard request.bodySpan.count <= 8 * 1024 else {
             return replyError(line, shape, .contentTooLarge, "A join request must be at most 8 KiB")
         }
         guard !isLoading else { return replyLoading(line, shape) }
@@ -196,7 +196,7 @@ extension Shard {
                 "This node runs alone: nobody can join it without CLUSTER_SECRET in its environment"
             )
         }
-        let body = unsafe Array(request.bodySpan)
+        let body = Array(request.bodySpan)
         let ticket = awaitAnswer(line, shape)
         var call = JoinCall(shard: number, ticket: ticket)
         call.host = SocketAddress.local(of: transport.fd(of: line)).map(ClusterBootstrap.host) ?? ""

@@ -31,7 +31,7 @@ extension Shard {
     mutating func read(_ call: DurableCall, mayCatchUp: Bool = true, mayWait: Bool = true) {
         let cursor = DurableBatch.cursor(
             after: call.request.cursor, atMs: turn.wallMs, random: turn.startNs)
-        unsafe step(call, at: call.name, writes: false) { (shard, work, key) throws(DurableReply) in
+        step(call, at: call.name, writes: false) { (shard, work, key) throws(DurableReply) in
             try shard.read(call, work, key, cursor: cursor)
         } then: { (shard, result: Result<Found, DurableReply>) in
             switch result {
@@ -90,7 +90,7 @@ extension Shard {
             let total = count + (isChunked ? String(count, radix: 16).utf8.count + 4 : 0)
             body = SharedBytes.make(total, countedIn: clientMemory, for: replyMemory.payer) {
                 [batch] in
-                guard isEvents else { return unsafe $0.write(batch.bytes.bytes) }
+                guard isEvents else { return $0.write(batch.bytes.bytes) }
                 if isChunked { HTTPChunkWriter.head(count, into: &$0) }
                 batch.writeEvents(cursor: cursor, into: &$0)
                 if isChunked { HTTPChunkWriter.tail(into: &$0) }
@@ -179,12 +179,12 @@ extension Shard {
 
     /// Begins a sliding lifetime anew. If that fails, the read is answered all the same.
     private mutating func renew(_ call: DurableCall, then: @escaping (inout Shard) -> Void) {
-        unsafe step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
+        step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
             guard let record = shard.store.keyspace.get(key, at: shard.turn.wallMs),
                 record.kind == .log,
                 Log(record).needsRenewal(record.expiresAt, at: shard.turn.wallMs)
             else { return }
-            try unsafe shard.change(LogWrite(key, by: record.owner, reach: .all))
+            try shard.change(LogWrite(key, by: record.owner, reach: .all))
         } then: { (shard, _: Result<Void, DurableReply>) in
             then(&shard)
         }
@@ -241,7 +241,7 @@ extension Shard {
         if isOpen { return startStream(line, listener) }
         guard isChunked else { return _ = line.flags.insert(.closeAfterReply) }
         let last = Array("0\r\n\r\n".utf8)
-        if unsafe !append(line, last.bytes) { close(line) }
+        if !append(line, last.bytes) { close(line) }
     }
 
     /// The next events of a reader. If it can't go on, its reply ends, and its next request is told why.

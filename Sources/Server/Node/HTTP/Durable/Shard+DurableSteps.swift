@@ -4,6 +4,7 @@ import HTTPAPI
 import Keyspace
 import Monitoring
 import Pools
+import Safety
 import Storage
 import Wire
 
@@ -98,7 +99,7 @@ extension Shard {
                 kind: writes ? .logStep : .get, form: .log,
                 asker: call.credential.asker(atMs: turn.wallMs),
                 table: table, hash: store.keyspace.hashing.hash(table, key.bytes), key: key,
-                value: bytes)
+                value: bytes.unsafeBuffer)
             work.consistency = call.consistency
             work.needsSync = writes && call.consistency == .strong
             if store.isInCluster, needsAgreement(work) { call.shape.insert(.agreed) }
@@ -117,7 +118,7 @@ extension Shard {
         case .busy: then(&self, .failure(.later(.tooBusy)))
         case .done(let outcome):
             if outcome.position > 0 { line.revealedTurn = turn.number }
-            answered(&self, outcome.status, outcome.error)
+            unsafe answered(&self, outcome.status, outcome.error)
         }
         withExtendedLifetime(logStep) {}
     }
@@ -132,7 +133,7 @@ extension Shard {
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         next: @escaping (inout Shard, Value) -> Void
     ) {
-        unsafe step(
+        step(
             call, at: name, writes: writes, bytes: bytes, run: run,
             then: { shard, result in
                 switch result {
@@ -143,7 +144,7 @@ extension Shard {
     }
 
     mutating func table(named name: LogName) -> TableNumber? {
-        unsafe store.table(name.table.bytes, adding: false)
+        store.table(name.table.bytes, adding: false)
     }
 
     // MARK: On the log's shard
@@ -245,8 +246,8 @@ extension Shard {
         // `Location` can be longer than the room of a head.
         var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
         let long = body.flatMap { hasBody && $0.count > ReplyMemory.inlineBytesMax ? $0 : nil }
-        if let body, hasBody, long == nil { unsafe rest.append(bytes: body.span) }
-        let isSent = unsafe append(line, rest.bytes)
+        if let body, hasBody, long == nil { rest.append(bytes: body.span) }
+        let isSent = append(line, rest.bytes)
         if !isSent || long.map({ append(line, LongPart($0)) }) == false { close(line) }
     }
 }

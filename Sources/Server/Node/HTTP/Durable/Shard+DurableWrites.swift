@@ -24,13 +24,13 @@ extension Shard {
         guard store.mapView != nil, isForeign(call.name) || awaitsOwnWrites(call.name) else {
             return carryOut(call, request)
         }
-        unsafe passLog(call, line, body: request.bodySpan)
+        passLog(call, line, body: request.bodySpan)
     }
 
     mutating func carryOut(_ call: DurableCall, _ request: borrowing Request) {
         switch request.method {
         case .put: create(call)
-        case .post: unsafe append(call, request.bodySpan)
+        case .post: append(call, request.bodySpan)
         case .delete: delete(call)
         default:
             let isKnown = table(named: call.name) != nil
@@ -67,7 +67,7 @@ extension Shard {
             name, try DurableRequest(request, table: name.table), credential, consistency, line,
             writes && store.isInCluster ? shape.union(.withToken) : shape)
         if request.method == .put || request.method == .post {
-            guard let options = unsafe AppendOptions(request.queryItems, request.span) else {
+            guard let options = AppendOptions(request.queryItems, request.span) else {
                 throw .bad(.badRetention)
             }
             call.retention = options
@@ -80,13 +80,13 @@ extension Shard {
                 ? DurableReply(store.tableRefusal(name.table.bytes, asker)) : nil
             if let refusal { throw refusal }
         }
-        if store.mapView != nil { call.head = unsafe Array(request.headBytes) }
+        if store.mapView != nil { call.head = Array(request.headBytes) }
         if request.method == .put {
             call.location = request.url(isSecure: transport.isSecure(line))
-            call.body = unsafe SharedBytes.make(
+            call.body = SharedBytes.make(
                 request.bodySpan.count, countedIn: clientMemory, for: replyMemory.payer
             ) {
-                unsafe $0.write(request.bodySpan)
+                $0.write(request.bodySpan)
             }
             guard call.body != nil else { throw .later(ErrorText(Outcome.tooMuchHeld)) }
         }
@@ -108,7 +108,7 @@ extension Shard {
 
     mutating func create(_ call: DurableCall, mayRelease: Bool = true) {
         guard let body = call.body else { return }
-        unsafe step(call, at: call.name, writes: true, bytes: body.span) {
+        step(call, at: call.name, writes: true, bytes: body.span) {
             (shard, work, key) throws(DurableReply) in
             try shard.create(call, work, key)
         } next: { (shard, creation: Creation) in
@@ -136,7 +136,7 @@ extension Shard {
                 text throws(DurableReply) in
                 unsafe write.contentType = text
                 return try unsafe change(
-                    write, AppendRules.entries(in: work.value.bytes, type), of: work.value)
+                    write, AppendRules.entries(in: work.value.bytes, type), of: work.value.bytes)
             }
             return .done(Self.created(call, type, end: end))
         }
@@ -187,7 +187,7 @@ extension Shard {
     private mutating func append(_ call: DurableCall, _ body: RawSpan) {
         // One step keeps its order among the connection's requests, unless only it is strong.
         call.pausesLine = call.consistency == .strong
-        unsafe step(call, at: call.name, writes: true, bytes: body) {
+        step(call, at: call.name, writes: true, bytes: body) {
             (shard, work, key) throws(DurableReply) in
             try shard.append(call, work, key)
         } next: { (shard, reply: DurableReply) in
@@ -201,7 +201,7 @@ extension Shard {
         let request = call.request
         let record = try livingLog(for: work, key)
         let log = Log(record)
-        let hasBody = unsafe work.valueCount > 0
+        let hasBody = work.valueCount > 0
         let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
         let sequenceSide = request.sequence.map { _ in Array("sequence".utf8) }
         var rules = AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
@@ -225,7 +225,7 @@ extension Shard {
             let last = LastAppend(end: before, closes: request.closes, nil, text: text)
             sides.append((sequenceSide, last, isCharged: false))
         }
-        let end = try unsafe change(write, places, of: work.value, noting: sides)
+        let end = try unsafe change(write, places, of: work.value.bytes, noting: sides)
         return AppendRules.reply(to: request, hasBody: hasBody, end: end)
     }
 }

@@ -3,6 +3,7 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -36,7 +37,7 @@ extension Shard {
         guard !isForeign(name) else { return pass(kind, argument, at: name, call, then: then) }
         // A look counts as a write, so that a cluster's leader answers, which knows the newest
         // forks.
-        unsafe step(
+        step(
             call, at: name, writes: kind != .read,
             run: { (shard, work, key) throws(DurableReply) in
                 var from = Unpacker(argument)
@@ -132,12 +133,12 @@ extension Shard {
         let held = SharedBytes.make(
             copy.slice.count, countedIn: clientMemory, for: replyMemory.payer
         ) {
-            unsafe $0.write(copy.slice.bytes)
+            $0.write(copy.slice.bytes)
         }
         guard let slice = held else {
             return abandonFork(call, copy, .later(ErrorText(Outcome.tooMuchHeld)))
         }
-        unsafe step(call, at: call.name, writes: true, bytes: slice.span) {
+        step(call, at: call.name, writes: true, bytes: slice.span) {
             (shard, work, key) throws(DurableReply) in
             defer { withExtendedLifetime(slice) {} }
             return try shard.writeSlice(call, point, copy, work, key)
@@ -224,8 +225,8 @@ extension Shard {
             configure(&write, call, copy.lifetime)
             let skipped = copy.part.count
             own += copy.part
-            unsafe own.append(bytes: body.span)
-            places = try unsafe AppendRules.entries(in: body.span, copy.type)
+            own.append(bytes: body.span)
+            places = try AppendRules.entries(in: body.span, copy.type)
                 .map { $0.lowerBound + skipped..<$0.upperBound + skipped }
             if skipped > 0 { places.insert(0..<skipped, at: 0) }
         } else {
@@ -245,7 +246,7 @@ extension Shard {
                     rebasing: all[own.count...].prefix(type.count))
                 unsafe write.note = .init(rebasing: all.suffix(note.count))
             }
-            return try unsafe change(write, places, of: all)
+            return try unsafe change(write, places, of: all.bytes)
         }
         next.forkCreated = store.keyspace.get(key, at: turn.wallMs)?.created
         return next
@@ -254,7 +255,7 @@ extension Shard {
     /// Removes what was copied, so that it takes none of its maker's quota.
     private mutating func abandonFork(_ call: DurableCall, _ copy: Copy?, _ reply: DurableReply) {
         guard let created = copy?.forkCreated else { return finish(call, reply) }
-        unsafe step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
+        step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
             try shard.remove(key, created: created, if: .unfinished)
         } then: { (shard, _: Result<Void, DurableReply>) in
             shard.finish(call, reply)
@@ -300,7 +301,7 @@ extension Shard {
     }
 
     mutating func delete(_ call: DurableCall) {
-        unsafe step(call, at: call.name, writes: true) { (shard, work, key) throws(DurableReply) in
+        step(call, at: call.name, writes: true) { (shard, work, key) throws(DurableReply) in
             try shard.delete(work, key)
         } next: { (shard, kin: Kin) in
             guard kin.isDeleted || !kin.forks.isEmpty else {
@@ -327,7 +328,7 @@ extension Shard {
             write.trim = LogTrim(count: 0)
             write.retention = Log(record).retention
             write.retention?.ageMs = 1
-            try unsafe change(write)
+            try change(write)
         }
         return kin
     }

@@ -3,6 +3,7 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -60,10 +61,10 @@ extension Shard {
 
     /// What the request whose head was just parsed is about.
     func pathKind(_ raw: RawSpan) -> TablePath.Kind {
-        let range = unsafe http.head.path
-        let path = unsafe raw.slice(range)
-        return unsafe TablePath.parse(
-            path.bytes, scratch: http.scratch
+        let range = http.head.path
+        let path = raw.slice(range)
+        return TablePath.parse(
+            path, scratch: http.scratch
         ).kind
     }
 
@@ -74,14 +75,14 @@ extension Shard {
         let shape = call.shape
         let live = call.request.live
         guard live == .no || (!takesNoStreams && mayListen(line, as: call.payer)),
-            let passed = unsafe passLog(
+            let passed = passLog(
                 call, at: call.name, step: nil, Array(body), token: clientToken(of: line))
         else { return finish(call, .later(.tooBusy)) }
         passed.isLive = live != .no
         passed.take = { [unowned passed] shard, part in
             switch part {
             case .bytes(let bytes):
-                guard unsafe shard.append(line, bytes.bytes) else {
+                guard shard.append(line, bytes.bytes) else {
                     return shard.close(line)
                 }
                 if line.blockCount >= ShardSettings.frameBlocksMax { passed.flow?.isPaused = true }
@@ -271,7 +272,7 @@ extension Shard {
             case .head = HTTPRequestParser.parse(
                 head.bytes, limits: settings.limits, into: &http.head)
         else { return false }
-        let request = http.request(head.bytes, body: body.bytes)
+        let request = unsafe http.request(head.bytes, body: body.bytes)
         withExtendedLifetime((head, body)) { use(&self, request) }
         return true
     }

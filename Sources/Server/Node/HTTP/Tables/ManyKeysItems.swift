@@ -58,7 +58,7 @@ final class ManyKeysItems {
     }
 
     /// Makes `next` return its last item again.
-    func putBack(_ item: Item) { unsafe returned = unsafe item }
+    func putBack(_ item: Item) { returned = item }
 
     func restart() {
         walk = start

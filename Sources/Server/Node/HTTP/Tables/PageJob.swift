@@ -18,7 +18,7 @@ struct GatheredPage: GatheredAnswer {
         tableCount = page.tableCount
         while !page.isEmpty {
             var text = Array(page.firstText)
-            if let long = page.firstLongText { unsafe text.append(bytes: long.span) }
+            if let long = page.firstLongText { text.append(bytes: long.span) }
             entries.append((Array(page.firstKey), text))
             page.dropFirst()
         }

@@ -15,7 +15,9 @@ struct PrefixResult: GatheredAnswer {
     init(count: Int) { self.count = count }
 
     init(_ refusal: Outcome) {
-        failure = (refusal.status, refusal.error?.string ?? "The node could not finish the request")
+        failure = unsafe (
+            refusal.status, refusal.error?.string ?? "The node could not finish the request"
+        )
     }
 
     init(_ gathered: Result<PrefixResult, GatherFailure>) {

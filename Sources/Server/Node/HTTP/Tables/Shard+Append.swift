@@ -16,7 +16,7 @@ extension Shard {
         guard let asker = identify(request) else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
-        var work = TableWork(kind: .append, asker: asker, key: path.key.unsafeBuffer)
+        var work = unsafe TableWork(kind: .append, asker: asker, key: path.key.unsafeBuffer)
         if store.isInCluster { shape.insert(.withToken) }
         let options: AppendOptions
         do throws(RequestRefusal) {
@@ -43,17 +43,17 @@ extension Shard {
         if let refusal = prepareWrite(&work, request) {
             throw RequestRefusal(status: refusal.status, sentence: refusal.sentence)
         }
-        guard var options = unsafe AppendOptions(request.queryItems, request.span) else {
+        guard var options = AppendOptions(request.queryItems, request.span) else {
             throw .bad(.badRetention)
         }
         unsafe work.ifMatch = request.field(.ifMatch)
-        if let field = unsafe request.value(of: .ifNoneMatch) {
-            guard unsafe field.bytes.equals("*") else {
+        if let field = request.value(of: .ifNoneMatch) {
+            guard field.equals("*") else {
                 throw .bad("An append takes only If-None-Match: *")
             }
             options.isOnlyIfAbsent = true
         }
-        if let field = unsafe request.value(of: .idempotencyKey) {
+        if let field = request.value(of: .idempotencyKey) {
             guard (1...255).contains(field.count) else {
                 throw .bad("Idempotency-Key must be 1 to 255 bytes")
             }
@@ -69,7 +69,7 @@ extension Shard {
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
         do throws(RequestRefusal) {
-            guard let text = unsafe try LogFrom.text(in: request.queryItems, request.span)
+            guard let text = try LogFrom.text(in: request.queryItems, request.span)
             else {
                 return nil
             }

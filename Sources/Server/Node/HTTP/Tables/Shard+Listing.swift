@@ -125,7 +125,7 @@ extension Shard {
             let asker = listing.credential.asker(atMs: shard.turn.wallMs)
             let prefix = listing.prefix
             guard
-                let refusal = unsafe shard.refusal(
+                let refusal = shard.refusal(
                     ofPrefix: prefix.bytes, in: table, to: asker)
             else {
                 return shard.startListing(line, listing, of: table)
@@ -193,7 +193,7 @@ extension Shard {
         dropListing(line)
         guard hasReplyRoom(line) else { return close(line) }
         guard let question else { return replyError(line, shape, status, sentence) }
-        unsafe sendError(line, id: question.id.bytes, status, sentence)
+        sendError(line, id: question.id.bytes, status, sentence)
     }
 
     /// Continues as far as the pages and the client's reading allow.

@@ -60,18 +60,18 @@ extension Shard {
         table name: RawSpan
     ) {
         let sender = identify(request)
-        var work = TableWork(kind: kind == .read ? .get : .check, asker: sender ?? .nobody)
+        var work = unsafe TableWork(kind: kind == .read ? .get : .check, asker: sender ?? .nobody)
         if kind == .store, sender == nil {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
         if kind == .store, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
-        if let type = unsafe request.value(of: .contentType), unsafe !Request.isJSON(type) {
+        if let type = request.value(of: .contentType), !Request.isJSON(type) {
             return replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
         }
         guard let consistency = request.consistency else {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
-        switch unsafe TTL.find(in: request.queryItems, request.span) {
+        switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .lasts(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return replyError(line, shape, .badRequest, .badTTL)
@@ -81,7 +81,7 @@ extension Shard {
         let table = store.table(name, for: work.asker, writes: kind == .store)
         let unknownTable = table == nil && kind == .read ? Array(name) : nil
         guard table != nil || unknownTable.map({ isSpread(named: $0) }) == true else {
-            return unsafe kind == .store
+            return kind == .store
                 ? replyOutcome(line, shape, store.tableRefusal(name, work.asker))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
@@ -89,16 +89,16 @@ extension Shard {
         let shape = needsAgreement(work) ? shape.union(.agreed) : shape
         addLocalRights(&work, line, request)
         let held = HeldBytes(countedIn: clientMemory, for: payer(of: line))
-        unsafe replyMemory.dropUnusedTexts(for: request.bodySpan.count)
-        guard unsafe held.grow(by: request.bodySpan.count) else {
+        replyMemory.dropUnusedTexts(for: request.bodySpan.count)
+        guard held.grow(by: request.bodySpan.count) else {
             replyMemory.callForRoom()
             return replyError(
                 line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
-        let items = unsafe ManyKeysItems(kind, copying: request.bodySpan)
+        let items = ManyKeysItems(kind, copying: request.bodySpan)
         if let refusal = items.check(hashing: store.keyspace.hashing, scratch: http.scratch) {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
-            return unsafe replyError(line, shape, status, refusal.sentence(in: request.bodySpan))
+            return replyError(line, shape, status, refusal.sentence(in: request.bodySpan))
         }
         let hasToken = store.isInCluster && kind == .store
         let ticket = awaitAnswer(line, hasToken ? shape.union(.withToken) : shape, pauses: true)
@@ -115,9 +115,9 @@ extension Shard {
             while !request.items.isAtEnd, request.refusal == nil,
                 request.window.count < ManyKeysRequest.windowMax
             {
-                guard let item = unsafe request.items.next() else { break }
+                guard let item = request.items.next() else { break }
                 guard ask(request, for: item) else {
-                    unsafe request.items.putBack(item)
+                    request.items.putBack(item)
                     if request.inFlight == 0 {
                         mail.postponed.append { $0.continueManyKeys(request) }
                     }
@@ -206,13 +206,13 @@ extension Shard {
             }
             request.position = max(
                 request.position, outcome.position)
-            let count = outcome.bodyCount(store.owners)
+            let count = unsafe outcome.bodyCount(store.owners)
             if work.kind == .get, let long = sharedText(outcome, count: count) {
-                unsafe partReplied(request, slot, outcome.status, nil, long.span, long)
+                partReplied(request, slot, outcome.status, nil, long.span, long)
                 return true
             }
-            let body = outcome.copyBody(store.owners, count: count)
-            partReplied(request, slot, outcome.status, outcome.error, body.bytes, nil)
+            let body = unsafe outcome.copyBody(store.owners, count: count)
+            unsafe partReplied(request, slot, outcome.status, outcome.error, body.bytes, nil)
             return true
         }
         guard hasRoom(for: work, at: target) else { return false }

@@ -42,7 +42,7 @@ extension Shard {
         guard let table = ownTable(of: user) else {
             return replyError(line, shape, .insufficientStorage, .tooManyTables)
         }
-        work.address(to: table, store.keyspace.hashing)
+        unsafe work.address(to: table, store.keyspace.hashing)
         work.isHead = shape.contains(.headOnly)
         let submitted = submit(work, from: line, ticket: { $0.awaitAnswer(line, shape) })
         replyUnlessPending(line, shape, submitted)
@@ -58,7 +58,7 @@ extension Shard {
         work.needsSync = consistency == .strong
         if work.kind == .get {
             // The only parameter is `local`. A replica answers from its own copy.
-            let all = unsafe request.span
+            let all = request.span
             var items = request.queryItems
             while let item = items.next(in: all) {
                 if !all.slice(item.value).equals("1") { return (.badRequest, "local must be 1") }
@@ -66,18 +66,18 @@ extension Shard {
             }
         }
         guard work.kind == .put else { return nil }
-        switch unsafe TTL.find(in: request.queryItems, request.span) {
+        switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .lasts(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return (.badRequest, .badTTL)
         }
         unsafe work.value = request.body
-        let count = unsafe work.valueCount
+        let count = work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
-        if let type = unsafe request.value(of: .contentType) {
-            guard let number = unsafe store.contentTypes.number(of: type.bytes, for: work.asker)
+        if let type = request.value(of: .contentType) {
+            guard let number = store.contentTypes.number(of: type, for: work.asker)
             else {
                 return (
                     .unsupportedMediaType,

@@ -21,7 +21,7 @@ extension Shard {
         let deletes = request.method == .delete
         // Read before the token is checked, so that no revocation falls between the two.
         let endsSeen = accounts.authenticator.endsSoFar
-        let credential = unsafe credential(line, request, token: nil)
+        let credential = credential(line, request, token: nil)
         let asker = credential.asker(atMs: turn.wallMs)
         if deletes, !asker.isSignedIn {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
@@ -32,9 +32,9 @@ extension Shard {
         // The query is decoded into the memory that has the table's name.
         let table = store.table(path.table, adding: false)
         let name =
-            unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+            table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         let query: ListQuery
-        switch unsafe ListQuery.parse(
+        switch ListQuery.parse(
             request.queryItems, request.span,
             scratch: http.scratch)
         {
@@ -43,7 +43,7 @@ extension Shard {
         case .query(let parsed): query = parsed
         }
         if let table,
-            let (status, why) = unsafe refusal(
+            let (status, why) = refusal(
                 ofPrefix: query.prefix, in: table, to: asker, deletes: deletes)
         {
             let topic = store.text(in: table, key: Array(query.prefix), isKey: false)
@@ -74,7 +74,7 @@ extension Shard {
                 PrefixResult(result), as: deletes ? "deleted" : "count", ticket: ticket)
         }
         let prefix = Array(query.prefix)
-        let hasToken = unsafe request.value(of: .xNeedletailToken) != nil
+        let hasToken = request.value(of: .xNeedletailToken) != nil
         let freshness = freshness(of: table, deletes ? .eventual : consistency, hasToken: hasToken)
         let run = { (shard: inout Shard, table: TableNumber) in
             let walk = PrefixWalk(table, prefix: prefix)
@@ -93,7 +93,7 @@ extension Shard {
             guard case .success(let table?) = result else {
                 return finish(&shard, result.map { _ in PrefixResult(count: 0) })
             }
-            let refusal = unsafe shard.refusal(
+            let refusal = shard.refusal(
                 ofPrefix: prefix.bytes, in: table, to: asker, deletes: deletes)
             guard let (status, why) = refusal else { return run(&shard, table) }
             finish(&shard, .success(PrefixResult(.error(status, why))))

@@ -13,7 +13,7 @@ extension Shard {
         guard let asker = identify(request) else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
-        var work = TableWork(kind: .publish, asker: asker, key: path.key.unsafeBuffer)
+        var work = unsafe TableWork(kind: .publish, asker: asker, key: path.key.unsafeBuffer)
         if let refusal = prepareWrite(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }

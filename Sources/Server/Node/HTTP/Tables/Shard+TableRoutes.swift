@@ -16,7 +16,7 @@ extension Shard {
     ) {
         let table = store.table(path.table, adding: false)
         let name =
-            unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+            table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         listTable(line, request, shape, table, withRecords: withRecords, name: name)
     }
 
@@ -29,10 +29,10 @@ extension Shard {
         guard let consistency = request.consistency else {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
-        let credential = unsafe credential(line, request, token: nil)
+        let credential = credential(line, request, token: nil)
         let asker = credential.asker(atMs: turn.wallMs)
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
-        switch unsafe ListQuery.parse(
+        switch ListQuery.parse(
             request.queryItems, request.span,
             scratch: http.scratch)
         {
@@ -49,7 +49,7 @@ extension Shard {
                     : replyError(line, shape, .unauthorized, tokenRefusal(request))
             }
             if isOwn { countUse(by: asker, isServed: true) }
-            unsafe beginListing(
+            beginListing(
                 line, shape, table, path: Array(request.path), withRecords: withRecords,
                 credential, query, exists: isOwn, consistency: consistency,
                 hasToken: request.value(of: .xNeedletailToken) != nil, name: name)
@@ -62,15 +62,15 @@ extension Shard {
     ) {
         guard request.method == .put else {
             guard let table = store.table(path.table, adding: false) else {
-                return unsafe mayBeElsewhere(path.table)
+                return mayBeElsewhere(path.table)
                     ? replySettings(line, shape, ofUnknown: Array(path.table))
                     : replyError(line, shape, .notFound, .noSuchTable)
             }
             return replySettings(line, shape, table)
         }
-        switch unsafe TableSettingsBody.parse(request.bodySpan) {
+        switch TableSettingsBody.parse(request.bodySpan) {
         case .refused(let refusal):
-            replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.bodySpan))
+            replyError(line, shape, .badRequest, refusal.sentence(in: request.bodySpan))
         case .settings(var settings):
             guard let table = store.table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
@@ -115,7 +115,7 @@ extension Shard {
         deletes: Bool = false
     ) -> (status: HTTPStatus, sentence: StaticString)? {
         let access = deletes ? store.writing(table, asker) : store.reading(table, asker)
-        if unsafe access.admits(prefix: prefix.bytes) { return nil }
+        if access.admits(prefix: prefix) { return nil }
         guard asker.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
         let rules = store.rules(of: table)
         return (
@@ -149,7 +149,7 @@ extension Shard {
             consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
             logs: store.logsRule(of: table),
             into: &writer)
-        unsafe replyJSON(line, shape, writer.bytes())
+        replyJSON(line, shape, writer.bytes())
     }
 
     /// Stores the settings that an admin has sent for a table. They take effect, and the admin gets

@@ -48,7 +48,7 @@ extension Shard {
                 path.table, for: work.asker, writes: work.kind == .put)
         else {
             if work.kind != .put,
-                unsafe pass(work, inUnknown: path.table, line, request, shape)
+                pass(work, inUnknown: path.table, line, request, shape)
             {
                 return
             }
@@ -87,7 +87,7 @@ extension Shard {
         _ work: TableWork, inUnknown table: RawSpan, _ line: Line,
         _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
-        guard store.mapView != nil, case let name = unsafe Array(table), isSpread(named: name)
+        guard store.mapView != nil, case let name = Array(table), isSpread(named: name)
         else {
             return false
         }
@@ -116,7 +116,7 @@ extension Shard {
     mutating func address(
         _ work: inout TableWork, to table: TableNumber, _ line: Line, _ request: borrowing Request
     ) {
-        work.address(to: table, store.keyspace.hashing)
+        unsafe work.address(to: table, store.keyspace.hashing)
         addLocalRights(&work, line, request)
     }
 
@@ -135,12 +135,12 @@ extension Shard {
     mutating func prepareWrite(
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
-        if let type = unsafe request.value(of: .contentType),
-            unsafe !Request.isJSON(type, orPatch: work.kind == .patch)
+        if let type = request.value(of: .contentType),
+            !Request.isJSON(type, orPatch: work.kind == .patch)
         {
             return (.unsupportedMediaType, .notSentAsJSON)
         }
-        switch unsafe TTL.find(in: request.queryItems, request.span) {
+        switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .lasts(let milliseconds): work.ttlMs = milliseconds
         case .malformed: return (.badRequest, .badTTL)
@@ -148,16 +148,16 @@ extension Shard {
         if work.kind == .patch {
             unsafe work.value = request.body
         } else {
-            switch unsafe BodyMember.value.find(in: request.bodySpan) {
+            switch BodyMember.value.find(in: request.bodySpan) {
             case .found(let place):
                 unsafe work.value = request.bodySpan.extracting(place).unsafeBuffer
             case .refused(let fault):
-                return unsafe (
+                return (
                     .badRequest, BodyMember.value.sentence(fault, in: request.bodySpan)
                 )
             }
         }
-        let count = unsafe work.valueCount
+        let count = work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
@@ -180,13 +180,13 @@ extension Shard {
         if outcome.position > 0 {
             line.revealedTurn = turn.number
         }
-        if outcome.status.isRefusal { reportRefusal(line, outcome.status, outcome.error) }
-        let count = outcome.bodyCount(store.owners)
+        if outcome.status.isRefusal { unsafe reportRefusal(line, outcome.status, outcome.error) }
+        let count = unsafe outcome.bodyCount(store.owners)
         var writer = unsafe beginAnswer(
             line, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count)
         guard !shape.contains(.headOnly), count > 0 else { return commit(line, writer) }
         if writer.hasRoom(count) {
-            outcome.writeBody(store.owners, into: &writer)
+            unsafe outcome.writeBody(store.owners, into: &writer)
             return commit(line, writer)
         }
         commit(line, writer)
@@ -194,7 +194,7 @@ extension Shard {
         if let long = sharedText(outcome, count: count) {
             isSent = append(line, long, shape, outcome.extras)
         } else {
-            let body = outcome.copyBody(store.owners, count: count)
+            let body = unsafe outcome.copyBody(store.owners, count: count)
             isSent = append(line, body.bytes)
         }
         if !isSent { close(line) }
@@ -246,7 +246,7 @@ extension Shard {
         let writer = unsafe beginAnswer(line, shape, status, tag: nil, extras, count: bytes.count)
         commit(line, writer)
         if shape.contains(.headOnly) { return }
-        if unsafe !append(line, bytes.bytes) { close(line) }
+        if !append(line, bytes.bytes) { close(line) }
     }
 
     /// Writes a reply whose text was put together here.
