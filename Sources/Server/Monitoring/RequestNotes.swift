@@ -1,3 +1,5 @@
+import Safety
+
 /// What the log says about a request, should it be refused. It holds no query, field or body.
 public struct RequestNote {
     public var method: String
@@ -17,9 +19,9 @@ public struct RequestNote {
     }
 
     /// Reads method and path from the start of an HTTP request, which may be malformed.
-    public init(requestLine raw: UnsafeRawBufferPointer) {
+    public init(requestLine raw: RawSpan) {
         self.init()
-        let words = unsafe Array(raw.prefix(2 * Self.shownBytesMax)).split(separator: 0x20)
+        let words = Array(raw.extracting(first: 2 * Self.shownBytesMax)).split(separator: 0x20)
         guard words.count > 1, words[0].allSatisfy({ (0x41...0x5A).contains($0) }),
             words[1].first == UInt8(ascii: "/")
         else { return }

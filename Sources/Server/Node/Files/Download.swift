@@ -100,7 +100,7 @@ extension Shard {
         guard let table = openFiles() else { return false }
         let access = store.reading(table, download.client.who.asker(atMs: turn.wallMs))
         let key = download.path.bytes
-        return access.admits(key.bytes)
+        return unsafe access.admits(key.bytes)
     }
 
     /// Adds the next piece to a line's output. Call it again when output has left, and from `onReady`.

@@ -92,7 +92,8 @@ struct FileLookup: ShardJob {
             }
         }
         guard !path.isRoot else { return .done(place) }
-        (place.file, place.folderRecord) = (find(path.bytes[...]), find(folderKey[...]))
+        place.file = find(path.bytes[...])
+        place.folderRecord = find(folderKey[...])
         place.isBelowFile = path.bytes.indices.contains {
             path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
         }
@@ -148,7 +149,7 @@ struct FolderScan: ShardJob {
             }
             let folderKey = Array(key[...slash])
             found.end = folderKey
-            guard access.admits(prefix: folderKey.bytes)
+            guard unsafe access.admits(prefix: folderKey.bytes)
             else {
                 continue
             }

@@ -83,7 +83,7 @@ extension Shard {
         let access =
             use == .read
             ? store.reading(call.table, call.asker) : store.writing(call.table, call.asker)
-        return isPrefix ? access.admits(prefix: key.bytes) : access.admits(key.bytes)
+        return unsafe isPrefix ? access.admits(prefix: key.bytes) : access.admits(key.bytes)
     }
 
     /// `admits`, and fails the call if it does not.

@@ -17,7 +17,8 @@ final class TransferMemory {
     private var madeBytes = 0
 
     fileprivate init(size: Int?, for payer: Payer, in memory: ClientMemory) {
-        (self.memory, pieceBytes) = (memory, max(1, min(size ?? .max, 64 << 10)))
+        self.memory = memory
+        pieceBytes = max(1, min(size ?? .max, 64 << 10))
         own = HeldBytes(countedIn: memory, keptBy: payer)
         growth = HeldBytes(countedIn: memory, for: payer)
     }

@@ -286,7 +286,7 @@ extension Shard {
             shape.insert(.headOnly)
         }
         var event = describe(line)
-        let note = unsafe RequestNote(requestLine: head.bytes.unsafeBuffer)
+        let note = RequestNote(requestLine: head.bytes)
         if note.path != "-" { event.request = "\(note.method) \(note.path)" }
         expectRefusal(of: event, on: line)
         dropArriving(line)
@@ -308,7 +308,7 @@ extension Shard {
     mutating func beginNote(_ line: Line, unserved raw: RawSpan?) -> Bool {
         guard logsRefusals, !metrics.notes.isOpen else { return false }
         let head = unserved(line, raw)
-        unsafe beginNote(RequestNote(requestLine: head.bytes.unsafeBuffer), line)
+        beginNote(RequestNote(requestLine: head.bytes), line)
         return true
     }
 

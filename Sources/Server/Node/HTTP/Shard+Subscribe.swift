@@ -88,13 +88,13 @@ extension Shard {
         var wanted: [Wanted] = []
         for topic in query.topics {
             let number =
-                unsafe own
-                ?? awaitedTable(topic.table.bytes.unsafeBuffer, for: payer(of: line))
+                own
+                ?? awaitedTable(topic.table.bytes, for: payer(of: line))
             guard let table = number else { return (nil, listener) }
             if store.rules(of: table).read != .open {
                 let access = store.reading(table, listener.credential.asker(atMs: turn.wallMs))
                 let isAdmitted =
-                    topic.isKey
+                    unsafe topic.isKey
                     ? access.admits(topic.bytes.bytes) : access.admits(prefix: topic.bytes.bytes)
                 guard isAdmitted else {
                     if isOwn {
@@ -144,8 +144,8 @@ extension Shard {
                 throw RequestRefusal(
                     status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
             }
-            let presence = try unsafe admitPresence(
-                table: path.table.bytes.unsafeBuffer, key: path.key.bytes.unsafeBuffer, asker,
+            let presence = try admitPresence(
+                table: path.table.bytes, key: path.key.bytes, asker,
                 lingerMs: query.presences.lingerMs)
             listener.presences.append(presence)
             listener.mustAsk = true

@@ -71,7 +71,7 @@ extension Shard {
         let space = Space(rawValue: from.take(UInt64.self))
         let name = from.takeBytes()
         guard space == .shared else { return store.table(space, name.bytes) }
-        return unsafe awaitedTable(name.bytes.unsafeBuffer, for: .address(UInt64(peer)))
+        return awaitedTable(name.bytes, for: .address(UInt64(peer)))
     }
 
     private mutating func addTopic(

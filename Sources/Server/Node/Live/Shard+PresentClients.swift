@@ -23,19 +23,19 @@ struct StreamPresence {
 extension Shard {
     /// Checks the rules of a presence. The key's shard checks the record's owner later.
     mutating func admitPresence(
-        table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, _ asker: Asker, lingerMs: Int64
+        table: RawSpan, key: RawSpan, _ asker: Asker, lingerMs: Int64
     ) throws(RequestRefusal) -> StreamPresence {
-        guard let number = unsafe store.table(table.bytes, for: asker, writes: true) else {
-            let work = unsafe TableWork(kind: .put, asker: asker, table: 0, hash: 0, key: key)
-            throw unsafe RequestRefusal(tableRefusal(Array(table), work))
+        guard let number = store.table(table, for: asker, writes: true) else {
+            let work = unsafe TableWork(kind: .put, asker: asker, key: key.unsafeBuffer)
+            throw RequestRefusal(tableRefusal(Array(table), work))
         }
-        let reach = unsafe store.writing(number, asker).reach(at: key.bytes)
+        let reach = unsafe store.writing(number, asker).reach(at: key)
         guard reach != .nothing else {
             let reason = ErrorText(Store.mayNotWrite(store.rules(of: number), asker))
-            let topic = unsafe store.text(in: number, key: Array(key), isKey: true)
+            let topic = store.text(in: number, key: Array(key), isKey: true)
             throw RequestRefusal(status: .forbidden, sentence: reason.naming(topic))
         }
-        return unsafe StreamPresence(
+        return StreamPresence(
             name: RecordName(table: number, key: Array(key)),
             terms: .init(principal: asker.principal, reach: reach, lingerMs: lingerMs))
     }

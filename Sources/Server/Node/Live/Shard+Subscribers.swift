@@ -253,15 +253,15 @@ extension Shard {
 
     /// The number of a table that need not exist yet: a subscription can wait for it.
     mutating func awaitedTable(
-        _ name: UnsafeRawBufferPointer, for payer: Payer
+        _ name: RawSpan, for payer: Payer
     ) -> TableNumber? {
-        if let known = unsafe store.tables.number(of: name.bytes, in: .shared),
+        if let known = store.tables.number(of: name, in: .shared),
             !store.tables[known].isAwaited
         {
             return known
         }
-        let number = unsafe store.registry.number(
-            awaiting: name.bytes, for: payer, updating: &store.tables)
+        let number = store.registry.number(
+            awaiting: name, for: payer, updating: &store.tables)
         if let number, store.tables[number].isAwaited { store.heldTables.append(number) }
         return number
     }

@@ -22,8 +22,8 @@ extension Shard {
         }
         let wanted: StreamPresence
         do throws(RequestRefusal) {
-            wanted = try unsafe admitPresence(
-                table: request.table.unsafeBuffer, key: request.key.unsafeBuffer, asker,
+            wanted = try admitPresence(
+                table: request.table, key: request.key, asker,
                 lingerMs: request.lingerMs)
         } catch {
             return sendError(line, id: request.id, error.status, error.sentence)

@@ -39,7 +39,7 @@ extension Shard {
         _ request: SocketRequest
     ) {
         let network = http.sockets[session].address.network
-        guard let table = unsafe awaitedTable(request.table.unsafeBuffer, for: payer(of: line))
+        guard let table = awaitedTable(request.table, for: payer(of: line))
         else {
             return sendError(
                 line, id: request.id, .insufficientStorage, .tooManyTables)

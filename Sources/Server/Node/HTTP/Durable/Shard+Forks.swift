@@ -407,7 +407,8 @@ extension Shard {
 
 extension Shard.Copy {
     fileprivate init(from: inout Unpacker) {
-        (sourceCreated, isOwnersFork) = (from.takeStamp(), from.takeFlag())
+        sourceCreated = from.takeStamp()
+        isOwnersFork = from.takeFlag()
         type = MediaType(from.takeBytes())
         let ms = from.take(Int64.self)
         lifetime = ms == 0 ? nil : ms < 0 ? .sliding(ms: -1 - ms) : .until(ms: ms)
@@ -418,15 +419,18 @@ extension Shard.Copy {
         through = offsets[1]
         reached = offsets[2]
         end = offsets[3]
-        (partCount, forkCreated) = (Int(from.take(Int64.self)), from.takeStamps().first)
-        (slice, part) = (from.takeBytes(), from.takeBytes())
+        partCount = Int(from.take(Int64.self))
+        forkCreated = from.takeStamps().first
+        slice = from.takeBytes()
+        part = from.takeBytes()
     }
 }
 
 extension Shard.Kin {
     fileprivate init(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
-        (created, isDeleted) = (from.takeStamp(), from.takeFlag())
+        created = from.takeStamp()
+        isDeleted = from.takeFlag()
         source = LogName(stored: from.takeBytes()[...])
         forks = (0..<from.takeCount(bytesMin: 4)).compactMap { _ in
             LogName(stored: from.takeBytes()[...])

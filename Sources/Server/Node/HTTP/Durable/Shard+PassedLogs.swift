@@ -32,7 +32,8 @@ final class PassedLogRequest {
         self.name = name
         self.request = request
         self.memory = memory
-        (self.isWrite, retry) = (isWrite, Retry(at: nowMs))
+        self.isWrite = isWrite
+        retry = Retry(at: nowMs)
     }
 }
 

@@ -115,7 +115,7 @@ extension Shard {
         deletes: Bool = false
     ) -> (status: HTTPStatus, sentence: StaticString)? {
         let access = deletes ? store.writing(table, asker) : store.reading(table, asker)
-        if access.admits(prefix: prefix) { return nil }
+        if unsafe access.admits(prefix: prefix) { return nil }
         guard asker.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
         let rules = store.rules(of: table)
         return (
