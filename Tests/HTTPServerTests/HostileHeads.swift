@@ -94,6 +94,10 @@ extension Hostile {
         .either([400], "a percent sign at the end", target("/health%")),
         .either([400], "half of an encoding", target("/%6")),
         .either([400], "an encoding that is no number", target("/%zz")),
+        .either(
+            [400], "an encoding that is no number, before a chunked body",
+            request("PUT /t/key/%zz HTTP/1.1", ["Host: test", "Transfer-Encoding: chunked"])
+                + "1\r\n1\r\n0\r\n\r\n"),
         .either([400], "an encoding that is half a number", target("/%6g")),
         .either([400], "an encoding with a sign", target("/%-1")),
         .either([400], "an encoding with a space's plus", target("/%+1")),
