@@ -64,7 +64,7 @@ public final class CodedReply {
     private mutating func addFrame(
         _ piece: UnsafeRawBufferPointer, into target: UnsafeMutableRawBufferPointer
     ) -> Int {
-        if unsafe frames == nil { unsafe frames = unsafe ZSTD_createCCtx() }
+        if unsafe frames == nil { unsafe frames = ZSTD_createCCtx() }
         let count = unsafe ZSTD_compressCCtx(
             frames, target.baseAddress, target.count, piece.baseAddress, piece.count,
             Self.zstdLevel)

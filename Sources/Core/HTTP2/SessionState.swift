@@ -268,7 +268,7 @@ import Safety
         events = []
         text = []
         reply = ReplyHead()
-        unsafe lines = unsafe []
+        unsafe lines = []
         if unfinishedCount == 0 { request = RequestText() }
     }
 

@@ -96,7 +96,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         guard let memory = unsafe calloc(count, slotBytes) else {
             invariantBroken("out of memory for the token cache")
         }
-        unsafe slots = unsafe memory
+        unsafe slots = memory
         tags = ZeroedArray(count: count)
         clocks = ZeroedArray(count: sets)
     }

@@ -136,7 +136,7 @@ private func decoded(_ padded: [UInt8]) -> [UInt8]? {
     let text = Array(padded.prefix { $0 != UInt8(ascii: "=") })
     var bytes = [UInt8](repeating: 0, count: Base64.decodedCountMax(text.count))
     let count = unsafe bytes.withUnsafeMutableBytes { output in
-        unsafe text.withUnsafeBytes { unsafe Base64.decode($0.bytes, .urlSafe, into: output) }
+        unsafe Base64.decode(text.bytes, .urlSafe, into: output)
     }
     return count.map { Array(bytes.prefix($0)) }
 }

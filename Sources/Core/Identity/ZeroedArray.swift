@@ -13,7 +13,7 @@ import Safety
         guard let memory = unsafe calloc(count, MemoryLayout<Element>.stride) else {
             invariantBroken("no memory for \(count) numbers")
         }
-        unsafe start = unsafe memory.bindMemory(to: Element.self, capacity: count)
+        unsafe start = memory.bindMemory(to: Element.self, capacity: count)
         self.count = count
     }
 

@@ -173,7 +173,7 @@ import Safety
             unsafe SSL_free(handle)
             return nil
         }
-        unsafe self.handle = unsafe handle
+        unsafe self.handle = handle
         let reference = unsafe Unmanaged.passUnretained(self).toOpaque()
         unsafe BIO_set_data(bio, reference)
         unsafe BIO_set_init(bio, 1)
@@ -210,7 +210,7 @@ import Safety
     /// Passes in received bytes. They must stay valid until `read` returns 0, which means that it
     /// has consumed them all.
     public func receive(_ cipher: UnsafeRawBufferPointer) {
-        unsafe input = unsafe cipher
+        unsafe input = cipher
         guard phase == .handshake else { return }
         let isOlder = unsafe SSL_version(handle) == TLS1_2_VERSION
         if unsafe !opening.take(cipher.bytes, encryptsAtOnce: isOlder) { fail() }
@@ -330,7 +330,7 @@ import Safety
                 return -1
             }
             unsafe memcpy(room, input, taken)
-            unsafe session.input = unsafe UnsafeRawBufferPointer(rebasing: session.input[taken...])
+            unsafe session.input = UnsafeRawBufferPointer(rebasing: session.input[taken...])
             return Int32(taken)
         }
         unsafe BIO_meth_set_write(method) { bio, bytes, count in

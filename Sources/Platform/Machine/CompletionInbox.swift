@@ -35,8 +35,8 @@ public struct CompletionInbox: @unchecked Sendable {
         var newest = unsafe UnsafeMutablePointer<Job>(bitPattern: top)
         var ordered: UnsafeMutablePointer<Job>?
         while let job = unsafe newest {
-            unsafe newest = unsafe job.pointee.next
-            unsafe job.pointee.next = unsafe ordered
+            unsafe newest = job.pointee.next
+            unsafe job.pointee.next = ordered
             unsafe ordered = job
         }
         return unsafe ordered

@@ -29,7 +29,7 @@ extension Atomic: Zeroable where Value == UInt64 {}
 
     private init(_ pages: consuming Pages, count: Int) {
         invariant(count >= 0, "an array of \(count) elements")
-        unsafe base = unsafe pages.base.bindMemory(to: Element.self, capacity: count)
+        unsafe base = pages.base.bindMemory(to: Element.self, capacity: count)
         self.pages = pages
         self.count = count
     }

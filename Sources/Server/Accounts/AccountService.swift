@@ -382,7 +382,7 @@ public enum LoginForm: UInt8 {
             }
             let place = unsafe LoginJob.make(inbox: inbox, hashing)
             if let pool, unsafe pool.submit(LoginJob.asJob(place)) {
-                unsafe job = unsafe place
+                unsafe job = place
             } else {
                 unsafe end(place, nowMs: nowMs, nowNs: nowNs)
             }

@@ -46,7 +46,7 @@ public import Wire
     /// Takes over allocated bytes, and counts them even if there is no room.
     public init(taking bytes: UnsafeRawBufferPointer, countedIn clientMemory: ClientMemory) {
         clientMemory.holdBuffer(bytes.count)
-        unsafe self.bytes = unsafe bytes
+        unsafe self.bytes = bytes
         form = .bytes
         self.clientMemory = clientMemory
     }

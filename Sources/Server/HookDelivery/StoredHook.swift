@@ -74,10 +74,8 @@ extension Store {
     mutating func hookKeys(_ prefix: [UInt8], after: inout [UInt8], count: Int) -> [[UInt8]]? {
         var keys: [[UInt8]] = []
         let last = unsafe prefix.withUnsafeBytes { prefix in
-            var page = unsafe after.withUnsafeBytes {
-                unsafe keyspace.list(
-                    ReservedTable.hooks, prefix: prefix.bytes, after: $0.bytes, steps: count)
-            }
+            var page = unsafe keyspace.list(
+                ReservedTable.hooks, prefix: prefix.bytes, after: after.bytes, steps: count)
             while let record = keyspace.next(&page, at: wallMs) {
                 keys.append(unsafe Array(record.key))
             }

@@ -252,7 +252,7 @@ extension Call {
             // Leaves out the free space at the list's ends, which may be as large as the list
             // itself.
             let list = unsafe ListForm(record.value)
-            unsafe room = unsafe scratch.value.take(ListForm.headBytes + list.used)
+            unsafe room = scratch.value.take(ListForm.headBytes + list.used)
             unsafe ListForm.writeHead(
                 count: list.count, front: ListForm.headBytes, used: list.used,
                 to: room.baseAddress.unsafelyUnwrapped)
@@ -261,7 +261,7 @@ extension Call {
                 to: UnsafeMutableRawBufferPointer(rebasing: room[ListForm.headBytes...]))
         } else {
             let value = unsafe record.written
-            unsafe room = unsafe scratch.value.take(value.count)
+            unsafe room = scratch.value.take(value.count)
             unsafe room.copyMemory(from: value)
         }
         let value = unsafe Value(

@@ -36,7 +36,7 @@ public final class PublicKeys: @unchecked Sendable {
         init(algorithm: TokenAlgorithm, name: [UInt8]?, key: OpaquePointer) {
             self.algorithm = algorithm
             self.name = name
-            unsafe self.key = unsafe key
+            unsafe self.key = key
         }
 
         deinit { unsafe EVP_PKEY_free(key) }

@@ -16,7 +16,7 @@ struct Ground: ~Escapable {
     @inline(__always) @_lifetime(immortal)
     init(_ base: UnsafeMutableRawPointer?, count: Int) {
         // Without bytes, no offset passes the check, so any address will do.
-        unsafe self.base = unsafe base ?? UnsafeMutableRawPointer(bitPattern: 8)!
+        unsafe self.base = base ?? UnsafeMutableRawPointer(bitPattern: 8)!
         self.count = count
     }
 

@@ -92,7 +92,7 @@ public struct MemberBuffer: ~Copyable {
     private mutating func reserve(_ need: Int) {
         guard need > capacity else { return }
         let larger = max(need, capacity * 2)
-        unsafe room = unsafe MemberBuffer.memory(larger, replacing: room)
+        unsafe room = MemberBuffer.memory(larger, replacing: room)
         capacity = larger
     }
 

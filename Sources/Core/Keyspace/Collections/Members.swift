@@ -24,7 +24,7 @@ public struct Members {
 
     @inline(__always)
     public init(_ value: UnsafeRawBufferPointer) {
-        unsafe self.value = unsafe value
+        unsafe self.value = value
         let ground = unsafe Ground(reading: value.bytes)
         let first = ground.u8(0)
         kind = ValueKind(rawValue: UInt8(first & 15)) ?? .set
@@ -38,7 +38,7 @@ public struct Members {
 
     /// An empty collection, for a key that does not exist.
     public init(none kind: ValueKind) {
-        unsafe value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        unsafe value = UnsafeRawBufferPointer(start: nil, count: 0)
         self.kind = kind
         isPaged = false
         count = 0

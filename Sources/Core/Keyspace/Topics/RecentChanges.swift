@@ -151,7 +151,7 @@ public struct RecentChanges: ~Copyable {
         let capacity = max(size, Self.segmentBytes)
         let base: UnsafeMutableRawPointer
         if capacity == Self.segmentBytes, let kept = unsafe spare {
-            unsafe base = unsafe kept
+            unsafe base = kept
             unsafe spare = nil
         } else {
             unsafe base = .allocate(byteCount: capacity, alignment: 8)
@@ -166,7 +166,7 @@ public struct RecentChanges: ~Copyable {
             forgottenSeq = first.lastSeq
             heldBytes -= first.capacity
             if first.capacity == Self.segmentBytes, unsafe spare == nil {
-                unsafe spare = unsafe first.base
+                unsafe spare = first.base
             } else {
                 unsafe first.base.deallocate()
             }

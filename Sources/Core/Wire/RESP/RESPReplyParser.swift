@@ -223,12 +223,12 @@ public struct RESPReplyParser: Sendable {
     }
 
     private func integer(_ text: [UInt8]) -> Int64? {
-        unsafe text.withUnsafeBytes { unsafe RESPNumber.integer($0.bytes) }
+        unsafe RESPNumber.integer(text.bytes)
     }
 
     private func double(_ text: [UInt8]) -> Double? {
         if text == Array("nan".utf8) { return .nan }
-        return unsafe text.withUnsafeBytes { unsafe RESPNumber.double($0.bytes) }
+        return unsafe RESPNumber.double(text.bytes)
     }
 
     private func shown(_ text: [UInt8]) -> String {

@@ -296,7 +296,7 @@ public struct RESPArguments: ~Copyable {
         let larger = UnsafeMutablePointer<ByteRange>.allocate(capacity: capacity * 2)
         unsafe larger.update(from: ranges, count: count)
         unsafe ranges.deallocate()
-        unsafe ranges = unsafe larger
+        unsafe ranges = larger
         capacity *= 2
     }
 }

@@ -40,7 +40,7 @@ import Safety
         guard let made = unsafe postgres_make() else {
             throw Failure(purpose: purpose, reason: "libpq is not installed; apt install libpq5")
         }
-        unsafe handle = unsafe made
+        unsafe handle = made
         self.url = url
         self.purpose = purpose
     }

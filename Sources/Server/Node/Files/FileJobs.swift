@@ -131,10 +131,8 @@ struct FolderScan: ShardJob {
             // No key has the byte 0xFF, so this is behind all that the folder contains.
             if !isDeep, last.count > prefix.count, last.last == FilePath.slash { last.append(0xFF) }
             let (record, examined) = unsafe prefix.withUnsafeBytes { prefix in
-                var page = unsafe last.withUnsafeBytes {
-                    unsafe shard.store.keyspace.list(
-                        table, prefix: prefix.bytes, after: $0.bytes, steps: 1)
-                }
+                var page = unsafe shard.store.keyspace.list(
+                    table, prefix: prefix.bytes, after: last.bytes, steps: 1)
                 return (shard.store.keyspace.next(&page, at: shard.turn.wallMs), page.last)
             }
             found.end = examined.map { unsafe Array($0.key) }

@@ -137,13 +137,3 @@ struct EventPage {
         charge = Charge(Self.ownBytes + count + entries.count * Self.entryBytes, to: memory)
     }
 }
-
-extension [UInt8] {
-    fileprivate init(capacity: Int, writing write: (inout ByteWriter) -> Void) {
-        unsafe self.init(unsafeUninitializedCapacity: capacity) { room, count in
-            var writer = unsafe ByteWriter(room.baseAddress!, capacity: capacity)
-            write(&writer)
-            count = writer.count
-        }
-    }
-}

@@ -30,9 +30,9 @@ import Wire
         head(bodyWriter.count, &headWriter)
         let first = unsafe start + headCapacity - headWriter.count
         unsafe first.update(from: start, count: headWriter.count)
-        unsafe content = unsafe UnsafeRawBufferPointer(
+        unsafe content = UnsafeRawBufferPointer(
             start: first, count: headWriter.count + bodyWriter.count)
-        unsafe self.block = unsafe block
+        unsafe self.block = block
         self.pool = pool
         shared = nil
     }
@@ -40,8 +40,8 @@ import Wire
     /// A frame that refers to shared bytes instead of containing them.
     init(in pool: Immortal<FramePool>, sharing shared: SharedBytes) {
         // The pool counts a frame by its block.
-        unsafe block = unsafe pool.value.takeBlock(0)
-        unsafe content = unsafe shared.bytes
+        unsafe block = pool.value.takeBlock(0)
+        unsafe content = shared.bytes
         self.pool = pool
         self.shared = shared
     }
@@ -96,7 +96,7 @@ import Wire
         guard isPooled, let kept = unsafe free[kind] else {
             return .allocate(byteCount: count, alignment: 16)
         }
-        unsafe free[kind] = unsafe kept.load(as: UnsafeMutableRawPointer?.self)
+        unsafe free[kind] = kept.load(as: UnsafeMutableRawPointer?.self)
         freeCounts[kind] -= 1
         fewest[kind] = min(fewest[kind], freeCounts[kind])
         return unsafe UnsafeMutableRawBufferPointer(start: kept, count: count)
@@ -129,7 +129,7 @@ import Wire
             let warm = Self.warmCount(kind)
             while fewest[kind] > 0, freeCounts[kind] > warm {
                 guard left > 0, let frame = unsafe free[kind] else { return true }
-                unsafe free[kind] = unsafe frame.load(as: UnsafeMutableRawPointer?.self)
+                unsafe free[kind] = frame.load(as: UnsafeMutableRawPointer?.self)
                 unsafe frame.deallocate()
                 freeCounts[kind] -= 1
                 fewest[kind] -= 1

@@ -74,9 +74,7 @@ extension Shard {
     private mutating func makeRun(
         _ name: EntryRun.Name, of log: Log, _ topic: Topic, _ cursor: inout LogCursor
     ) -> SharedBytes? {
-        unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: Self.batchBytesMax) {
-            room -> SharedBytes? in
-            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
+        ByteWriter.withScratch(capacity: Self.batchBytesMax) { writer -> SharedBytes? in
             var marks: [EntryRun.Mark] = []
             var ahead = cursor
             var end = cursor
@@ -87,7 +85,7 @@ extension Shard {
                     LogEventHead(.appended, at: entry.offset), table: store.tableName(topic.table),
                     key: topic.key.bytes.unsafeBuffer, entry: entry, isJSON: name.isJSON)
                 let count = unsafe text.byteCount
-                guard writer.count + count + EntryRun.Framing.bytesMax <= room.count else { break }
+                guard writer.hasRoom(count + EntryRun.Framing.bytesMax) else { break }
                 marks.append(
                     EntryRun.Mark(offset: entry.offset, entryBytes: entryBytes, start: writer.count)
                 )
@@ -95,10 +93,9 @@ extension Shard {
                 end = ahead
             }
             guard !marks.isEmpty else { return nil }
-            let framed = unsafe UnsafeRawBufferPointer(start: room.baseAddress, count: writer.count)
             let held = HeldBytes(countedIn: clientMemory, for: replyMemory.payer)
             guard let run = EntryRun(marks, heldBy: held),
-                let bytes = unsafe sharedCopy(framed.bytes)
+                let bytes = sharedCopy(writer.bytes())
             else { return nil }
             bytes.source = run
             cursor = end

@@ -306,7 +306,7 @@ struct PendingReplies: ~Copyable {
             unsafe larger.update(from: old, count: entry.value.count)
             unsafe old.deallocate()
         }
-        unsafe entry.value.buffer = unsafe larger
+        unsafe entry.value.buffer = larger
         entry.value.capacity = capacity
     }
 }

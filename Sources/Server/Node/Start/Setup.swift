@@ -129,7 +129,7 @@ struct Setup {
             ShardSettings.blockPoolBytesMax, clientBytes / ShardSettings.poolsPart / shardCount)
         settings.refusalsMax = max(1, ShardSettings.refusalsOfNodeMax / shardCount)
         let scheme = certificates == nil ? "http" : "https"
-        unsafe settings.nodeAddress = unsafe Self.kept("\"\(scheme)://\(facts.address)\"")
+        unsafe settings.nodeAddress = Self.kept("\"\(scheme)://\(facts.address)\"")
         return settings
     }
 

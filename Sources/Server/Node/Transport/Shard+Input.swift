@@ -167,7 +167,7 @@ extension Shard {
                 unsafe larger.update(from: base + Int(input.start), count: input.count)
             }
             releaseInput(line)
-            unsafe line.input.base = unsafe larger
+            unsafe line.input.base = larger
             line.input.capacity = UInt32(truncatingIfNeeded: capacity)
         }
         line.input.start = 0

@@ -37,7 +37,7 @@ public import Wire
     /// nil: there is no memory for an interpreter.
     public init?(owner: Principal, forgotten: Int, countedIn clientMemory: ClientMemory) {
         guard let script = unsafe script_new(Self.bytesMax) else { return nil }
-        unsafe self.script = unsafe script
+        unsafe self.script = script
         self.owner = owner
         self.forgotten = forgotten
         let isUser = owner != .system && owner != .anonymous

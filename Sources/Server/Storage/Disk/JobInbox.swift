@@ -38,7 +38,7 @@ struct JobInbox<Work: BackgroundJob>: Sendable {
         var returned: [Work] = []
         var next = unsafe inbox.drain()
         while let job = unsafe next {
-            unsafe next = unsafe job.pointee.next
+            unsafe next = job.pointee.next
             let envelope = unsafe Envelope.of(job)
             unsafe returned.append(unsafeDowncast(envelope.pointee.work, to: Work.self))
             unsafe Envelope.free(envelope)
