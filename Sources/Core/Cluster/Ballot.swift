@@ -13,7 +13,9 @@ public struct Ballot: Equatable, Sendable {
     public var givenUp: Set<Origin> = []
 
     public init(isFit: Bool, choice: Origin? = nil, heardCount: UInt8? = nil) {
-        (self.isFit, self.choice, self.heardCount) = (isFit, choice, heardCount)
+        self.isFit = isFit
+        self.choice = choice
+        self.heardCount = heardCount
     }
 
     /// `heard` has the ballots of the other members that this one hears.

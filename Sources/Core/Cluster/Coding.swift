@@ -194,7 +194,8 @@ extension Unpacker {
         for _ in 0..<count where isWhole {
             let stamp = takeStamp()
             let form = Entry.Form(rawValue: take(UInt8.self))
-            var (key, value) = (takeBytes(), takeBytes())
+            var key = takeBytes()
+            var value = takeBytes()
             if form == nil { isWhole = false }
             if form == .splice { swap(&key, &value) }
             var entry = Entry(key: key, value: value, stamp: stamp, isTombstone: form == .tombstone)

@@ -8,7 +8,10 @@ public struct FileCounts: Equatable, Sendable {
     public var late: [Int: Int]
 
     public init(heard: Set<Origin>?, whole: GroupSet, old: [Int: Int], late: [Int: Int]) {
-        (self.heard, self.whole, self.old, self.late) = (heard, whole, old, late)
+        self.heard = heard
+        self.whole = whole
+        self.old = old
+        self.late = late
     }
 }
 

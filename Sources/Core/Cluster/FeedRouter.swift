@@ -14,8 +14,12 @@ public struct FeedTopic: Equatable, Sendable {
         id: UInt64, table: TableNumber, space: Space, tableName: [UInt8], isKey: Bool,
         bytes: [UInt8]
     ) {
-        (self.id, self.table, self.space) = (id, table, space)
-        (self.tableName, self.isKey, self.bytes) = (tableName, isKey, bytes)
+        self.id = id
+        self.table = table
+        self.space = space
+        self.tableName = tableName
+        self.isKey = isKey
+        self.bytes = bytes
     }
 }
 
@@ -95,7 +99,9 @@ public final class FeedRouter<Request> {
 
     public init(shard: Int, of shards: Int, flaw: Flaw? = nil) {
         groups = GroupSet { Slot.shard(ofGroup: $0, shards: shards) == shard }
-        (local, self.shards, self.flaw) = (groups, shards, flaw)
+        local = groups
+        self.shards = shards
+        self.flaw = flaw
     }
 
     public func nextOutput() -> Output? { outputs.popFirst() }
@@ -301,7 +307,8 @@ public final class FeedRouter<Request> {
             outputs.append(.again(first.request))
         }
         guard sweepDueMs <= nowMs else { return }
-        (sweepDueMs, newTopics) = (nowMs + Self.sweepMs, 0)
+        sweepDueMs = nowMs + Self.sweepMs
+        newTopics = 0
         for (source, feed) in sortedFeeds {
             for _ in 0..<min(Self.stepsPerTick, feed.round.count) {
                 let id = feed.round.removeFirst()

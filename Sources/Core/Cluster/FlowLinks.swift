@@ -37,7 +37,8 @@ public struct FlowLinks: Sendable {
         var beatDueMs: Int64
 
         mutating func batch(from origin: Origin) -> FlowBatch {
-            var (packets, bytes) = ([FlowPacket](), 0)
+            var packets = [FlowPacket]()
+            var bytes = 0
             while bytes < batchBytesMax, inFlightBytes < windowBytes, let packet = queue.popFirst()
             {
                 packets.append(packet)
@@ -72,7 +73,9 @@ public struct FlowLinks: Sendable {
     /// `firstNumber` must exceed the numbers that this process has used, and differ from those of
     /// the node's earlier runs.
     public init(_ me: Origin, silenceMs: Int64, firstNumber: UInt64) {
-        (self.me, self.silenceMs, lastNumber) = (me, silenceMs, firstNumber)
+        self.me = me
+        self.silenceMs = silenceMs
+        lastNumber = firstNumber
     }
 
     /// Queues packets for `tick`. It drops those of a shard that has not heard of the last break yet.
@@ -102,7 +105,9 @@ public struct FlowLinks: Sendable {
             link = takeLink(to: peer, at: nowMs)
             return [noteBreak(peer)]
         }
-        (link.otherEnd, link.received, link.heardMs) = (batch.senderEnd, batch.number, nowMs)
+        link.otherEnd = batch.senderEnd
+        link.received = batch.number
+        link.heardMs = nowMs
         while let first = link.inFlight.first, first.number <= batch.received {
             link.inFlightBytes -= link.inFlight.removeFirst().bytes
         }

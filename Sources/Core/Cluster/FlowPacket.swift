@@ -27,8 +27,12 @@ public struct FlowPacket: Equatable, Sendable {
         _ kind: Kind, flow: UInt64, isFromOpener: Bool, shard: UInt16, value: UInt32 = 0,
         bytes: [UInt8] = []
     ) {
-        (self.kind, self.flow, self.isFromOpener) = (kind, flow, isFromOpener)
-        (self.shard, self.value, self.bytes) = (shard, value, bytes)
+        self.kind = kind
+        self.flow = flow
+        self.isFromOpener = isFromOpener
+        self.shard = shard
+        self.value = value
+        self.bytes = bytes
     }
 
     var byteCount: Int { Self.headBytes + bytes.count }

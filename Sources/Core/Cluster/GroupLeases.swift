@@ -61,7 +61,10 @@ public struct GroupLeases: Sendable {
     public private(set) var refused: GroupSet = []
 
     public init(_ me: Origin, silenceMs: Int64, firstTicket: UInt64, flaw: Flaw? = nil) {
-        (self.me, self.silenceMs, self.firstTicket, self.flaw) = (me, silenceMs, firstTicket, flaw)
+        self.me = me
+        self.silenceMs = silenceMs
+        self.firstTicket = firstTicket
+        self.flaw = flaw
     }
 
     /// The number of the map that this node's notes name; 0: it has none.
@@ -84,7 +87,9 @@ public struct GroupLeases: Sendable {
         map = new
         receipts = Array(repeating: [:], count: leases.count)
         if behind?.number ?? 0 <= new.number { behind = nil }
-        (next.notes, visited, restUntilMs) = ([:], [], now)
+        next.notes = [:]
+        visited = []
+        restUntilMs = now
         for group in leases.indices { leases[group].startAnew(at: now) }
         for group in whole.subtracting(before) { leases[group].recover() }
     }
@@ -200,7 +205,8 @@ public struct GroupLeases: Sendable {
         guard let map else { return Outputs() }
         // A stamp from a faster clock can end every lease.
         if now >= restUntilMs || cluster.stampMs - now > stampOffsetMs + Self.restMs {
-            (restUntilMs, stampOffsetMs) = (now + Self.restMs, cluster.stampMs - now)
+            restUntilMs = now + Self.restMs
+            stampOffsetMs = cluster.stampMs - now
             for group in leases.indices where !leases[group].isIdle || refused.has(group) {
                 busy.insert(group: group)
             }

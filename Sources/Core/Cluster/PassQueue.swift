@@ -48,7 +48,8 @@ public struct PassQueue<Request> {
     public mutating func ended(isRefused: Bool, at nowMs: UInt64) -> [(Request, Retry.Verdict)] {
         let count = sentCount
         let entries = sent.sorted { $0.key &- count < $1.key &- count }.map(\.value)
-        var (again, failed) = ([Entry](), [(Request, Retry.Verdict)]())
+        var again = [Entry]()
+        var failed = [(Request, Retry.Verdict)]()
         for var entry in entries {
             let verdict = entry.retry.failed(
                 isWrite: entry.isWrite, mayHaveRun: !isRefused, at: nowMs, flaw: flaw)
@@ -58,7 +59,9 @@ public struct PassQueue<Request> {
                 failed.append((entry.request, verdict))
             }
         }
-        (waiting, sent, sentCount) = (again + waiting, [:], 0)
+        waiting = again + waiting
+        sent = [:]
+        sentCount = 0
         attempts += 1
         return failed
     }

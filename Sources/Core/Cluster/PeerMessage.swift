@@ -212,7 +212,8 @@ public enum PeerMessage: Equatable, Sendable {
             let map = from.take(UInt64.self)
             var notes: [GroupNote] = []
             for _ in 0..<from.takeCount(bytesMin: 8) {
-                let (group, inner) = (from.take(UInt8.self), from.takeBytes())
+                let group = from.take(UInt8.self)
+                let inner = from.takeBytes()
                 guard inner.dropFirst(2).first != groupsKind, let one = unpack(inner) else {
                     return nil
                 }

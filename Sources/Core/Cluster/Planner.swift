@@ -132,7 +132,8 @@ public struct Planner: Equatable, Sendable {
     // MARK: Roles
 
     private func advance(_ group: inout Placement.Group, _ number: Int, replicas: Int) {
-        let (wanted, since) = (group.wanted, group.since)
+        let wanted = group.wanted
+        let since = group.since
         let isSettled =
             group.roles.count == wanted.count && wanted.allSatisfy { group.roles[$0] == .serves }
         if isSettled, !wanted.isEmpty { return }

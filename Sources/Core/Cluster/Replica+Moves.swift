@@ -146,7 +146,8 @@ extension Replica {
     }
 
     private func checkMoves() {
-        let (kept, sweeping) = (mapState.inventory.kept, mapState.sweeping)
+        let kept = mapState.inventory.kept
+        let sweeping = mapState.sweeping
         invariant(whole.isSubset(of: kept), "a group is whole, but its changes are not taken")
         invariant(whole.intersection(sweeping ?? []).isEmpty, "a sweep names a whole group")
         guard let gain = mapState.gain else { return }
@@ -327,7 +328,8 @@ extension Replica {
 
     /// Records above the horizon stay, hidden: this node may have to send them again.
     private mutating func sweepLeftovers(at now: Int64, _ moves: inout [Move]) {
-        let (inventory, last) = (mapState.inventory, mapState.lastSweep)
+        let inventory = mapState.inventory
+        let last = mapState.lastSweep
         let groups = mapState.leftovers.subtracting(inventory.kept).subtracting(mapState.onDisk)
         guard !groups.isEmpty, mapState.sweeping == nil, now - last.atMs >= Self.sweepEveryMs,
             horizon > last.upTo || !groups.isSubset(of: last.groups)

@@ -55,7 +55,8 @@ public struct RollCall: Equatable, Sendable {
     /// - Parameter isRegrouping: the node is about to take a new cluster id, as the other survivors
     ///   may have done already.
     public func judge(_ answer: RollCall, members: [Origin], isRegrouping: Bool) -> Verdict {
-        let (mine, theirs) = (ClusterID(clusterID), ClusterID(answer.clusterID))
+        let mine = ClusterID(clusterID)
+        let theirs = ClusterID(answer.clusterID)
         guard mine.lineage == theirs.lineage, answer.sender.origin != sender.origin,
             members.contains(answer.sender.origin)
         else { return .unrelated }

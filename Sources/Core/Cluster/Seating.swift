@@ -165,7 +165,8 @@ struct Seating {
         }
         for from in givers {
             for to in takers {
-                let (giver, taker) = (seats[from], seats[to])
+                let giver = seats[from]
+                let taker = seats[to]
                 guard taker.load.next < giver.load.last else { break }
                 var groups = giver.wanted.subtracting(taker.wanted).intersection(open)
                 groups = groups.intersection(taker.mayTake)

@@ -45,7 +45,8 @@ public struct TakenMarks: Sendable {
     /// after the horizon, and calls `relayed` when its chain has them.
     public mutating func beginRelay() -> Bool {
         guard relaying == nil else { return false }
-        (relaying, last) = (last, Self.empty)
+        relaying = last
+        last = Self.empty
         return true
     }
 

@@ -21,9 +21,14 @@ public struct TopicMessage: Equatable, Sendable {
         table: [UInt8], key: [UInt8], value: [UInt8], isJSON: Bool, timeMs: Int64,
         ownerHigh: UInt64, ownerLow: UInt64, ownerName: [UInt8]
     ) {
-        (self.table, self.key, self.value) = (table, key, value)
-        (self.isJSON, self.timeMs) = (isJSON, timeMs)
-        (self.ownerHigh, self.ownerLow, self.ownerName) = (ownerHigh, ownerLow, ownerName)
+        self.table = table
+        self.key = key
+        self.value = value
+        self.isJSON = isJSON
+        self.timeMs = timeMs
+        self.ownerHigh = ownerHigh
+        self.ownerLow = ownerLow
+        self.ownerName = ownerName
     }
 
     public init?(from: inout Unpacker) {
@@ -49,7 +54,8 @@ public struct TopicMessage: Equatable, Sendable {
     /// What a node keeps of a message that it has to drop, so that its listeners get `lagged`.
     public var lost: TopicMessage {
         var notice = self
-        (notice.value, notice.isJSON) = ([], true)
+        notice.value = []
+        notice.isJSON = true
         return notice
     }
 

@@ -185,7 +185,8 @@ public struct WriteLease: Sendable {
                 phase = .away
             }
             if let place = requests.firstIndex(where: { $0.origin == origin }) {
-                (requests[place].ask, requests[place].atMs) = (theirs, now)
+                requests[place].ask = theirs
+                requests[place].atMs = now
             } else {
                 requests.append((origin, theirs, now, now))
             }

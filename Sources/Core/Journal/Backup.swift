@@ -129,7 +129,10 @@ public final class BackupWriter {
         guard sealer.crc != nil else {
             return sealer.header(version: Layout.version, totalBytes: bytes)
         }
-        if fileOffset == files[fileIndex].bytes { (fileIndex, fileOffset) = (fileIndex + 1, nil) }
+        if fileOffset == files[fileIndex].bytes {
+            fileIndex += 1
+            fileOffset = nil
+        }
         guard fileIndex < files.count else {
             isAtEnd = true
             return sealer.block(.end, [])
@@ -233,7 +236,10 @@ public struct BackupReader {
                 throw Fault(
                     offset: offset + 8, what: "a newer version made this backup: use that version")
             }
-            if part == nil { (totalBytes, hasParts) = (length, version == Layout.versionWithParts) }
+            if part == nil {
+                totalBytes = length
+                hasParts = version == Layout.versionWithParts
+            }
             part?.end = offset &+ length
             stage = .head
             wantedBytes = Layout.headBytes

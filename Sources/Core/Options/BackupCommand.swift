@@ -76,7 +76,8 @@ enum BackupCommand {
         let isForNode = words.contains { $0.hasPrefix("http://") || $0.hasPrefix("https://") }
         let (places, flags) = isForNode ? split(words) : (words, [])
         try require(places, count: 2...2, "restore", restoreUsage)
-        let (source, target) = (places[0], places[1])
+        let source = places[0]
+        let target = places[1]
         guard let node = try node(target, "restore") else {
             return .restore(source, directory: target)
         }

@@ -73,7 +73,8 @@ public enum Invocation: Sendable {
         }
         guard let subcommand = read.subcommand else { return .serve(configuration) }
         if subcommand == .migrate {
-            let (accounts, outbox) = (configuration.databaseURL, configuration.outboxURL)
+            let accounts = configuration.databaseURL
+            let outbox = configuration.outboxURL
             guard read.file == nil, accounts != nil || outbox != nil else {
                 throw OptionsError(
                     "migrate: reads the database URL from the environment, as in "

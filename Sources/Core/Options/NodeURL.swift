@@ -6,7 +6,9 @@ public struct NodeURL: Sendable, Equatable {
     public let isFromSettings: Bool
 
     public init(_ address: Address, isSecure: Bool, isFromSettings: Bool = false) {
-        (self.address, self.isSecure, self.isFromSettings) = (address, isSecure, isFromSettings)
+        self.address = address
+        self.isSecure = isSecure
+        self.isFromSettings = isFromSettings
     }
 
     /// The node that was started on this machine with these variables.

@@ -108,7 +108,8 @@ extension Configuration {
         _ rules: [String], of options: [SharedOption] = SharedOption.allCases
     ) -> String? {
         for option in options {
-            let (start, unset) = (option.rule(""), option.rule(nil))
+            let start = option.rule("")
+            let unset = option.rule(nil)
             guard let rule = rules.last(where: option.isSet),
                 rule != option.rule(self[option])
             else { continue }

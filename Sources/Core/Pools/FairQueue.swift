@@ -54,7 +54,10 @@ public struct FairQueue<Element> {
     private mutating func forget(_ payer: Payer) {
         queues[payer] = nil
         // This frees the memory that a burst has left.
-        if turns.isEmpty { (turns, queues) = ([], [:]) }
+        if turns.isEmpty {
+            turns = []
+            queues = [:]
+        }
     }
 }
 

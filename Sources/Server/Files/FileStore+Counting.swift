@@ -52,7 +52,10 @@ extension FileStore {
                     state.fetches[id] = Fetch(retryMs: nowMs, progress: nil)
                 }
             }
-            if present != state.counted { (state.counted, state.oldUntilMs) = (present, nowMs) }
+            if present != state.counted {
+                state.counted = present
+                state.oldUntilMs = nowMs
+            }
             return Self.shortfall(of: state, nowMs: nowMs)
         }
         guard let shortfall else { return }

@@ -100,7 +100,10 @@ struct VersionIndex {
         }
         guard let old else { return }
         chargeQuota(-old.size, to: old.folder)
-        change(old.id, nowMs: nowMs) { ($0.records, $0.folder) = ($0.records - 1, old.folder) }
+        change(old.id, nowMs: nowMs) {
+            $0.records -= 1
+            $0.folder = old.folder
+        }
     }
 
     /// The only way to change a version: it keeps `missing`, `unused` and the sums right.

@@ -107,7 +107,10 @@ public struct HookReading: Sendable {
             // Only the newest entries are pending.
             var left = entries.count
             while left > 0, let entry = store.previous(&cursor), entry.offset > after {
-                if entry.offset <= entries.end { (found, left) = (entry, left - 1) }
+                if entry.offset <= entries.end {
+                    found = entry
+                    left -= 1
+                }
             }
         } else if after < entries.end {
             // Retention has dropped the entry at `after`, or the cluster has lost it.

@@ -327,7 +327,10 @@ public final class HookService {
 
     func sweepEnded(_ store: inout Store) {
         let ends = exchange.credentials.ends.changes
-        if sweep == nil, ends != endsSeen { (sweep, endsSeen) = ([], ends) }
+        if sweep == nil, ends != endsSeen {
+            sweep = []
+            endsSeen = ends
+        }
         guard var after = sweep else { return }
         let keys = store.hookKeys(HookRecord.hook(id: []).key, after: &after, count: 256)
         sweep = keys == nil ? nil : after

@@ -153,5 +153,8 @@ final class Lane: Scheduled {
     var accountCount = 0
     var sendingCount = 0
 
-    init(_ name: [UInt8], isPush: Bool) { (self.name, self.isPush) = (name, isPush) }
+    init(_ name: [UInt8], isPush: Bool) {
+        self.name = name
+        self.isPush = isPush
+    }
 }

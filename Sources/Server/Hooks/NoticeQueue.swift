@@ -8,7 +8,10 @@ public struct NoticeQueue {
         let payer: Payer
         var failures = 0
 
-        init(_ message: [UInt8], _ payer: Payer) { (self.message, self.payer) = (message, payer) }
+        init(_ message: [UInt8], _ payer: Payer) {
+            self.message = message
+            self.payer = payer
+        }
 
         var bytes: Int { message.count + 128 }
     }

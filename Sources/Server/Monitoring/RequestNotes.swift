@@ -92,7 +92,10 @@ public struct LineAllowance: Sendable {
 
     /// nil: the line is left out. Otherwise, how many were left out before it.
     public mutating func take(nowMs: UInt64) -> Int? {
-        if nowMs / 1000 != second { (second, lines) = (nowMs / 1000, 0) }
+        if nowMs / 1000 != second {
+            second = nowMs / 1000
+            lines = 0
+        }
         guard lines < Self.linesPerSecondMax else {
             skipped += 1
             return nil

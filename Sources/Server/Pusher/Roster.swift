@@ -5,7 +5,10 @@ struct Member: Equatable {
     let id: [UInt8]
     let info: JSONText
 
-    init(_ id: [UInt8], _ info: JSONText) { (self.id, self.info) = (id, info) }
+    init(_ id: [UInt8], _ info: JSONText) {
+        self.id = id
+        self.info = info
+    }
 
     /// Reads what a backend has signed. The id may be a string or a number.
     init?(_ text: [UInt8], idField: StaticString) {

@@ -158,7 +158,10 @@ public struct ApplicationVerifier: ~Copyable {
         // Our own tokens must pass the stricter `TokenVerifier`, so they are refused here.
         guard claims.issuer != Array("\(Token.issuer)".utf8) else { return .refused(.wrongClaims) }
         claims.isSignedWithOurSecret = algorithm == .hs256
-        if algorithm != .hs256 { (claims.isAdmin, claims.isBackend) = (false, false) }
+        if algorithm != .hs256 {
+            claims.isAdmin = false
+            claims.isBackend = false
+        }
         return .valid(claims)
     }
 

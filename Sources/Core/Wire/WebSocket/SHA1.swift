@@ -58,10 +58,18 @@ enum SHA1 {
             let choice: UInt32
             let constant: UInt32
             switch round {
-            case 0..<20: (choice, constant) = ((b & c) | (~b & d), 0x5A82_7999)
-            case 20..<40: (choice, constant) = (b ^ c ^ d, 0x6ED9_EBA1)
-            case 40..<60: (choice, constant) = ((b & c) | (b & d) | (c & d), 0x8F1B_BCDC)
-            default: (choice, constant) = (b ^ c ^ d, 0xCA62_C1D6)
+            case 0..<20:
+                choice = (b & c) | (~b & d)
+                constant = 0x5A82_7999
+            case 20..<40:
+                choice = b ^ c ^ d
+                constant = 0x6ED9_EBA1
+            case 40..<60:
+                choice = (b & c) | (b & d) | (c & d)
+                constant = 0x8F1B_BCDC
+            default:
+                choice = b ^ c ^ d
+                constant = 0xCA62_C1D6
             }
             let next = rotate(a, by: 5) &+ choice &+ e &+ constant &+ words[place]
             e = d

@@ -7,7 +7,10 @@ public struct LogName: Equatable, Sendable {
     public let table: [UInt8]
     public let key: [UInt8]
 
-    public init(table: [UInt8], key: [UInt8]) { (self.table, self.key) = (table, key) }
+    public init(table: [UInt8], key: [UInt8]) {
+        self.table = table
+        self.key = key
+    }
 
     /// `TABLE/KEY`. No table has a slash in its name.
     public var stored: [UInt8] { table + [UInt8(ascii: "/")] + key }
@@ -44,7 +47,8 @@ public struct ForkPoint: Equatable, Sendable {
     public let extra: Int
 
     init?(_ fields: [String: String], table: [UInt8]) throws(DurableReply) {
-        let (offset, extra) = (fields["stream-fork-offset"], fields["stream-fork-sub-offset"])
+        let offset = fields["stream-fork-offset"]
+        let extra = fields["stream-fork-sub-offset"]
         guard let path = fields["stream-forked-from"] else {
             if offset == nil, extra == nil { return nil }
             throw .bad("The offsets of a fork need Stream-Forked-From")

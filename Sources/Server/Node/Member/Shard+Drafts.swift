@@ -220,7 +220,10 @@ extension Shard {
         draft.names.removeAll()
         // No eventual write may get the stamp of a drafted one.
         store.keyspace.restore(draft.keyspace.clock.last)
-        defer { (draft.entries, draft.bytes) = ([], 0) }
+        defer {
+            draft.entries = []
+            draft.bytes = 0
+        }
         return draft.entries
     }
 

@@ -153,7 +153,10 @@ extension Shard {
         for (peer, packets) in table.outgoing {
             table.outgoing[peer] = packets.map { packet in
                 var packet = packet
-                if packet.kind == .message { (packet.kind, packet.bytes) = (.close, []) }
+                if packet.kind == .message {
+                    packet.kind = .close
+                    packet.bytes = []
+                }
                 return packet
             }
             for packet in packets where packet.kind == .message {

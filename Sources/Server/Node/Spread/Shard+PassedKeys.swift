@@ -122,7 +122,10 @@ extension Shard {
                 }
                 resume(&shard, shard.serves(key.name))
             }
-            if !isWaiting { (key.runningCount, key.isRefusing) = (key.runningCount - 1, true) }
+            if !isWaiting {
+                key.runningCount -= 1
+                key.isRefusing = true
+            }
             return
         }
         passed.withWork(on: key.name.key, in: table) { work in

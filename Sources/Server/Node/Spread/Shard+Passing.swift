@@ -190,7 +190,10 @@ extension Shard {
         if request.isWrite { noteWrite(token, in: group) }
         peers.passing.replyToken = token
         peers.passing.replyUsage = answer.usage
-        defer { (peers.passing.replyToken, peers.passing.replyUsage) = (nil, nil) }
+        defer {
+            peers.passing.replyToken = nil
+            peers.passing.replyUsage = nil
+        }
         func forward(_ body: Outcome.Body) {
             var outcome = Outcome(status: answer.status, body: body, tag: answer.tag)
             outcome.extras = answer.extras

@@ -100,7 +100,10 @@ public struct Presence {
 
     mutating func leave() {
         clientCount -= 1
-        if clientCount == 0 { (terms, needsRecord) = (nil, false) }
+        if clientCount == 0 {
+            terms = nil
+            needsRecord = false
+        }
     }
 
     public func has(_ marker: PresenceMarker) -> Bool { markers.contains(marker) }

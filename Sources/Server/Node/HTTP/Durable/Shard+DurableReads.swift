@@ -81,7 +81,10 @@ extension Shard {
                 to: request, identity: record.created.rawValue, isPublic: isPublic,
                 expires: record.expiresAt > 0, cursor: cursor)
         let isPollIdle = request.live == .longPoll && batch.count == 0 && batch.isUpToDate
-        if !reply.status.allowsBody { (batch.entries, batch.storedBytes) = ([], 0) }
+        if !reply.status.allowsBody {
+            batch.entries = []
+            batch.storedBytes = 0
+        }
         let isChunked = isEvents && !call.shape.contains(.version10)
         let events = isEvents ? cursor : nil
         let name = batch.textName(record, key, cursor: events, isChunked: isChunked)
