@@ -53,6 +53,29 @@ private func words(_ message: JSON) -> String {
     }
 
     @Test(arguments: NodeShape.allCases)
+    func `a subscription that ends before its record has come harms no other`(_ shape: NodeShape)
+        throws
+    {
+        let node = try TableNode.shared(shape)
+        let table = node.table("live")
+        let alice = try node.asAlice()
+        for key in ["a", "b", "c"] { try write(alice, table, key, "1") }
+        let socket = try node.server.socket("/ws")
+        let steps = [
+            ("subscribe", "a"), ("subscribe", "b"), ("unsubscribe", "a"), ("unsubscribe", "b"),
+            ("subscribe", "c"),
+        ]
+        let frames = steps.flatMap { op, key in
+            let text = #"{"id":1,"op":"\#(op)","table":"\#(table)","key":"\#(key)"}"#
+            return Socket.frame(1, Array(text.utf8))
+        }
+        try socket.client.send(frames)
+        while words(try socket.json()) != "(c=1" {}
+        for key in ["a", "b", "c"] { try write(alice, table, key, "2") }
+        #expect(words(try socket.json()) == "c=2")
+    }
+
+    @Test(arguments: NodeShape.allCases)
     func `who comes back is told what it missed, or that it begins again`(
         _ shape: NodeShape
     ) throws {
