@@ -30,25 +30,25 @@ struct Front: ~Copyable {
     }
 
     mutating func login(
-        _ name: String, _ secret: String, from address: IPAddress = home, asker: UInt64 = 1
+        _ name: String, _ secret: String, from address: IPAddress = home, caller: UInt64 = 1
     ) -> LoginAnswer? {
         let name = Array(name.utf8)
         let secret = Array(secret.utf8)
         return service.login(
-            name: name.bytes, secret: secret.bytes, from: address, asker: asker,
+            name: name.bytes, secret: secret.bytes, from: address, caller: caller,
             nowMs: noonMs,
             monotonicNs: elapsedS * 1_000_000_000)
     }
 
-    /// The answers to `count` askers, waited for as a shard does: by its eventfd.
+    /// The answers to `count` callers, waited for as a shard does: by its eventfd.
     mutating func answers(_ count: Int) -> [UInt64: LoginAnswer] {
         var answers: [UInt64: LoginAnswer] = [:]
         while true {
-            while let (asker, answer) = service.nextAnswer(
+            while let (caller, answer) = service.nextAnswer(
                 nowMs: noonMs, monotonicNs: elapsedS * 1_000_000_000)
             {
-                #expect(answers[asker] == nil, "asker \(asker) was answered twice")
-                answers[asker] = answer
+                #expect(answers[caller] == nil, "asker \(caller) was answered twice")
+                answers[caller] = answer
             }
             if answers.count >= count { return answers }
             store()
@@ -115,8 +115,8 @@ extension LoginAnswer {
     @Test func `of eight who ask for a new name at once exactly one makes it`() {
         for round in 0..<20 {
             var front = Front()
-            for asker in 0..<UInt64(8) {
-                #expect(front.login("user\(round)", "same", asker: asker) == nil)
+            for caller in 0..<UInt64(8) {
+                #expect(front.login("user\(round)", "same", caller: caller) == nil)
             }
             let answers = front.answers(8).values
             #expect(answers.filter(\.isCreated).count == 1)
@@ -134,8 +134,8 @@ extension LoginAnswer {
             // One address may create an account every five seconds.
             front.elapsedS += 5
             let first = UInt64(round % 2)
-            for asker in [first, 1 - first] {
-                #expect(front.login("user\(round)", "same", asker: asker) == nil)
+            for caller in [first, 1 - first] {
+                #expect(front.login("user\(round)", "same", caller: caller) == nil)
             }
             let answers = front.answers(2)
             let made = answers.filter { $0.value.isCreated }
@@ -157,7 +157,7 @@ extension LoginAnswer {
             if let record = front.service.nextToStore() {
                 #expect(Account(encoded: record.value.span.bytes)?.name.text == "alice")
                 #expect(record.onlyNew && record.key == Array("alice".utf8))
-                front.service.forget(asker: 1)
+                front.service.forget(caller: 1)
                 front.service.storeEnded(
                     record.serial, isStored: true, nowMs: noonMs, monotonicNs: 1)
                 #expect(front.service.nextAnswer(nowMs: noonMs, monotonicNs: 1) == nil)
@@ -193,12 +193,12 @@ extension LoginAnswer {
         #expect(front.service.accountCount == 0)
     }
 
-    @Test func `a forgotten asker is never answered and its number is free`() {
+    @Test func `a forgotten caller is never answered and its number is free`() {
         var front = Front(cost: .standard)
-        #expect(front.login("alice", "horse", asker: 1) == nil)
-        front.service.forget(asker: 1)
+        #expect(front.login("alice", "horse", caller: 1) == nil)
+        front.service.forget(caller: 1)
         #expect(front.service.loginsUnderWay == 0)
-        #expect(front.login("bob", "battery", asker: 1) == nil)
+        #expect(front.login("bob", "battery", caller: 1) == nil)
         let answers = front.answers(1)
         #expect(answers.count == 1)
         #expect(answers[1]?.isCreated == true)
@@ -245,11 +245,11 @@ extension LoginAnswer {
     }
 
     private func queueHashes(_ front: inout Front) {
-        for asker in 0..<UInt64(14) {
-            #expect(front.login("user\(asker)", "battery", asker: asker) == nil)
-            #expect(front.login("user\(asker)", "battery", asker: 100 + asker) == nil)
+        for caller in 0..<UInt64(14) {
+            #expect(front.login("user\(caller)", "battery", caller: caller) == nil)
+            #expect(front.login("user\(caller)", "battery", caller: 100 + caller) == nil)
         }
-        for asker in [UInt64(0), 3, 100, 105] { front.service.forget(asker: asker) }
+        for caller in [UInt64(0), 3, 100, 105] { front.service.forget(caller: caller) }
         #expect(front.service.loginsUnderWay == 24)
     }
 }

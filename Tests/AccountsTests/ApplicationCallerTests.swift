@@ -19,19 +19,19 @@ private final class Doors {
         there = TokenAuthenticator(key: accountKey, hasAdmin: true, shared: shared)
     }
 
-    func asker(_ token: [UInt8], nowS: Int64 = noonS) -> Asker {
-        here.caller(token: token.span.bytes, nowS: nowS, owners: owners).asker
+    func caller(_ token: [UInt8], nowS: Int64 = noonS) -> Caller {
+        here.authenticate(token: token.span.bytes, nowS: nowS, owners: owners).caller
     }
 
-    func askerThere(_ token: [UInt8], nowS: Int64 = noonS) -> Asker {
-        there.caller(token: token.span.bytes, nowS: nowS, owners: owners).asker
+    func callerThere(_ token: [UInt8], nowS: Int64 = noonS) -> Caller {
+        there.authenticate(token: token.span.bytes, nowS: nowS, owners: owners).caller
     }
 
-    func name(_ asker: Asker) -> String { owners.text(asker.principal.rawValue) }
+    func name(_ caller: Caller) -> String { owners.text(caller.principal.rawValue) }
 
-    func names(_ asker: Asker, _ use: Grants.Use, _ table: String, _ key: String) -> Bool {
+    func names(_ caller: Caller, _ use: Grants.Use, _ table: String, _ key: String) -> Bool {
         var copies = GrantCopies(shared.grants)
-        let topics = Array(copies.topics(asker.grants))
+        let topics = Array(copies.topics(caller.grants))
         return topics.withUnsafeBytes { topics in
             Array(table.utf8).withUnsafeBytes { table in
                 Array(key.utf8).withUnsafeBytes { key in
@@ -58,33 +58,33 @@ private func signed(
 @Suite("Whom an application's token speaks for") struct ApplicationCallerTests {
     @Test func `a user of the application is nobody's account`() {
         let doors = Doors()
-        let alice = doors.asker(signed("alice"))
+        let alice = doors.caller(signed("alice"))
         #expect(doors.name(alice) == "app:alice" && alice.isSignedIn && !alice.isAdmin)
-        #expect(doors.asker(signed("alice", lastsS: 90)) == alice)
-        #expect(doors.askerThere(signed("alice")) == alice)
-        #expect(doors.name(doors.asker(signed("admin"))) == "app:admin")
-        #expect(!doors.asker(signed("admin")).isAdmin)
-        #expect(doors.asker(signed("ops", isAdmin: true)).mayAdminister)
+        #expect(doors.caller(signed("alice", lastsS: 90)) == alice)
+        #expect(doors.callerThere(signed("alice")) == alice)
+        #expect(doors.name(doors.caller(signed("admin"))) == "app:admin")
+        #expect(!doors.caller(signed("admin")).isAdmin)
+        #expect(doors.caller(signed("ops", isAdmin: true)).mayAdminister)
         // Topics narrow an admin's token, too.
-        let narrow = doors.asker(signed("ops", read: ["a/b"], isAdmin: true))
+        let narrow = doors.caller(signed("ops", read: ["a/b"], isAdmin: true))
         #expect(narrow.isAdmin && !narrow.mayAdminister && !narrow.rights.contains(.ownerless))
-        #expect(doors.asker(signed("alice"), nowS: noonS + 60) == .nobody)
+        #expect(doors.caller(signed("alice"), nowS: noonS + 60) == .nobody)
     }
 
-    @Test func `topics go along with the asker, as one number for equal lists`() {
+    @Test func `topics go along with the caller, as one number for equal lists`() {
         let doors = Doors()
-        let device = doors.asker(signed("d", read: ["devices/d", "rooms/7/*"]))
+        let device = doors.caller(signed("d", read: ["devices/d", "rooms/7/*"]))
         #expect(device.rights.contains(.opensTopics))
         #expect(doors.names(device, .read, "devices", "d"))
         #expect(doors.names(device, .read, "rooms", "7/chat"))
         #expect(!doors.names(device, .read, "devices", "e"))
         #expect(!doors.names(device, .write, "devices", "d"))
-        let same = doors.askerThere(signed("e", read: ["devices/d", "rooms/7/*"], lastsS: 90))
+        let same = doors.callerThere(signed("e", read: ["devices/d", "rooms/7/*"], lastsS: 90))
         #expect(same.grants == device.grants && same.principal != device.principal)
         // An empty list opens nothing, which is not the same as no list.
-        let closed = doors.asker(signed("f", read: []))
+        let closed = doors.caller(signed("f", read: []))
         #expect(closed.grants != 0 && closed.grants != device.grants)
-        #expect(doors.asker(signed("g")).grants == 0)
+        #expect(doors.caller(signed("g")).grants == 0)
     }
 
     @Test func `lists of deleted API keys do not pile up, however fast they come`() throws {
@@ -126,11 +126,11 @@ private func signed(
         let doors = Doors()
         var front = Front()
         let token = front.ask("alice", "horse")!.token!
-        let alice = doors.asker(token)
-        #expect(alice.isSignedIn && doors.askerThere(token) == alice)
+        let alice = doors.caller(token)
+        #expect(alice.isSignedIn && doors.callerThere(token) == alice)
         let id = doors.owners.identifier(of: alice.principal.rawValue)
         _ = doors.shared.ends.apply(.all(user: id, issuedUpToS: UInt64(noonS)), nowS: 0)
-        #expect(doors.asker(token) == .nobody && doors.askerThere(token) == .nobody)
+        #expect(doors.caller(token) == .nobody && doors.callerThere(token) == .nobody)
     }
 
     @Test func `a flood of logouts ends no session of another user, and hides no logout`() {

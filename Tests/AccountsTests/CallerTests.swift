@@ -15,26 +15,29 @@ private struct Door: ~Copyable {
         authenticator = TokenAuthenticator(key: key, hasAdmin: hasAdmin)
     }
 
-    mutating func caller(_ header: String?, apiKey: String? = nil, nowS: Int64 = noonS) -> Caller {
+    mutating func authenticate(_ header: String?, apiKey: String? = nil, nowS: Int64 = noonS)
+        -> Authentication
+    {
         let header = header.map { Array($0.utf8) }
         let apiKey = apiKey.map { Array($0.utf8) }
         // A span can't be made inside `map`.
         if let header, let apiKey {
-            return authenticator.caller(
+            return authenticator.authenticate(
                 authorization: header.span.bytes, apiKey: apiKey.span.bytes, nowS: nowS,
                 owners: owners)
         } else if let header {
-            return authenticator.caller(
+            return authenticator.authenticate(
                 authorization: header.span.bytes, apiKey: nil, nowS: nowS, owners: owners)
         } else if let apiKey {
-            return authenticator.caller(
+            return authenticator.authenticate(
                 authorization: nil, apiKey: apiKey.span.bytes, nowS: nowS, owners: owners)
         }
-        return authenticator.caller(authorization: nil, apiKey: nil, nowS: nowS, owners: owners)
+        return authenticator.authenticate(
+            authorization: nil, apiKey: nil, nowS: nowS, owners: owners)
     }
 
     mutating func user(_ header: String, nowS: Int64 = noonS) -> Identity.Principal? {
-        if case .user(let principal) = caller(header, nowS: nowS) { principal } else { nil }
+        if case .user(let principal) = authenticate(header, nowS: nowS) { principal } else { nil }
     }
 }
 
@@ -72,7 +75,7 @@ private func token(_ name: String, _ change: (inout AccountSettings) -> Void = {
         #expect(admin?.scopes == [.read, .write, .admin])
         // The password was taken away and the node started again.
         var later = Door()
-        #expect(later.caller("Bearer \(token)") == .invalid)
+        #expect(later.authenticate("Bearer \(token)") == .invalid)
     }
 
     @Test func `the admin's name in somebody else's token is invalid`() {
@@ -87,48 +90,48 @@ private func token(_ name: String, _ change: (inout AccountSettings) -> Void = {
         }
         let somebody = Identifier(high: 3, low: 3)
         var door = Door(hasAdmin: true)
-        #expect(door.caller("Bearer " + signed(somebody, "admin")) == .invalid)
-        #expect(door.caller("Bearer " + signed(.admin, "alice")) == .invalid)
+        #expect(door.authenticate("Bearer " + signed(somebody, "admin")) == .invalid)
+        #expect(door.authenticate("Bearer " + signed(.admin, "alice")) == .invalid)
         #expect(door.user("Bearer " + signed(somebody, "alice"))?.owner == 2)
         #expect(door.user("Bearer " + signed(.admin, "admin"))?.owner == 1)
     }
 
     @Test func `no credential is nobody`() {
         var door = Door()
-        #expect(door.caller(nil) == .nobody)
-        #expect(door.caller("") == .nobody)
-        #expect(door.caller("  ") == .nobody)
+        #expect(door.authenticate(nil) == .nobody)
+        #expect(door.authenticate("") == .nobody)
+        #expect(door.authenticate("  ") == .nobody)
     }
 
     @Test(arguments: ["Basic YWxpY2U6aG9yc2U=", "Bearer", "Bearer ", "Bearer x", "Bearer a.b.c"])
     func `another scheme or no token is invalid`(_ header: String) {
         var door = Door()
-        #expect(door.caller(header) == .invalid)
+        #expect(door.authenticate(header) == .invalid)
     }
 
     @Test func `no key has been issued, so none is in force, whatever is beside it`() {
         let token = token("alice")
         var door = Door()
         let key = "ntl_" + String(repeating: "A", count: 43)
-        #expect(door.caller(nil, apiKey: key) == .invalid)
-        #expect(door.caller("Bearer \(token)", apiKey: key) == .invalid)
+        #expect(door.authenticate(nil, apiKey: key) == .invalid)
+        #expect(door.authenticate("Bearer \(token)", apiKey: key) == .invalid)
     }
 
     @Test func `a token ends when it says, remembered or not`() {
         let token = token("alice") { $0.jwtExpirationMs = 5000 }
         var late = Door()
-        #expect(late.caller("Bearer \(token)", nowS: noonS + 5) == .invalid)
+        #expect(late.authenticate("Bearer \(token)", nowS: noonS + 5) == .invalid)
         var door = Door()
         #expect(door.user("Bearer \(token)", nowS: noonS) != nil)
         #expect(door.user("Bearer \(token)", nowS: noonS + 4) != nil)
-        #expect(door.caller("Bearer \(token)", nowS: noonS + 5) == .invalid)
-        #expect(door.caller("Bearer \(token)", nowS: noonS + 6) == .invalid)
+        #expect(door.authenticate("Bearer \(token)", nowS: noonS + 5) == .invalid)
+        #expect(door.authenticate("Bearer \(token)", nowS: noonS + 6) == .invalid)
     }
 
     @Test func `another key's token is invalid`() {
         let token = token("alice")
         var door = Door(key: Array("another signing key, just as long as that".utf8))
-        #expect(door.caller("Bearer \(token)") == .invalid)
+        #expect(door.authenticate("Bearer \(token)") == .invalid)
         #expect(door.owners.count == 0)
     }
 
@@ -143,7 +146,7 @@ private func token(_ name: String, _ change: (inout AccountSettings) -> Void = {
             forged[place] =
                 forged[place] == UInt8(ascii: "A") ? UInt8(ascii: "B") : UInt8(ascii: "A")
             #expect(
-                door.caller("Bearer " + String(decoding: forged, as: UTF8.self)) == .invalid,
+                door.authenticate("Bearer " + String(decoding: forged, as: UTF8.self)) == .invalid,
                 "character \(place)")
         }
     }

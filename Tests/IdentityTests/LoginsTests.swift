@@ -14,7 +14,7 @@ private struct Office: ~Copyable {
     /// The users in the store and their secrets.
     private(set) var owners: [String: String] = [:]
     private var secrets: [[UInt8]: String] = [:]
-    private var asker: UInt64 = 1 << 32
+    private var caller: UInt64 = 1 << 32
 
     init(admin: String? = nil, _ change: (inout Logins.Settings) -> Void = { _ in }) {
         var settings = Logins.Settings()
@@ -25,11 +25,11 @@ private struct Office: ~Copyable {
     }
 
     mutating func asks(
-        _ user: String, _ text: String, from: String = "192.0.2.1", asker: UInt64,
+        _ user: String, _ text: String, from: String = "192.0.2.1", caller: UInt64,
         onlyKnown: Bool = false, isLocal: Bool = false, newSecret: String? = nil
     ) -> Logins.Verdict? {
         logins.ask(
-            name(user), secret(text), from: address(from), asker: asker, onlyKnown: onlyKnown,
+            name(user), secret(text), from: address(from), caller: caller, onlyKnown: onlyKnown,
             isLocal: isLocal, newSecret: newSecret.map { SharedSecret(secret($0)) },
             nowNs: nowS * second)
     }
@@ -37,8 +37,8 @@ private struct Office: ~Copyable {
     mutating func changes(_ user: String, from text: String, to newSecret: String) -> Logins
         .Verdict?
     {
-        asker += 1
-        return asks(user, text, asker: asker, newSecret: newSecret) ?? answers()[asker]
+        caller += 1
+        return asks(user, text, caller: caller, newSecret: newSecret) ?? answers()[caller]
     }
 
     /// Makes the next hash; false where there is none to make.
@@ -80,8 +80,8 @@ private struct Office: ~Copyable {
         while hashes() || stores() {}
         var answers: [UInt64: Logins.Verdict] = [:]
         while let answer = logins.nextAnswer() {
-            #expect(answers[answer.asker] == nil, "asker \(answer.asker) was answered twice")
-            answers[answer.asker] = answer.verdict
+            #expect(answers[answer.caller] == nil, "asker \(answer.caller) was answered twice")
+            answers[answer.caller] = answer.verdict
         }
         return answers
     }
@@ -90,9 +90,9 @@ private struct Office: ~Copyable {
     mutating func logsIn(
         _ user: String, _ text: String, from: String = "192.0.2.1", onlyKnown: Bool = false
     ) -> Logins.Verdict? {
-        asker += 1
-        return asks(user, text, from: from, asker: asker, onlyKnown: onlyKnown)
-            ?? answers()[asker]
+        caller += 1
+        return asks(user, text, from: from, caller: caller, onlyKnown: onlyKnown)
+            ?? answers()[caller]
     }
 }
 
@@ -119,9 +119,9 @@ extension Logins.Verdict {
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
         // As after a restart, or when the secret was confirmed too long ago.
         office.nowS += 301
-        for asker in 0..<UInt64(1000) {
+        for caller in 0..<UInt64(1000) {
             #expect(
-                office.asks("alice", "horse", asker: asker, onlyKnown: asker % 2 == 0) == nil)
+                office.asks("alice", "horse", caller: caller, onlyKnown: caller % 2 == 0) == nil)
         }
         let answers = office.answers()
         #expect(answers.count == 1000 && answers.values.allSatisfy(\.isAccepted))
@@ -129,19 +129,19 @@ extension Logins.Verdict {
         // And for five minutes they cost none.
         office.nowS += 299
         for _ in 0..<1000 {
-            #expect(office.asks("alice", "horse", asker: 1)?.isAccepted == true)
+            #expect(office.asks("alice", "horse", caller: 1)?.isAccepted == true)
         }
         #expect(office.hashes == 2)
         office.nowS += 2
-        #expect(office.asks("alice", "horse", asker: 1) == nil)
+        #expect(office.asks("alice", "horse", caller: 1) == nil)
     }
 
     @Test func `a wrong secret in a pool's configuration is one failure each time it begins`() {
         var office = Office()
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
         for round in 0..<9 {
-            for asker in 0..<UInt64(100) {
-                #expect(office.asks("alice", "old", asker: asker) == nil, "round \(round)")
+            for caller in 0..<UInt64(100) {
+                #expect(office.asks("alice", "old", caller: caller) == nil, "round \(round)")
             }
             #expect(office.answers().values.allSatisfy { $0 == .wrongSecret })
         }
@@ -151,14 +151,15 @@ extension Logins.Verdict {
     @Test func `ten users who log in at once all get in, and so do fifty`() {
         for count in [10, 50] as [UInt64] {
             var office = Office()
-            for asker in 0..<count {
-                let from = "192.0.2.\(asker / 10)"
-                #expect(office.asks("user\(asker)", "s\(asker)", from: from, asker: asker) == nil)
+            for caller in 0..<count {
+                let from = "192.0.2.\(caller / 10)"
+                #expect(
+                    office.asks("user\(caller)", "s\(caller)", from: from, caller: caller) == nil)
             }
             #expect(office.answers().values.count(where: \.isCreated) == Int(count))
             office.nowS += 1000
-            for asker in 0..<count {
-                #expect(office.asks("user\(asker)", "s\(asker)", asker: asker) == nil)
+            for caller in 0..<count {
+                #expect(office.asks("user\(caller)", "s\(caller)", caller: caller) == nil)
             }
             #expect(office.answers().values.count(where: \.isAccepted) == Int(count))
         }
@@ -167,8 +168,9 @@ extension Logins.Verdict {
     @Test func `of many guesses sent at once no more are compared than one after the other`() {
         var office = Office()
         #expect(office.logsIn("alice", "horse", from: "192.0.2.7")?.isCreated == true)
-        for asker in 0..<UInt64(60) {
-            #expect(office.asks("alice", "guess \(asker)", from: "10.0.0.1", asker: asker) == nil)
+        for caller in 0..<UInt64(60) {
+            #expect(
+                office.asks("alice", "guess \(caller)", from: "10.0.0.1", caller: caller) == nil)
         }
         let answers = office.answers().values
         #expect(answers.count { $0 == .wrongSecret } == 10)
@@ -217,7 +219,7 @@ extension Logins.Verdict {
             Issue.record("alice was not made")
             return
         }
-        #expect(office.asks("alice", "horse", asker: 1)?.isAccepted == true)
+        #expect(office.asks("alice", "horse", caller: 1)?.isAccepted == true)
         let other = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
         office.logins.adopt(
@@ -232,7 +234,7 @@ extension Logins.Verdict {
             return
         }
         office.nowS += 1000
-        #expect(office.asks("alice", "horse", asker: 1) == nil)
+        #expect(office.asks("alice", "horse", caller: 1) == nil)
         let hashing = office.logins.nextToHash()!
         let other = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
@@ -250,7 +252,7 @@ extension Logins.Verdict {
             return
         }
         office.nowS += 1000
-        #expect(office.asks("bob", "horse", asker: 1) == nil)
+        #expect(office.asks("bob", "horse", caller: 1) == nil)
         let hashing = office.logins.nextToHash()!
         guard case .compare(let password) = hashing.work else {
             Issue.record("nothing to compare")
@@ -290,7 +292,7 @@ extension Logins.Verdict {
     @Test func `a changed secret does not undo what the admin does meanwhile`() {
         var office = Office()
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
-        #expect(office.asks("alice", "horse", asker: 1, newSecret: "zebra") == nil)
+        #expect(office.asks("alice", "horse", caller: 1, newSecret: "zebra") == nil)
         guard let now = office.logins.account(named: name("alice")),
             let disabled = office.logins.account(now, becoming: .inactive)
         else {
@@ -348,17 +350,17 @@ extension Logins.Verdict {
     @Test func `one address that wants a hundred hashes keeps nobody else waiting`() {
         var office = Office()
         var taken: UInt64 = 0
-        for asker in 0..<UInt64(200) {
+        for caller in 0..<UInt64(200) {
             let verdict = office.asks(
-                "q\(asker)", "s", from: "10.0.0.1", asker: asker, onlyKnown: true)
+                "q\(caller)", "s", from: "10.0.0.1", caller: caller, onlyKnown: true)
             if verdict == nil { taken += 1 }
         }
         #expect(taken == 64)
-        #expect(office.asks("alice", "horse", from: "192.0.2.7", asker: 1000) == nil)
+        #expect(office.asks("alice", "horse", from: "192.0.2.7", caller: 1000) == nil)
         #expect((office.hashes(), office.hashes(), office.stores()) == (true, true, true))
         while office.stores() {}
         var verdicts: [UInt64: Logins.Verdict] = [:]
-        while let answer = office.logins.nextAnswer() { verdicts[answer.asker] = answer.verdict }
+        while let answer = office.logins.nextAnswer() { verdicts[answer.caller] = answer.verdict }
         #expect(verdicts[1000]?.isCreated == true, "\(verdicts.keys)")
     }
 
@@ -369,18 +371,18 @@ extension Logins.Verdict {
             #expect(office.logsIn("alice", "horse", from: "192.0.2.7")?.isCreated == true)
             // Her secret has to be hashed again.
             office.nowS += 1000
-            for asker in 0..<UInt64(8) {
-                let from = "10.0.0.\(asker)"
-                #expect(office.asks("new\(asker)", "s", from: from, asker: asker) == nil)
+            for caller in 0..<UInt64(8) {
+                let from = "10.0.0.\(caller)"
+                #expect(office.asks("new\(caller)", "s", from: from, caller: caller) == nil)
             }
-            #expect(office.asks("new", "s", from: "10.0.1.1", asker: 98) == .busy)
-            #expect(office.asks("alice", "horse", from: home, asker: 99) == nil)
+            #expect(office.asks("new", "s", from: "10.0.1.1", caller: 98) == .busy)
+            #expect(office.asks("alice", "horse", from: home, caller: 99) == nil)
             #expect(office.logins.nextAnswer()?.verdict == .busy, "one stranger gave way")
             // At most the hash that has begun and one more come before hers.
             for _ in 0..<3 { #expect(office.hashes() == true) }
             var verdicts: [UInt64: Logins.Verdict] = [:]
             while let answer = office.logins.nextAnswer() {
-                verdicts[answer.asker] = answer.verdict
+                verdicts[answer.caller] = answer.verdict
             }
             #expect(verdicts[99]?.isAccepted == true, "\(verdicts)")
         }
@@ -388,15 +390,15 @@ extension Logins.Verdict {
 
     @Test func `two addresses that take all places give them up to a third`() {
         var office = Office { $0.attemptsMax = 8 }
-        for asker in 0..<UInt64(8) {
-            let from = "10.0.0.\(asker % 2)"
-            #expect(office.asks("new\(asker)", "s", from: from, asker: asker) == nil)
+        for caller in 0..<UInt64(8) {
+            let from = "10.0.0.\(caller % 2)"
+            #expect(office.asks("new\(caller)", "s", from: from, caller: caller) == nil)
         }
-        for asker in 10..<UInt64(12) {
-            #expect(office.asks("u\(asker)", "s", from: "192.0.2.7", asker: asker) == nil)
+        for caller in 10..<UInt64(12) {
+            #expect(office.asks("u\(caller)", "s", from: "192.0.2.7", caller: caller) == nil)
         }
         // Each of the two lost its newest; the third now has nearly as many as they.
-        #expect(office.asks("u12", "s", from: "192.0.2.7", asker: 12) == .busy)
+        #expect(office.asks("u12", "s", from: "192.0.2.7", caller: 12) == .busy)
         let answers = office.answers()
         #expect(Set(answers.filter { $0.value == .busy }.keys) == [6, 7])
         #expect(answers.values.count(where: \.isCreated) == 8)
@@ -415,9 +417,9 @@ extension Logins.Verdict {
         // Its users still log in, others still create accounts, and so does this machine.
         #expect(office.logsIn("u0", "s", from: subscriber(20))?.isAccepted == true)
         #expect(office.logsIn("other", "s", from: "2001:db8:0:1::1")?.isCreated == true)
-        for asker in 0..<UInt64(50) {
+        for caller in 0..<UInt64(50) {
             let verdict = office.asks(
-                "local\(asker)", "s", from: "127.0.0.1", asker: asker, isLocal: true)
+                "local\(caller)", "s", from: "127.0.0.1", caller: caller, isLocal: true)
             #expect(verdict == nil)
         }
         #expect(office.answers().values.count(where: \.isCreated) == 50)
@@ -429,12 +431,12 @@ extension Logins.Verdict {
     @Test func `too many who ask are told to come again, and the rest are answered`() {
         var office = Office {
             $0.attemptsMax = 4
-            $0.askersMax = 10
+            $0.callersMax = 10
         }
         var busy = 0
-        for asker in 0..<UInt64(100) {
-            let from = "10.0.0.\(asker % 8)"
-            if office.asks("u\(asker % 8)", "s", from: from, asker: asker) == .busy { busy += 1 }
+        for caller in 0..<UInt64(100) {
+            let from = "10.0.0.\(caller % 8)"
+            if office.asks("u\(caller % 8)", "s", from: from, caller: caller) == .busy { busy += 1 }
         }
         #expect(busy == 90)
         #expect(office.logins.waitingCount == 10)
@@ -445,8 +447,8 @@ extension Logins.Verdict {
     @Test func `accounts under way count against the bound, and those there still log in`() {
         var office = Office { $0.accountsMax = 2 }
         #expect(office.logsIn("a", "s")?.isCreated == true)
-        #expect(office.asks("b", "s", asker: 1) == nil)
-        #expect(office.asks("c", "s", asker: 2) == .full)
+        #expect(office.asks("b", "s", caller: 1) == nil)
+        #expect(office.asks("c", "s", caller: 2) == .full)
         #expect(office.logsIn("a", "s")?.isAccepted == true)
         #expect(office.answers().isEmpty || office.logins.accountCount == 2)
         #expect(office.logsIn("c", "s") == .full)
@@ -463,7 +465,7 @@ extension Logins.Verdict {
 
     @Test func `an account that another node made first wins over ours`() {
         var office = Office()
-        #expect(office.asks("alice", "horse", asker: 1) == nil)
+        #expect(office.asks("alice", "horse", caller: 1) == nil)
         #expect(office.hashes() == true)
         let password = PasswordHash(
             unmatchable: [UInt8](repeating: 7, count: 32).span.bytes, cost: .standard)
@@ -475,13 +477,13 @@ extension Logins.Verdict {
 
     @Test func `a hash that could not be made is nobody's failure`() {
         var office = Office()
-        #expect(office.asks("alice", "horse", asker: 1) == nil)
+        #expect(office.asks("alice", "horse", caller: 1) == nil)
         #expect(office.hashes(fails: true) == true)
         #expect(office.answers() == [1: .busy])
         #expect(office.logsIn("alice", "horse")?.isCreated == true)
         for _ in 0..<40 {
             office.nowS += 1000
-            #expect(office.asks("alice", "horse", asker: 1) == nil)
+            #expect(office.asks("alice", "horse", caller: 1) == nil)
             #expect(office.hashes(fails: true) == true)
             #expect(office.answers() == [1: .busy])
         }
@@ -489,15 +491,15 @@ extension Logins.Verdict {
 
     @Test func `who went away is not answered, and nothing is hashed for nobody`() {
         var office = Office()
-        for asker in 0..<UInt64(40) {
-            #expect(office.asks("u\(asker / 2)", "s", asker: asker) == nil)
+        for caller in 0..<UInt64(40) {
+            #expect(office.asks("u\(caller / 2)", "s", caller: caller) == nil)
         }
-        for asker in 0..<UInt64(38) { office.logins.forget(asker: asker) }
+        for caller in 0..<UInt64(38) { office.logins.forget(caller: caller) }
         #expect(Set(office.answers().keys) == [38, 39])
         // One had begun.
         #expect(office.hashes == 2)
         #expect(office.logins.accountCount == 1)
-        #expect(office.asks("u0", "other", asker: 1) == nil)
+        #expect(office.asks("u0", "other", caller: 1) == nil)
         #expect(office.answers()[1]?.isCreated == true)
     }
 
@@ -507,9 +509,9 @@ extension Logins.Verdict {
         var random = SplitMix(state: round)
         var office = Office { $0.attemptsMax = 12 }
         var asked: [UInt64: (user: String, secret: String)] = [:]
-        func check(_ asker: UInt64, _ verdict: Logins.Verdict, _ owners: [String: String]) {
-            guard let (user, secret) = asked.removeValue(forKey: asker) else {
-                Issue.record("\(asker) did not ask: \(verdict)")
+        func check(_ caller: UInt64, _ verdict: Logins.Verdict, _ owners: [String: String]) {
+            guard let (user, secret) = asked.removeValue(forKey: caller) else {
+                Issue.record("\(caller) did not ask: \(verdict)")
                 return
             }
             let owner = owners[user]
@@ -521,27 +523,27 @@ extension Logins.Verdict {
                 Issue.record("\(verdict)")
             }
         }
-        for asker in 0..<UInt64(500) {
+        for caller in 0..<UInt64(500) {
             let user = "u\(random.next() % 6)"
             let secret = "s\(random.next() % 3)"
             let from = "10.0.0.\(random.next() % 5)"
-            asked[asker] = (user, secret)
-            if let verdict = office.asks(user, secret, from: from, asker: asker) {
-                check(asker, verdict, office.owners)
+            asked[caller] = (user, secret)
+            if let verdict = office.asks(user, secret, from: from, caller: caller) {
+                check(caller, verdict, office.owners)
             }
             office.takes = random.next() % 8 != 0
             if random.next() % 3 == 0 { _ = office.hashes(fails: random.next() % 16 == 0) }
             if random.next() % 3 == 0 { _ = office.stores() }
             if random.next() % 8 == 0, let gone = asked.keys.min() {
-                office.logins.forget(asker: gone)
+                office.logins.forget(caller: gone)
                 asked[gone] = nil
             }
             if random.next() % 4 == 0 { office.nowS += random.next() % 100 }
             while let answer = office.logins.nextAnswer() {
-                check(answer.asker, answer.verdict, office.owners)
+                check(answer.caller, answer.verdict, office.owners)
             }
         }
-        for (asker, verdict) in office.answers() { check(asker, verdict, office.owners) }
+        for (caller, verdict) in office.answers() { check(caller, verdict, office.owners) }
         #expect(asked.isEmpty, "\(asked.count) were never answered")
         #expect(office.logins.waitingCount == 0)
     }

@@ -2,7 +2,7 @@ import Testing
 
 @testable import Keyspace
 
-/// Every rule for every asker, as a table that a person can check line by line.
+/// Every rule for every caller, as a table that a person can check line by line.
 @Suite struct `Who may see and change a record` {
     private static let alice = Principal(rawValue: 5)
     private static let bob = Principal(rawValue: 6)
@@ -12,20 +12,20 @@ import Testing
         ("alice", alice), ("bob", bob), ("nobody", .anonymous),
     ]
 
-    private static let askers: [String: Asker] = [
+    private static let callers: [String: Caller] = [
         "nobody": .nobody,
-        "redis": Asker(.anonymous, [.ownerless, .writesAsNobody]),
-        "alice": Asker(alice),
-        "alice+topic": Asker(alice, grants: 1),
-        "alice-topic": Asker(alice, grants: 2),
-        "device+topic": Asker(Principal(rawValue: 7), .opensTopics, grants: 1),
-        "device-topic": Asker(Principal(rawValue: 7), .opensTopics, grants: 2),
-        "backend": Asker(Principal(rawValue: 8), .opensTopics),
+        "redis": Caller(.anonymous, [.ownerless, .writesAsNobody]),
+        "alice": Caller(alice),
+        "alice+topic": Caller(alice, grants: 1),
+        "alice-topic": Caller(alice, grants: 2),
+        "device+topic": Caller(Principal(rawValue: 7), .opensTopics, grants: 1),
+        "device-topic": Caller(Principal(rawValue: 7), .opensTopics, grants: 2),
+        "backend": Caller(Principal(rawValue: 8), .opensTopics),
         "admin": .admin,
-        "admin-topic": Asker(.system, .opensTopics, grants: 2),
+        "admin-topic": Caller(.system, .opensTopics, grants: 2),
     ]
 
-    /// Three letters a cell: may the asker see (or change) Alice's record, Bob's, and nobody's.
+    /// Three letters a cell: may the caller see (or change) Alice's record, Bob's, and nobody's.
     private static let reading = """
                     public  authenticated  owner  granted  admin
         nobody       yyy     ...            ...    ...      ...
@@ -56,14 +56,14 @@ import Testing
 
     @Test func `follows from the table's rules and from who asks`() throws {
         var cells = 0
-        func check(_ table: String, _ reach: (_ column: Int, Asker) -> OwnerSet) throws {
+        func check(_ table: String, _ reach: (_ column: Int, Caller) -> OwnerSet) throws {
             for line in table.split(separator: "\n").dropFirst() {
                 let words = line.split(separator: " ").map(String.init)
-                let asker = try #require(Self.askers[words[0]])
+                let caller = try #require(Self.callers[words[0]])
                 for (column, cell) in words.dropFirst().enumerated() {
-                    let reach = reach(column, asker)
+                    let reach = reach(column, caller)
                     let found = Self.owners.map { _, owner in
-                        reach.covers(recordOf: owner, for: asker, isNamed: asker.grants == 1)
+                        reach.covers(recordOf: owner, for: caller, isNamed: caller.grants == 1)
                             ? "y" : "."
                     }
                     #expect(found.joined() == cell, "\(words[0]), column \(column)")
@@ -71,24 +71,26 @@ import Testing
                 }
             }
         }
-        try check(Self.reading) { column, asker in
-            TableRules(read: ReadRule.allCases[column], isReadSet: true).reading(asker)
+        try check(Self.reading) { column, caller in
+            TableRules(read: ReadRule.allCases[column], isReadSet: true).reading(caller)
         }
-        try check(Self.writing) { column, asker in
-            TableRules(write: WriteRule.allCases[column], isReadSet: true).writing(asker)
+        try check(Self.writing) { column, caller in
+            TableRules(write: WriteRule.allCases[column], isReadSet: true).writing(caller)
         }
-        #expect(cells == Self.askers.count * (ReadRule.allCases.count + WriteRule.allCases.count))
+        #expect(cells == Self.callers.count * (ReadRule.allCases.count + WriteRule.allCases.count))
     }
 
     @Test func `records without an owner stay hidden until the admin opens their table`() {
         let rules = TableRules()
-        for asker in [Asker.nobody, Asker(Self.alice), Asker(Self.bob, .opensTopics, grants: 1)] {
-            let (reading, writing) = (rules.reading(asker), rules.writing(asker))
-            #expect(!reading.covers(recordOf: .anonymous, for: asker, isNamed: true))
-            #expect(!writing.covers(recordOf: .anonymous, for: asker, isNamed: true))
-            #expect(reading.covers(recordOf: Self.alice, for: asker, isNamed: true))
+        for caller in [
+            Caller.nobody, Caller(Self.alice), Caller(Self.bob, .opensTopics, grants: 1),
+        ] {
+            let (reading, writing) = (rules.reading(caller), rules.writing(caller))
+            #expect(!reading.covers(recordOf: .anonymous, for: caller, isNamed: true))
+            #expect(!writing.covers(recordOf: .anonymous, for: caller, isNamed: true))
+            #expect(reading.covers(recordOf: Self.alice, for: caller, isNamed: true))
             // A request from this machine itself sees them.
-            let local = asker.adding(.ownerless)
+            let local = caller.adding(.ownerless)
             #expect(rules.reading(local) == OwnerSet.all.subtracting(.hiddenAdmin))
         }
         #expect(rules.reading(.admin) == .all)
@@ -99,14 +101,15 @@ import Testing
     func `only the admin and backends read what the node owns until its table has a read rule`(
         _ owner: Principal
     ) {
-        func sees(_ asker: Asker, _ rules: TableRules = TableRules(), isNamed: Bool = true) -> Bool
+        func sees(_ caller: Caller, _ rules: TableRules = TableRules(), isNamed: Bool = true)
+            -> Bool
         {
-            rules.reading(asker).covers(recordOf: owner, for: asker, isNamed: isNamed)
+            rules.reading(caller).covers(recordOf: owner, for: caller, isNamed: isNamed)
         }
-        let backend = Asker(Self.alice, .backend)
-        let narrowed = Asker(Self.alice, [.backend, .opensTopics], grants: 1)
+        let backend = Caller(Self.alice, .backend)
+        let narrowed = Caller(Self.alice, [.backend, .opensTopics], grants: 1)
         #expect(sees(.admin) && sees(backend) && sees(narrowed))
-        #expect(!sees(.nobody) && !sees(.defaultUser) && !sees(Asker(Self.alice)))
+        #expect(!sees(.nobody) && !sees(.defaultUser) && !sees(Caller(Self.alice)))
         #expect(!sees(narrowed, isNamed: false) && !sees(backend.adding(.readsNothing)))
         #expect(sees(.nobody, TableRules(isReadSet: true)))
         #expect(!sees(backend, TableRules(read: .admin, isReadSet: true)))
@@ -116,12 +119,12 @@ import Testing
     }
 
     @Test func `whoever may change no record of a table may not create one either`() {
-        let device = Asker(Self.alice, .opensTopics, grants: 2)
+        let device = Caller(Self.alice, .opensTopics, grants: 2)
         for rule in WriteRule.allCases {
             let reach = TableRules(write: rule).writing(device)
             #expect(!reach.admits(isNamed: false))
         }
-        #expect(TableRules(write: .granted).writing(Asker(Self.alice)) == .nothing)
+        #expect(TableRules(write: .granted).writing(Caller(Self.alice)) == .nothing)
     }
 
     @Test func `the keyspace refuses a write that the rules do not allow`() throws {

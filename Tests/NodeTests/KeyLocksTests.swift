@@ -25,7 +25,7 @@ import Testing
             guard locks.blocks(lockSet) else { return begin(number, lockSet) }
             waiting.insert(number)
             let one = KeyLocks.Waiting(
-                lockSet: lockSet, transaction: number, asker: 0, ticket: number, message: nil)
+                lockSet: lockSet, transaction: number, caller: 0, ticket: number, message: nil)
             locks.wait(one)
         }
 
@@ -84,7 +84,7 @@ import Testing
                 continue
             }
             let one = KeyLocks.Waiting(
-                lockSet: lockSet, transaction: number, asker: 0, ticket: number, message: nil)
+                lockSet: lockSet, transaction: number, caller: 0, ticket: number, message: nil)
             model.locks.wait(one)
         }
         var ended: UInt64 = 0

@@ -8,7 +8,7 @@ extension Replica {
     /// The header for a copy whose records are read from now on; nil if this node has nothing to
     /// give yet. `sequence` is how far this node has applied the strong log.
     ///
-    /// An asker without a map gets none of the spread tables. It learns the map from the header.
+    /// A caller without a map gets none of the spread tables. It learns the map from the header.
     public func copyHead(for request: CopyRequest? = nil, sequence: UInt64 = 0) -> CopyHead? {
         if isNew { return nil }
         var cursors = members.filter { !$0.value.isLeaving }.mapValues(\.cursor)

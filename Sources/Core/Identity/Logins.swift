@@ -28,7 +28,7 @@ public struct Logins: ~Copyable {
         /// The most pending attempts from one address.
         public var attemptsOfAddressMax = 64
         /// The most clients that may wait for verdicts.
-        public var askersMax = 16_384
+        public var callersMax = 16_384
         /// The most confirmed secrets that are cached.
         public var verifiedMax = 4096
         /// The cost of a new account's hash, and of the dummy hash for an unknown name.
@@ -58,7 +58,7 @@ public struct Logins: ~Copyable {
 
     /// The verdict for one waiting client.
     public struct LoginResult: Equatable, Sendable {
-        public let asker: UInt64
+        public let caller: UInt64
         public let verdict: Verdict
         public let name: UserName
         public let address: IPAddress
@@ -122,7 +122,7 @@ public struct Logins: ~Copyable {
         /// The attempt with the lowest turn runs first.
         var turn: UInt64 = 0
         var stage = Stage.waiting
-        var askers: Set<UInt64> = []
+        var callers: Set<UInt64> = []
 
         var isWaiting: Bool { if case .waiting = stage { true } else { false } }
 
@@ -161,7 +161,7 @@ public struct Logins: ~Copyable {
     private var verified: VerifiedSecrets
     /// The pending attempts, in order of arrival.
     private var attempts: [Attempt] = []
-    private var attemptOfAsker: [UInt64: UInt64] = [:]
+    private var attemptOfCaller: [UInt64: UInt64] = [:]
     private var attemptCount: UInt64 = 0
     /// The turn of the attempt that was hashed last.
     private var turn: UInt64 = 0
@@ -199,7 +199,7 @@ public struct Logins: ~Copyable {
 
     public var accountCount: Int { users.count }
     /// The number of clients that wait for a verdict.
-    public var waitingCount: Int { attemptOfAsker.count }
+    public var waitingCount: Int { attemptOfCaller.count }
 
     /// Loads an account from the store, at start or after a change elsewhere.
     public mutating func adopt(_ account: Account) {
@@ -208,7 +208,7 @@ public struct Logins: ~Copyable {
             for (index, old) in answers.enumerated()
             where old.verdict == .accepted(account.id, account.name) {
                 answers[index] = LoginResult(
-                    asker: old.asker, verdict: .busy, name: old.name, address: old.address)
+                    caller: old.caller, verdict: .busy, name: old.name, address: old.address)
             }
         }
         users.adopt(account)
@@ -254,18 +254,18 @@ public struct Logins: ~Copyable {
 
     /// Starts a login. If it returns nil, `nextAnswer` delivers the verdict later, unless `forget`
     /// is called first.
-    /// - `asker` is the caller's number for the client, which has one login at a time.
+    /// - `caller` is the caller's number for the client, which has one login at a time.
     /// - `onlyKnown` refuses a new name with the same verdict and delay as a wrong secret.
     /// - `isLocal`: the client is on this machine and is not a proxy. It may create any number of
     ///   accounts.
     /// - `newSecret` replaces the account's secret, if `secret` is right.
     /// - `newcomer` asks for a new account, never an existing one.
     public mutating func ask(
-        _ name: UserName, _ secret: consuming Secret, from address: IPAddress, asker: UInt64,
+        _ name: UserName, _ secret: consuming Secret, from address: IPAddress, caller: UInt64,
         onlyKnown: Bool = false, isLocal: Bool = false, newSecret: SharedSecret? = nil,
         newcomer: Newcomer? = nil, nowNs: UInt64
     ) -> Verdict? {
-        invariant(attemptOfAsker[asker] == nil, "an asker logs in twice at once")
+        invariant(attemptOfCaller[caller] == nil, "an asker logs in twice at once")
         let digest = key.code(of: secret)
         attemptCount += 1
         var attempt = Attempt(
@@ -274,17 +274,17 @@ public struct Logins: ~Copyable {
             isLocal: isLocal, rank: rank(of: name, from: address, nowNs: nowNs),
             secret: SharedSecret(secret), digest: digest, newSecret: newSecret, newcomer: newcomer)
         if case .verdict(let verdict) = judge(&attempt, nowNs: nowNs) { return verdict }
-        guard attemptOfAsker.count < settings.askersMax else { return .busy }
+        guard attemptOfCaller.count < settings.callersMax else { return .busy }
         if let index = attempts.firstIndex(where: { $0.isSame(as: attempt) }) {
-            attempts[index].askers.insert(asker)
-            attemptOfAsker[asker] = attempts[index].number
+            attempts[index].callers.insert(caller)
+            attemptOfCaller[caller] = attempts[index].number
             return nil
         }
         let neighbours = attempts.filter { $0.address.subscriber == address.subscriber }
         guard makeRoom(for: attempt, beside: neighbours.count) else { return .busy }
         attempt.turn = max(turn, (neighbours.map(\.turn).max() ?? 0) + 1)
-        attempt.askers = [asker]
-        attemptOfAsker[asker] = attempt.number
+        attempt.callers = [caller]
+        attemptOfCaller[caller] = attempt.number
         attempts.append(attempt)
         if !isHashing { review(nowNs: nowNs) }
         return nil
@@ -328,15 +328,15 @@ public struct Logins: ~Copyable {
     }
 
     /// Cancels a client's login. No answer follows, and its number may be reused at once.
-    public mutating func forget(asker: UInt64) {
-        guard let number = attemptOfAsker.removeValue(forKey: asker) else {
-            answers.removeAll { $0.asker == asker }
+    public mutating func forget(caller: UInt64) {
+        guard let number = attemptOfCaller.removeValue(forKey: caller) else {
+            answers.removeAll { $0.caller == caller }
             return
         }
         guard let index = index(of: number) else { return }
-        attempts[index].askers.remove(asker)
+        attempts[index].callers.remove(caller)
         // A running hash continues, because the next login may use its result.
-        if case .waiting = attempts[index].stage, attempts[index].askers.isEmpty {
+        if case .waiting = attempts[index].stage, attempts[index].callers.isEmpty {
             attempts.remove(at: index)
         }
     }
@@ -384,7 +384,7 @@ public struct Logins: ~Copyable {
     ) {
         hashEnded(number, nowNs: nowNs) { logins, attempt in
             // Without a waiting client, the account would have no owner.
-            guard let password, !attempt.askers.isEmpty else { return .busy }
+            guard let password, !attempt.callers.isEmpty else { return .busy }
             if var account = attempt.confirmed {
                 attempt.confirmed = nil
                 // This write would undo the admin's pending change.
@@ -541,7 +541,7 @@ public struct Logins: ~Copyable {
             attempts[index] = attempt
             if let verdict {
                 settle(index, verdict)
-            } else if attempt.askers.isEmpty {
+            } else if attempt.callers.isEmpty {
                 attempts.remove(at: index)
             }
         }
@@ -552,11 +552,11 @@ public struct Logins: ~Copyable {
     private mutating func settle(_ index: Int, _ verdict: Verdict) {
         let attempt = attempts.remove(at: index)
         var verdict = verdict
-        for asker in attempt.askers {
-            attemptOfAsker[asker] = nil
+        for caller in attempt.callers {
+            attemptOfCaller[caller] = nil
             answers.append(
                 LoginResult(
-                    asker: asker, verdict: verdict, name: attempt.name, address: attempt.address))
+                    caller: caller, verdict: verdict, name: attempt.name, address: attempt.address))
             if case .created(let id, let name) = verdict { verdict = .accepted(id, name) }
         }
     }

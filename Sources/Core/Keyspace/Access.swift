@@ -1,14 +1,14 @@
 /// Decides who may read a record and who may change it.
 ///
 /// This file is the only place that decides access, for every command of every protocol. A table
-/// has a read rule and a write rule. A caller (`Asker`) has a principal, rights, and perhaps a list
+/// has a read rule and a write rule. A caller (`Caller`) has a principal, rights, and perhaps a list
 /// of topics (`Grants`). Together they give an `OwnerSet`: the owners whose records the caller may
 /// access. The set is computed on demand from the current rules. No session, stream or message
 /// stores one.
 
 /// The principal and rights with which a command runs. Created when a credential is checked, and
 /// sent with each command to the key's shard.
-public struct Asker: Hashable, Sendable, BitwiseCopyable {
+public struct Caller: Hashable, Sendable, BitwiseCopyable {
     public struct Rights: OptionSet, Hashable, Sendable, BitwiseCopyable {
         public let rawValue: UInt32
 
@@ -55,17 +55,17 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     }
 
     /// A client that has presented no credential.
-    @inlinable public static var nobody: Asker { Asker(.anonymous) }
-    public static let admin = Asker(.system)
+    @inlinable public static var nobody: Caller { Caller(.anonymous) }
+    public static let admin = Caller(.system)
     /// The node, when it writes an internal record that a user has caused.
-    public static let forUser = Asker(.system, .sparesReserve)
+    public static let forUser = Caller(.system, .sparesReserve)
     /// A Redis client on this machine that has not logged in.
-    public static let defaultUser = Asker(.anonymous, [.ownerless, .writesAsNobody])
+    public static let defaultUser = Caller(.anonymous, [.ownerless, .writesAsNobody])
 
     /// `Principal.postgres` or `Principal.pusher` at work. No rule binds it, and a record that it
     /// puts becomes its own.
-    public static func node(_ part: Principal) -> Asker {
-        Asker(part, [.admin, .ownerless, .backend, .sparesReserve])
+    public static func node(_ part: Principal) -> Caller {
+        Caller(part, [.admin, .ownerless, .backend, .sparesReserve])
     }
 
     @inlinable public var isSignedIn: Bool { principal != .anonymous }
@@ -95,8 +95,8 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     @inlinable public var isPrivileged: Bool { isAdmin || isBackend }
 
     /// A copy of this caller with additional rights.
-    @inlinable public func adding(_ more: Rights) -> Asker {
-        Asker(principal, rights.union(more), grants: grants)
+    @inlinable public func adding(_ more: Rights) -> Caller {
+        Caller(principal, rights.union(more), grants: grants)
     }
 }
 
@@ -167,77 +167,78 @@ public struct TableRules: Hashable, Sendable, BitwiseCopyable {
 
     /// The owners whose records the caller may read.
     @inlinable @inline(__always)
-    public func reading(_ asker: Asker) -> OwnerSet {
-        if read == .open { return OwnerSet.owned.union(unlisted(asker)) }
-        return readingClosed(asker)
+    public func reading(_ caller: Caller) -> OwnerSet {
+        if read == .open { return OwnerSet.owned.union(unlisted(caller)) }
+        return readingClosed(caller)
     }
 
     /// Which of the records that are hidden without an explicit `read` rule the caller may read.
     @inlinable @inline(__always)
-    func unlisted(_ asker: Asker) -> OwnerSet {
-        guard isReadSet || asker.rights.contains(.ownerless) else { return .nothing }
-        return isReadSet || asker.isAdmin ? OwnerSet.ownerless.union(.hiddenAdmin) : .ownerless
+    func unlisted(_ caller: Caller) -> OwnerSet {
+        guard isReadSet || caller.rights.contains(.ownerless) else { return .nothing }
+        return isReadSet || caller.isAdmin ? OwnerSet.ownerless.union(.hiddenAdmin) : .ownerless
     }
 
     /// Whether every record that the caller can read in the table is public. Only such lists are
     /// compressed.
-    public func showsOnlyPublic(to asker: Asker) -> Bool {
-        read == .open && reading(asker) == reading(.nobody) && (isReadSet || !asker.isBackend)
+    public func showsOnlyPublic(to caller: Caller) -> Bool {
+        read == .open && reading(caller) == reading(.nobody) && (isReadSet || !caller.isBackend)
     }
 
     @inlinable
-    func readingClosed(_ asker: Asker) -> OwnerSet {
-        if read == .channels { return readingChannels(asker) }
-        guard asker.isSignedIn, !asker.rights.contains(.readsNothing) else { return .nothing }
+    func readingClosed(_ caller: Caller) -> OwnerSet {
+        if read == .channels { return readingChannels(caller) }
+        guard caller.isSignedIn, !caller.rights.contains(.readsNothing) else { return .nothing }
         let reach: OwnerSet
         switch read {
-        case .open: return OwnerSet.owned.union(unlisted(asker))
-        case .authenticated: reach = OwnerSet.owned.union(unlisted(asker))
-        case .owner: reach = asker.isAdmin ? .all : .own
-        case .granted: reach = asker.isAdmin || asker.opensTopics ? .all : .nothing
-        case .admin, .channels: reach = asker.isAdmin ? .all : .nothing
-        case .folder: reach = asker.folders
+        case .open: return OwnerSet.owned.union(unlisted(caller))
+        case .authenticated: reach = OwnerSet.owned.union(unlisted(caller))
+        case .owner: reach = caller.isAdmin ? .all : .own
+        case .granted: reach = caller.isAdmin || caller.opensTopics ? .all : .nothing
+        case .admin, .channels: reach = caller.isAdmin ? .all : .nothing
+        case .folder: reach = caller.folders
         }
-        return reach.narrowed(by: asker)
+        return reach.narrowed(by: caller)
     }
 
     @inline(never) @usableFromInline
-    func readingChannels(_ asker: Asker) -> OwnerSet {
-        let mayRead = !asker.rights.contains(.readsNothing)
-        let hearsAll = mayRead && (asker.isAdmin || asker.isBackend && channelRule != .admin)
-        if hearsAll, asker.grants == 0 { return .all }
+    func readingChannels(_ caller: Caller) -> OwnerSet {
+        let mayRead = !caller.rights.contains(.readsNothing)
+        let hearsAll = mayRead && (caller.isAdmin || caller.isBackend && channelRule != .admin)
+        if hearsAll, caller.grants == 0 { return .all }
         if channelRule == .open { return [.all, .onlyNamed, .orPublicChannels] }
         if hearsAll { return [.all, .onlyNamed] }
-        let reach = TableRules(read: channelRule ?? .admin, isReadSet: true).reading(asker)
-        if reach == .nothing || asker.opensTopics { return reach }
-        return asker.grants == 0 ? reach.union([.onlyNamed, .orPublicChannels]) : .nothing
+        let reach = TableRules(read: channelRule ?? .admin, isReadSet: true).reading(caller)
+        if reach == .nothing || caller.opensTopics { return reach }
+        return caller.grants == 0 ? reach.union([.onlyNamed, .orPublicChannels]) : .nothing
     }
 
     /// The owners whose records the caller may change. `.nothing` also forbids creating records.
     @inlinable
-    public func writing(_ asker: Asker) -> OwnerSet {
-        guard asker.isSignedIn else {
-            return write == .owner && asker.rights.contains(.writesAsNobody) ? .ownerless : .nothing
+    public func writing(_ caller: Caller) -> OwnerSet {
+        guard caller.isSignedIn else {
+            return write == .owner && caller.rights.contains(.writesAsNobody)
+                ? .ownerless : .nothing
         }
-        if asker.rights.contains(.writesNothing) { return .nothing }
+        if caller.rights.contains(.writesNothing) { return .nothing }
         // The right to read a record does not include the right to change it.
-        let ownerless: OwnerSet = asker.rights.contains(.ownerless) ? .ownerless : .nothing
+        let ownerless: OwnerSet = caller.rights.contains(.ownerless) ? .ownerless : .nothing
         let reach: OwnerSet
         switch write {
-        case .owner: reach = asker.isAdmin ? .all : OwnerSet.own.union(ownerless)
+        case .owner: reach = caller.isAdmin ? .all : OwnerSet.own.union(ownerless)
         case .authenticated: reach = OwnerSet.owned.union(.hiddenAdmin).union(ownerless)
-        case .granted: reach = asker.isAdmin || asker.opensTopics ? .all : .nothing
-        case .admin: reach = asker.isAdmin ? .all : .nothing
-        case .channels: reach = asker.mayUsePrivateChannels ? .all : .nothing
+        case .granted: reach = caller.isAdmin || caller.opensTopics ? .all : .nothing
+        case .admin: reach = caller.isAdmin ? .all : .nothing
+        case .channels: reach = caller.mayUsePrivateChannels ? .all : .nothing
         case .folder:
-            reach = asker.folders.union(
-                asker.rights.contains(.writesFiles) ? [] : [.onlyNamed, .onlyDeletes])
+            reach = caller.folders.union(
+                caller.rights.contains(.writesFiles) ? [] : [.onlyNamed, .onlyDeletes])
         }
-        return reach.narrowed(by: asker)
+        return reach.narrowed(by: caller)
     }
 }
 
-extension Asker {
+extension Caller {
     @inlinable var opensTopics: Bool { grants != 0 && rights.contains(.opensTopics) }
 
     /// Within its topic lists, if it has any.
@@ -273,15 +274,15 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
     @inlinable public static var owned: OwnerSet { OwnerSet(rawValue: 5) }
     @inlinable public static var all: OwnerSet { OwnerSet(rawValue: 23) }
 
-    @inlinable func narrowed(by asker: Asker) -> OwnerSet {
-        self == .nothing || asker.grants == 0 ? self : union(.onlyNamed)
+    @inlinable func narrowed(by caller: Caller) -> OwnerSet {
+        self == .nothing || caller.grants == 0 ? self : union(.onlyNamed)
     }
 
     /// Whether the client may access a record of this owner. `isNamed` says whether the
     /// credential's topics match the key, and is evaluated only if needed.
     @inlinable @inline(__always)
     public func covers(
-        recordOf owner: Principal, for asker: Asker, isNamed: @autoclosure () -> Bool
+        recordOf owner: Principal, for caller: Caller, isNamed: @autoclosure () -> Bool
     ) -> Bool {
         if self == .all { return true }
         let whose: OwnerSet =
@@ -290,12 +291,12 @@ public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
             } else if owner.isHidden {
                 .hiddenAdmin
             } else {
-                owner == asker.principal ? .own : .others
+                owner == caller.principal ? .own : .others
             }
         if contains(whose) { return admits(isNamed: isNamed()) }
         // This has no bit of its own, because nodes of different versions compare their sets.
-        return asker.isBackend && owner.isPartOfNode && contains(.others)
-            && !asker.rights.contains(.readsNothing) && (asker.grants == 0 || isNamed())
+        return caller.isBackend && owner.isPartOfNode && contains(.others)
+            && !caller.rights.contains(.readsNothing) && (caller.grants == 0 || isNamed())
     }
 
     /// Whether the client may learn if a record exists. `isNamed`: whether the credential names the

@@ -147,7 +147,8 @@ public struct Command {
         self.kind = kind
         self.key = key
         self.principal = principal
-        self.reach = reach ?? TableRules().writing(Asker(principal, [.ownerless, .writesAsNobody]))
+        self.reach =
+            reach ?? TableRules().writing(Caller(principal, [.ownerless, .writesAsNobody]))
         self.value = value
         self.expiry = expiry
         self.condition = condition

@@ -133,7 +133,7 @@ public struct Keyspace: ~Copyable {
     /// While this is set, a write to one of the node's own tables leaves half of their reserve.
     public var sparesReserve = false
     /// The client whose request runs, for the quota and the memory limit.
-    public var writer = Asker.nobody
+    public var writer = Caller.nobody
     /// Memory elsewhere in the node that counts against this keyspace's limit.
     public var outsideBytes = 0
     /// The entries from which the listings are built after loading.

@@ -52,7 +52,7 @@ import Safety
     }
 
     /// Whether an owner may grow by `more`. An owner who is over a limit may still shrink.
-    public func allows(_ more: Amount, for owner: Principal, by writer: Asker = .nobody) -> Bool {
+    public func allows(_ more: Amount, for owner: Principal, by writer: Caller = .nobody) -> Bool {
         // An application's token can make an admin of a named user.
         if writer.isAdmin || writer.isBackend, writer.principal == owner { return true }
         guard let used = used(by: owner) else { return true }

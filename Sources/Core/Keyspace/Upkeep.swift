@@ -116,8 +116,8 @@ extension Keyspace {
     public var freeBytes: Int { mutating get { max(0, liveBytesMax - arena.live) } }
 
     /// The part of `freeBytes` that a user must leave to backends and the admin.
-    public mutating func bytesKept(from asker: Asker) -> Int {
-        let isUser = asker.isSignedIn && !asker.isPrivileged
+    public mutating func bytesKept(from caller: Caller) -> Int {
+        let isUser = caller.isSignedIn && !caller.isPrivileged
         return isUser && settings.eviction == .none ? settings.memoryBytesMax / 32 : 0
     }
 

@@ -168,7 +168,7 @@ extension Keyspace {
         }
         if let live,
             !command.reach.covers(
-                recordOf: live.owner, for: Asker(command.principal), isNamed: true)
+                recordOf: live.owner, for: Caller(command.principal), isNamed: true)
         {
             return Reply(.notOwner, live)
         }

@@ -127,7 +127,7 @@ public enum LoginForm: UInt8 {
     /// The keys of the logins' records to delete after each record is stored.
     public var needless: [UInt64: [Identifier]] = [:]
     var lastStep: UInt64 = 1 << 62
-    var ready: [(asker: UInt64, answer: LoginAnswer)] = []
+    var ready: [(caller: UInt64, answer: LoginAnswer)] = []
     /// The route of each pending login that did not come through `/auth`.
     private var forms: [UInt64: LoginForm] = [:]
     @usableFromInline var failures = FailedLogins()
@@ -175,13 +175,13 @@ public enum LoginForm: UInt8 {
     /// Handles one login. If the result is nil, `nextAnswer` returns the answer later, unless
     /// `forget` is called first.
     ///
-    /// `asker` is the caller's number for the client, who has one login at a time. With `onlyKnown`
+    /// `caller` is the caller's number for the client, who has one login at a time. With `onlyKnown`
     /// an unknown name is refused; otherwise the login creates the account. With `isLocal` the
     /// client is on this machine and may create any number of accounts. If the name is empty, the
     /// e-mail address identifies the account.
     public mutating func login(
         name: RawSpan, secret: RawSpan, from address: IPAddress,
-        asker: UInt64, onlyKnown: Bool = false, isLocal: Bool = false,
+        caller: UInt64, onlyKnown: Bool = false, isLocal: Bool = false,
         newSecret: RawSpan? = nil, email: EMailAddress? = nil,
         form: LoginForm = .token, nowMs: UInt64, monotonicNs: UInt64
     ) -> LoginAnswer? {
@@ -195,13 +195,13 @@ public enum LoginForm: UInt8 {
             changed = SharedSecret(given)
         }
         let verdict = logins.ask(
-            name, secret, from: address, asker: asker, onlyKnown: onlyKnown, isLocal: isLocal,
+            name, secret, from: address, caller: caller, onlyKnown: onlyKnown, isLocal: isLocal,
             newSecret: changed,
             newcomer: form == .signup ? email.map { Logins.Newcomer(email: $0) } : nil,
             nowNs: monotonicNs)
         startHash(nowMs: nowMs, nowNs: monotonicNs)
         guard let verdict else {
-            if form != .token { forms[asker] = form }
+            if form != .token { forms[caller] = form }
             return nil
         }
         record(verdict, of: name, from: address, nowMs: monotonicNs / 1_000_000)
@@ -214,23 +214,23 @@ public enum LoginForm: UInt8 {
     /// The next answer that is ready, or nil. Call this after each wake-up until it returns nil.
     public mutating func nextAnswer(
         nowMs: UInt64, monotonicNs: UInt64
-    ) -> (asker: UInt64, answer: LoginAnswer)? {
+    ) -> (caller: UInt64, answer: LoginAnswer)? {
         if !inbox.isEmpty { collectHash(nowMs: nowMs, nowNs: monotonicNs) }
         while let answer = ready.popLast() {
-            if answer.asker != LoginAnswer.nobody { return answer }
+            if answer.caller != LoginAnswer.nobody { return answer }
         }
         while let answer = logins.nextAnswer() {
             record(
                 answer.verdict, of: answer.name, from: answer.address,
                 nowMs: monotonicNs / 1_000_000)
             guard case .changed(let id, let name) = answer.verdict else {
-                let form = forms.removeValue(forKey: answer.asker) ?? .token
-                return (answer.asker, self.answer(answer.verdict, form, nowMs: nowMs))
+                let form = forms.removeValue(forKey: answer.caller) ?? .token
+                return (answer.caller, self.answer(answer.verdict, form, nowMs: nowMs))
             }
             // Tokens that were obtained with the old secret must stop working too.
-            end(nil, of: id, nowMs: nowMs, then: .loggedOut, asker: answer.asker)
+            end(nil, of: id, nowMs: nowMs, then: .loggedOut, caller: answer.caller)
             steps[lastStep] = .answer(
-                .changed(token: token(for: id, name, nowMs: nowMs)), asker: answer.asker)
+                .changed(token: token(for: id, name, nowMs: nowMs)), caller: answer.caller)
         }
         return nil
     }
@@ -269,17 +269,17 @@ public enum LoginForm: UInt8 {
     }
 
     /// Cancels the request of a client that has disconnected. Its number may be reused at once.
-    public mutating func forget(asker: UInt64) {
-        logins.forget(asker: asker)
-        forms[asker] = nil
-        ready.removeAll { $0.asker == asker }
+    public mutating func forget(caller: UInt64) {
+        logins.forget(caller: caller)
+        forms[caller] = nil
+        ready.removeAll { $0.caller == caller }
         for (serial, step) in steps {
             // Work that has begun is finished, but its answer is dropped.
             switch step {
-            case .adopt(let account, asker):
-                steps[serial] = .adopt(account, asker: LoginAnswer.nobody)
-            case .answer(let answer, asker):
-                steps[serial] = .answer(answer, asker: LoginAnswer.nobody)
+            case .adopt(let account, caller):
+                steps[serial] = .adopt(account, caller: LoginAnswer.nobody)
+            case .answer(let answer, caller):
+                steps[serial] = .answer(answer, caller: LoginAnswer.nobody)
             case .adopt, .answer: break
             }
         }

@@ -52,9 +52,9 @@ public struct LogOut: BitwiseCopyable {
 /// What `AccountService` does after a record is stored.
 enum AccountStep {
     /// Applies the changed account. Its logins are revoked, unless it was made active.
-    case adopt(Account, asker: UInt64)
+    case adopt(Account, caller: UInt64)
     /// Sends the answer that waited for the record.
-    case answer(LoginAnswer, asker: UInt64)
+    case answer(LoginAnswer, caller: UInt64)
 }
 
 /// Administers accounts and ends logins. Each change is stored before it is acknowledged.
@@ -63,7 +63,7 @@ extension AccountService {
     public static let usersPerPageMax = 1000
 
     /// nil: `nextAnswer` will have the answer.
-    public mutating func carryOut(_ order: AccountOrder, asker: UInt64, nowMs: UInt64)
+    public mutating func carryOut(_ order: AccountOrder, caller: UInt64, nowMs: UInt64)
         -> LoginAnswer?
     {
         switch order {
@@ -72,16 +72,16 @@ extension AccountService {
             // All logins may have ended while this logout was in flight. Revoking them again would
             // date the user's next token a second further into the future.
             if let end = settings.shared.ends.endOfAll(of: asked.user, since: asked.endsSeen) {
-                store(end, nowS: nowS, then: .loggedOut, asker: asker)
+                store(end, nowS: nowS, then: .loggedOut, caller: caller)
             } else if asked.everywhere {
-                end(nil, of: asked.user, nowMs: nowMs, then: .loggedOut, asker: asker)
+                end(nil, of: asked.user, nowMs: nowMs, then: .loggedOut, caller: caller)
             } else {
                 // The token may have expired on its way here, and the login's refresh token lives longer.
                 let lifetimeS = max(asked.expiresAtS, nowS) - nowS
                 end(
                     asked.login, of: asked.user, nowMs: nowMs,
                     lifetimeS: max(lifetimeS, Self.refreshLifetimeS),
-                    then: .loggedOut, asker: asker)
+                    then: .loggedOut, caller: caller)
             }
             return nil
         case .renew(let claims):
@@ -96,11 +96,11 @@ extension AccountService {
             case .reused:
                 end(
                     claims.login, of: claims.subject, nowMs: nowMs,
-                    lifetimeS: max(tokenLifetimeS, lifetimeS), then: .notRenewed, asker: asker)
+                    lifetimeS: max(tokenLifetimeS, lifetimeS), then: .notRenewed, caller: caller)
             case .renewed(let end, let next):
                 let tokens = tokens(
                     for: claims.subject, claims.name, login: claims.login, next: next, nowMs: nowMs)
-                store(end, nowS: nowS, then: .opened(tokens), asker: asker)
+                store(end, nowS: nowS, then: .opened(tokens), caller: caller)
             }
             return nil
         case .admitLocalAdmin:
@@ -114,7 +114,7 @@ extension AccountService {
             }
             guard let changed = logins.account(account, becoming: state) else { return .busy }
             if changed == account { return .user(account) }
-            store(changed, then: .adopt(changed, asker: asker))
+            store(changed, then: .adopt(changed, caller: caller))
             return nil
         }
     }
@@ -130,19 +130,19 @@ extension AccountService {
     public mutating func end(
         _ login: Identifier?, of user: Identifier, nowMs: UInt64,
         lifetimeS: UInt64 = Token.lifetimeMaxS, isBan: Bool = false, then answer: LoginAnswer,
-        asker: UInt64
+        caller: UInt64
     ) {
         let nowS = nowMs / 1000
         let end = settings.shared.ends.read {
             $0.end(login: login, of: user, nowS: nowS, lifetimeS: lifetimeS)
         }
-        store(end, nowS: nowS, isBan: isBan, then: answer, asker: asker)
+        store(end, nowS: nowS, isBan: isBan, then: answer, caller: caller)
     }
 
     /// Applies `end` at once, and stores it.
     private mutating func store(
         _ end: EndedLogins.End, nowS: UInt64, isBan: Bool = false, then answer: LoginAnswer,
-        asker: UInt64
+        caller: UInt64
     ) {
         let keptS =
             switch end {
@@ -155,7 +155,7 @@ extension AccountService {
         append(
             ReservedTable.logins, Array(end.identifier.text.utf8), end.encoded,
             ttlMs: Int64(keptS) * 1000, usesReserve: isBan,
-            then: .answer(answer, asker: asker))
+            then: .answer(answer, caller: caller))
         needless[lastStep] = replaced
     }
 
@@ -176,21 +176,21 @@ extension AccountService {
     mutating func stepEnded(_ serial: UInt64, isStored: Bool, nowMs: UInt64) -> Bool {
         guard let step = steps.removeValue(forKey: serial) else { return false }
         switch step {
-        case .adopt(let account, let asker):
+        case .adopt(let account, let caller):
             logins.changeEnded(account.name)
             guard isStored else {
-                ready.append((asker, .busy))
+                ready.append((caller, .busy))
                 break
             }
             adopt(account)
             if account.state == .active {
-                ready.append((asker, .user(account)))
+                ready.append((caller, .user(account)))
             } else {
                 end(
                     nil, of: account.id, nowMs: nowMs, isBan: true, then: .user(account),
-                    asker: asker)
+                    caller: caller)
             }
-        case .answer(let answer, let asker): ready.append((asker, isStored ? answer : .busy))
+        case .answer(let answer, let caller): ready.append((caller, isStored ? answer : .busy))
         }
         return true
     }

@@ -4,15 +4,15 @@ public import Keyspace
 /// The identity of a stream or a WebSocket, and when it expires.
 public struct Credential: BitwiseCopyable, Sendable {
     /// Not public, so that nobody uses its rights without the time.
-    @usableFromInline var asker: Asker
+    @usableFromInline var caller: Caller
     /// In milliseconds since 1970.
     public var endsAtMs: Int64
     /// The lower half of the login's identifier, which is random.
     public var login: UInt64
 
     @inlinable
-    public init(asker: Asker = .nobody, endsAtMs: Int64 = .max, login: UInt64 = 0) {
-        self.asker = asker
+    public init(caller: Caller = .nobody, endsAtMs: Int64 = .max, login: UInt64 = 0) {
+        self.caller = caller
         self.endsAtMs = endsAtMs
         self.login = login
     }
@@ -21,26 +21,29 @@ public struct Credential: BitwiseCopyable, Sendable {
     public static let noticeMs: Int64 = 30_000
 
     /// The current identity; `.nobody` once the token has expired.
-    @inlinable public func asker(atMs nowMs: Int64) -> Asker { nowMs < endsAtMs ? asker : .nobody }
+    @inlinable public func caller(atMs nowMs: Int64) -> Caller {
+        nowMs < endsAtMs ? caller : .nobody
+    }
 
     /// Who has signed in, even if the token has expired since. It gives no rights.
-    @inlinable public var principal: Principal { asker.principal }
-    @inlinable public var hasSignedIn: Bool { asker.isSignedIn }
+    @inlinable public var principal: Principal { caller.principal }
+    @inlinable public var hasSignedIn: Bool { caller.isSignedIn }
 
     /// Gives a local client access to records without an owner.
-    public mutating func addLocalRights() { asker = asker.adding(.ownerless) }
+    public mutating func addLocalRights() { caller = caller.adding(.ownerless) }
 
     /// Takes a new token. Local rights stay: they were checked when the connection opened.
     public mutating func renew(with next: Credential) {
-        let isLocal = asker.rights.contains(.ownerless) && !asker.isAdmin
+        let isLocal = caller.rights.contains(.ownerless) && !caller.isAdmin
         self = next
         if isLocal { addLocalRights() }
     }
 
     public func isEnded(by ends: EarlyEnds, _ owners: OwnerNumbers) -> Bool {
-        asker.isSignedIn
+        caller.isSignedIn
             && ends.revoke(
-                login: login, of: owners.identifier(of: asker.principal.rawValue),
-                opensTopics: asker.rights.contains(.opensTopics), isPrivileged: asker.isPrivileged)
+                login: login, of: owners.identifier(of: caller.principal.rawValue),
+                opensTopics: caller.rights.contains(.opensTopics), isPrivileged: caller.isPrivileged
+            )
     }
 }

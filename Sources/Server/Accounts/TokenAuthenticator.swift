@@ -5,7 +5,7 @@ public import Keyspace
 import Machine
 
 /// The identity behind a request.
-public enum Caller: Equatable {
+public enum Authentication: Equatable {
     /// The request has no credential.
     case nobody
     /// The keyspace compares the principal's `owner`. Its `scopes` show whether this is an admin.
@@ -15,9 +15,9 @@ public enum Caller: Equatable {
 
     /// The same identity in the form that the rules of tables use.
     @inlinable
-    public var asker: Asker {
+    public var caller: Caller {
         guard case .user(let principal) = self else { return .nobody }
-        var rights: Asker.Rights = []
+        var rights: Caller.Rights = []
         if !principal.scopes.contains(.read) { rights.insert(.readsNothing) }
         if !principal.scopes.contains(.write) { rights.insert(.writesNothing) }
         // An API key of the admin without the admin scope has no admin rights.
@@ -28,7 +28,7 @@ public enum Caller: Equatable {
         }
         if principal.scopes.contains(.backend) { rights.insert(.backend) }
         if principal.opensTopics { rights.insert(.opensTopics) }
-        return Asker(
+        return Caller(
             RecordOwner(rawValue: principal.owner), rights, grants: principal.topics)
     }
 }
@@ -132,21 +132,23 @@ public struct TokenAuthenticator: ~Copyable {
     }
 
     /// Takes the values of the two headers; nil where the request has none.
-    public mutating func caller(
+    public mutating func authenticate(
         authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64, owners: OwnerNumbers
-    ) -> Caller {
-        if let apiKey { return caller(token: apiKey, nowS: nowS, owners: owners) }
+    ) -> Authentication {
+        if let apiKey { return authenticate(token: apiKey, nowS: nowS, owners: owners) }
         guard let authorization else { return .nobody }
         switch AuthorizationHeader.parse(authorization) {
         case .none: return .nobody
         case .other: return .invalid
         case .bearer(let place):
-            return caller(token: authorization.extracting(place), nowS: nowS, owners: owners)
+            return authenticate(token: authorization.extracting(place), nowS: nowS, owners: owners)
         }
     }
 
     /// Takes the token alone, as in `?access_token=`.
-    public mutating func caller(token: RawSpan, nowS: Int64, owners: OwnerNumbers) -> Caller {
+    public mutating func authenticate(token: RawSpan, nowS: Int64, owners: OwnerNumbers)
+        -> Authentication
+    {
         if shared.ends.changes != endsSeen { forgetEnded() }
         let nowS = UInt64(clamping: nowS)
         if token.byteCount <= cache.tokenBytesMax {
@@ -260,7 +262,7 @@ public struct TokenAuthenticator: ~Copyable {
     @inline(never)
     private mutating func verified(
         _ token: RawSpan, nowS: UInt64, owners: OwnerNumbers
-    ) -> Caller {
+    ) -> Authentication {
         let baseline = cache.baseline
         if let digest = APIKey.digest(of: token) {
             return verifiedKey(token, digest, baseline, nowS: nowS, owners: owners)
@@ -286,7 +288,7 @@ public struct TokenAuthenticator: ~Copyable {
     private mutating func verifiedKey(
         _ token: RawSpan, _ digest: Digest, _ baseline: TokenCache.Baseline, nowS: UInt64,
         owners: OwnerNumbers
-    ) -> Caller {
+    ) -> Authentication {
         guard let found = shared.keys.find(digest, nowMs: nowS * 1000),
             found.key.user != .admin || admitsAdmin(with: found.key.id)
         else { return .invalid }
@@ -323,7 +325,7 @@ public struct TokenAuthenticator: ~Copyable {
     /// identifies an account of this node, whatever its `sub` says.
     private mutating func verifiedForApplication(
         _ token: RawSpan, nowS: UInt64, owners: OwnerNumbers
-    ) -> Caller {
+    ) -> Authentication {
         let baseline = longTokens.baseline
         let shortBaseline = cache.baseline
         takeNewKeys()

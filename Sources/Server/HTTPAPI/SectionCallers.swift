@@ -5,9 +5,9 @@ public import Wire
 /// Caches the identity for each header section in `HTTPHeadMemo`. Identical sections contain the
 /// same token, so a plain read of a non-public table can skip the token check.
 public struct SectionCallers: ~Copyable {
-    @usableFromInline struct Caller: BitwiseCopyable {
+    @usableFromInline struct Entry: BitwiseCopyable {
         @usableFromInline var section = HTTPHeadMemo.Section.none
-        @usableFromInline var asker = Asker.nobody
+        @usableFromInline var caller = Caller.nobody
         @usableFromInline var endsAtMs: Int64 = 0
         /// The number of revocations at the time when the token was checked.
         @usableFromInline var ends = 0
@@ -18,34 +18,34 @@ public struct SectionCallers: ~Copyable {
     /// An entry expires after this time, so that the general path updates a key's `last_used_at`.
     @inlinable public static var keptMs: Int64 { 10_000 }
 
-    @usableFromInline let callers: ImmortalArray<Caller>
+    @usableFromInline let callers: ImmortalArray<Entry>
 
     /// Each shard makes one, and keeps it until the process ends.
     public init() {
-        callers = ImmortalArray(count: HTTPHeadMemo.Section.count) { _ in Caller() }
+        callers = ImmortalArray(count: HTTPHeadMemo.Section.count) { _ in Entry() }
     }
 
     public mutating func remember(
-        _ section: HTTPHeadMemo.Section, _ asker: Asker, endsAtMs: Int64, ends: Int,
+        _ section: HTTPHeadMemo.Section, _ caller: Caller, endsAtMs: Int64, ends: Int,
         hasLocalHead: Bool
     ) {
-        callers[section.entry] = Caller(
-            section: section, asker: asker, endsAtMs: endsAtMs, ends: ends,
+        callers[section.entry] = Entry(
+            section: section, caller: caller, endsAtMs: endsAtMs, ends: ends,
             hasLocalHead: hasLocalHead)
     }
 
     /// nil: the section has no cached identity, its token has expired, or its login may have been
     /// revoked.
     @inlinable @inline(__always)
-    public func asker(_ section: HTTPHeadMemo.Section, nowMs: Int64, ends: Int) -> Asker? {
-        let caller = callers[section.entry]
-        guard caller.section == section, nowMs < caller.endsAtMs,
-            caller.ends == ends
+    public func caller(_ section: HTTPHeadMemo.Section, nowMs: Int64, ends: Int) -> Caller? {
+        let known = callers[section.entry]
+        guard known.section == section, nowMs < known.endsAtMs,
+            known.ends == ends
         else { return nil }
-        return caller.asker
+        return known.caller
     }
 
-    /// Valid only for a section that has an `asker`.
+    /// Valid only for a section that has a `caller`.
     @inlinable
     public func hasLocalHead(_ section: HTTPHeadMemo.Section) -> Bool {
         callers[section.entry].hasLocalHead

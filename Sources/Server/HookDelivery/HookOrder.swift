@@ -33,14 +33,14 @@ public struct HookOrder: Sendable {
     public var verb: Verb
     /// The hook's id; for a list, what all ids begin with.
     let id: [UInt8]
-    let asker: Asker
+    let caller: Caller
     /// It came to `/admin/hooks`.
     let isOfAll: Bool
 
-    public init(verb: Verb, id: [UInt8], asker: Asker, isOfAll: Bool) {
+    public init(verb: Verb, id: [UInt8], caller: Caller, isOfAll: Bool) {
         self.verb = verb
         self.id = id
-        self.asker = asker
+        self.caller = caller
         self.isOfAll = isOfAll
     }
 
@@ -90,7 +90,7 @@ public struct HookOrder: Sendable {
                 isFull(&store)
                 ? .outOfMemory
                 : store.write(
-                    name, Array(offset.text.utf8) + log.text, of: asker.principal,
+                    name, Array(offset.text.utf8) + log.text, of: caller.principal,
                     expiry: .at(store.wallMs + old.hook.waitMs + Self.seenLifeMs))
             service.adopt(name.key, &store)
             return Self.refusal(status) ?? (.noContent, .json([]))
@@ -110,7 +110,7 @@ public struct HookOrder: Sendable {
                 "A hook of another kind, or with other topics, has this name: choose another"
             )
         }
-        if old == nil, !asker.mayAdminister {
+        if old == nil, !caller.mayAdminister {
             var after: [UInt8] = []
             let own = HookRecord.hook(id: Array(id.prefix(Identifier.textCount + 1))).key
             let count = (store.hookKeys(own, after: &after, count: Hook.ofPrincipalMax) ?? []).count
@@ -118,14 +118,14 @@ public struct HookOrder: Sendable {
                 guard case .hook(let id) = HookRecord($0) else { return false }
                 return service.living(store.hook(id), &store) != nil
             }
-            let hasRoom = count < Hook.ofPrincipalMax || asker.isBackend
+            let hasRoom = count < Hook.ofPrincipalMax || caller.isBackend
             guard hasRoom, !isFull(&store) else {
                 return Self.error(
                     .tooManyRequests,
                     hasRoom ? "The node has too many hooks" : "You have 32 hooks: delete one")
             }
         }
-        if !asker.mayAdminister, hook.topics.count > old?.topics.count ?? 0,
+        if !caller.mayAdminister, hook.topics.count > old?.topics.count ?? 0,
             service.indexBytes > store.replyMemory.client.bytesMax / 4
         {
             return Self.error(.tooManyRequests, "The node has too many hooks for --client-memory")
@@ -133,7 +133,7 @@ public struct HookOrder: Sendable {
         var hook = hook
         hook.begin(atMs: store.wallMs, replacing: old)
         let status = store.write(
-            .hook(id: id), hook.encoded, of: asker.principal,
+            .hook(id: id), hook.encoded, of: caller.principal,
             expiry: hook.isPush ? .at(hook.putMs + Hook.pushLifeMs) : .never)
         if let refusal = Self.refusal(status) { return refusal }
         service.adopt(HookRecord.hook(id: id).key, &store)
@@ -145,9 +145,9 @@ public struct HookOrder: Sendable {
         return (old == nil ? .created : .ok, ReplyBody(json: text))
     }
 
-    /// Deletes the asker's oldest `seen` if there are too many. The sender has long heard of it.
+    /// Deletes the caller's oldest `seen` if there are too many. The sender has long heard of it.
     private func makeRoomForSeen(_ store: inout Store) {
-        guard !asker.hasNoUserLimits else { return }
+        guard !caller.hasNoUserLimits else { return }
         var after: [UInt8] = []
         let own = HookRecord.seen(id: Array(id.prefix(Identifier.textCount + 1)), digest: []).key
         let keys = store.hookKeys(own.dropLast(), after: &after, count: Self.seenOfPrincipalMax)
@@ -159,29 +159,31 @@ public struct HookOrder: Sendable {
     }
 
     private func isFull(_ store: inout Store) -> Bool {
-        !asker.mayAdminister && store.keyspace.count(of: ReservedTable.hooks) >= Self.recordsMax
+        !caller.mayAdminister && store.keyspace.count(of: ReservedTable.hooks) >= Self.recordsMax
     }
 
-    /// Why the asker could not make this hook. The rule is that of `subscribe`.
+    /// Why the caller could not make this hook. The rule is that of `subscribe`.
     private func refusal(of hook: Hook, _ store: inout Store) -> StaticString? {
-        guard hook.isPush || asker.mayAdminister else { return "Only the admin may make a webhook" }
+        guard hook.isPush || caller.mayAdminister else {
+            return "Only the admin may make a webhook"
+        }
         for topic in hook.topics + [hook.unless].compactMap(\.self) {
             let why: StaticString? = topic.withParts(asTopic: true) { name, key in
                 let table = store.table(name, adding: false)
                 let rules = table.map { store.rules(of: $0) } ?? store.registry.inherited
-                let lists = store.topicLists(of: asker) ?? []
+                let lists = store.topicLists(of: caller) ?? []
                 let isNamed = unsafe lists.withUnsafeBytes {
                     topic.isPrefix
                         ? unsafe Grants.touch($0.bytes, .read, table: name, prefix: key)
                         : unsafe Grants.name($0.bytes, .read, table: name, key: key)
                 }
-                let access = table.map { store.reading($0, asker) }
+                let access = table.map { store.reading($0, caller) }
                 let isAdmitted =
                     access.map {
                         unsafe topic.isPrefix ? $0.admits(prefix: key) : $0.admits(key)
                     }
-                    ?? rules.reading(asker).admits(isNamed: isNamed)
-                return isAdmitted ? nil : Store.mayNotRead(rules, asker)
+                    ?? rules.reading(caller).admits(isNamed: isNamed)
+                return isAdmitted ? nil : Store.mayNotRead(rules, caller)
             }
             if let why { return why }
         }
@@ -190,8 +192,8 @@ public struct HookOrder: Sendable {
 
     /// A narrowed credential sees only the hooks that it could make.
     private func isShown(_ hook: Hook, _ store: inout Store) -> Bool {
-        let isNarrowed = asker.grants != 0 || asker.rights.contains(.readsNothing) || !hook.isPush
-        return asker.mayAdminister || !isNarrowed || refusal(of: hook, &store) == nil
+        let isNarrowed = caller.grants != 0 || caller.rights.contains(.readsNothing) || !hook.isPush
+        return caller.mayAdminister || !isNarrowed || refusal(of: hook, &store) == nil
     }
 
     private func list(
@@ -229,7 +231,7 @@ public struct HookOrder: Sendable {
         }
         let hook = stored.hook
         let status = service.status(of: stored, &store)
-        let owner = service.asker(of: hook, &store).map {
+        let owner = service.caller(of: hook, &store).map {
             Array(store.owners.name(of: $0.principal.rawValue))
         }
         // The path of an endpoint is the browser's secret.

@@ -23,7 +23,7 @@ public struct HookReading: Sendable {
 
     public let number: UInt64
     public let hook: Hook
-    public let asker: Asker
+    public let caller: Caller
     public let subject: Subject
     let event: HookEvent
     let isRestored: Bool
@@ -36,7 +36,7 @@ public struct HookReading: Sendable {
         guard let key, let record = store.keyspace.get(key, at: store.wallMs) else {
             return readEnd(key.flatMap { store.keyspace.lastVersion(of: $0) })
         }
-        guard store.shows(record, to: asker) else { return .outcome(.dropped(.all)) }
+        guard store.shows(record, to: caller) else { return .outcome(.dropped(.all)) }
         if record.kind != .log || hook.isForPusher { return readValue(record, &store) }
         guard let entries = event.entries else {
             // The log's own note follows.

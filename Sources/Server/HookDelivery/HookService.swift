@@ -290,7 +290,7 @@ public final class HookService {
         let hasKey = maker.apiKey.map { credentials.keys.isInForce($0, atMs: UInt64(store.wallMs)) }
         let era = credentials.ends.era(
             of: maker.user, session: maker.session ?? maker.user,
-            isPrivileged: Asker(.anonymous, Asker.Rights(rawValue: maker.rights)).isPrivileged,
+            isPrivileged: Caller(.anonymous, Caller.Rights(rawValue: maker.rights)).isPrivileged,
             nowS: UInt64(store.wallMs / 1000))
         if hasKey != false, !stored.hook.isPush || !maker.era.hasEnded(by: era) { return stored }
         delete(stored.id, &store)
@@ -298,7 +298,7 @@ public final class HookService {
     }
 
     /// nil: the node has no room for another user or topic list.
-    func asker(of hook: Hook, _ store: inout Store) -> Asker? {
+    func caller(of hook: Hook, _ store: inout Store) -> Caller? {
         let maker = hook.maker
         let nowS = UInt64(store.wallMs / 1000)
         // The list is needed until the key's shard has read the record.
@@ -309,7 +309,7 @@ public final class HookService {
         guard let owner = owner(maker.user, &store), let grants = grants ?? .some(0) else {
             return nil
         }
-        return Asker(owner, Asker.Rights(rawValue: maker.rights), grants: grants)
+        return Caller(owner, Caller.Rights(rawValue: maker.rights), grants: grants)
     }
 
     private func owner(_ user: Identifier, _ store: inout Store) -> RecordOwner? {
@@ -399,10 +399,10 @@ public final class HookService {
             return false
         }
         // Records that the maker may not read must not show in `owed`, nor displace others.
-        guard hook.isPush, let asker = asker(of: hook, &store) else { return true }
+        guard hook.isPush, let caller = caller(of: hook, &store) else { return true }
         return store.with(note.subject) { store, table, key in
             guard let table else { return false }
-            return store.reading(table, asker).covers(
+            return store.reading(table, caller).covers(
                 key, of: RecordOwner(rawValue: note.owner))
         }
     }
@@ -418,7 +418,7 @@ public final class HookService {
                 finish(lastFlight, .dropped(.all), &store)
                 continue
             }
-            guard let asker = asker(of: stored.hook, &store) else {
+            guard let caller = caller(of: stored.hook, &store) else {
                 finish(lastFlight, .failed("The node has too many topic lists"), &store)
                 continue
             }
@@ -430,7 +430,7 @@ public final class HookService {
                 floor = max(floor, seen(name, &store)?.offset ?? .zero)
             }
             return HookReading(
-                number: lastFlight, hook: stored.hook, asker: asker,
+                number: lastFlight, hook: stored.hook, caller: caller,
                 subject: attempt.pending.subject,
                 event: attempt.event, isRestored: attempt.pending.isRestored, floor: floor)
         }

@@ -14,7 +14,7 @@ extension Hook {
 
     init(pusherURL url: [UInt8]) {
         let maker = Maker(
-            user: .admin, apiKey: nil, rights: Asker.admin.rights.rawValue, grants: nil,
+            user: .admin, apiKey: nil, rights: Caller.admin.rights.rawValue, grants: nil,
             era: EndedLogins.Era(password: 0, loggedOutS: 0))
         self.init(topics: Webhook.topics.map { Subject($0) }, url: url, maker: maker)
         // Several nodes may make it at once. What is pending belongs to each of these.

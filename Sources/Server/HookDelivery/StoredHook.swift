@@ -97,11 +97,11 @@ extension Store {
         }
     }
 
-    public mutating func shows(_ subject: Subject, to asker: Asker) -> Bool {
+    public mutating func shows(_ subject: Subject, to caller: Caller) -> Bool {
         with(subject) { store, table, key in
             let key = table.map { unsafe Key($0, key.unsafeBuffer, store.keyspace.hashing) }
             let record = key.flatMap { store.keyspace.get($0, at: store.wallMs) }
-            return record.map { store.shows($0, to: asker) } ?? false
+            return record.map { store.shows($0, to: caller) } ?? false
         }
     }
 

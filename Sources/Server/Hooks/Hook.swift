@@ -13,7 +13,7 @@ public struct Hook: Equatable, Sendable {
     public struct Maker: Equatable, Sendable {
         public var user: Identifier
         public var apiKey: Identifier?
-        /// The bits of `Asker.Rights`.
+        /// The bits of `Caller.Rights`.
         public var rights: UInt32
         /// The packed topic lists; nil if the credential has none.
         public var grants: [UInt8]?

@@ -116,13 +116,13 @@ public import Wire
             let record = stored(key)
         else {
             store.counts.misses &+= 1
-            if unsafe store.reading(context.table, context.asker).admits(key) {
+            if unsafe store.reading(context.table, context.caller).admits(key) {
                 return .missing
             }
             out.error(RedisError.noPermission)
             return .refused
         }
-        if !store.shows(record, to: context.asker) {
+        if !store.shows(record, to: context.caller) {
             out.error(RedisError.noPermission)
             return .refused
         }
@@ -136,7 +136,7 @@ public import Wire
 
     /// Whether the client may read from the table at all; if not, the error has been written.
     func mayReadTable() -> Bool {
-        if unsafe store.reading(context.table, context.asker).admits(prefix: RawSpan()) {
+        if unsafe store.reading(context.table, context.caller).admits(prefix: RawSpan()) {
             return true
         }
         out.error(RedisError.noPermission)
@@ -168,11 +168,11 @@ public import Wire
         _ kind: Command.Kind, _ key: RawSpan, value: Value = .none,
         expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
-        let reach = unsafe store.writing(context.table, context.asker).reach(
+        let reach = unsafe store.writing(context.table, context.caller).reach(
             at: key, deletes: kind == .delete)
         return unsafe Command(
             kind, storeKey(key),
-            by: context.asker.author,
+            by: context.caller.author,
             reach: reach, value: value, expiry: expiry, condition: condition)
     }
 
@@ -231,7 +231,7 @@ public import Wire
     /// Whether the target of a write exists. A key that the client may not write counts as absent,
     /// so that the write is refused alike in both cases.
     func isThere(_ key: RawSpan) -> Bool {
-        guard unsafe store.writing(context.table, context.asker).admits(key) else {
+        guard unsafe store.writing(context.table, context.caller).admits(key) else {
             return false
         }
         return stored(key) != nil
@@ -247,7 +247,7 @@ public import Wire
     }
 
     public func mayOverwrite(_ key: RawSpan) -> Bool {
-        let access = store.writing(context.table, context.asker)
+        let access = store.writing(context.table, context.caller)
         guard unsafe access.reach(at: key) != .nothing else { return false }
         guard
             let record = stored(key)

@@ -451,7 +451,7 @@ extension Call {
         // Checked once. If the table is closed to the client meanwhile, `access` hides the
         // remaining keys.
         guard !walk.last.isEmpty || mayReadTable() else { return true }
-        let access = store.reading(context.table, context.asker)
+        let access = store.reading(context.table, context.caller)
         let primaryGroups = store.primaryRecords(of: context.table)
         let pattern = words[1]
         let now = store.wallMs
@@ -486,7 +486,7 @@ extension Call {
 
     func randomKey() {
         guard mayReadTable() else { return }
-        let access = store.reading(context.table, context.asker)
+        let access = store.reading(context.table, context.caller)
         let primaryGroups = store.primaryRecords(of: context.table)
         var generator = SystemRandomNumberGenerator()
         for _ in 0..<Self.randomTries {
@@ -542,7 +542,7 @@ extension Call {
             place += 2
         }
         guard mayReadTable() else { return }
-        let access = store.reading(context.table, context.asker)
+        let access = store.reading(context.table, context.caller)
         let primaryGroups = store.primaryRecords(of: context.table)
         let shards = store.shardCount
         let now = store.wallMs

@@ -9,7 +9,7 @@ extension Call {
     public func runStep() {
         switch context.step {
         case .stamp:
-            guard let stamp = store.stamp(words[1], context.table, for: context.asker) else {
+            guard let stamp = store.stamp(words[1], context.table, for: context.caller) else {
                 return out.error(RedisError.noPermission)
             }
             out.bulk("\(stamp)")
@@ -97,11 +97,11 @@ extension Store {
     /// the key was created and deleted again. 0: the key does not exist. nil: the client may not
     /// read it.
     public mutating func stamp(
-        _ key: RawSpan, _ table: TableNumber, for asker: Asker
+        _ key: RawSpan, _ table: TableNumber, for caller: Caller
     )
         -> UInt64?
     {
-        let access = reading(table, asker)
+        let access = reading(table, caller)
         guard unsafe access.admits(key) else { return nil }
         guard
             let trace = unsafe keyspace.trace(

@@ -53,13 +53,13 @@ extension Call {
         if overflows { return badExpiry() }
         // Limit the size of a collection, because its members are sorted in one turn. The payload's
         // first byte is its type; 0 is a string.
-        if context.asker.isOrdinaryUser, words[3].count > 64 * 1024, words[3][0] != 0 {
+        if context.caller.isOrdinaryUser, words[3].count > 64 * 1024, words[3][0] != 0 {
             return out.error(
                 "ERR only the admin may restore a collection over 64 KiB: AUTH as admin")
         }
         let limits = RDBLimits(
             valueBytesMax: store.limits.valueBytesMax, keyBytesMax: Key.bytesMax,
-            streamBytesMax: context.asker.isOrdinaryUser
+            streamBytesMax: context.caller.isOrdinaryUser
                 ? 128 << 10 : 8 * store.limits.valueBytesMax)
         let read: RDBValue
         do throws(RDBPayload.Refusal) {
@@ -80,7 +80,7 @@ extension Call {
         var creation = logWrite(at: 1, creates: true)
         creation.expiry = expiry
         if isThere(words[1]),
-            let status = store.refusal(ofRestoring: stream, creation, by: context.asker)
+            let status = store.refusal(ofRestoring: stream, creation, by: context.caller)
         {
             return refuse(status)
         }

@@ -4,7 +4,7 @@ public import Keyspace
 /// shard that owns its keys.
 public struct RESPContext: BitwiseCopyable, Sendable {
     public var table: TableNumber
-    public var asker = Asker.nobody
+    public var caller = Caller.nobody
     /// The RESP version of the reply.
     public var version: UInt8 = 2
     /// The step that a coordinator asks of a participant. `whole` is the command itself.
@@ -20,9 +20,9 @@ public struct RESPContext: BitwiseCopyable, Sendable {
 
     @inlinable public var ownsLocks: Bool { transaction != 0 }
 
-    @inlinable public init(table: TableNumber, asker: Asker = .nobody) {
+    @inlinable public init(table: TableNumber, caller: Caller = .nobody) {
         self.table = table
-        self.asker = asker
+        self.caller = caller
     }
 }
 
@@ -54,6 +54,6 @@ public enum PartStep: UInt8, BitwiseCopyable, Sendable {
     /// Shows a command to the connections that sent MONITOR.
     case monitor
     /// Delivers a keyspace notification to the subscribers that may read the record. The context
-    /// holds the record's table, and the record's owner as `asker`.
+    /// holds the record's table, and the record's owner as `caller`.
     case keyEvent
 }

@@ -26,8 +26,8 @@ extension Call {
 
     /// Whether the journal and the quota have room for all parts. Without this check, only a part
     /// of the value would be written.
-    private func canBegin(_ bytes: Int, _ asker: Asker) -> Bool {
-        guard store.fitsQuota(keys: 0, bytes: bytes, asker) else {
+    private func canBegin(_ bytes: Int, _ caller: Caller) -> Bool {
+        guard store.fitsQuota(keys: 0, bytes: bytes, caller) else {
             refuse(.overQuota)
             return false
         }
@@ -50,7 +50,7 @@ extension Call {
     private func canReplace(_ key: RawSpan, bytes: Int) -> Bool {
         guard !store.limits.evicts, isThere(key) else { return true }
         let freed = stored(key)?.valueCount ?? 0
-        let kept = store.keyspace.bytesKept(from: context.asker)
+        let kept = store.keyspace.bytesKept(from: context.caller)
         if store.keyspace.freeBytes - kept >= 2 * bytes - freed { return true }
         refuse(.outOfMemory)
         return false
@@ -85,7 +85,7 @@ extension Call {
         let all = 0..<members.count
         guard walk.isChanging else {
             guard canReplace(key, bytes: members.bytes),
-                canBegin(members.bytes, context.asker)
+                canBegin(members.bytes, context.caller)
             else { return .refused }
             walk.isChanging = true
             walk.steps = max(1, min(walk.steps, MemberBuffer.flatCountMax))
@@ -136,7 +136,7 @@ extension Call {
     ) -> Storing {
         if !walk.isChanging {
             guard canReplace(key, bytes: list.used),
-                canBegin(list.used, context.asker)
+                canBegin(list.used, context.caller)
             else { return .refused }
         }
         let from = walk.cursor

@@ -73,9 +73,9 @@ public final class ClusterExchange: @unchecked Sendable {
         case returned(Origin, atMs: Int64)
         case receipts(number: UInt64, Receipts)
         case queryEnded(number: UInt64, Int?)
-        case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, asker: Origin)
+        case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, caller: Origin)
         /// Another member asks for this node's connections. Sent to shard 0.
-        case answerAdmin(AdminQuestion, id: UInt64, asker: Origin)
+        case answerAdmin(AdminQuestion, id: UInt64, caller: Origin)
         /// Ends a query for connections, with the answers that came in time.
         case connectionsListed(number: UInt64, [Origin: ConnectionRows])
         /// The shard answers with `drafted`. `replicas`: how many other members make a majority.

@@ -23,7 +23,7 @@ struct Auditing {
 final class AuditScan {
     private static let rowBytesMax = 8 << 20
 
-    let asker: Origin
+    let caller: Origin
     let id: UInt64
     let scope: AuditMessage.Scope
     let complete: Stamp
@@ -35,10 +35,10 @@ final class AuditScan {
     private var mends: [[UInt8]: [Audit.Mend]] = [:]
 
     init(
-        _ question: Audit.Question, of asker: Origin, id: UInt64, _ scope: AuditMessage.Scope,
+        _ question: Audit.Question, of caller: Origin, id: UInt64, _ scope: AuditMessage.Scope,
         map: Placement?, complete: Stamp
     ) {
-        self.asker = asker
+        self.caller = caller
         self.id = id
         self.scope = scope
         self.map = map
@@ -223,7 +223,7 @@ extension ClusterThread {
                 question, of: sender, id: id, scope, map: map, complete: head.complete)
             // A member's new question ends the scan for its last one.
             for (number, walk) in walks {
-                guard case .audit(let old) = walk.purpose, old.asker == sender else { continue }
+                guard case .audit(let old) = walk.purpose, old.caller == sender else { continue }
                 exchange.sendAll(.endWalk(number: number))
                 walks[number] = nil
             }
@@ -253,7 +253,7 @@ extension ClusterThread {
             }
         }
         if isDone, let answer = scan.answer {
-            send(audit: .answer(id: scan.id, answer), to: scan.asker)
+            send(audit: .answer(id: scan.id, answer), to: scan.caller)
         }
     }
 }

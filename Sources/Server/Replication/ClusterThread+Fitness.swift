@@ -141,10 +141,10 @@ extension ClusterThread {
 
     /// A round must not end before this node has resent the writes that it has acknowledged. The
     /// id 0 asks only for a sign of life.
-    func sendEndPromptly(_ id: UInt64, to asker: Origin) {
-        replica?.hurryHeartbeat(for: asker)
-        // The asker must learn of missed messages before it is ready and gets new listeners.
-        sendServing(to: asker)
+    func sendEndPromptly(_ id: UInt64, to caller: Origin) {
+        replica?.hurryHeartbeat(for: caller)
+        // The caller must learn of missed messages before it is ready and gets new listeners.
+        sendServing(to: caller)
         if !hasUnchainedWrites || !hasMajority {
             fitness.withholdsSinceMs = nil
         } else if id != 0 {
@@ -152,7 +152,7 @@ extension ClusterThread {
             fitness.withholdsSinceMs = sinceMs
             if nowMs < sinceMs + Self.withholdMsMax { return }
         }
-        if let end = replica?.end { send(end: end, id, to: asker) }
+        if let end = replica?.end { send(end: end, id, to: caller) }
     }
 
     /// The engine has nothing more of a member's chain, or cannot say.

@@ -159,16 +159,16 @@ extension ClusterThread {
         return others.filter { origin in groups.contains { map.groups[$0].roles[origin] != nil } }
     }
 
-    func sendEnd(_ id: UInt64, to asker: Origin) {
+    func sendEnd(_ id: UInt64, to caller: Origin) {
         setBarrier(.sent) { thread in
             // While the replica resends its writes from earlier runs, its chain is incomplete.
             guard let replica = thread.replica, !replica.isRepeating else { return }
-            thread.send(end: replica.end, id, to: asker)
+            thread.send(end: replica.end, id, to: caller)
         }
     }
 
-    func send(end: Mark, _ id: UInt64, to asker: Origin) {
-        send(.agreed(id: id, sequence: journal.sequence), to: asker)
-        send(.end(id: id, end), to: asker)
+    func send(end: Mark, _ id: UInt64, to caller: Origin) {
+        send(.agreed(id: id, sequence: journal.sequence), to: caller)
+        send(.end(id: id, end), to: caller)
     }
 }

@@ -107,9 +107,9 @@ extension ClusterThread {
         for origin in others { send(.problems(rows), to: origin) }
     }
 
-    func sendProblems(_ id: UInt64, to asker: Origin) {
+    func sendProblems(_ id: UInt64, to caller: Origin) {
         let all = problems.all
         let text = Array(Problems.rows(all, node: settings.address).utf8)
-        send(.connections(id: id, ConnectionRows(count: all.count, text: text)), to: asker)
+        send(.connections(id: id, ConnectionRows(count: all.count, text: text)), to: caller)
     }
 }

@@ -160,10 +160,10 @@ extension ClusterThread {
             fitness.round?.sequences[sender] = sequence
         case .agreed(let id, let sequence): queries[id]?.sequences[sender] = sequence
         case .askSubscribers(let id, let table, let key):
-            exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
+            exchange.sendAll(.countSubscribers(table: table, key: key, id: id, caller: sender))
         case .subscribers(let id, let count): queries[id]?.counts[sender] = Int(count)
         case .askAboutClients(let id, let question):
-            exchange.send(.answerAdmin(question, id: id, asker: sender), to: 0)
+            exchange.send(.answerAdmin(question, id: id, caller: sender), to: 0)
         case .askProblems(let id): sendProblems(id, to: sender)
         case .problems(let rows): sharedProblems.others[sender] = rows
         case .connections(let id, let rows):

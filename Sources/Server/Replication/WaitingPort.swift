@@ -8,14 +8,14 @@ import Synchronization
 /// The shards cannot do that, because they start with the cluster's options and keys. Other nodes get
 /// the introduction, `/health` gets 200, and all other requests get 503.
 final class WaitingPort: Sendable {
-    private struct Caller {
+    private struct Client {
         let fd: Int32
         let endMs: UInt64
         var request: [UInt8] = []
     }
 
     /// A new caller pushes the oldest out, so idle connections cannot keep the other nodes away.
-    private static let callersMax = 64
+    private static let clientsMax = 64
     private static let requestBytesMax = 8 << 10
     private static let requestMsMax: UInt64 = 2000
     private static let pollMs: Int32 = 50
@@ -41,38 +41,38 @@ final class WaitingPort: Sendable {
     }
 
     private func run() {
-        var callers: [Caller] = []
+        var clients: [Client] = []
         while !isStopping.load(ordering: .relaxed) {
-            var polled = (callers.map(\.fd) + [listener]).map {
+            var polled = (clients.map(\.fd) + [listener]).map {
                 pollfd(fd: $0, events: Int16(POLLIN), revents: 0)
             }
             _ = unsafe poll(&polled, nfds_t(polled.count), Self.pollMs)
             let nowMs = Clock.monotonicMs()
-            for place in callers.indices.reversed() {
-                let isDone = polled[place].revents != 0 && receive(&callers[place])
-                if isDone || nowMs >= callers[place].endMs { close(callers.remove(at: place).fd) }
+            for place in clients.indices.reversed() {
+                let isDone = polled[place].revents != 0 && receive(&clients[place])
+                if isDone || nowMs >= clients[place].endMs { close(clients.remove(at: place).fd) }
             }
             guard polled.last?.revents != 0, let fd = Listener.accept(from: listener) else {
                 continue
             }
-            if callers.count == Self.callersMax { close(callers.removeFirst().fd) }
-            callers.append(Caller(fd: fd, endMs: nowMs + Self.requestMsMax))
+            if clients.count == Self.clientsMax { close(clients.removeFirst().fd) }
+            clients.append(Client(fd: fd, endMs: nowMs + Self.requestMsMax))
         }
-        for caller in callers { close(caller.fd) }
+        for client in clients { close(client.fd) }
     }
 
     /// True: the connection is finished.
-    private func receive(_ caller: inout Caller) -> Bool {
-        var room = [UInt8](repeating: 0, count: Self.requestBytesMax - caller.request.count)
-        let count = unsafe recv(caller.fd, &room, room.count, Int32(MSG_DONTWAIT))
+    private func receive(_ client: inout Client) -> Bool {
+        var room = [UInt8](repeating: 0, count: Self.requestBytesMax - client.request.count)
+        let count = unsafe recv(client.fd, &room, room.count, Int32(MSG_DONTWAIT))
         guard count > 0 else { return true }
-        caller.request += room.prefix(count)
-        guard let (status, body) = reply(to: caller.request) else { return false }
+        client.request += room.prefix(count)
+        guard let (status, body) = reply(to: client.request) else { return false }
         let head =
             "HTTP/1.1 \(status)\r\nContent-Type: application/json\r\nCache-Control: no-store\r\n"
             + "Content-Length: \(body.count)\r\nConnection: close\r\n\r\n"
-        let isHeadOnly = caller.request.starts(with: "HEAD ".utf8)
-        FileBytes.write(Array(head.utf8) + (isHeadOnly ? [] : body), to: caller.fd)
+        let isHeadOnly = client.request.starts(with: "HEAD ".utf8)
+        FileBytes.write(Array(head.utf8) + (isHeadOnly ? [] : body), to: client.fd)
         return true
     }
 

@@ -8,7 +8,7 @@ import Safety
 /// It is safe because each member that reads the borrowed bytes is marked.
 @safe public struct Access {
     public let reach: OwnerSet
-    @usableFromInline let asker: Asker
+    @usableFromInline let caller: Caller
     @usableFromInline let use: Grants.Use
     /// `table` and `topics` are set only if access depends on the key. In the table `files`, `table`
     /// is the user's name.
@@ -17,11 +17,11 @@ import Safety
 
     @inlinable @inline(__always)
     init(
-        _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use, table: UnsafeRawBufferPointer,
+        _ reach: OwnerSet, _ caller: Caller, _ use: Grants.Use, table: UnsafeRawBufferPointer,
         topics: UnsafeRawBufferPointer
     ) {
         self.reach = reach
-        self.asker = asker
+        self.caller = caller
         self.use = use
         unsafe self.table = table
         unsafe self.topics = topics
@@ -34,7 +34,7 @@ import Safety
 
     @inlinable @inline(__always)
     @unsafe public func covers(_ key: RawSpan, of owner: RecordOwner) -> Bool {
-        unsafe reach.covers(recordOf: owner, for: asker, isNamed: isNamed(key))
+        unsafe reach.covers(recordOf: owner, for: caller, isNamed: isNamed(key))
     }
 
     /// Whether the client may learn if there is a record under this key.
@@ -61,23 +61,24 @@ import Safety
 
     @inlinable @inline(__always)
     @unsafe func isNamed(_ key: RawSpan) -> Bool {
-        unsafe Self.isNamed(key, reach, asker, use, table, topics)
+        unsafe Self.isNamed(key, reach, caller, use, table, topics)
     }
 
     /// Takes the fields one by one. A method would make every request build its `Access` in memory.
     @inline(never)
     @usableFromInline static func isNamed(
-        _ key: RawSpan, _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use,
+        _ key: RawSpan, _ reach: OwnerSet, _ caller: Caller, _ use: Grants.Use,
         _ table: UnsafeRawBufferPointer, _ topics: UnsafeRawBufferPointer
     ) -> Bool {
-        unsafe Access(reach, asker, use, table: table, topics: topics).isNamed(key, isPrefix: false)
+        unsafe Access(reach, caller, use, table: table, topics: topics).isNamed(
+            key, isPrefix: false)
     }
 
     @unsafe private func isNamed(_ key: RawSpan, isPrefix: Bool) -> Bool {
         var name = unsafe table
         if reach.contains(.orPublicChannels) {
             if isPrefix || Self.isPublicChannel(key) { return true }
-            guard asker.mayUsePrivateChannels, !asker.rights.contains(.readsNothing) else {
+            guard caller.mayUsePrivateChannels, !caller.rights.contains(.readsNothing) else {
                 return false
             }
         }
@@ -85,7 +86,7 @@ import Safety
             if reach.contains(.inFolder), unsafe !isInFolder(key, isPrefix: isPrefix) {
                 return false
             }
-            if asker.grants == 0 { return true }
+            if caller.grants == 0 { return true }
             unsafe name = Tables.filesName.unsafeBuffer
         }
         return unsafe isPrefix
@@ -116,72 +117,72 @@ extension Store {
     }
 
     @inlinable @inline(__always)
-    public mutating func reading(_ table: TableNumber, _ asker: Asker) -> Access {
-        access(rules(of: table).reading(asker), table, asker, .read)
+    public mutating func reading(_ table: TableNumber, _ caller: Caller) -> Access {
+        access(rules(of: table).reading(caller), table, caller, .read)
     }
 
     @inlinable @inline(__always)
-    public mutating func writing(_ table: TableNumber, _ asker: Asker) -> Access {
-        access(rules(of: table).writing(asker), table, asker, .write)
+    public mutating func writing(_ table: TableNumber, _ caller: Caller) -> Access {
+        access(rules(of: table).writing(caller), table, caller, .write)
     }
 
     @inlinable @inline(__always)
-    public mutating func shows(_ record: Record, to asker: Asker) -> Bool {
-        unsafe reading(record.table, asker).covers(record)
+    public mutating func shows(_ record: Record, to caller: Caller) -> Bool {
+        unsafe reading(record.table, caller).covers(record)
     }
 
     @inlinable @inline(__always)
     mutating func access(
-        _ reach: OwnerSet, _ table: TableNumber, _ asker: Asker, _ use: Grants.Use
+        _ reach: OwnerSet, _ table: TableNumber, _ caller: Caller, _ use: Grants.Use
     ) -> Access {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let (name, topics) =
-            unsafe reach.contains(.onlyNamed) || asker.isBackend
-            ? nameAndTopics(reach, table, asker) : (none, none)
-        return unsafe Access(reach, asker, use, table: name, topics: topics)
+            unsafe reach.contains(.onlyNamed) || caller.isBackend
+            ? nameAndTopics(reach, table, caller) : (none, none)
+        return unsafe Access(reach, caller, use, table: name, topics: topics)
     }
 
     /// What an access that depends on the key needs besides: see `Access.table`.
     @inline(never)
     @usableFromInline mutating func nameAndTopics(
-        _ reach: OwnerSet, _ table: TableNumber, _ asker: Asker
+        _ reach: OwnerSet, _ table: TableNumber, _ caller: Caller
     ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer) {
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let isOwnSpace = tables[table].space != .shared
         var name = unsafe isOwnSpace ? nameless : tables.name(table) ?? nameless
         if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
-            unsafe name = owners.name(of: asker.principal.rawValue).unsafeBuffer
+            unsafe name = owners.name(of: caller.principal.rawValue).unsafeBuffer
         }
-        return unsafe (name, asker.grants == 0 ? nameless : grants.topics(asker.grants))
+        return unsafe (name, caller.grants == 0 ? nameless : grants.topics(caller.grants))
     }
 }
 
 extension Store {
     /// The table of a client's request. A write creates a missing table, if the client may.
     @inlinable @inline(__always)
-    public mutating func table(_ name: RawSpan, for asker: Asker, writes: Bool)
+    public mutating func table(_ name: RawSpan, for caller: Caller, writes: Bool)
         -> TableNumber?
     {
         if let known = table(name, adding: false) { return known }
-        guard writes, mayWrite(inNew: name, asker), registry.allowance.take(for: asker)
+        guard writes, mayWrite(inNew: name, caller), registry.allowance.take(for: caller)
         else { return nil }
         return table(name, adding: true)
     }
 
     /// Whether the client could write any key of a table that does not exist yet.
     @inline(never)
-    public mutating func mayWrite(inNew name: RawSpan, _ asker: Asker) -> Bool {
-        let reach = registry.inherited.writing(asker)
+    public mutating func mayWrite(inNew name: RawSpan, _ caller: Caller) -> Bool {
+        let reach = registry.inherited.writing(caller)
         guard reach.contains(.onlyNamed) else { return reach != .nothing }
         return unsafe Grants.touch(
-            grants.topics(asker.grants).bytes, .write, table: name,
+            grants.topics(caller.grants).bytes, .write, table: name,
             prefix: RawSpan())
     }
 
     /// Why a signed-in client may not read a table or one of its keys.
-    public static func mayNotRead(_ rules: TableRules, _ asker: Asker) -> StaticString {
-        if asker.rights.contains(.readsNothing) { return "The API key lacks the read scope" }
-        if asker.grants != 0, rules.read != .admin, rules.read != .channels {
+    public static func mayNotRead(_ rules: TableRules, _ caller: Caller) -> StaticString {
+        if caller.rights.contains(.readsNothing) { return "The API key lacks the read scope" }
+        if caller.grants != 0, rules.read != .admin, rules.read != .channels {
             return "The token's read list does not name this"
         }
         return switch rules.read {
@@ -196,14 +197,14 @@ extension Store {
         }
     }
 
-    public static func mayNotWrite(_ rules: TableRules, _ asker: Asker) -> StaticString {
-        if asker.rights.contains(.writesNothing) { return "The API key lacks the write scope" }
+    public static func mayNotWrite(_ rules: TableRules, _ caller: Caller) -> StaticString {
+        if caller.rights.contains(.writesNothing) { return "The API key lacks the write scope" }
         if rules.write == .folder {
-            return asker.rights.contains(.writesFiles)
+            return caller.rights.contains(.writesFiles)
                 ? "This is not in your folder, or the token's write list does not name it"
                 : "Only /file and FTP write to the table files, and you may delete only your own files"
         }
-        if asker.grants != 0, rules.write != .admin {
+        if caller.grants != 0, rules.write != .admin {
             return "The token's write list does not name this key"
         }
         if rules.write == .channels {

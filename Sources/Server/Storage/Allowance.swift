@@ -14,14 +14,14 @@ import Machine
     }
 
     /// Counts one more. False: the user has reached the limit.
-    @usableFromInline func take(for asker: Asker) -> Bool {
-        if asker.isAdmin { return true }
+    @usableFromInline func take(for caller: Caller) -> Bool {
+        if caller.isAdmin { return true }
         return counts.withLock { counts in
-            let count = counts.ofUser[asker.principal.rawValue] ?? 0
-            guard asker.isBackend ? counts.free > 0 : count < min(countMax, counts.free) else {
+            let count = counts.ofUser[caller.principal.rawValue] ?? 0
+            guard caller.isBackend ? counts.free > 0 : count < min(countMax, counts.free) else {
                 return false
             }
-            counts.ofUser[asker.principal.rawValue] = count + 1
+            counts.ofUser[caller.principal.rawValue] = count + 1
             counts.free -= 1
             return true
         }

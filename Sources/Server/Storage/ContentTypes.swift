@@ -51,11 +51,11 @@ import Safety
     deinit { unsafe free(texts) }
 
     /// nil: the text is too long, or there are too many types.
-    public func number(of text: RawSpan, for asker: Asker = .admin) -> UInt16? {
+    public func number(of text: RawSpan, for caller: Caller = .admin) -> UInt16? {
         if text.isEmpty { return Self.unknown }
         guard text.count <= Self.bytesMax else { return nil }
         return names.withLock { names in
-            guard names.number(of: text) != nil || allowance.take(for: asker) else {
+            guard names.number(of: text) != nil || allowance.take(for: caller) else {
                 return nil
             }
             let before = names.count

@@ -99,14 +99,14 @@ extension Store {
     /// Whether a user's writes are refused until the running snapshot has ended. A transaction that
     /// `isMidway` may go on for as much as its effort allowed it to journal.
     @inlinable @inline(__always)
-    public mutating func isHeldBack(_ asker: Asker, isMidway: Bool = false) -> Bool {
-        isJournalBehind && asker.isOrdinaryUser && !asker.isBackend
-            && hasWrittenTooMuch(asker, isMidway)
+    public mutating func isHeldBack(_ caller: Caller, isMidway: Bool = false) -> Bool {
+        isJournalBehind && caller.isOrdinaryUser && !caller.isBackend
+            && hasWrittenTooMuch(caller, isMidway)
     }
 
     @inline(never)
-    @usableFromInline mutating func hasWrittenTooMuch(_ asker: Asker, _ isMidway: Bool) -> Bool {
-        let bytes = durability.snapshotter?.lateBytes.withLock { $0[asker.principal] }
+    @usableFromInline mutating func hasWrittenTooMuch(_ caller: Caller, _ isMidway: Bool) -> Bool {
+        let bytes = durability.snapshotter?.lateBytes.withLock { $0[caller.principal] }
         return bytes ?? 0 > Self.lateBytesMax + (isMidway ? 256 * StoreLimits.effortUsMax : 0)
     }
 

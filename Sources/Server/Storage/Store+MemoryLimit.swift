@@ -15,10 +15,10 @@ extension Store {
     }
 
     /// Checks the quota for all writes of a command in advance, so that it does not fail halfway.
-    public mutating func fitsQuota(keys: Int, bytes: Int, _ asker: Asker) -> Bool {
+    public mutating func fitsQuota(keys: Int, bytes: Int, _ caller: Caller) -> Bool {
         let more = Quota.Amount(keys: keys, bytes: bytes)
-        if limits.quota?.allows(more, for: asker.principal, by: asker) ?? true { return true }
-        countRefusal(at: .quota, of: asker.principal)
+        if limits.quota?.allows(more, for: caller.principal, by: caller) ?? true { return true }
+        countRefusal(at: .quota, of: caller.principal)
         return false
     }
 

@@ -50,7 +50,7 @@ extension Message {
 extension Shard {
     /// Identifies a client with a login in progress, by its shard and the ticket of its pending
     /// reply.
-    struct LoginAsker {
+    struct LoginCaller {
         let shard: Int
         let ticket: UInt64
 
@@ -102,7 +102,7 @@ extension Shard {
         }
         if accounts.service != nil {
             login(
-                name, secret, from: address, asker: LoginAsker(shard: number, ticket: ticket),
+                name, secret, from: address, caller: LoginCaller(shard: number, ticket: ticket),
                 onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email,
                 form: form)
             return true
@@ -115,21 +115,21 @@ extension Shard {
     /// Cancels the login of a closed connection, so that its password need not be hashed.
     mutating func forgetLogin(_ ticket: UInt64) {
         if accounts.service != nil {
-            return forgetLogin(LoginAsker(shard: number, ticket: ticket))
+            return forgetLogin(LoginCaller(shard: number, ticket: ticket))
         }
         let message = Message.ForgetLogin(ticket: ticket)
         postMessage(message, to: 0)
     }
 
-    mutating func forgetLogin(_ asker: LoginAsker) {
+    mutating func forgetLogin(_ caller: LoginCaller) {
         guard let service = accounts.service else { return }
-        service.value.forget(asker: asker.number)
+        service.value.forget(caller: caller.number)
     }
 
     mutating func order(_ order: AccountOrder, _ line: Line, _ shape: ReplyShape) {
         let ticket = awaitAnswer(line, shape)
         if accounts.service != nil {
-            return runOrder(order, for: LoginAsker(shard: number, ticket: ticket))
+            return runOrder(order, for: LoginCaller(shard: number, ticket: ticket))
         }
         let message = Message.Order(ticket: ticket, order: order)
         postMessage(message, to: 0)
@@ -137,14 +137,14 @@ extension Shard {
 
     mutating func receiveOrder(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.Order.self)
-        runOrder(head.order, for: LoginAsker(shard: shard, ticket: head.ticket))
+        runOrder(head.order, for: LoginCaller(shard: shard, ticket: head.ticket))
     }
 
-    private mutating func runOrder(_ order: AccountOrder, for asker: LoginAsker) {
+    private mutating func runOrder(_ order: AccountOrder, for caller: LoginCaller) {
         guard let service = accounts.service else { return }
         let answer = service.value.carryOut(
-            order, asker: asker.number, nowMs: UInt64(turn.wallMs))
-        if let answer { answerLogin(answer, to: asker) }
+            order, caller: caller.number, nowMs: UInt64(turn.wallMs))
+        if let answer { answerLogin(answer, to: caller) }
         storeAccounts()
     }
 
@@ -152,16 +152,16 @@ extension Shard {
 
     private mutating func login(
         _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
-        asker: LoginAsker, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
+        caller: LoginCaller, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
         email: EMailAddress?, form: LoginForm
     ) {
         guard let service = accounts.service else { return }
         let answer = service.value.login(
-            name: name, secret: secret, from: address, asker: asker.number,
+            name: name, secret: secret, from: address, caller: caller.number,
             onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, form: form,
             nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
-        if let answer { answerLogin(answer, to: asker) }
+        if let answer { answerLogin(answer, to: caller) }
         storeAccounts()
     }
 
@@ -171,10 +171,10 @@ extension Shard {
         guard let service = accounts.service, service.value.hasWork else { return }
         var left = Self.loginsAnsweredMax
         while left > 0,
-            let (asker, answer) = service.value.nextAnswer(
+            let (caller, answer) = service.value.nextAnswer(
                 nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
         {
-            answerLogin(answer, to: LoginAsker(number: asker))
+            answerLogin(answer, to: LoginCaller(number: caller))
             left -= 1
         }
         storeAccounts()
@@ -255,7 +255,7 @@ extension Shard {
         let email = Array(body.take(head.emailCount))
         login(
             name, secrets.extracting(first: Int(head.secretCount)),
-            from: head.address, asker: LoginAsker(shard: shard, ticket: head.ticket),
+            from: head.address, caller: LoginCaller(shard: shard, ticket: head.ticket),
             onlyKnown: head.onlyKnown, isLocal: head.isLocal,
             newSecret: newSecret.isEmpty ? nil : newSecret, email: EMailAddress(email),
             form: head.form)
@@ -285,15 +285,17 @@ extension Shard {
         }
     }
 
-    mutating func answerLogin(_ answer: LoginAnswer, to asker: LoginAsker) {
+    mutating func answerLogin(_ answer: LoginAnswer, to caller: LoginCaller) {
         metrics.counters.count(answer)
         let reply = LoginReply(
             answer, signup: signup, isDatabaseAway: accounts.database?.isAway == true)
-        if store.isInCluster { return sendShared(reply, for: answer, to: asker) }
-        send(reply, to: asker)
+        if store.isInCluster { return sendShared(reply, for: answer, to: caller) }
+        send(reply, to: caller)
     }
 
-    mutating func send(_ reply: LoginReply, to asker: LoginAsker) {
-        run(on: asker.shard) { $0.deliverInOrder(asker.ticket) { $0.loginAnswered($1, $2, reply) } }
+    mutating func send(_ reply: LoginReply, to caller: LoginCaller) {
+        run(on: caller.shard) {
+            $0.deliverInOrder(caller.ticket) { $0.loginAnswered($1, $2, reply) }
+        }
     }
 }

@@ -9,17 +9,18 @@ import Wire
 extension Shard {
     /// Who sent a request, by its header fields.
     @inline(__always)
-    mutating func caller(of request: borrowing Request) -> Caller {
+    mutating func authenticate(of request: borrowing Request) -> Authentication {
         let authorization = unsafe request.field(.authorization)
         let apiKey = unsafe request.field(.xAPIKey)
         if unsafe authorization == nil, unsafe apiKey == nil { return .nobody }
-        return unsafe accounts.authenticator.caller(
+        return unsafe accounts.authenticator.authenticate(
             authorization: authorization?.bytes, apiKey: apiKey?.bytes, nowS: turn.wallMs / 1000,
             owners: store.owners)
     }
 
-    mutating func caller(token: RawSpan) -> Caller {
-        accounts.authenticator.caller(token: token, nowS: turn.wallMs / 1000, owners: store.owners)
+    mutating func authenticate(token: RawSpan) -> Authentication {
+        accounts.authenticator.authenticate(
+            token: token, nowS: turn.wallMs / 1000, owners: store.owners)
     }
 
     /// Authenticates a new stream or WebSocket by a header field, or by `?access_token=` where a
@@ -27,38 +28,38 @@ extension Shard {
     mutating func credential(
         _ line: Line, _ request: borrowing Request, token: RawSpan?
     ) -> Credential {
-        var caller = self.caller(of: request)
-        if caller == .nobody, let token = token {
-            caller = self.caller(token: token)
+        var authentication = self.authenticate(of: request)
+        if authentication == .nobody, let token = token {
+            authentication = self.authenticate(token: token)
         }
-        var credential = credential(of: caller)
+        var credential = credential(of: authentication)
         if isLocal(line, request) { credential.addLocalRights() }
         return credential
     }
 
     /// Who sent a request, by its header fields or by `?access_token=`.
-    mutating func asker(of request: borrowing Request) -> Asker {
-        var caller = self.caller(of: request)
+    mutating func caller(of request: borrowing Request) -> Caller {
+        var authentication = self.authenticate(of: request)
         var items = request.queryItems
-        while caller == .nobody, let item = unsafe items.next(in: request.bytes.bytes) {
+        while authentication == .nobody, let item = unsafe items.next(in: request.bytes.bytes) {
             guard request.slice(item.name).equals("access_token") else { continue }
-            caller = self.caller(token: request.slice(item.value))
+            authentication = self.authenticate(token: request.slice(item.value))
         }
-        return credential(of: caller).asker(atMs: turn.wallMs)
+        return credential(of: authentication).caller(atMs: turn.wallMs)
     }
 
     /// The user who has just logged in.
-    mutating func caller(of reply: LoginReply) -> Caller {
+    mutating func authenticate(of reply: LoginReply) -> Authentication {
         let token = reply.token
-        return caller(token: token.bytes)
+        return authenticate(token: token.bytes)
     }
 
-    mutating func credential(of caller: Caller) -> Credential {
-        guard case .user(let principal) = caller else { return Credential() }
+    mutating func credential(of authentication: Authentication) -> Credential {
+        guard case .user(let principal) = authentication else { return Credential() }
         if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
         let endsAtS = Int64(clamping: principal.expiresAtS)
         return Credential(
-            asker: caller.asker,
+            caller: authentication.caller,
             endsAtMs: endsAtS > Int64.max / 1000 ? Int64.max : endsAtS * 1000,
             login: principal.login.low)
     }
@@ -68,6 +69,6 @@ extension Shard {
         _ work: inout TableWork, _ line: Line, _ request: borrowing Request
     ) {
         guard settings.isLocalMode, isLocal(line, request) else { return }
-        work.asker = work.asker.adding(.ownerless)
+        work.caller = work.caller.adding(.ownerless)
     }
 }

@@ -81,7 +81,7 @@ extension Shard {
             guard account.state != .active, account.state != former?.state else { continue }
             service.value.end(
                 nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
-                asker: LoginAnswer.nobody)
+                caller: LoginAnswer.nobody)
         }
         storeAccounts()
     }

@@ -35,18 +35,18 @@ extension Shard {
 
     /// Sends the reply to an account request. A reply that reports a change waits for the other
     /// nodes.
-    mutating func sendShared(_ reply: LoginReply, for answer: LoginAnswer, to asker: LoginAsker) {
+    mutating func sendShared(_ reply: LoginReply, for answer: LoginAnswer, to caller: LoginCaller) {
         switch answer {
         case .busy where accounts.lacksMajority:
-            send(LoginReply(unavailable: Self.noMajority), to: asker)
+            send(LoginReply(unavailable: Self.noMajority), to: caller)
         case .created, .changed, .signedUp, .user:
             afterReceipts { shard, receipts in
                 let unconfirmed = LoginReply(unavailable: Self.unconfirmed)
-                shard.send(receipts.isMajority ? reply : unconfirmed, to: asker)
+                shard.send(receipts.isMajority ? reply : unconfirmed, to: caller)
             }
         case .loggedOut, .notRenewed, .opened:
-            afterReceipts { shard, _ in shard.send(reply, to: asker) }
-        default: send(reply, to: asker)
+            afterReceipts { shard, _ in shard.send(reply, to: caller) }
+        default: send(reply, to: caller)
         }
     }
 }

@@ -28,15 +28,15 @@ extension Shard {
                 counts.bytesOut = UInt64(value.count)
             }
         }
-        countUse(counts, of: work.asker.principal.rawValue)
+        countUse(counts, of: work.caller.principal.rawValue)
     }
 
     /// Counts a request of `/v1` that goes to no key's shard: a list, a stream, or one that is refused.
-    mutating func countUse(by asker: Asker, isServed: Bool) {
-        guard asker.isSignedIn else { return }
+    mutating func countUse(by caller: Caller, isServed: Bool) {
+        guard caller.isSignedIn else { return }
         countUse(
             isServed ? UsageCounts(reads: 1) : UsageCounts(failures: 1),
-            of: asker.principal.rawValue)
+            of: caller.principal.rawValue)
     }
 
     mutating func countUse(_ counts: UsageCounts, of owner: UInt32) {
@@ -83,7 +83,7 @@ extension Shard {
     ) -> Bool {
         guard mail.pending.hasFree else { return false }
         let work = unsafe TableWork(
-            kind: .addUse, asker: .forUser, table: ReservedTable.usage,
+            kind: .addUse, caller: .forUser, table: ReservedTable.usage,
             hash: store.keyspace.hashing.hash(ReservedTable.usage, id.bytes), key: id, value: counts
         )
         switch submit(work, ticket: { $0.mail.pending.ticket { shard, _ in shard.usageSaved() } }) {

@@ -81,8 +81,8 @@ extension Shard {
 
     // MARK: Refusals
 
-    func refusesForMemory(_ asker: Asker) -> Bool {
+    func refusesForMemory(_ caller: Caller) -> Bool {
         nodeState.checks.refusesForMemory.load(ordering: .relaxed)
-            && !asker.hasNoUserLimits
+            && !caller.hasNoUserLimits
     }
 }

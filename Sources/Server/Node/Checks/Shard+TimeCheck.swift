@@ -72,19 +72,19 @@ extension Shard {
     /// `client` is needed only for a stranger. Returns how long the client must wait.
     @inline(never) @discardableResult
     mutating func charge(
-        _ asker: Asker, since start: UInt64, for request: @autoclosure () -> String,
+        _ caller: Caller, since start: UInt64, for request: @autoclosure () -> String,
         at client: IPAddress? = nil
     ) -> UInt64 {
         guard let ns = measure(since: start) else { return 0 }
-        guard !asker.isTrusted else {
+        guard !caller.isTrusted else {
             metrics.checks.time.chargeAdmin(ns.upperBound, request: request(), turn: turn.number)
             return 0
         }
-        let address = asker.isSignedIn ? IPAddress(high: 0, low: 0) : client
-        let name = asker.isSignedIn ? principalName(asker) : address?.text ?? "-"
+        let address = caller.isSignedIn ? IPAddress(high: 0, low: 0) : client
+        let name = caller.isSignedIn ? principalName(caller) : address?.text ?? "-"
         let cost = metrics.checks.time.charge(
             ns.lowerBound,
-            to: asker.isBackend ? nil : address.map { Payer(asker, network: $0.network).number },
+            to: caller.isBackend ? nil : address.map { Payer(caller, network: $0.network).number },
             principal: name,
             request: request(), turn: turn.number)
         guard cost.ns > turnNsMax else { return 0 }
@@ -95,9 +95,9 @@ extension Shard {
     }
 
     @inline(__always)
-    mutating func charge(_ asker: Asker, since start: UInt64, for command: RESPCommand) {
+    mutating func charge(_ caller: Caller, since start: UInt64, for command: RESPCommand) {
         if tookLong(since: start) {
-            charge(asker, since: start, for: command.rawValue.uppercased())
+            charge(caller, since: start, for: command.rawValue.uppercased())
         }
     }
 
@@ -105,7 +105,7 @@ extension Shard {
     mutating func charge(_ line: Line, _ request: borrowing Request, since start: UInt64) {
         guard Clock.monotonicNs() &- turn.startNs > turnNsMax / 100 else { return }
         guard request.fitsHead else { return }
-        let sender = asker(of: request)
+        let sender = caller(of: request)
         let client = self.client(of: request, on: line)
         let name = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
         charge(sender, since: start, for: name, at: client)
@@ -117,8 +117,8 @@ extension Shard {
     @inline(never)
     mutating func charge(_ work: TableWork, ticket: UInt64, from shard: Int, since start: UInt64) {
         let key = unsafe RequestNote.shown(Array(work.key))
-        let waitMs = charge(work.asker, since: start, for: "\(work.kind) \(key)")
-        guard waitMs > 0, !work.asker.isSignedIn else { return }
+        let waitMs = charge(work.caller, since: start, for: "\(work.kind) \(key)")
+        guard waitMs > 0, !work.caller.isSignedIn else { return }
         run(on: shard) { shard in
             guard let line = shard.line(of: ticket) else { return }
             let payer = shard.payer(of: line)

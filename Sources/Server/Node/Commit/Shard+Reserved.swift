@@ -39,11 +39,11 @@ extension Shard {
     ) {
         let any: StaticString = "*"
         let star = unsafe any.bytes.unsafeBuffer
-        let asker: Asker = usesReserve || table == ReservedTable.settings ? .admin : .forUser
+        let caller: Caller = usesReserve || table == ReservedTable.settings ? .admin : .forUser
         unsafe key.withUnsafeBytes { key in
             unsafe value.withUnsafeBytes { value in
                 var work = unsafe TableWork(
-                    kind: .put, asker: asker, table: table,
+                    kind: .put, caller: caller, table: table,
                     hash: store.keyspace.hashing.hash(table, key.bytes), ttlMs: ttlMs, key: key,
                     value: value, ifMatch: onlyOld ? star : nil)
                 if onlyNew { unsafe work.ifNoneMatch = star }
@@ -59,7 +59,7 @@ extension Shard {
     ) -> Bool {
         unsafe key.withUnsafeBytes { key in
             let work = unsafe TableWork(
-                kind: .delete, needsSync: true, asker: .admin, table: table,
+                kind: .delete, needsSync: true, caller: .admin, table: table,
                 hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
             return submit(work, then: then)
         }

@@ -53,7 +53,7 @@ final class FTPSession {
     }
 
     /// Who has taken a port gives it back, also after the token has expired.
-    var payer: Payer { Payer(credential.asker(atMs: .min), network: peer.network) }
+    var payer: Payer { Payer(credential.caller(atMs: .min), network: peer.network) }
     var hasWayForData: Bool { passive != nil || activePort != nil || data != nil }
     var isBusy: Bool { isAsking || transfer != nil }
 }

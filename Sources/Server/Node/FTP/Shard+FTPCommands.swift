@@ -114,8 +114,8 @@ extension Shard {
             path != home, let table = openFiles()
         else { return path }
         let takesFolder = [.cwd, .mkd, .rmd, .list, .nlst, .mlsd, .mlst, .stat].contains(verb)
-        let asker = session.credential.asker(atMs: turn.wallMs).adding(.writesFiles)
-        let call = FileCall<Void>(table: table, asker: asker) { _ in }
+        let caller = session.credential.caller(atMs: turn.wallMs).adding(.writesFiles)
+        let call = FileCall<Void>(table: table, caller: caller) { _ in }
         return takesFolder && seesFolder(path, call) ? path : home.resolving(path.bytes)
     }
 

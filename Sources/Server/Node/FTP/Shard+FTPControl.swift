@@ -65,17 +65,17 @@ extension Shard {
                 return 0
             }
             line.deadlineMeaning = .idle
-            let asker = session.credential.asker(atMs: turn.wallMs)
+            let caller = session.credential.caller(atMs: turn.wallMs)
             let start = Clock.ticks()
-            if !command.verb.isPublic, !asker.isSignedIn {
+            if !command.verb.isPublic, !caller.isSignedIn {
                 reply(session, 530, "Log in with USER and PASS")
-            } else if !command.verb.isPublic, command.verb != .abor, refusesForMemory(asker) {
+            } else if !command.verb.isPublic, command.verb != .abor, refusesForMemory(caller) {
                 reply(session, 451, "\(Self.unexplainedMemory)")
             } else {
                 carryOut(command, line, session)
             }
             if tookLong(since: start) {
-                charge(asker, since: start, for: "ftp:\(command.verb)", at: session.peer)
+                charge(caller, since: start, for: "ftp:\(command.verb)", at: session.peer)
                 watchShare(line)
             }
             return byteCount
@@ -226,10 +226,10 @@ extension Shard {
         if isLoading { return endFTP(session, because: FTPReply(421, "The node is still loading")) }
         let secret = command.argument
         // An API key or a token names its user itself.
-        let caller = caller(token: secret.bytes)
-        if case .user = caller {
+        let authentication = authenticate(token: secret.bytes)
+        if case .user = authentication {
             metrics.counters.loginsAccepted &+= 1
-            return admit(session, as: credential(of: caller))
+            return admit(session, as: credential(of: authentication))
         }
         guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Self.secretBytesMax else {
             metrics.counters.loginsRefused &+= 1
@@ -251,8 +251,8 @@ extension Shard {
         switch reply.status {
         case .ok:
             // The session outlasts the token of this login. It ends with the password or the user.
-            let asker = credential(of: caller(of: reply)).asker(atMs: turn.wallMs)
-            admit(session, as: Credential(asker: asker))
+            let caller = credential(of: authenticate(of: reply)).caller(atMs: turn.wallMs)
+            admit(session, as: Credential(caller: caller))
         case .serviceUnavailable: endFTP(session, because: .busy)
         case .tooManyRequests:
             endFTP(session, because: FTPReply(421, "Too many logins have failed: try again later"))

@@ -98,7 +98,7 @@ extension Shard {
     private mutating func mayGoOn(_ download: Download) -> Bool {
         download.client.refresh(on: &self)
         guard let table = openFiles() else { return false }
-        let access = store.reading(table, download.client.who.asker(atMs: turn.wallMs))
+        let access = store.reading(table, download.client.who.caller(atMs: turn.wallMs))
         let key = download.path.bytes
         return unsafe access.admits(key.bytes)
     }

@@ -117,14 +117,14 @@ struct FolderScan: ShardJob {
     private static let stepsMax = 128
 
     let table: TableNumber
-    let asker: Asker
+    let caller: Caller
     let prefix: [UInt8]
     /// Without it, each folder is found once and its contents are skipped.
     let isDeep: Bool
     let after: [UInt8]
 
     func step(on shard: inout Shard) -> JobStep<Found> {
-        let access = shard.store.reading(table, asker)
+        let access = shard.store.reading(table, caller)
         var found = Found(end: after)
         for _ in 0..<Self.stepsMax {
             guard var last = found.end else { break }

@@ -13,7 +13,7 @@ typealias FileReply<Value> = (inout Shard, Result<Value, FileFailure>) -> Void
 /// One client's operation on files, and where its result goes.
 struct FileCall<Value: Sendable> {
     let table: TableNumber
-    let asker: Asker
+    let caller: Caller
     let reply: FileStore.Reply<Value>
 
     func fail(_ failure: FileFailure) { reply(.failure(failure)) }
@@ -65,7 +65,8 @@ extension Shard {
             reply(.failure(.unavailable("The node is still loading")))
         } else if let table = openFiles(), !fileStore.hasFailed {
             return FileCall(
-                table: table, asker: who.asker(atMs: turn.wallMs).adding(.writesFiles), reply: reply
+                table: table, caller: who.caller(atMs: turn.wallMs).adding(.writesFiles),
+                reply: reply
             )
         } else {
             reply(
@@ -82,7 +83,7 @@ extension Shard {
     ) -> Bool {
         let access =
             use == .read
-            ? store.reading(call.table, call.asker) : store.writing(call.table, call.asker)
+            ? store.reading(call.table, call.caller) : store.writing(call.table, call.caller)
         return unsafe isPrefix ? access.admits(prefix: key.bytes) : access.admits(key.bytes)
     }
 
@@ -94,8 +95,8 @@ extension Shard {
         let rules = store.rules(of: call.table)
         let why =
             use == .read
-            ? Store.mayNotRead(rules, call.asker) : Store.mayNotWrite(rules, call.asker)
-        call.fail(call.asker.isSignedIn ? .forbidden("\(why)") : .signedOut)
+            ? Store.mayNotRead(rules, call.caller) : Store.mayNotWrite(rules, call.caller)
+        call.fail(call.caller.isSignedIn ? .forbidden("\(why)") : .signedOut)
         return false
     }
 
@@ -162,7 +163,7 @@ extension Shard {
                     rebasing: all[start..<start + parts[index].count])
             }
             var work = unsafe TableWork(
-                kind: change.entry == nil ? .delete : .put, asker: call.asker, table: call.table,
+                kind: change.entry == nil ? .delete : .put, caller: call.caller, table: call.table,
                 hash: store.keyspace.hashing.hash(call.table, part(0).bytes), key: part(0),
                 value: part(1)
             )

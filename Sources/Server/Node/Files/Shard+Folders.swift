@@ -58,7 +58,7 @@ extension Shard {
     ) {
         guard turn.wallMs < who.endsAtMs else { return call.fail(.signedOut) }
         let scan = FolderScan(
-            table: call.table, asker: call.asker, prefix: prefix, isDeep: false, after: after)
+            table: call.table, caller: call.caller, prefix: prefix, isDeep: false, after: after)
         let next = fileInbox.later { (shard, parts: [FolderScan.Found]) in
             var page = page
             let found = FolderScan.merge(parts)
@@ -158,7 +158,7 @@ extension Shard {
             require(call, .write, from.bytes), require(call, .write, to.bytes)
         else { return }
         // A move into another user's folder would evade that folder's quota.
-        guard from != from.home, to != to.home, from.home == to.home || call.asker.mayAdminister
+        guard from != from.home, to != to.home, from.home == to.home || call.caller.mayAdminister
         else {
             return call.fail(.forbidden("A rename stays within one user's folder"))
         }
@@ -191,7 +191,8 @@ extension Shard {
     ) {
         guard turn.wallMs < who.endsAtMs else { return call.fail(.signedOut) }
         let scan = FolderScan(
-            table: call.table, asker: call.asker, prefix: from.folderKey, isDeep: true, after: after
+            table: call.table, caller: call.caller, prefix: from.folderKey, isDeep: true,
+            after: after
         )
         let next = fileInbox.later { (shard, parts: [FolderScan.Found]) in
             let found = FolderScan.merge(parts)

@@ -155,7 +155,7 @@ extension Shard {
             presentTag = place.file?.tag
             shard.fileStore.beginUpload(
                 shard.uploadTarget(path, who), options, present: place.file?.entry,
-                hasQuota: !call.asker.isPrivileged, then: call.reply)
+                hasQuota: !call.caller.isPrivileged, then: call.reply)
         }
     }
 

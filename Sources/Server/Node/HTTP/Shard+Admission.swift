@@ -34,7 +34,7 @@ extension Shard {
     @inline(never) @discardableResult
     mutating func findPayer(of request: borrowing Request, on line: Line) -> Payer {
         guard !isLoading else { return payer(of: line) }
-        let sender = asker(of: request)
+        let sender = caller(of: request)
         if sender.isSignedIn || isFromPusherBackend(request) {
             setPayer(sender.isSignedIn ? Payer(sender) : .backend, of: line)
             if !isProxied(line) { line.flags.remove(.needsPayer) }
@@ -60,7 +60,7 @@ extension Shard {
         case .home where request.method != .post: return false
         default: if route.isForOperators { return false }
         }
-        guard refusesForMemory(asker(of: request)) else { return false }
+        guard refusesForMemory(caller(of: request)) else { return false }
         if asksForStream(request) {
             postponeStream(line, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory))
         } else {
@@ -76,7 +76,7 @@ extension Shard {
     mutating func mustWaitAfterSlowTurn(_ line: Line, _ raw: RawSpan) -> Bool {
         let request = unsafe http.request(raw)
         guard !isLoading, isCounted(request) else { return false }
-        let sender = asker(of: request)
+        let sender = caller(of: request)
         let client = self.client(of: request, on: line)
         return wait(line, as: Payer(sender, network: client.network))
     }

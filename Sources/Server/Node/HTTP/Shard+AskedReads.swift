@@ -37,7 +37,7 @@ extension Shard {
     ) -> Int {
         let reads = http.aheadReads
         let remote = unsafe findShards(bytes, count: count, table: table)
-        let caller = remote == 0 ? nil : forwardedCaller(line, reads[0].section)
+        let forwarded = remote == 0 ? nil : forwardedCaller(line, reads[0].section)
         var served = 0
         while served < count {
             if reads[served].shard == number {
@@ -51,13 +51,16 @@ extension Shard {
                 unsafe writePlainReply(record, size, to: place)
                 metrics.counters.answers2xx &+= 1
             } else {
-                guard let caller, let ticket = awaitAnswerIfRoom(line, caller.shape) else { break }
+                guard let forwarded, let ticket = awaitAnswerIfRoom(line, forwarded.shape) else {
+                    break
+                }
                 reads[served].ticket = ticket
             }
             served &+= 1
         }
-        if let caller {
-            let head = Message.Reads(table: table, payer: replyMemory.payer, asker: caller.asker)
+        if let forwarded {
+            let head = Message.Reads(
+                table: table, payer: replyMemory.payer, caller: forwarded.caller)
             unsafe askReads(remote & Self.firstBits(served), bytes, head)
         }
         return served
@@ -105,17 +108,19 @@ extension Shard {
     @inline(always)
     private mutating func forwardedCaller(
         _ line: Line, _ section: HTTPHeadMemo.Section
-    ) -> (asker: Asker, shape: ReplyShape)? {
+    ) -> (caller: Caller, shape: ReplyShape)? {
         // Reading a record without an owner needs a permission, even in an open table.
         guard
-            var asker = http.callers.asker(
+            var caller = http.callers.caller(
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
         else { return nil }
-        if http.callers.hasLocalHead(section), isOwnUser(line) { asker = asker.adding(.ownerless) }
+        if http.callers.hasLocalHead(section), isOwnUser(line) {
+            caller = caller.adding(.ownerless)
+        }
         // The record may turn out to be long enough for compression.
         let accepted = unsafe http.heads.field(.acceptEncoding, of: section)
         let shape: ReplyShape = unsafe accepted.map { unsafe ReplyShape(accepting: $0.bytes) } ?? []
-        return (asker, shape)
+        return (caller, shape)
     }
 
     /// The place for the connection's next reply, which the caller must fill; nil: there is no room.
@@ -250,7 +255,7 @@ extension Shard {
             invariantBroken("a read without a message")
         }
         var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
-        work.asker = head.asker
+        work.caller = head.caller
         replyMemory.payer = head.payer
         if hasLocks, mustWait(read.hash) {
             return waitForLock(work, ticket: read.ticket, from: shard)

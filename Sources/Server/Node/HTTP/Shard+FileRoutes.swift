@@ -36,7 +36,7 @@ extension Shard {
             address = self.client(of: request, on: line)
         }
         let client = TransferClient(
-            who, Payer(who.asker(atMs: turn.wallMs), network: address.network), on: &self)
+            who, Payer(who.caller(atMs: turn.wallMs), network: address.network), on: &self)
         switch (request.method, target.isFolder) {
         case (.put, false): putFile(path, target, request, for: client, exchange)
         case (.put, true):

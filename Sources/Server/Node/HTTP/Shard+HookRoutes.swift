@@ -48,13 +48,13 @@ extension Shard {
         )
         if route == .pushKey {
             guard hooks.pushContact != nil else { throw pushIsOff }
-            return HookOrder(verb: .pushKey, id: [], asker: .nobody, isOfAll: false)
+            return HookOrder(verb: .pushKey, id: [], caller: .nobody, isOfAll: false)
         }
-        let caller = caller(of: request)
-        guard case .user(let principal) = caller else {
+        let authentication = authenticate(of: request)
+        guard case .user(let principal) = authentication else {
             throw RequestRefusal(status: .unauthorized, sentence: tokenRefusal(request))
         }
-        let asker = credential(of: caller).asker(atMs: turn.wallMs)
+        let caller = credential(of: authentication).caller(atMs: turn.wallMs)
         let isOfAll = route == .allHooks || route == .anyHook
         let start = isOfAll ? "/admin/hooks/".utf8.count : "/hooks/".utf8.count
         let name = Array(request.path.extracting(droppingFirst: start))
@@ -63,7 +63,7 @@ extension Shard {
         var order = HookOrder(
             verb: .get,
             id: isOfAll ? hookName : HookRecord.id(principal.user, hookName),
-            asker: asker, isOfAll: isOfAll)
+            caller: caller, isOfAll: isOfAll)
         guard isList || isOfAll || HookBody.isName(name) else {
             throw RequestRefusal(
                 status: .badRequest, sentence: "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
@@ -79,14 +79,14 @@ extension Shard {
         let session = principal.credential == principal.user ? principal.login : principal.user
         var maker = Hook.Maker(
             user: principal.user, apiKey: isKey ? principal.credential : nil,
-            rights: asker.rights.rawValue, grants: store.topicLists(of: asker),
+            rights: caller.rights.rawValue, grants: store.topicLists(of: caller),
             era: hooks.credentials.ends.era(
-                of: principal.user, session: session, isPrivileged: asker.isPrivileged,
+                of: principal.user, session: session, isPrivileged: caller.isPrivileged,
                 nowS: UInt64(turn.wallMs / 1000)))
         if session != principal.user { maker.session = session }
         // Another shard may have revoked the token since it was checked. The hook would then have
         // the era after that revocation, and outlive it.
-        guard case .user = self.caller(of: request) else {
+        guard case .user = self.authenticate(of: request) else {
             throw RequestRefusal(status: .unauthorized, sentence: tokenRefusal(request))
         }
         do throws(HookFault) {

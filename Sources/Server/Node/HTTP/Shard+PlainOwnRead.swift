@@ -35,13 +35,13 @@ extension Shard {
         let reads = http.aheadReads
         let asked = unsafe parseOwnReads(line, bytes, count: count)
         guard asked > 0,
-            let asker = http.callers.asker(
+            let caller = http.callers.caller(
                 reads[0].section, nowMs: turn.wallMs, ends: accounts.authenticator.ends),
-            asker.isSignedIn
+            caller.isSignedIn
         else { return 0 }
-        let user = store.owners.identifier(of: asker.principal.rawValue)
+        let user = store.owners.identifier(of: caller.principal.rawValue)
         guard let table = ownTable(of: user) else { return 0 }
-        let access = store.reading(table, asker)
+        let access = store.reading(table, caller)
 
         var allowed = asked
         var served = 0
@@ -56,7 +56,7 @@ extension Shard {
                 unsafe access.covers(name.bytes, of: record.owner),
                 !store.commitPoint.mustDelay(record)
             else { break }
-            if served == 0, !asker.hasNoUserLimits {
+            if served == 0, !caller.hasNoUserLimits {
                 allowed = accounts.rates.buckets.take(upTo: asked, .user(user), nowNs: turn.startNs)
                 if allowed == 0 { break }
             }
@@ -65,12 +65,12 @@ extension Shard {
             bytesOut &+= record.valueCount
         }
         guard served > 0 else { return 0 }
-        if served < allowed, !asker.hasNoUserLimits {
+        if served < allowed, !caller.hasNoUserLimits {
             accounts.rates.buckets.refund(allowed - served, .user(user), nowNs: turn.startNs)
         }
         countUse(
             UsageCounts(reads: UInt64(served), bytesOut: UInt64(bytesOut)),
-            of: asker.principal.rawValue)
+            of: caller.principal.rawValue)
         line.turnRequests &-= Int32(served)
         if line.deadlineMeaning == .head { line.deadlineMeaning = .idle }
         return reads[served - 1].end

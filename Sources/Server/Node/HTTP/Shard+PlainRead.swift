@@ -185,10 +185,10 @@ extension Shard {
         _ shown: inout ShownOwner
     ) -> Bool {
         guard
-            let asker = http.callers.asker(
+            let caller = http.callers.caller(
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
         else { return false }
-        let access = store.reading(http.plainTable.number, asker)
+        let access = store.reading(http.plainTable.number, caller)
         guard unsafe access.covers(key.bytes, of: owner) else { return false }
         if !access.reach.contains(.onlyNamed) {
             shown = ShownOwner(section: section, owner: owner.rawValue)
@@ -243,7 +243,7 @@ extension Shard {
     mutating func rememberCaller(_ credential: Credential, of request: borrowing Request) {
         guard let section = http.heads.section else { return }
         http.callers.remember(
-            section, credential.asker(atMs: turn.wallMs),
+            section, credential.caller(atMs: turn.wallMs),
             endsAtMs: min(credential.endsAtMs, turn.wallMs + SectionCallers.keptMs),
             ends: accounts.authenticator.ends,
             hasLocalHead: nodeState.shardCount > 1 && hasLocalHead(request))

@@ -32,7 +32,7 @@ extension Shard {
         event.request = "\(request.method.name) " + RequestNote.shown(Array(request.path))
         event.topics = topics(of: request)
         guard !isLoading, let place = request.tokenPlace else { return event }
-        identify(asker(of: request), in: &event)
+        identify(caller(of: request), in: &event)
         if event.user == nil {
             identify(refusedToken: request.span.extracting(place), in: &event)
         }

@@ -77,12 +77,12 @@ extension Shard {
             credential(line, request, accessToken: query.accessToken)
         var own: TableNumber?
         if isOwn {
-            let asker = listener.credential.asker(atMs: turn.wallMs)
-            guard asker.isSignedIn else {
+            let caller = listener.credential.caller(atMs: turn.wallMs)
+            guard caller.isSignedIn else {
                 throw RequestRefusal(
                     status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
             }
-            own = ownTable(of: store.owners.identifier(of: asker.principal.rawValue))
+            own = ownTable(of: store.owners.identifier(of: caller.principal.rawValue))
             guard own != nil else { return (nil, listener) }
         }
         var wanted: [Wanted] = []
@@ -92,20 +92,20 @@ extension Shard {
                 ?? awaitedTable(topic.table.bytes, for: payer(of: line))
             guard let table = number else { return (nil, listener) }
             if store.rules(of: table).read != .open {
-                let access = store.reading(table, listener.credential.asker(atMs: turn.wallMs))
+                let access = store.reading(table, listener.credential.caller(atMs: turn.wallMs))
                 let isAdmitted =
                     unsafe topic.isKey
                     ? access.admits(topic.bytes.bytes) : access.admits(prefix: topic.bytes.bytes)
                 guard isAdmitted else {
                     if isOwn {
-                        countUse(by: listener.credential.asker(atMs: turn.wallMs), isServed: false)
+                        countUse(by: listener.credential.caller(atMs: turn.wallMs), isServed: false)
                     }
                     throw listener.credential.hasSignedIn
                         ? RequestRefusal(
                             status: .forbidden,
                             sentence: mayNotRead(
                                 table, key: topic.bytes, isKey: topic.isKey,
-                                listener.credential.asker(atMs: turn.wallMs))
+                                listener.credential.caller(atMs: turn.wallMs))
                         )
                         : RequestRefusal(
                             status: .unauthorized,
@@ -130,7 +130,7 @@ extension Shard {
                     from: query.from(of: topic)))
         }
         if let id = query.lastID { resume(&wanted, &listener, from: id) }
-        if isOwn { countUse(by: listener.credential.asker(atMs: turn.wallMs), isServed: true) }
+        if isOwn { countUse(by: listener.credential.caller(atMs: turn.wallMs), isServed: true) }
         return (wanted, listener)
     }
 
@@ -138,14 +138,14 @@ extension Shard {
     mutating func admitPresences(
         _ request: borrowing Request, _ query: SubscribeQuery, _ listener: inout Listener
     ) throws(RequestRefusal) {
-        let asker = listener.credential.asker(atMs: turn.wallMs)
+        let caller = listener.credential.caller(atMs: turn.wallMs)
         for path in query.presences.keys {
-            guard asker.isSignedIn else {
+            guard caller.isSignedIn else {
                 throw RequestRefusal(
                     status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
             }
             let presence = try admitPresence(
-                table: path.table.bytes, key: path.key.bytes, asker,
+                table: path.table.bytes, key: path.key.bytes, caller,
                 lingerMs: query.presences.lingerMs)
             listener.presences.append(presence)
             listener.mustAsk = true
@@ -242,29 +242,29 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         var work = unsafe TableWork(kind: .listeners, key: path.key.unsafeBuffer)
-        work.asker = identify(request) ?? .nobody
+        work.caller = identify(request) ?? .nobody
         guard
             let table = store.registry.number(
                 listenedTo: path.table, updating: &store.tables)
         else {
-            if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
+            if store.isInCluster { return countInCluster(line, shape, path, work.caller) }
             return replyOutcome(line, shape, Outcome(status: .ok, body: .count(0)))
         }
         address(&work, to: table, line, request)
-        if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
+        if store.isInCluster { return countInCluster(line, shape, path, work.caller) }
         let submitted = submit(work, ticket: { $0.awaitAnswer(line, shape) })
         replyUnlessPending(line, shape, submitted)
     }
 
     /// Asks the other nodes first. The key's shard then checks the client's rights and adds its own count.
     private mutating func countInCluster(
-        _ line: Line, _ shape: ReplyShape, _ path: TablePath, _ asker: Asker
+        _ line: Line, _ shape: ReplyShape, _ path: TablePath, _ caller: Caller
     ) {
         let name = Array(path.table)
         let key = Array(path.key)
         let ticket = awaitAnswer(line, shape)
         askPeers(.subscribers(table: name, key: key)) { shard, count in
-            let submitted = count.map { shard.count(name, key, asker, adding: $0, ticket: ticket) }
+            let submitted = count.map { shard.count(name, key, caller, adding: $0, ticket: ticket) }
             switch submitted ?? .busy {
             case .done(let outcome):
                 shard.deliverInOrder(ticket) { $0.replyOutcome($1, $2, outcome) }
@@ -278,15 +278,15 @@ extension Shard {
     }
 
     private mutating func count(
-        _ name: [UInt8], _ key: [UInt8], _ asker: Asker, adding others: Int, ticket: UInt64
+        _ name: [UInt8], _ key: [UInt8], _ caller: Caller, adding others: Int, ticket: UInt64
     ) -> Submitted {
         let table = store.registry.number(listenedTo: name.bytes, updating: &store.tables)
         if isForeign(LogName(table: name, key: key)) {
-            passCount(KeyName(table: name, key: key), table, asker, adding: others, ticket: ticket)
+            passCount(KeyName(table: name, key: key), table, caller, adding: others, ticket: ticket)
             return .pending
         }
-        guard let table else { return .done(countWithoutTable(others, for: asker)) }
-        return withWork(.listeners, as: asker, in: table, key: key) { shard, work in
+        guard let table else { return .done(countWithoutTable(others, for: caller)) }
+        return withWork(.listeners, as: caller, in: table, key: key) { shard, work in
             work.with(subscribersCounted: others) {
                 shard.submit($0, mayPass: false, ticket: { _ in ticket })
             }
@@ -296,7 +296,7 @@ extension Shard {
     /// Only a replica knows the record's owner, so it checks whether the client may learn the
     /// count.
     private mutating func passCount(
-        _ name: KeyName, _ table: TableNumber?, _ asker: Asker, adding others: Int, ticket: UInt64
+        _ name: KeyName, _ table: TableNumber?, _ caller: Caller, adding others: Int, ticket: UInt64
     ) {
         let first = number
         run(on: Slot.shard(ofGroup: name.group, shards: store.shardCount)) { shard in
@@ -307,7 +307,7 @@ extension Shard {
             shard.run(on: first) { shard in
                 unsafe name.key.withUnsafeBytes { key in
                     let work = unsafe TableWork(
-                        kind: .listeners, form: .total, asker: asker, key: key)
+                        kind: .listeners, form: .total, caller: caller, key: key)
                     work.with(subscribersCounted: others + (own ?? 0)) {
                         shard.pass($0, inUnknown: name.table, ticket: ticket)
                     }

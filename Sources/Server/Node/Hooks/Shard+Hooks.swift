@@ -18,26 +18,26 @@ extension HookScan: ShardJob {
     }
 }
 
-/// Counts one if a key has a record that the asker may read.
+/// Counts one if a key has a record that the caller may read.
 struct SightCheck: GatherJob {
     static let kind = FlowKind.sight
 
     let subject: Subject
-    let asker: Asker
+    let caller: Caller
     var groups: GroupSet?
 
     func step(on shard: inout Shard) -> JobStep<PrefixResult> {
-        .done(PrefixResult(count: shard.store.shows(subject, to: asker) ? 1 : 0))
+        .done(PrefixResult(count: shard.store.shows(subject, to: caller) ? 1 : 0))
     }
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
         packer.put(subject.text)
-        shard.pack(asker, into: &packer)
+        shard.pack(caller, into: &packer)
     }
 
     static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
         let subject = Subject(read.takeBytes())
-        return shard.takeAsker(&read, for: flow).map { Self(subject: subject, asker: $0) }
+        return shard.takeCaller(&read, for: flow).map { Self(subject: subject, caller: $0) }
     }
 }
 
@@ -215,7 +215,7 @@ extension Shard {
             }
             shard.run(on: shard.shard(of: unless)) { shard in
                 var reading = reading
-                reading.isUnwanted = shard.store.shows(unless, to: reading.asker)
+                reading.isUnwanted = shard.store.shows(unless, to: reading.caller)
                 shard.run(on: target) { [reading] in $0.read([reading]) }
             }
             return true
@@ -226,7 +226,7 @@ extension Shard {
 
     /// Asks a replica of that key first.
     private mutating func read(_ reading: HookReading, on target: Int, unlessShown held: Subject) {
-        let check = SightCheck(subject: held, asker: reading.asker)
+        let check = SightCheck(subject: held, caller: reading.caller)
         gather(check, from: GroupSet(group: held.group)) { shard, result in
             guard case .success(let shown) = result else {
                 let later = DeliveryQueue.Outcome.postponed(

@@ -28,7 +28,7 @@ extension Message {
         var subscription: SubscriptionID
         var serial: UInt32
         var missing: SubscriptionState.Missing
-        var asker: Asker
+        var caller: Caller
         var isKey: Bool
         /// The request is for a single key of a multi-key subscription.
         var isOfKey: Bool
@@ -42,16 +42,16 @@ extension Message {
         var log: OfLog?
         /// For a prefix of a spread table. The page lists the current groups.
         var place: ListPlace? = nil
-        /// In the request of another node: what its rules let the asker read.
+        /// In the request of another node: what its rules let the caller read.
         var reach = OwnerSet.nothing
         /// When the request first needed another node; 0 if it has not.
         var routedMs: UInt64 = 0
-        /// When the asker's token expires.
+        /// When the caller's token expires.
         var endsAtMs = Int64.max
 
         /// A request may wait for memory or another node for longer than its token lasts.
         mutating func checkExpiry(atMs nowMs: Int64) {
-            if nowMs >= endsAtMs { asker = .nobody }
+            if nowMs >= endsAtMs { caller = .nobody }
         }
     }
 

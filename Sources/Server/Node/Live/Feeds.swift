@@ -11,7 +11,7 @@ final class Feeds {
         let after: [UInt8]
         /// The subscriber's shard.
         let shard: Int
-        /// What the asker could read when the request was routed.
+        /// What the caller could read when the request was routed.
         let reach: OwnerSet
     }
 

@@ -58,7 +58,7 @@ final class FullTopics: Sendable {
         guard count.load(ordering: .relaxed) > 0, let own = names.withLock({ $0[publisher] })
         else { return false }
         if own.others[.key(hash: work.hash)] != nil { return true }
-        if own.others[.all] != nil, WaitingMessages.payer(work.asker) != .backend { return true }
+        if own.others[.all] != nil, WaitingMessages.payer(work.caller) != .backend { return true }
         for case .prefix(work.table, let bytes) in own.prefixes.keys
         where unsafe work.key.starts(with: bytes) {
             return true

@@ -106,7 +106,7 @@ extension Shard {
         let head = Message.Ask(
             connection: subscribers[stream].connection, stream: subscribers[stream].serial,
             subscription: subscription, serial: serial, missing: missing,
-            asker: subscribers[stream].credential.asker(atMs: turn.wallMs),
+            caller: subscribers[stream].credential.caller(atMs: turn.wallMs),
             isKey: topic.isKey, isOfKey: isOfKey, table: topic.table,
             byteCount: UInt32(topic.key.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,

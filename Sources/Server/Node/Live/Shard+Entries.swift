@@ -20,7 +20,7 @@ extension Shard {
     ) -> EntriesAdded {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         var record = store.keyspace.get(key, at: turn.wallMs)
-        let access = store.reading(topic.table, ask.asker)
+        let access = store.reading(topic.table, ask.caller)
         let isHidden = record.map { unsafe !access.covers($0) } ?? false
         // To a client that may see other users' records, a hidden one looks absent.
         if isHidden, access.reach.contains(.others) { record = nil }

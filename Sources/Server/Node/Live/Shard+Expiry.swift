@@ -64,7 +64,7 @@ extension Shard {
             }
             if let session = line.resp {
                 let credential = Credential(
-                    asker: sessions[session].context.asker, login: sessions[session].apiKey)
+                    caller: sessions[session].context.caller, login: sessions[session].apiKey)
                 if isEnded(credential, ends) { close(line) }
             }
         }

@@ -457,7 +457,7 @@ extension Shard {
         if unsafe everybody.covers(key.bytes, of: frame.change.owner) { return true }
         if subscribers[stream].isTranslated { return true }
         let access = store.reading(
-            frame.change.table, subscribers[stream].credential.asker(atMs: turn.wallMs))
+            frame.change.table, subscribers[stream].credential.caller(atMs: turn.wallMs))
         return unsafe access.covers(key.bytes, of: frame.change.owner)
     }
 

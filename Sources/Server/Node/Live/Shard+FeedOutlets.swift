@@ -12,7 +12,7 @@ extension Shard {
     private static var longBacklogBytesMax: Int { 1 << 20 }
     /// Beyond this backlog the feed ends, and its subscribers begin again with the present state.
     private static var backlogBytesMax: Int { 8 << 20 }
-    /// How long a request may wait here. The number of its asker's topic list lasts a minute.
+    /// How long a request may wait here. The number of its caller's topic list lasts a minute.
     private static var askMsMax: UInt64 { 30_000 }
     private static var endedPerTurn: Int { 1024 }
 
@@ -167,7 +167,8 @@ extension Shard {
         let reach = OwnerSet(rawValue: from.take(UInt8.self))
         let place = from.takeListPlace()
         let wish = from.takeWish()
-        guard let table, let missing, let asker = takeAsker(&from, for: outlet.flow), from.isWhole,
+        guard let table, let missing, let caller = takeCaller(&from, for: outlet.flow),
+            from.isWhole,
             max(bytes.count, after.count) <= Key.bytesMax,
             isOfKey || outlet.subscriptions[id] != nil
         else { return postpone(ticket, of: outlet) }
@@ -175,9 +176,9 @@ extension Shard {
         let topic = Topic(table, isKey: isKey, bytes, store.keyspace.hashing)
         let ask = Message.Ask(
             connection: 0, stream: 0, subscription: .null, serial: ticket, missing: missing,
-            asker: asker, isKey: isKey, isOfKey: isOfKey, table: table,
+            caller: caller, isKey: isKey, isOfKey: isOfKey, table: table,
             byteCount: UInt32(bytes.count), afterCount: UInt32(after.count), hash: topic.hash,
-            seq: 0, payer: Payer(asker), log: wish, place: place, reach: reach,
+            seq: 0, payer: Payer(caller), log: wish, place: place, reach: reach,
             routedMs: turn.nowMs)
         answer(ask, bytes, after: after, from: target)
     }
@@ -187,7 +188,7 @@ extension Shard {
     mutating func mayAnswer(_ ask: Message.Ask, ofOutlet target: Int, _ feeds: Feeds) -> Bool {
         guard let outlet = feeds.outlets[target] else { return false }
         let isInTime = turn.nowMs < ask.routedMs + Self.askMsMax
-        if isInTime, store.reading(ask.table, ask.asker).reach == ask.reach { return true }
+        if isInTime, store.reading(ask.table, ask.caller).reach == ask.reach { return true }
         postpone(ask.serial, of: outlet)
         return false
     }

@@ -152,7 +152,7 @@ extension Shard {
         }
         let request = Feeds.Request(
             ask: ask, bytes: topic.key, after: after, shard: shard,
-            reach: store.reading(ask.table, ask.asker).reach)
+            reach: store.reading(ask.table, ask.caller).reach)
         let wanted = unsafe FeedTopic(
             id: ask.hash, table: ask.table, space: store.space(of: ask.table),
             tableName: Array(store.tableName(ask.table)), isKey: ask.isKey, bytes: request.bytes)
@@ -179,7 +179,7 @@ extension Shard {
         packer.put(request.reach.rawValue)
         packer.put(place: ask.place.map { ListPlace(left: $0.left, current: groups) })
         packer.put(wish: ask.log)
-        pack(ask.asker, into: &packer)
+        pack(ask.caller, into: &packer)
     }
 
     /// Delivers a page after all changes so far.
@@ -243,10 +243,10 @@ extension Shard {
             return true
         }
         // The replica has filtered the page by rules that may have changed here meanwhile.
-        let asker = request.ask.asker
+        let caller = request.ask.caller
         request.ask.checkExpiry(atMs: turn.wallMs)
-        let reach = store.reading(request.ask.table, asker).reach
-        let hasSameRights = reach == request.reach && asker == request.ask.asker
+        let reach = store.reading(request.ask.table, caller).reach
+        let hasSameRights = reach == request.reach && caller == request.ask.caller
         guard hasSameRights, clientMemory.hasRoom(from.left) else {
             if hasSameRights { replyMemory.callForRoom() }
             request.ask.routedMs = 0

@@ -31,7 +31,7 @@ extension Shard {
 
     /// Neither call does harm if it runs twice, so both are repeated like reads.
     mutating func callReplica(
-        _ kind: PresenceCall, _ name: RecordName, _ asker: Asker, _ terms: PresenceMarker.Terms,
+        _ kind: PresenceCall, _ name: RecordName, _ caller: Caller, _ terms: PresenceMarker.Terms,
         retry: Retry? = nil, then: @escaping (inout Shard, Reply.Status) -> Void
     ) {
         let retry = retry ?? Retry(at: turn.nowMs)
@@ -43,7 +43,7 @@ extension Shard {
         packer.put(kind.rawValue)
         pack(table: name.table, into: &packer)
         packer.put(name.key)
-        pack(asker, into: &packer)
+        pack(caller, into: &packer)
         packer.put(terms.reach.rawValue)
         packer.put(terms.lingerMs)
         if !terms.value.isEmpty { packer.put(terms.value) }
@@ -58,7 +58,7 @@ extension Shard {
                 return then(&shard, .unwritable)
             }
             shard.after(ms: next.pauseMs) { [next] in
-                $0.callReplica(kind, name, asker, terms, retry: next, then: then)
+                $0.callReplica(kind, name, caller, terms, retry: next, then: then)
             }
         }
     }
@@ -67,11 +67,11 @@ extension Shard {
         var from = Unpacker(first)
         guard let kind = PresenceCall(rawValue: from.take(UInt8.self)),
             let table = takeTable(&from, adding: true), case let key = from.takeBytes(),
-            let asker = takeAsker(&from, for: flow)
+            let caller = takeCaller(&from, for: flow)
         else { return refuse(flow) }
         let name = RecordName(table: table, key: key)
         let terms = PresenceMarker.Terms(
-            principal: asker.principal, reach: OwnerSet(rawValue: from.take(UInt8.self)),
+            principal: caller.principal, reach: OwnerSet(rawValue: from.take(UInt8.self)),
             lingerMs: from.take(Int64.self), value: from.left > 0 ? from.takeBytes() : [])
         guard from.isWhole, key.count <= Key.bytesMax, place(of: name) == .here,
             !(hasLocks && mustWait(store.hash(of: name))), writeRefusal == nil
@@ -82,7 +82,7 @@ extension Shard {
             shard.close(flow)
         }
         guard kind == .keep else {
-            let check = checkPresence(of: name, asker)
+            let check = checkPresence(of: name, caller)
             guard !check.mustWait, check.status != .serviceUnavailable else { return refuse(flow) }
             return reply(&self, check.status == .ok ? .found : .notOwner)
         }

@@ -33,9 +33,9 @@ extension Shard {
         -> MessageDelay?
     {
         let fullTopics = nodeState.fullTopics
-        let publisher = work.asker == .pusherClient ? MessageShares.pusherClients : owner
+        let publisher = work.caller == .pusherClient ? MessageShares.pusherClients : owner
         if fullTopics.cover(work, of: publisher) { return .ownFlood }
-        let payer = WaitingMessages.payer(work.asker)
+        let payer = WaitingMessages.payer(work.caller)
         // Each listener that has stopped reading can keep a long message, until it has to give way.
         guard clientMemory.admits(valueBytes, for: payer) else {
             replyMemory.callForRoom()
@@ -45,9 +45,9 @@ extension Shard {
         return store.hasRoomForMessage && maySpread ? nil : .busyNode
     }
 
-    func countRefusedMessage(of asker: Asker, _ delay: MessageDelay) {
+    func countRefusedMessage(of caller: Caller, _ delay: MessageDelay) {
         live.waitingMessages.countRefusal(
-            for: WaitingMessages.payer(asker), isFlood: delay == .ownFlood)
+            for: WaitingMessages.payer(caller), isFlood: delay == .ownFlood)
     }
 
     /// A node that is not fit to serve might not get a message to all others.
@@ -61,20 +61,20 @@ extension Shard {
     mutating func publish(_ work: TableWork, isJSON: Bool, hasWaited: Bool = false) -> Outcome {
         if let refusal = publishRefusal { return refusal }
         // Pusher's HTTP API has applied its own limit.
-        let isChecked = work.asker == .node(.pusher)
+        let isChecked = work.caller == .node(.pusher)
         guard unsafe work.value.count <= TopicMessage.valueBytesMax || isChecked else {
             return .error(.contentTooLarge, "A published message must be at most 64 KiB")
         }
         guard store.hasRoomForMessage else { return .later }
-        let owner = isJSON ? work.asker.principal : work.asker.author
+        let owner = isJSON ? work.caller.principal : work.caller.author
         if !hasWaited, !live.resumesMessage {
             let name = WaitingMessages.Name(
-                payer: WaitingMessages.payer(work.asker), hash: work.hash)
+                payer: WaitingMessages.payer(work.caller), hash: work.hash)
             guard live.waitingMessages.queues[name] == nil,
                 unsafe messageDelay(work, by: owner, valueBytes: work.value.count) == nil
             else { return .later }
         }
-        if transport.isPaced, work.asker.isPrivileged {
+        if transport.isPaced, work.caller.isPrivileged {
             _ = nodeState.publishingBackends.withLock { $0.insert(owner.rawValue) }
         }
         distribute(work, by: owner, isJSON: isJSON)
@@ -105,7 +105,7 @@ extension Shard {
     @inline(never)
     mutating func delayMessage(_ work: MessageView, from shard: Int) {
         let head = work.head(as: Message.Work.self)
-        let name = WaitingMessages.Name(payer: WaitingMessages.payer(head.asker), hash: head.hash)
+        let name = WaitingMessages.Name(payer: WaitingMessages.payer(head.caller), hash: head.hash)
         guard live.waitingMessages.take(Self.heldBytes(of: work), for: name.payer) else {
             return refuseMessage(work, from: shard)
         }
@@ -183,11 +183,11 @@ extension Shard {
             var body = work.body(after: head)
             let key = unsafe body.take(head.keyCount).unsafeBuffer
             let target = unsafe TableWork(
-                kind: .publish, asker: head.asker, table: head.table, hash: head.hash, key: key)
+                kind: .publish, caller: head.caller, table: head.table, hash: head.hash, key: key)
             var delay: MessageDelay? = .ownFlood
             if bytes < bytesMax {
                 delay = messageDelay(
-                    target, by: head.asker.principal, valueBytes: Int(head.valueCount))
+                    target, by: head.caller.principal, valueBytes: Int(head.valueCount))
             }
             if delay == .ownFlood { queue.isFlood = true }
             if delay == nil, !hasWaitingWrite(head.hash), !hasLocks || !mustWait(head.hash) {
@@ -197,7 +197,7 @@ extension Shard {
                 live.resumesMessage = false
             } else if turn.nowMs >= waiter.sinceMs + Self.messageWaitMs {
                 if let delay {
-                    countRefusedMessage(of: head.asker, queue.isFlood ? .ownFlood : delay)
+                    countRefusedMessage(of: head.caller, queue.isFlood ? .ownFlood : delay)
                 }
                 refuseMessage(work, from: waiter.from)
             } else {

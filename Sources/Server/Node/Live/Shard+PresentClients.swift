@@ -23,21 +23,21 @@ struct StreamPresence {
 extension Shard {
     /// Checks the rules of a presence. The key's shard checks the record's owner later.
     mutating func admitPresence(
-        table: RawSpan, key: RawSpan, _ asker: Asker, lingerMs: Int64
+        table: RawSpan, key: RawSpan, _ caller: Caller, lingerMs: Int64
     ) throws(RequestRefusal) -> StreamPresence {
-        guard let number = store.table(table, for: asker, writes: true) else {
-            let work = unsafe TableWork(kind: .put, asker: asker, key: key.unsafeBuffer)
+        guard let number = store.table(table, for: caller, writes: true) else {
+            let work = unsafe TableWork(kind: .put, caller: caller, key: key.unsafeBuffer)
             throw RequestRefusal(tableRefusal(Array(table), work))
         }
-        let reach = unsafe store.writing(number, asker).reach(at: key)
+        let reach = unsafe store.writing(number, caller).reach(at: key)
         guard reach != .nothing else {
-            let reason = ErrorText(Store.mayNotWrite(store.rules(of: number), asker))
+            let reason = ErrorText(Store.mayNotWrite(store.rules(of: number), caller))
             let topic = store.text(in: number, key: Array(key), isKey: true)
             throw RequestRefusal(status: .forbidden, sentence: reason.naming(topic))
         }
         return StreamPresence(
             name: RecordName(table: number, key: Array(key)),
-            terms: .init(principal: asker.principal, reach: reach, lingerMs: lingerMs))
+            terms: .init(principal: caller.principal, reach: reach, lingerMs: lingerMs))
     }
 
     /// Begins the presences of a subscribe URL. The reply's head waits for them.
@@ -73,7 +73,7 @@ extension Shard {
         let home = number
         let name = wanted.name
         let terms = wanted.terms
-        let asker = subscribers[stream].credential.asker(atMs: turn.wallMs)
+        let caller = subscribers[stream].credential.caller(atMs: turn.wallMs)
         let line = transport.line(subscribers[stream].connection)
         noticeSilence(of: line)
         let held = memory(for: stream)
@@ -93,7 +93,7 @@ extension Shard {
                 }
             }
             guard hasMemory else { return answer(&shard, Self.tooManyPresences) }
-            shard.addPresentClient(of: name, asker, terms, then: answer)
+            shard.addPresentClient(of: name, caller, terms, then: answer)
         }
     }
 
@@ -143,13 +143,13 @@ extension Shard {
     /// Ends a stream whose presences its new token, or a table's new rule, does not allow. True: it
     /// has ended.
     mutating func endIfPresenceIsLost(_ line: Line, _ stream: SubscriberID) -> Bool {
-        let asker = subscribers[stream].credential.asker(
+        let caller = subscribers[stream].credential.caller(
             atMs: turn.wallMs)
         for presence in presences(of: stream) {
-            let access = store.writing(presence.name.table, asker)
+            let access = store.writing(presence.name.table, caller)
             let reach = unsafe access.reach(at: presence.name.key.bytes)
             let needed = presence.terms.reach.subtracting(.onlyNamed)
-            if asker.principal == presence.terms.principal, reach.isSuperset(of: needed) {
+            if caller.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue
             }
             recordEnding(line, because: "The stream holds a key that its token may no longer write")

@@ -28,38 +28,38 @@ extension Shard {
 
     /// Adds a present client. `then` gets nil once the record exists, or else the refusal.
     mutating func addPresentClient(
-        of name: RecordName, _ asker: Asker, _ terms: PresenceMarker.Terms,
+        of name: RecordName, _ caller: Caller, _ terms: PresenceMarker.Terms,
         then: @escaping (inout Shard, Outcome?) -> Void
     ) {
         guard place(of: name) == .here else {
-            return callReplica(.check, name, asker, terms) { shard, status in
+            return callReplica(.check, name, caller, terms) { shard, status in
                 guard status.isDone else { return then(&shard, shard.refusal(ofPresence: status)) }
-                shard.join(name, asker, terms, then: then)
+                shard.join(name, caller, terms, then: then)
             }
         }
-        let check = checkPresence(of: name, asker)
+        let check = checkPresence(of: name, caller)
         if check.mustWait || (hasLocks && mustWait(store.hash(of: name))) {
-            return runLater(on: number) { $0.addPresentClient(of: name, asker, terms, then: then) }
+            return runLater(on: number) { $0.addPresentClient(of: name, caller, terms, then: then) }
         }
         guard check.status == .ok else { return then(&self, check) }
-        join(name, asker, terms, then: then)
+        join(name, caller, terms, then: then)
     }
 
-    mutating func checkPresence(of name: RecordName, _ asker: Asker) -> Outcome {
+    mutating func checkPresence(of name: RecordName, _ caller: Caller) -> Outcome {
         let hash = store.hash(of: name)
         return unsafe name.key.withUnsafeBytes { key in
             unsafe runWork(
-                TableWork(kind: .check, asker: asker, table: name.table, hash: hash, key: key))
+                TableWork(kind: .check, caller: caller, table: name.table, hash: hash, key: key))
         }
     }
 
     private mutating func join(
-        _ name: RecordName, _ asker: Asker, _ terms: PresenceMarker.Terms,
+        _ name: RecordName, _ caller: Caller, _ terms: PresenceMarker.Terms,
         then: @escaping (inout Shard, Outcome?) -> Void
     ) {
         let hash = store.hash(of: name)
         if store.isInCluster, let refusal = writeRefusal { return then(&self, refusal) }
-        guard store.reservePresence(name, terms, isTrusted: asker.hasNoUserLimits, isNeeded: false)
+        guard store.reservePresence(name, terms, isTrusted: caller.hasNoUserLimits, isNeeded: false)
         else {
             return then(&self, Self.tooManyPresences)
         }
@@ -88,7 +88,7 @@ extension Shard {
         if place(of: name) == .here {
             return writePresent(name, { $0.keep(name, terms) }, then: then)
         }
-        callReplica(.keep, name, Asker(terms.principal), terms, then: awaitWrite(name, then))
+        callReplica(.keep, name, Caller(terms.principal), terms, then: awaitWrite(name, then))
     }
 
     private mutating func refusal(ofPresence status: Reply.Status) -> Outcome {

@@ -292,7 +292,7 @@ extension Shard {
             if ask.missing == .stale { addAbsence(of: topic, &page) }
             return true
         }
-        let access = store.reading(topic.table, ask.asker)
+        let access = store.reading(topic.table, ask.caller)
         guard unsafe access.covers(record) else {
             // If the client may see other users' records, a hidden record without an owner looks
             // absent.
@@ -344,7 +344,7 @@ extension Shard {
     private mutating func addRecords(
         _ topic: Topic, _ ask: Message.Ask, after: [UInt8], _ page: inout EventPage
     ) -> [UInt8]? {
-        let access = store.reading(topic.table, ask.asker)
+        let access = store.reading(topic.table, ask.caller)
         var scan = store.keyspace.list(
             topic.table, prefix: topic.key.bytes, after: after.bytes,
             steps: ListingPage.stepsMax)
@@ -378,7 +378,7 @@ extension Shard {
             page.head.isForgotten = true
             return true
         }
-        let access = store.reading(topic.table, ask.asker)
+        let access = store.reading(topic.table, ask.caller)
         while let change = store.events.recent.look(&cursor) {
             if page.isFull {
                 page.head.isLast = false

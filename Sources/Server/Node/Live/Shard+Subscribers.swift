@@ -56,8 +56,8 @@ extension Shard {
         _ line: Line, format: Subscriber.Format, _ wanted: [Wanted], _ listener: Listener,
         mayGrow: Bool = false
     ) -> Bool {
-        let asker = listener.credential.asker(atMs: turn.wallMs)
-        guard mayListen(line, as: Payer(asker, network: listener.network)) else { return false }
+        let caller = listener.credential.caller(atMs: turn.wallMs)
+        guard mayListen(line, as: Payer(caller, network: listener.network)) else { return false }
         var flags: Subscriber.Flags = []
         if listener.needsToken { flags.insert(.needsToken) }
         if listener.mustAsk { flags.insert(.headWaits) }

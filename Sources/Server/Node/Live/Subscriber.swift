@@ -83,7 +83,7 @@ struct Subscriber {
     /// The lower half of the time of the next heartbeat.
     private var beatMs: UInt32 = 0
     /// The parts of `credential`, which as a whole would leave gaps.
-    private var asker = Asker.nobody
+    private var caller = Caller.nobody
     private var endsAtMs = Int64.max
     private var login: UInt64 = 0
     /// Whose share of the subscriptions is charged.
@@ -129,9 +129,9 @@ struct Subscriber {
     }
 
     var credential: Credential {
-        get { Credential(asker: asker, endsAtMs: endsAtMs, login: login) }
+        get { Credential(caller: caller, endsAtMs: endsAtMs, login: login) }
         set {
-            asker = newValue.asker(atMs: .min)
+            caller = newValue.caller(atMs: .min)
             endsAtMs = newValue.endsAtMs
             login = newValue.login
         }

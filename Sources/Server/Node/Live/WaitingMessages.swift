@@ -32,10 +32,10 @@ struct WaitingMessages {
 
     init(bytesMax: Int) { pool = Pool(.waitingMessages, capacity: bytesMax) }
 
-    static func payer(_ asker: Asker) -> Payer {
-        if asker == .pusherClient { return .user(asker.principal.rawValue) }
+    static func payer(_ caller: Caller) -> Payer {
+        if caller == .pusherClient { return .user(caller.principal.rawValue) }
         // A publisher has signed in, or is on this machine.
-        return Payer(asker, network: 0)
+        return Payer(caller, network: 0)
     }
 
     /// False: the message is refused.
@@ -56,7 +56,7 @@ struct WaitingMessages {
     }
 }
 
-extension Asker {
+extension Caller {
     /// Publishes the events of Pusher's clients, which together wait as one user.
-    static var pusherClient: Asker { Asker(.pusher, [.admin, .ownerless]) }
+    static var pusherClient: Caller { Caller(.pusher, [.admin, .ownerless]) }
 }

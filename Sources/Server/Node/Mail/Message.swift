@@ -49,7 +49,7 @@ enum Message {
         var needsSync: Bool
         var isHead: Bool
         var argument: TableWork.Argument.Kind
-        var asker: Asker
+        var caller: Caller
         var table: TableNumber
         var hash: UInt64
         var ticket: UInt64
@@ -72,7 +72,7 @@ enum Message {
         let kind = Self.kind
         var table: TableNumber
         var payer: Payer
-        var asker: Asker
+        var caller: Caller
     }
 
     /// It is safe because only code marked `unsafe` can follow its reference.
@@ -103,7 +103,7 @@ enum Message {
         var serial: UInt32
         var table: TableNumber
         var withRecords: Bool
-        var asker: Asker
+        var caller: Caller
         var payer: Payer
         var prefixCount: UInt32
         var afterCount: UInt32

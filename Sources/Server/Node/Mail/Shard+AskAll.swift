@@ -3,19 +3,19 @@ import Storage
 
 /// A question that is on its way to all shards, with the answers so far.
 private final class ShardSurvey: @unchecked Sendable {
-    let asker: Int
+    let caller: Int
     /// Does one step. nil: the answer needs more.
     let begin: @Sendable () -> (inout Shard) -> (any Sendable)?
-    /// Only the asker calls this.
+    /// Only the caller calls this.
     let then: (inout Shard, [(any Sendable)?]) -> Void
     let answers: Guarded<[(any Sendable)?]>
 
     init(
-        asker: Int, shards: Int,
+        caller: Int, shards: Int,
         _ begin: @escaping @Sendable () -> (inout Shard) -> (any Sendable)?,
         _ then: @escaping (inout Shard, [(any Sendable)?]) -> Void
     ) {
-        self.asker = asker
+        self.caller = caller
         self.begin = begin
         self.then = then
         answers = Guarded(Array(repeating: nil, count: shards))
@@ -54,7 +54,7 @@ extension Shard {
     mutating func runOnAllShards<Job: ShardJob>(
         _ job: Job, then: @escaping (inout Shard, [Job.Output]) -> Void
     ) {
-        let survey = ShardSurvey(asker: number, shards: store.shardCount) {
+        let survey = ShardSurvey(caller: number, shards: store.shardCount) {
             var job = job
             return { shard in
                 repeat {
@@ -74,7 +74,7 @@ extension Shard {
     }
 
     private mutating func receive(_ survey: ShardSurvey) {
-        if survey.asker == number { finish(survey) } else { answer(survey, survey.begin()) }
+        if survey.caller == number { finish(survey) } else { answer(survey, survey.begin()) }
     }
 
     @inline(__always)
@@ -96,7 +96,7 @@ extension Shard {
         mail.postponed.insert(contentsOf: waiting, at: 0)
     }
 
-    /// The last shard to answer returns the survey to the asker.
+    /// The last shard to answer returns the survey to the caller.
     private mutating func answer(
         _ survey: ShardSurvey, _ work: @escaping (inout Shard) -> (any Sendable)?
     ) {
@@ -109,7 +109,7 @@ extension Shard {
             return $0.allSatisfy { $0 != nil }
         }
         guard isLast else { return }
-        if survey.asker == number { finish(survey) } else { post(survey, to: survey.asker) }
+        if survey.caller == number { finish(survey) } else { post(survey, to: survey.caller) }
     }
 
     private mutating func finish(_ survey: ShardSurvey) {

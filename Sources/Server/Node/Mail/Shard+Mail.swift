@@ -61,7 +61,7 @@ extension Shard {
     mutating func waitForLease(_ work: TableWork, _ line: Line, ticket: UInt64) {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         let message = keep(work, ticket: ticket)
-        let payer = Payer(work.asker)
+        let payer = Payer(work.caller)
         clientMemory.hold(message.count, for: payer)
         let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
         asLeader(group, pausing: line, awaitsRules: awaitsLogRules(work)) { shard, refusal in
@@ -80,11 +80,11 @@ extension Shard {
     /// Copies a long value, so the message must end in `freeValue`.
     @inline(always)
     private mutating func head(of work: TableWork, ticket: UInt64) -> Message.Work {
-        let payer = work.asker.isSignedIn ? Payer(work.asker) : replyMemory.payer
+        let payer = work.caller.isSignedIn ? Payer(work.caller) : replyMemory.payer
         return unsafe Message.Work(
             work: work.kind, form: work.form, contentType: work.contentType,
             needsSync: work.needsSync, isHead: work.isHead, argument: work.argument.kind,
-            asker: work.asker, table: work.table, hash: work.hash, ticket: ticket,
+            caller: work.caller, table: work.table, hash: work.hash, ticket: ticket,
             payer: payer, ttlMs: work.ttlMs, keyCount: UInt32(work.key.count),
             ifMatchCount: Int32(work.ifMatch?.count ?? -1),
             argumentCount: UInt32(work.argument.bytes.count),
@@ -346,7 +346,8 @@ extension Shard {
         case .login: receiveLogin(message, from: shard)
         case .forgetLogin:
             forgetLogin(
-                LoginAsker(shard: shard, ticket: message.head(as: Message.ForgetLogin.self).ticket))
+                LoginCaller(shard: shard, ticket: message.head(as: Message.ForgetLogin.self).ticket)
+            )
         case .listen: receiveListen(message, from: shard)
         case .ask: receiveAsk(message, from: shard)
         case .event: receiveEvent(message, from: shard)
@@ -382,7 +383,7 @@ extension Shard {
         }
         let work = unsafe TableWork(
             kind: head.work, form: head.form, contentType: head.contentType,
-            needsSync: head.needsSync, isHead: head.isHead, asker: head.asker, table: head.table,
+            needsSync: head.needsSync, isHead: head.isHead, caller: head.caller, table: head.table,
             hash: head.hash, ttlMs: head.ttlMs, key: key, value: value, ifMatch: ifMatch,
             argument: argument)
         let start = Clock.ticks()

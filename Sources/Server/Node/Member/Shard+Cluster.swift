@@ -164,9 +164,9 @@ extension Shard {
             }
             peers.leaseWaiters.connectionRows[number] = answers
             step(&self, answers.count)
-        case .answerAdmin(let question, let id, let asker):
+        case .answerAdmin(let question, let id, let caller):
             answer(question) { shard, rows in
-                shard.peers.exchange.send(.sendMessage(.connections(id: id, rows), to: asker))
+                shard.peers.exchange.send(.sendMessage(.connections(id: id, rows), to: caller))
             }
         case .draft(let round, let stamp, let replicas):
             peers.replicas = replicas
@@ -180,8 +180,8 @@ extension Shard {
             publishTopology()
             placeFiles()
         case .placement(let mapView): adopt(mapView)
-        case .countSubscribers(let table, let key, let id, let asker):
-            sendSubscriberCount(table, key, id: id, to: asker)
+        case .countSubscribers(let table, let key, let id, let caller):
+            sendSubscriberCount(table, key, id: id, to: caller)
         case .message(let message):
             peers.exchange.mergingBytes.subtract(message.byteCount, ordering: .relaxed)
             receive(message)

@@ -67,8 +67,9 @@ extension Shard {
 
     /// Tells another member how many subscribers a key has here. Every shard is asked, and the
     /// key's shard answers.
-    mutating func sendSubscriberCount(_ name: [UInt8], _ key: [UInt8], id: UInt64, to asker: Origin)
-    {
+    mutating func sendSubscriberCount(
+        _ name: [UInt8], _ key: [UInt8], id: UInt64, to caller: Origin
+    ) {
         let table = store.registry.number(listenedTo: name.bytes, updating: &store.tables)
         let count: Int? = unsafe key.withUnsafeBytes { key in
             guard let table else { return number == 0 ? 0 : nil }
@@ -78,6 +79,6 @@ extension Shard {
         }
         guard let count else { return }
         peers.exchange.send(
-            .sendMessage(.subscribers(id: id, UInt32(clamping: count)), to: asker))
+            .sendMessage(.subscribers(id: id, UInt32(clamping: count)), to: caller))
     }
 }

@@ -42,7 +42,7 @@ extension Shard {
             // A WebSocket does not wait for the append that makes the log.
             let followsAppend =
                 record == nil && !work.readsFirst
-                && peers.logOrder.hasRequest(work.hash, of: Payer(work.asker))
+                && peers.logOrder.hasRequest(work.hash, of: Payer(work.caller))
             guard followsAppend || mustDivert(key, writes: true) else { return false }
             return accessRefusal(work, record) == nil
         }

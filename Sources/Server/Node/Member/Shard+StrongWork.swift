@@ -74,26 +74,27 @@ extension Shard {
             work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key.bytes)
             shard.propose(work, ticket: ticket)
         })
-        propose(request, bytes: kept.byteCount, for: Payer(work.asker), on: number)
+        propose(request, bytes: kept.byteCount, for: Payer(work.caller), on: number)
         return true
     }
 
     /// `divertedFrom`: the shard that has the ticket, for work that was sent as eventual.
     mutating func propose(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
         let kept = KeptWork(work)
-        let asker = divertedFrom ?? number
+        let caller = divertedFrom ?? number
         let request = StrongRequest(
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
             growthBytes: work.grows
-                ? kept.byteCount + store.keyspace.bytesKept(from: work.asker) : 0,
-            run: { $0.draft(kept, for: asker, ticket: ticket) },
+                ? kept.byteCount + store.keyspace.bytesKept(from: work.caller) : 0,
+            run: { $0.draft(kept, for: caller, ticket: ticket) },
             fail: { shard, failure in
                 // The repeat of a stored append needs no memory.
                 var repeated =
                     unsafe failure == .outOfMemory ? shard.repeatedAppend(kept.work) : nil
                 repeated?.extras.isAgreed = true
-                shard.answer(kept, repeated ?? Self.outcome(of: failure), to: asker, ticket: ticket)
+                shard.answer(
+                    kept, repeated ?? Self.outcome(of: failure), to: caller, ticket: ticket)
             })
         if divertedFrom != nil {
             request.role = .diverted
@@ -101,12 +102,12 @@ extension Shard {
             request.role = .logWrite
         }
         propose(
-            request, bytes: kept.byteCount, for: Payer(work.asker),
+            request, bytes: kept.byteCount, for: Payer(work.caller),
             on: unsafe store.shard(of: work.key.bytes, in: work.table))
     }
 
     private mutating func draft(
-        _ kept: KeptWork, for asker: Int, ticket: UInt64
+        _ kept: KeptWork, for caller: Int, ticket: UInt64
     ) -> StrongRequest.Reply {
         var outcome = unsafe runWork(kept.work)
         let owners = store.owners
@@ -124,19 +125,19 @@ extension Shard {
         outcome.extras.isAgreed = true
         if outcome.reason == .none { outcome.body = unsafe .made(body.bytes) }
         return { [outcome] shard in
-            shard.answer(kept, outcome, to: asker, ticket: ticket)
+            shard.answer(kept, outcome, to: caller, ticket: ticket)
             withExtendedLifetime(body) {}
         }
     }
 
     private mutating func answer(
-        _ kept: KeptWork, _ outcome: Outcome, to asker: Int, ticket: UInt64
+        _ kept: KeptWork, _ outcome: Outcome, to caller: Int, ticket: UInt64
     ) {
         if unsafe kept.work.form == .value { unsafe countUse(kept.work, outcome) }
         let outcome =
             unsafe outcome.status.isTrouble
-            ? explain(outcome, of: kept.work, to: asker, ticket: ticket) : outcome
-        sendAnswer(outcome, to: asker, ticket: ticket)
+            ? explain(outcome, of: kept.work, to: caller, ticket: ticket) : outcome
+        sendAnswer(outcome, to: caller, ticket: ticket)
     }
 
     static func outcome(of failure: StrongRequest.Failure) -> Outcome {

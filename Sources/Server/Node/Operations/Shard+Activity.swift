@@ -58,21 +58,21 @@ extension Shard {
     }
 
     /// The same for work on a key, before its answer is delivered to the ticket.
-    mutating func expectRefusal(of asker: Asker, topic: String, ticket: UInt64) {
+    mutating func expectRefusal(of caller: Caller, topic: String, ticket: UInt64) {
         guard let place = mail.pending.place(of: ticket) else { return }
         var line = line(of: ticket)
         if case .question(let question) = mail.pending.recipient(place) {
             line = transport.line(http.socketQuestions[question].connection)
         }
         guard let line, line.state == .open else { return }
-        expectRefusal(of: asker, topic: topic, on: line)
+        expectRefusal(of: caller, topic: topic, on: line)
     }
 
-    mutating func expectRefusal(of asker: Asker, topic: String, on line: Line) {
+    mutating func expectRefusal(of caller: Caller, topic: String, on line: Line) {
         // A request that is still being served tells more.
         guard metrics.refusal.servedLine != line.number else { return }
         var event = describe(line)
-        identify(asker, in: &event)
+        identify(caller, in: &event)
         event.topics = [topic]
         expectRefusal(of: event, on: line)
     }
@@ -164,7 +164,7 @@ extension Shard {
         }
         if let credential = credential(of: line) {
             event.user = userName(of: line)
-            event.lists = lists(of: credential.asker(atMs: turn.wallMs))
+            event.lists = lists(of: credential.caller(atMs: turn.wallMs))
         }
         return event
     }
@@ -176,9 +176,9 @@ extension Shard {
         return event
     }
 
-    mutating func identify(_ asker: Asker, in event: inout ActivityEvent) {
-        event.user = asker.isSignedIn ? userName(asker.principal) : nil
-        event.lists = lists(of: asker)
+    mutating func identify(_ caller: Caller, in event: inout ActivityEvent) {
+        event.user = caller.isSignedIn ? userName(caller.principal) : nil
+        event.lists = lists(of: caller)
     }
 
     /// Names the subject of a token that was refused, if its signature is good.
@@ -193,7 +193,7 @@ extension Shard {
         if let socket = line.webSocket { return http.sockets[socket].credential }
         if case .events(let stream) = line.stream { return subscribers[stream].credential }
         if let session = line.resp {
-            return Credential(asker: sessions[session].context.asker)
+            return Credential(caller: sessions[session].context.caller)
         }
         return line.ftp?.credential
     }
@@ -211,8 +211,10 @@ extension Shard {
         String(decoding: store.owners.name(of: principal.rawValue))
     }
 
-    mutating func lists(of asker: Asker) -> TokenLists? {
-        guard asker.grants != 0, let packed = accounts.grants.list(asker.grants) else { return nil }
+    mutating func lists(of caller: Caller) -> TokenLists? {
+        guard caller.grants != 0, let packed = accounts.grants.list(caller.grants) else {
+            return nil
+        }
         let grants = Grants(packed: packed)
         if let last = metrics.refusal.lastLists, last.grants == grants { return last.lists }
         let lists = TokenLists(read: grants.topics(for: .read), write: grants.topics(for: .write))

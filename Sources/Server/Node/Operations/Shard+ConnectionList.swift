@@ -92,7 +92,8 @@ extension Shard {
 
     /// One connection as JSON, with a comma behind it.
     private mutating func row(_ line: Line, _ search: ClientSearch, node: String) -> [UInt8] {
-        var text = "{\"address\":\"\(address(of: line))\",\"protocol\":\"\(line.protocolName(in: http))\""
+        var text =
+            "{\"address\":\"\(address(of: line))\",\"protocol\":\"\(line.protocolName(in: http))\""
         text += ",\"user\":\(userName(of: line).map(Logger.quoted) ?? "null")"
         text += ",\"node\":\(Logger.quoted(node))"
         var topicCount: UInt16 = 0
@@ -105,7 +106,7 @@ extension Shard {
                 ",\"last_event\":\(subscriber.lastEventMs == 0 ? "null" : "\(subscriber.lastEventMs)")"
             text += ",\"token_expires\":\(expiresMs == .max ? "null" : "\(expiresMs)")"
             if !search.isEmpty {
-                text += lists(of: subscriber.credential.asker(atMs: turn.wallMs))?.jsonFields ?? ""
+                text += lists(of: subscriber.credential.caller(atMs: turn.wallMs))?.jsonFields ?? ""
             }
         }
         var row = Array("\(text),\"topic_count\":\(topicCount),\"topics\":[".utf8)

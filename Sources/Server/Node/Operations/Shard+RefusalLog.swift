@@ -41,7 +41,7 @@ extension Shard {
         var note = RequestNote()
         note.method = "\(request.method.name)"
         note.path = unsafe RequestNote.shown(Array(request.rawPath))
-        note.principal = principalName(asker(of: request))
+        note.principal = principalName(caller(of: request))
         beginNote(note, line)
     }
 
@@ -83,7 +83,7 @@ extension Shard {
     ) {
         var note = RequestNote(method: "ws", id: Array(id))
         note.principal = principalName(
-            http.sockets[session].credential.asker(atMs: turn.wallMs))
+            http.sockets[session].credential.caller(atMs: turn.wallMs))
         if let request {
             note.method = "ws:\(request.operation.name)"
         }
@@ -123,9 +123,9 @@ extension Shard {
         return mail.pending.place(of: ticket) != nil
     }
 
-    mutating func principalName(_ asker: Asker) -> String {
-        guard asker.isSignedIn else { return "-" }
-        return RequestNote.shown(Array(store.owners.name(of: asker.principal.rawValue)))
+    mutating func principalName(_ caller: Caller) -> String {
+        guard caller.isSignedIn else { return "-" }
+        return RequestNote.shown(Array(store.owners.name(of: caller.principal.rawValue)))
     }
 
     /// A 412 that shows the record has no error.

@@ -201,7 +201,7 @@ extension Shard {
             unsafe run.values.withUnsafeBytes { values in
                 let work = unsafe TableWork(
                     kind: .logStep, form: run.kind == .entries ? .log : .record,
-                    asker: .node(.postgres), table: table,
+                    caller: .node(.postgres), table: table,
                     hash: store.keyspace.hashing.hash(table, key.bytes), key: key, value: values)
                 work.with(step) { work in
                     if parcel.route.isStrong {
@@ -231,7 +231,7 @@ extension Shard {
         unsafe run.key.withUnsafeBytes { key in
             unsafe run.values[run.calls[sentCount].place].withUnsafeBytes { value in
                 let work = unsafe TableWork(
-                    kind: .publish, asker: .node(.postgres), table: table,
+                    kind: .publish, caller: .node(.postgres), table: table,
                     hash: store.keyspace.hashing.hash(table, key.bytes), key: key, value: value)
                 _ = submit(work) { (shard: inout Shard, answer: WorkAnswer?) in
                     let why = unsafe answer?.error?.string ?? "The node is too busy"

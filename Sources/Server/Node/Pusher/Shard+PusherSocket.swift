@@ -38,7 +38,7 @@ extension Shard {
         let connection = PusherConnection(line, client)
         http.sockets[session].translator = connection
         var listener = Listener()
-        listener.credential = Credential(asker: .node(.pusher))
+        listener.credential = Credential(caller: .node(.pusher))
         listener.network = http.sockets[session].address.network
         guard !isLoading, openTranslatedStream(line, listener) else {
             if !isLoading { recordRefusal(line, .serviceUnavailable, .noRoomForStream) }

@@ -9,7 +9,7 @@ final class Followers {
     let transaction: UInt64
     /// A long command of the transaction is running.
     var isBlocked = true
-    var commands: ArraySlice<(message: KeptMessage, asker: Int)> = []
+    var commands: ArraySlice<(message: KeptMessage, caller: Int)> = []
 
     init(of transaction: UInt64) { self.transaction = transaction }
 }
@@ -61,9 +61,9 @@ extension Shard {
             let place = resp.followers.firstIndex(where: { !$0.isBlocked })
         {
             let queue = resp.followers.remove(at: place)
-            let (message, asker) = queue.commands.removeFirst()
+            let (message, caller) = queue.commands.removeFirst()
             if !queue.commands.isEmpty { resp.followers.append(queue) }
-            receiveCommand(message.view, from: asker, isFollower: true)
+            receiveCommand(message.view, from: caller, isFollower: true)
         }
     }
 }

@@ -32,7 +32,7 @@ final class LongCommand {
     private let memory: OwnedBytes
     /// Set if the words also carry records of other shards.
     let lent: LentRecords?
-    let asker: Int
+    let caller: Int
     /// The id under which the command holds its lock. 0: it needs no lock, or its transaction holds
     /// one.
     let lock: UInt64
@@ -60,7 +60,7 @@ final class LongCommand {
 
     /// `memory` must hold packed words.
     @unsafe init(
-        _ head: Message.Command, _ memory: OwnedBytes, asker: Int, lock: UInt64,
+        _ head: Message.Command, _ memory: OwnedBytes, caller: Int, lock: UInt64,
         _ work: Work, nowMs: UInt64, countedIn clientMemory: ClientMemory
     ) {
         out = RESPWriter(capacity: 4096, countedIn: clientMemory)
@@ -71,7 +71,7 @@ final class LongCommand {
         lent =
             head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory.start)) : nil
         self.memory = memory
-        self.asker = asker
+        self.caller = caller
         self.lock = lock
         self.work = work
     }
@@ -131,7 +131,7 @@ extension Shard {
             let one = queue.withWords(number) { self.effort(entry.facts, $0, entry.context) }
             effort += one
             let isCostly = entry.facts.flags.contains(.costly)
-            if entry.context.asker.isOrdinaryUser {
+            if entry.context.caller.isOrdinaryUser {
                 // Only a coordinated transaction is weighed, and reads the clock between commands.
                 if isCostly || !entry.facts.hasKeys || store.isJournalBehind { return true }
                 let stored = queue.withWords(number) {
@@ -164,7 +164,7 @@ extension Shard {
             }
         }
         let long = unsafe LongCommand(
-            head, memory, asker: shard, lock: lock, head.facts.longWork,
+            head, memory, caller: shard, lock: lock, head.facts.longWork,
             nowMs: turn.nowMs, countedIn: clientMemory)
         resp.longCommands.append(long)
     }
@@ -204,7 +204,7 @@ extension Shard {
     private mutating func admitOtherUsers() {
         admitInOrder()
         func user(_ place: Int) -> Principal {
-            resp.longCommands[place].head.context.asker.principal
+            resp.longCommands[place].head.context.caller.principal
         }
         for place in resp.runningLongCount..<resp.longCommands.count {
             let running = resp.runningLongCount
@@ -222,10 +222,10 @@ extension Shard {
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
     private mutating func continueCommand(_ long: LongCommand) -> Bool {
-        replyMemory.payer = Payer(long.head.context.asker)
+        replyMemory.payer = Payer(long.head.context.caller)
         let head = long.head
         let start = Clock.ticks()
-        defer { charge(head.context.asker, since: start, for: head.facts.command) }
+        defer { charge(head.context.caller, since: start, for: head.facts.command) }
         guard prepareStep(long) else { return false }
         let revealedBefore = store.revealedWrite
         store.revealedWrite = 0
@@ -258,7 +258,7 @@ extension Shard {
                 unsafe postReply(
                     long.out.written.bytes, Self.parts(long.out),
                     telling: store.revealedWrite, last: last,
-                    to: long.asker, ticket: head.ticket)
+                    to: long.caller, ticket: head.ticket)
             }
         }
         store.journalRange = range
@@ -288,7 +288,7 @@ extension Shard {
             long.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
         }
         if long.mustBeginWriting, long.isReadyToWrite {
-            if store.isHeldBack(head.context.asker) {
+            if store.isHeldBack(head.context.caller) {
                 long.work = .refused(Store.heldBack)
             } else {
                 // The write may have to wait for a snapshot to end.
@@ -386,7 +386,7 @@ extension Shard {
     private mutating func countGathered(_ long: LongCommand) -> Bool {
         let more = long.gathered.usedBytes - (long.held?.count ?? 0)
         guard more > Self.uncountedBytesMax else { return true }
-        let held = long.held ?? memory(for: long.head.context.asker)
+        let held = long.held ?? memory(for: long.head.context.caller)
         long.held = held
         replyMemory.dropUnusedTexts(for: more)
         if held.grow(by: more) { return true }
@@ -404,7 +404,7 @@ extension Shard {
         // commands may wait.
         let head = resp.longCommands[place].head
         if unsafe head.memory != nil {
-            clientMemory.give(Int(head.packedBytes), from: Payer(head.context.asker))
+            clientMemory.give(Int(head.packedBytes), from: Payer(head.context.caller))
         }
         // This is the last reference, so the memory is free before the waiting requests run.
         resp.longCommands.remove(at: place)

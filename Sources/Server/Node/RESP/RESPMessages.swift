@@ -104,7 +104,7 @@ extension Shard {
         let isInline = packed <= ReplyMemory.inlineBytesMax
         var memory: Unmanaged<OwnedBytes>? = nil
         if !isInline {
-            clientMemory.hold(packed, for: Payer(context.asker))
+            clientMemory.hold(packed, for: Payer(context.caller))
             unsafe memory = .passRetained(OwnedBytes(packing: words))
         }
         let head = unsafe Message.Command(
@@ -130,7 +130,7 @@ extension Shard {
         _ message: MessageView, from shard: Int, isFollower: Bool = false
     ) {
         var head = message.head(as: Message.Command.self)
-        replyMemory.payer = Payer(head.context.asker)
+        replyMemory.payer = Payer(head.context.caller)
         let packed =
             unsafe head.memory.map { unsafe UnsafeRawPointer($0.takeUnretainedValue().start) }
             ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
@@ -219,7 +219,7 @@ extension Shard {
         guard let memory = unsafe head.memory else { return }
         turn.isClockDue = true
         unsafe memory.release()
-        clientMemory.give(Int(head.packedBytes), from: Payer(head.context.asker))
+        clientMemory.give(Int(head.packedBytes), from: Payer(head.context.caller))
     }
 
     /// Refuses a command that would have to wait for a lock, or to take one.

@@ -109,7 +109,7 @@ struct RESPSession: ~Copyable {
     }
 
     /// Whether this client may run commands that need authentication.
-    var isServed: Bool { isTrusted || context.asker.isSignedIn }
+    var isServed: Bool { isTrusted || context.caller.isSignedIn }
     /// The reply to CLIENT GETREDIR.
     var shownRedirect: Int64 { tracking.map { Int64($0.options.redirect) } ?? -1 }
     /// The session runs the commands of a client of another node.

@@ -65,7 +65,7 @@ extension Shard {
             return true
         }
         if turn.isRestricted, isRefusedNow(line, session, facts) { return true }
-        if words.count > 1024, sessions[session].context.asker.isOrdinaryUser,
+        if words.count > 1024, sessions[session].context.caller.isOrdinaryUser,
             let refusal = Call.wordsRefusal(facts, words)
         {
             breakQueue(session)
@@ -143,9 +143,9 @@ extension Shard {
             }
             return sendCommand(line, facts, words, context, to: target)
         }
-        let asker = sessions[session].context.asker
+        let caller = sessions[session].context.caller
         let start = Clock.ticks()
-        defer { charge(asker, since: start, for: facts.command) }
+        defer { charge(caller, since: start, for: facts.command) }
         return runAnywhere(line, session, facts, words)
     }
 
@@ -215,7 +215,7 @@ extension Shard {
             guard store.limits.quota != nil else { return nil }
             // The keys may be on other shards, so each counts as new.
             let bytes = (1..<words.count).reduce(0) { $0 + words[$1].count }
-            return store.fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
+            return store.fitsQuota(keys: words.count / 2, bytes: bytes, context.caller)
                 ? nil : RedisError.overQuota
         case .publish where words[1].equals(Self.topologyChannel):
             // Clients trust this channel: they send their passwords to the members that its
@@ -251,9 +251,9 @@ extension Shard {
 
     /// Anybody can create an account, so an account gives no rights over the data of others.
     mutating func mayAdminister(_ session: RESPSessionID) -> Bool {
-        let asker = sessions[session].context.asker
-        if settings.hasAdmin { return asker.mayAdminister }
-        return sessions[session].isTrusted && !asker.isSignedIn
+        let caller = sessions[session].context.caller
+        if settings.hasAdmin { return caller.mayAdminister }
+        return sessions[session].isTrusted && !caller.isSignedIn
     }
 
     /// Whether all keys that a command writes have a valid length. Checked before the command
@@ -286,7 +286,7 @@ extension Shard {
                 resp.out.error("ERR a blocking command takes at most 1024 keys")
                 return false
             }
-            if mayLock(words[place], context.table, context.asker) { continue }
+            if mayLock(words[place], context.table, context.caller) { continue }
             resp.out.error(RedisError.noPermission)
             return false
         }
@@ -331,7 +331,7 @@ extension Shard {
     mutating func refuseForMemory(
         _ session: RESPSessionID, _ facts: CommandFacts
     ) -> Bool {
-        guard refusesForMemory(sessions[session].context.asker), !facts.flags.contains(.noAuth)
+        guard refusesForMemory(sessions[session].context.caller), !facts.flags.contains(.noAuth)
         else { return false }
         switch facts.command {
         case .ping, .multi, .discard, .unwatch, .unsubscribe, .punsubscribe, .sunsubscribe:

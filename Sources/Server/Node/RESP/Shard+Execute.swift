@@ -52,7 +52,7 @@ extension Shard {
             executeStep(facts, words, context, into: &out)
         }
         store.commandClient = Store.noCommand
-        charge(context.asker, since: ticks, for: facts.command)
+        charge(context.caller, since: ticks, for: facts.command)
         finishCommand(facts, from: start, &out)
     }
 
@@ -105,7 +105,7 @@ extension Shard {
             .cluster, .wait:
             serverCommand(facts, words, into: &out)
         case .readonly, .readwrite: out.error("ERR Command not allowed inside a transaction")
-        case .script: scriptCommand(words, context.asker, into: &out)
+        case .script: scriptCommand(words, context.caller, into: &out)
         case .function: functionCommand(words, into: &out)
         default: withCall(facts, words, context, into: &out) { $0.run() }
         }
@@ -118,7 +118,7 @@ extension Shard {
         into out: inout RESPWriter,
         _ body: (Call) -> Result
     ) -> Result {
-        store.keyspace.writer = context.asker
+        store.keyspace.writer = context.caller
         return unsafe withUnsafeMutablePointer(to: &out) {
             body(unsafe Call(facts, words, context, storePlace, resp.scratch, into: $0))
         }
@@ -154,8 +154,8 @@ extension Shard {
         into out: inout RESPWriter
     ) -> Bool {
         turn.isClockDue = true
-        guard context.asker.isOrdinaryUser else { return false }
-        if !context.ownsLocks, facts.mayJournalMuch, store.isHeldBack(context.asker) {
+        guard context.caller.isOrdinaryUser else { return false }
+        if !context.ownsLocks, facts.mayJournalMuch, store.isHeldBack(context.caller) {
             out.error(Store.heldBack)
             return true
         }

@@ -98,7 +98,7 @@ extension Shard {
         _ facts: CommandFacts, _ context: RESPContext, _ out: inout RESPWriter
     ) {
         if facts.takesOut { return }
-        out.countMax = context.asker.isOrdinaryUser ? store.limits.replyBytesMax : .max
+        out.countMax = context.caller.isOrdinaryUser ? store.limits.replyBytesMax : .max
     }
 
     /// Moves a long reply to counted client memory. An error replaces a reply that has no room.

@@ -44,7 +44,7 @@ extension Shard {
                 id: id,
                 context: RESPContext(
                     table: table ?? ReservedTable.count,
-                    asker: isTrusted ? .defaultUser : .nobody),
+                    caller: isTrusted ? .defaultUser : .nobody),
                 isTrusted: isTrusted, address: peer?.text ?? "?:0",
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: turn.nowMs))
         guard let session = inserted else { invariantBroken("more sessions than connections") }
@@ -59,13 +59,13 @@ extension Shard {
     /// Sets a client's request limits, and which clients may redirect notifications to it. Both
     /// depend on the user that has logged in.
     mutating func applyLogin(_ line: Line, _ session: RESPSessionID) {
-        let asker = sessions[session].context.asker
+        let caller = sessions[session].context.caller
         let isServed = sessions[session].isServed
         let fd = transport.fd(of: line)
-        setPayer(Payer(asker, network: PeerAddress.of(fd).network), of: line)
+        setPayer(Payer(caller, network: PeerAddress.of(fd).network), of: line)
         replyMemory.payer = payer(of: line)
         let id = sessions[session].id
-        let place = ClientPlace(shard: number, line: line.number, user: asker.principal)
+        let place = ClientPlace(shard: number, line: line.number, user: caller.principal)
         nodeState.redisAdmin.clients.withLock { $0[id] = isServed ? place : nil }
         var limits = isServed ? RESPLimits() : RESPLimits.stranger
         limits.allowsInline = sessions[session].limits.allowsInline

@@ -15,7 +15,7 @@ extension Shard {
     ) -> Bool {
         flushReplies(line)
         guard line.state == .open else { return true }
-        var note = RequestNote(principal: principalName(sessions[session].context.asker))
+        var note = RequestNote(principal: principalName(sessions[session].context.caller))
         if let facts = resp.lookup.find(words[0]), facts.takes(words.count) {
             note.method = RequestNote.shown(Array(words[0])).uppercased()
             let key = Int(facts.firstKey)
@@ -43,7 +43,7 @@ extension Shard {
     mutating func logRefusal(
         _ line: Line, _ session: RESPSessionID, ofUnparsed error: StaticString
     ) {
-        let note = RequestNote(principal: principalName(sessions[session].context.asker))
+        let note = RequestNote(principal: principalName(sessions[session].context.caller))
         "-\(error)".withBytes { write(note, line, reply: $0) }
     }
 

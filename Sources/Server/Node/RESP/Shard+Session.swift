@@ -66,7 +66,7 @@ extension Shard {
         sessions[session].replies = .on
         sessions[session].readsLocally = false
         sessions[session].context.version = 2
-        sessions[session].context.asker =
+        sessions[session].context.caller =
             sessions[session].isTrusted ? .defaultUser : .nobody
         if let table = store.databaseTable(0) { sessions[session].context.table = table }
         applyLogin(line, session)
@@ -102,15 +102,16 @@ extension Shard {
         _ line: Line, _ session: RESPSessionID,
         apiKey: RawSpan, into out: inout RESPWriter
     ) {
-        let caller = caller(token: apiKey)
-        guard case .user(let principal) = caller, let table = ownTable(of: principal.user) else {
+        let authentication = authenticate(token: apiKey)
+        guard case .user(let principal) = authentication, let table = ownTable(of: principal.user)
+        else {
             return out.error(Self.wrongPassword)
         }
         if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
         sessions[session].user = Array(store.owners.name(of: principal.owner))
-        sessions[session].context.asker = caller.asker
+        sessions[session].context.caller = authentication.caller
         sessions[session].apiKey = principal.credential.low
-        sessions[session].apiKeyEndsAtMs = credential(of: caller).endsAtMs
+        sessions[session].apiKeyEndsAtMs = credential(of: authentication).endsAtMs
         sessions[session].context.table = table
         applyLogin(line, session)
         out.ok()
@@ -155,7 +156,7 @@ extension Shard {
 
     mutating func logInAnswered(_ line: Line, _ reply: LoginReply) {
         switch reply.status {
-        case .ok: logInEnded(line, .accepted, caller(of: reply))
+        case .ok: logInEnded(line, .accepted, authenticate(of: reply))
         case .serviceUnavailable: logInEnded(line, .busy)
         case .tooManyRequests: logInEnded(line, .throttled)
         default: logInEnded(line, .refused)
@@ -163,7 +164,7 @@ extension Shard {
     }
 
     mutating func logInEnded(
-        _ line: Line, _ verdict: LoginVerdict, _ caller: Caller = .invalid
+        _ line: Line, _ verdict: LoginVerdict, _ authentication: Authentication = .invalid
     ) {
         guard let session = line.resp else { return }
         let hello = sessions[session].helloAsked
@@ -171,7 +172,7 @@ extension Shard {
         resp.out.version = sessions[session].context.version
         switch verdict {
         case .accepted:
-            guard case .user = caller else {
+            guard case .user = authentication else {
                 resp.out.error(Self.wrongPassword)
                 break
             }
@@ -186,10 +187,10 @@ extension Shard {
             }
             // Local Redis clients keep access to records written without a user after they log in.
             // An account alone gives no right to those records.
-            var rights: Asker.Rights = sessions[session].isTrusted ? .ownerless : []
+            var rights: Caller.Rights = sessions[session].isTrusted ? .ownerless : []
             // The admin's password stands for `requirepass`, whose records no web page may show.
-            if caller.asker.isAdmin { rights.insert(.writesAsNobody) }
-            sessions[session].context.asker = caller.asker.adding(rights)
+            if authentication.caller.isAdmin { rights.insert(.writesAsNobody) }
+            sessions[session].context.caller = authentication.caller.adding(rights)
             applyLogin(line, session)
             if let hello {
                 greet(session, version: hello.version, name: hello.name)

@@ -188,31 +188,31 @@ extension Shard {
         let target = Slot.shard(
             ofGroup: Slot.group(slots.first ?? 0), shards: nodeState.shardCount)
         // A diverted command has this payer too, so the two keep their order.
-        let payer = isOfLogs ? Payer(context.asker) : payer(of: line)
+        let payer = isOfLogs ? Payer(context.caller) : payer(of: line)
         propose(request, bytes: queue.bytes, for: payer, on: target)
         return .isAnswered
     }
 
-    /// `asker` is the shard that has the ticket.
+    /// `caller` is the shard that has the ticket.
     mutating func strongRequest(
         _ queue: CommandQueue, _ watched: [WatchedKey]?, _ names: [RecordName],
-        _ context: RESPContext, for asker: Int, ticket: UInt64
+        _ context: RESPContext, for caller: Int, ticket: UInt64
     ) -> StrongRequest {
         StrongRequest(
             names, writes: queue.entries.contains { Self.writes($0.facts) },
             growthBytes: queue.entries.contains {
                 $0.facts.flags.contains(.denyoom) && !$0.facts.command.runsScript
             }
-                ? queue.bytes + store.keyspace.bytesKept(from: context.asker) : 0,
+                ? queue.bytes + store.keyspace.bytesKept(from: context.caller) : 0,
             run: { shard in
                 var messages: [DraftedMessage] = []
                 let reply = shard.draft(queue, watched, context, &messages)
                 return { [messages] in
                     for message in messages { $0.publishEverywhere(message) }
-                    $0.post(reply, to: asker, ticket: ticket)
+                    $0.post(reply, to: caller, ticket: ticket)
                 }
             },
-            fail: { $0.post(LongText(Array(Self.reply(to: $1).utf8)), to: asker, ticket: ticket) })
+            fail: { $0.post(LongText(Array(Self.reply(to: $1).utf8)), to: caller, ticket: ticket) })
     }
 
     /// The limits for one strong request, which must run within one turn.
@@ -234,7 +234,7 @@ extension Shard {
         var out = RESPWriter(capacity: 256, countedIn: clientMemory)
         out.version = context.version
         for one in watched ?? [] {
-            let stamp = store.stamp(one.key.bytes, one.table, for: context.asker)
+            let stamp = store.stamp(one.key.bytes, one.table, for: context.caller)
             if stamp == one.stamp { continue }
             out.nullArray()
             return LongText(unsafe Array(out.written))
@@ -277,8 +277,8 @@ extension Shard {
         if out.isFull { settleReply(facts, from: start, &out) }
     }
 
-    private mutating func post(_ reply: LongText, to asker: Int, ticket: UInt64) {
-        postReply(reply.text.bytes, reply.parts, telling: 0, to: asker, ticket: ticket)
+    private mutating func post(_ reply: LongText, to caller: Int, ticket: UInt64) {
+        postReply(reply.text.bytes, reply.parts, telling: 0, to: caller, ticket: ticket)
     }
 
     // MARK: Errors

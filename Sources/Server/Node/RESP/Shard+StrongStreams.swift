@@ -155,7 +155,7 @@ extension Shard {
         }
         let request = strongRequest(queue, nil, names, context, for: shard, ticket: ticket)
         request.role = .diverted
-        propose(request, bytes: queue.bytes, for: Payer(context.asker), on: number)
+        propose(request, bytes: queue.bytes, for: Payer(context.caller), on: number)
     }
 }
 

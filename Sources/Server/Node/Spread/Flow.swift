@@ -56,7 +56,7 @@ final class Flow {
     private(set) var isOpen = true
     /// The receiver gives no credit while this is set.
     var isPaused = false { didSet { giveCredit() } }
-    /// The topic lists of the askers that have come with this flow.
+    /// The topic lists of the callers that have come with this flow.
     var grants: Set<GrantsNumber> = []
 
     private let table: FlowTable

@@ -27,7 +27,7 @@ struct PassedWork {
     var needsSync: Bool
     var isHead: Bool
     var contentType: UInt16
-    var asker: Asker
+    var caller: Caller
     /// The first node has the table, so the replica makes it if it is missing.
     var addsTable: Bool
     /// The client's `X-Needletail-Token`.
@@ -49,7 +49,7 @@ struct PassedWork {
             unsafe value.withUnsafeBytes { value in
                 var work = unsafe TableWork(
                     kind: kind, form: form, contentType: contentType, needsSync: needsSync,
-                    consistency: consistency, isHead: isHead, asker: asker, table: table, hash: 0,
+                    consistency: consistency, isHead: isHead, caller: caller, table: table, hash: 0,
                     ttlMs: ttlMs, key: .init(rebasing: fields[..<key.count]), value: value)
                 if let ifMatch {
                     unsafe work.ifMatch = .init(
@@ -118,7 +118,7 @@ extension Shard {
         packer.put(work.kind.rawValue)
         packer.put(work.form.rawValue)
         packer.put(work.consistency.rawValue)
-        pack(work.asker, into: &packer)
+        pack(work.caller, into: &packer)
         packer.put(Array(store.contentTypes.text(work.contentType)))
         packer.put(work.needsSync)
         packer.put(work.isHead)
@@ -149,7 +149,7 @@ extension Shard {
         guard let kind = TableWork.Kind(rawValue: from.take(UInt8.self)), kind != .logStep,
             let form = TableWork.Form(rawValue: from.take(UInt8.self)), form != .log,
             let consistency = TableConsistency(rawValue: from.take(UInt8.self)),
-            let asker = takeAsker(&from, for: flow)
+            let caller = takeCaller(&from, for: flow)
         else { return nil }
         let type = contentType(from.takeBytes())
         let needsSync = from.takeFlag()
@@ -157,7 +157,7 @@ extension Shard {
         let count = from.take(Int64.self)
         var work = PassedWork(
             kind: kind, form: form, consistency: consistency, needsSync: needsSync, isHead: isHead,
-            contentType: type, asker: asker, addsTable: from.takeFlag(),
+            contentType: type, caller: caller, addsTable: from.takeFlag(),
             token: from.takeStamps().first, value: from.takeBytes(), ifMatch: from.takeOptional())
         if kind == .listeners { work.subscribersCounted = Int(count) } else { work.ttlMs = count }
         if kind == .append {

@@ -38,7 +38,7 @@ private final class Gathering<Job: GatherJob> {
     }
 }
 
-/// Runs a job on one shard, for as long as the node serves its groups and the asker waits.
+/// Runs a job on one shard, for as long as the node serves its groups and the caller waits.
 private struct HeldJob<Job: GatherJob>: ShardJob {
     /// How long a read waits for memory.
     private static var patienceMs: UInt64 { 10_000 }
@@ -73,7 +73,7 @@ private struct HeldJob<Job: GatherJob>: ShardJob {
 /// Asks one replica of each group. An answer covers every group that was asked for, or there is
 /// none.
 extension Shard {
-    /// Both as an asker and as a replica. The work goes on after its client has left.
+    /// Both as a caller and as a replica. The work goes on after its client has left.
     private static var gatheringsMax: Int { 4096 }
 
     /// Runs a job wherever a table's records are.

@@ -138,7 +138,7 @@ extension Shard {
     private mutating func outcomeWithoutTable(_ work: PassedWork) -> Outcome {
         if work.addsTable { return .error(.insufficientStorage, "The node has too many tables") }
         guard let count = work.subscribersCounted else { return .keyNotFound }
-        return countWithoutTable(count, for: work.asker)
+        return countWithoutTable(count, for: work.caller)
     }
 
     private mutating func start(_ work: TableWork, _ key: PassedKey, number: UInt32) {
@@ -205,8 +205,8 @@ extension Shard {
     }
 
     /// A table that nobody has written to has the inherited rules.
-    mutating func countWithoutTable(_ count: Int, for asker: Asker) -> Outcome {
-        let isOpen = store.registry.inherited.reading(asker).admits(isNamed: false)
+    mutating func countWithoutTable(_ count: Int, for caller: Caller) -> Outcome {
+        let isOpen = store.registry.inherited.reading(caller).admits(isNamed: false)
         return Outcome(status: .ok, body: .count(isOpen ? count : 0))
     }
 }

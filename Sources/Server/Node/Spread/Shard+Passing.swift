@@ -13,12 +13,12 @@ final class Passing {
     struct Request {
         let bytes: [UInt8]
         let ticket: UInt64
-        let asker: Asker
+        let caller: Caller
         let isWrite: Bool
 
-        var payer: Payer { Payer(asker) }
+        var payer: Payer { Payer(caller) }
         /// The owner whose quota the reply may show.
-        var quotaOwner: UInt32 { asker.principal.rawValue }
+        var quotaOwner: UInt32 { caller.principal.rawValue }
     }
 
     final class Key {
@@ -94,7 +94,7 @@ extension Shard {
         let isWrite = work.kind != .get && work.kind != .check && work.kind != .listeners
         let request = Passing.Request(
             bytes: packed(work, addsTable: table == nil, token: token), ticket: ticket,
-            asker: work.asker, isWrite: isWrite)
+            caller: work.caller, isWrite: isWrite)
         clientMemory.hold(request.bytes.count, for: request.payer)
         let known = peers.passing.keys[name]
         let key = known ?? Passing.Key()
@@ -203,7 +203,7 @@ extension Shard {
         if answer.status.isTrouble {
             let table = name.space == .shared ? name.table : TopicText.privateSpace
             let topic = TopicText.of(table: table, key: name.key, isKey: true)
-            expectRefusal(of: request.asker, topic: topic, ticket: request.ticket)
+            expectRefusal(of: request.caller, topic: topic, ticket: request.ticket)
         }
         let isError = answer.status.rawValue >= 400 && answer.tag == nil
         if isError, let error = ErrorText(foreignBody: answer.body) {

@@ -40,7 +40,7 @@ struct KeyLocks: ~Copyable {
         let lockSet: LockSet
         let transaction: UInt64
         /// The shard that asked for the lock, or sent the message.
-        let asker: Int
+        let caller: Int
         let ticket: UInt64
         /// nil for a request for a lock.
         let message: KeptMessage?
@@ -208,7 +208,7 @@ extension Message {
         let kind = Self.kind
         var transaction: UInt64
         var ticket: UInt64
-        var user: Asker
+        var user: Caller
         var isAll: Bool
         /// Retained for the receiver.
         var keys: Unmanaged<KeysToLock>
@@ -243,10 +243,10 @@ extension Shard {
     /// has the lock.
     mutating func requestLocks(
         _ lockSet: KeyLocks.LockSet, for transaction: UInt64, of target: Int, ticket: UInt64,
-        user: Asker = .nobody
+        user: Caller = .nobody
     ) {
         if target == number {
-            return takeLocks(lockSet, for: transaction, asker: number, ticket: ticket, user)
+            return takeLocks(lockSet, for: transaction, caller: number, ticket: ticket, user)
         }
         let keys = Message.KeysToLock(lockSet.keys.all)
         let lock = unsafe Message.Lock(
@@ -267,29 +267,29 @@ extension Shard {
         let head = message.head(as: Message.Lock.self)
         let keys = unsafe head.keys.takeRetainedValue().hashes
         takeLocks(
-            KeyLocks.LockSet(keys: keys, isAll: head.isAll), for: head.transaction, asker: shard,
+            KeyLocks.LockSet(keys: keys, isAll: head.isAll), for: head.transaction, caller: shard,
             ticket: head.ticket, head.user)
     }
 
     private mutating func takeLocks(
-        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, asker: Int, ticket: UInt64,
-        _ user: Asker
+        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, caller: Int, ticket: UInt64,
+        _ user: Caller
     ) {
         let lockSet = user.isOrdinaryUser ? permitted(lockSet, for: transaction, user) : lockSet
         if transactions.locks.blocks(lockSet) {
             return transactions.locks.wait(
                 KeyLocks.Waiting(
-                    lockSet: lockSet, transaction: transaction, asker: asker, ticket: ticket,
+                    lockSet: lockSet, transaction: transaction, caller: caller, ticket: ticket,
                     message: nil))
         }
         transactions.locks.lock(lockSet, for: transaction)
-        grant(lockSet, asker, ticket)
+        grant(lockSet, caller, ticket)
     }
 
     /// The reply is empty, or one byte if the lock set is foreign.
-    private mutating func grant(_ lockSet: KeyLocks.LockSet, _ asker: Int, _ ticket: UInt64) {
+    private mutating func grant(_ lockSet: KeyLocks.LockSet, _ caller: Int, _ ticket: UInt64) {
         let reply: [UInt8] = lockSet.isForeign ? [1] : []
-        postReply(reply.bytes, telling: 0, to: asker, ticket: ticket)
+        postReply(reply.bytes, telling: 0, to: caller, ticket: ticket)
     }
 
     mutating func releaseLocks(_ transaction: UInt64) {
@@ -312,12 +312,12 @@ extension Shard {
         while let next = transactions.locks.next() {
             guard let message = next.message else {
                 transactions.locks.lock(next.lockSet, for: next.transaction)
-                grant(next.lockSet, next.asker, next.ticket)
+                grant(next.lockSet, next.caller, next.ticket)
                 continue
             }
             clientMemory.releaseBuffer(message.count)
             transactions.passesLocks = true
-            receive(message.view, from: next.asker)
+            receive(message.view, from: next.caller)
             transactions.passesLocks = false
             if isLoopOver(&count, &endNs) {
                 resp.continues = true
@@ -330,20 +330,20 @@ extension Shard {
     // MARK: Rights
 
     /// Whether the table's rules and the credential let a user read or write this key.
-    mutating func mayLock(_ key: RawSpan, _ table: TableNumber, _ user: Asker)
+    mutating func mayLock(_ key: RawSpan, _ table: TableNumber, _ user: Caller)
         -> Bool
     {
         unsafe store.reading(table, user).admits(key)
             || store.writing(table, user).admits(key)
     }
 
-    mutating func mayLock(_ record: Record, _ user: Asker) -> Bool {
+    mutating func mayLock(_ record: Record, _ user: Caller) -> Bool {
         unsafe store.shows(record, to: user) || store.writing(record.table, user).covers(record)
     }
 
     /// A transaction's lock set without the records that its user may neither read nor write.
     private mutating func permitted(
-        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, _ user: Asker
+        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, _ user: Caller
     ) -> KeyLocks.LockSet {
         var lockSet = lockSet
         var unlocked = KeyHashes()
@@ -375,6 +375,6 @@ extension Shard {
         clientMemory.holdBuffer(message.count)
         transactions.locks.wait(
             KeyLocks.Waiting(
-                lockSet: lockSet, transaction: 0, asker: shard, ticket: 0, message: copy))
+                lockSet: lockSet, transaction: 0, caller: shard, ticket: 0, message: copy))
     }
 }

@@ -181,7 +181,9 @@ extension Shard {
 
     /// For the log.
     private mutating func name(of payer: Payer) -> String {
-        if let number = payer.principal { return principalName(Asker(Principal(rawValue: number))) }
+        if let number = payer.principal {
+            return principalName(Caller(Principal(rawValue: number)))
+        }
         return payer.isAddress ? IPAddress.text(ofNetwork: payer.number) : "-"
     }
 

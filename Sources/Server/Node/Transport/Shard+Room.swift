@@ -22,8 +22,8 @@ extension Shard {
     }
 
     /// An empty reservation for a caller's work.
-    func memory(for asker: Asker) -> HeldBytes {
-        HeldBytes(countedIn: clientMemory, for: Payer(asker))
+    func memory(for caller: Caller) -> HeldBytes {
+        HeldBytes(countedIn: clientMemory, for: Payer(caller))
     }
 
     /// A message about a key of this shard that can't be answered yet.

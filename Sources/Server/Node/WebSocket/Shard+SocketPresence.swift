@@ -14,8 +14,8 @@ extension Shard {
         var listener = Listener()
         listener.network = http.sockets[session].address.network
         listener.credential = http.sockets[session].credential
-        let asker = listener.credential.asker(atMs: turn.wallMs)
-        guard asker.isSignedIn else {
+        let caller = listener.credential.caller(atMs: turn.wallMs)
+        guard caller.isSignedIn else {
             return sendError(
                 line, id: request.id, .unauthorized, http.sockets[session].tokenRefusal
             )
@@ -23,7 +23,7 @@ extension Shard {
         let wanted: StreamPresence
         do throws(RequestRefusal) {
             wanted = try admitPresence(
-                table: request.table, key: request.key, asker,
+                table: request.table, key: request.key, caller,
                 lingerMs: request.lingerMs)
         } catch {
             return sendError(line, id: request.id, error.status, error.sentence)

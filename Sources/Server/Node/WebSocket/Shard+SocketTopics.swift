@@ -47,17 +47,17 @@ extension Shard {
         var listener = Listener()
         listener.network = network
         listener.credential = http.sockets[session].credential
-        let asker = listener.credential.asker(atMs: turn.wallMs)
+        let caller = listener.credential.caller(atMs: turn.wallMs)
         listener.needsToken = store.rules(of: table).read != .open
         let wanted = topics(of: request, in: table)
-        let access = store.reading(table, asker)
+        let access = store.reading(table, caller)
         let refused = wanted.first { topic in
             let name = topic.key.bytes
             let isAdmitted = unsafe topic.isKey ? access.admits(name) : access.admits(prefix: name)
             return !isAdmitted
         }
         if listener.needsToken, let refused {
-            return sendRefusal(line, session, request.id, refused, asker)
+            return sendRefusal(line, session, request.id, refused, caller)
         }
         listener.skipsInitial = !request.initial
         if let text = request.lastEventID, request.from == nil {

@@ -30,7 +30,7 @@ extension Shard {
                 return fail(
                     line, session, .unsupportedData, "Operations must be text frames, not binary")
             }
-            let asker = http.sockets[session].credential.asker(atMs: turn.wallMs)
+            let caller = http.sockets[session].credential.caller(atMs: turn.wallMs)
             let address = http.sockets[session].address
             let start = Clock.ticks()
             var operation: StaticString = "-"
@@ -38,7 +38,7 @@ extension Shard {
             defer {
                 if wasRefused(line) { recordPendingRefusal(line, operation: message) }
                 if tookLong(since: start) {
-                    charge(asker, since: start, for: "ws:\(operation)", at: address)
+                    charge(caller, since: start, for: "ws:\(operation)", at: address)
                     watchShare(line)
                 }
             }
@@ -54,7 +54,7 @@ extension Shard {
                         line, id: request.id, .tooManyRequests, ErrorText.overRate)
                 }
                 operation = request.operation.name
-                runSocketRequest(line, session, request, asker)
+                runSocketRequest(line, session, request, caller)
             case .refused(let id, let sentence):
                 if line.flags.contains(.logsRefusals) {
                     note(line, session, id, nil)
@@ -109,9 +109,9 @@ extension Shard {
 
     private mutating func runSocketRequest(
         _ line: Line, _ session: WebSocketID,
-        _ request: SocketRequest, _ asker: Asker
+        _ request: SocketRequest, _ caller: Caller
     ) {
-        if turn.isRestricted, refusesForMemory(asker),
+        if turn.isRestricted, refusesForMemory(caller),
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
             return sendError(
@@ -119,7 +119,7 @@ extension Shard {
                 ErrorText(Self.unexplainedMemory))
         }
         var work = unsafe TableWork(
-            kind: .get, asker: asker, key: request.key.unsafeBuffer)
+            kind: .get, caller: caller, key: request.key.unsafeBuffer)
         switch request.operation {
         case .ping: return sendSocketAnswer(line, request.id, .ok)
         case .auth: return renew(line, session, request)
@@ -130,7 +130,7 @@ extension Shard {
         case .release: return releasePresence(line, request)
         case .get: break
         case .put, .delete, .publish, .append:
-            if !asker.isSignedIn {
+            if !caller.isSignedIn {
                 return sendError(
                     line, id: request.id, .unauthorized,
                     http.sockets[session].tokenRefusal)
@@ -147,7 +147,7 @@ extension Shard {
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = request.ifMatch?.unsafeBuffer
         unsafe work.ifNoneMatch = request.ifNoneMatch?.unsafeBuffer
-        guard let table = store.table(request.table, for: asker, writes: work.grows)
+        guard let table = store.table(request.table, for: caller, writes: work.grows)
         else {
             if !work.grows, case let name = Array(request.table), isSpread(named: name) {
                 let id = request.id
@@ -228,9 +228,9 @@ extension Shard {
             if confirmsAbsence(line, session, request) { return }
             return sendError(line, id: request.id, .notFound, .noSuchTable)
         }
-        if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
+        if let table, unsafe !store.reading(table, work.caller).admits(prefix: request.prefix) {
             let topic = Wanted(table: table, isKey: false, key: Array(request.prefix))
-            return sendRefusal(line, session, request.id, topic, work.asker)
+            return sendRefusal(line, session, request.id, topic, work.caller)
         }
         var query = ListQuery()
         query.prefix = request.prefix
@@ -251,17 +251,17 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest
     ) {
-        let caller = caller(token: request.token)
-        guard case .user = caller else {
+        let authentication = authenticate(token: request.token)
+        guard case .user = authentication else {
             let fault = accounts.authenticator.fault(
                 token: request.token, nowS: turn.wallMs / 1000)
             return sendError(
                 line, id: request.id, .unauthorized, ErrorText(fault))
         }
         var credential = http.sockets[session].credential
-        credential.renew(with: self.credential(of: caller))
+        credential.renew(with: self.credential(of: authentication))
         http.sockets[session].credential = credential
-        setPayer(Payer(caller.asker), of: line)
+        setPayer(Payer(authentication.caller), of: line)
         if case .events(let stream) = line.stream {
             subscribers[stream].credential = credential
             subscribers[stream].flags.remove(.isExpiring)
@@ -274,14 +274,14 @@ extension Shard {
     /// Sends the error for a topic that the client may not read.
     mutating func sendRefusal(
         _ line: Line, _ session: WebSocketID,
-        _ id: RawSpan, _ topic: Wanted, _ asker: Asker
+        _ id: RawSpan, _ topic: Wanted, _ caller: Caller
     ) {
-        guard asker.isSignedIn else {
+        guard caller.isSignedIn else {
             return sendError(line, id: id, .unauthorized, http.sockets[session].tokenRefusal)
         }
         sendError(
             line, id: id, .forbidden,
-            mayNotRead(topic.table, key: topic.key, isKey: topic.isKey, asker))
+            mayNotRead(topic.table, key: topic.key, isKey: topic.isKey, caller))
     }
 
     // MARK: Operations in flight
@@ -439,14 +439,14 @@ extension Shard {
     @inline(never)
     mutating func mayAsk(_ session: WebSocketID) -> Bool {
         guard accounts.rates.countsAll else { return true }
-        let asker = http.sockets[session].credential.asker(atMs: turn.wallMs)
-        if asker.hasNoUserLimits { return true }
+        let caller = http.sockets[session].credential.caller(atMs: turn.wallMs)
+        if caller.hasNoUserLimits { return true }
         let subject: RateSubject =
-            asker.isSignedIn
-            ? .user(store.owners.identifier(of: asker.principal.rawValue))
+            caller.isSignedIn
+            ? .user(store.owners.identifier(of: caller.principal.rawValue))
             : .address(http.sockets[session].address)
         if accounts.rates.buckets.take(subject, nowNs: turn.startNs).allowed { return true }
-        store.countRefusal(at: .rate, of: asker.principal)
+        store.countRefusal(at: .rate, of: caller.principal)
         return false
     }
 }

@@ -77,7 +77,7 @@ extension Shard {
         let address = client(of: request, on: line)
         guard
             mayListen(
-                line, as: Payer(credential.asker(atMs: turn.wallMs), network: address.network))
+                line, as: Payer(credential.caller(atMs: turn.wallMs), network: address.network))
         else {
             replyFull(line, shape)
             return false

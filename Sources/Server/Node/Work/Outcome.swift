@@ -240,9 +240,9 @@ extension CommitPoint {
 extension Store {
     /// The error for a write whose table could not be created.
     @inline(never)
-    mutating func tableRefusal(_ name: RawSpan, _ asker: Asker) -> Outcome {
-        guard mayWrite(inNew: name, asker) else {
-            return .error(.forbidden, Store.mayNotWrite(registry.inherited, asker))
+    mutating func tableRefusal(_ name: RawSpan, _ caller: Caller) -> Outcome {
+        guard mayWrite(inNew: name, caller) else {
+            return .error(.forbidden, Store.mayNotWrite(registry.inherited, caller))
         }
         return .error(
             .insufficientStorage,

@@ -9,17 +9,17 @@ import Wire
 /// A 403 names the topic that was refused.
 extension Shard {
     /// Why a client that has signed in may not read a topic.
-    mutating func mayNotRead(_ table: TableNumber, key: [UInt8], isKey: Bool, _ asker: Asker)
+    mutating func mayNotRead(_ table: TableNumber, key: [UInt8], isKey: Bool, _ caller: Caller)
         -> ErrorText
     {
-        let reason = ErrorText(Store.mayNotRead(store.rules(of: table), asker))
+        let reason = ErrorText(Store.mayNotRead(store.rules(of: table), caller))
         return reason.naming(store.text(in: table, key: key, isKey: isKey))
     }
 
     /// The error for a write whose table could not be created.
     @inline(never)
     mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
-        let outcome = store.tableRefusal(name.bytes, work.asker)
+        let outcome = store.tableRefusal(name.bytes, work.caller)
         return naming(unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)
     }
 
@@ -37,8 +37,8 @@ extension Shard {
         // The keys of the node's own tables are no topics, and some are secret.
         guard work.table >= ReservedTable.count else { return refusal }
         let topic = unsafe store.text(in: work.table, key: Array(work.key), isKey: true)
-        let asker = work.asker
-        run(on: shard) { $0.expectRefusal(of: asker, topic: topic, ticket: ticket) }
+        let caller = work.caller
+        run(on: shard) { $0.expectRefusal(of: caller, topic: topic, ticket: ticket) }
         return naming(topic, refusal)
     }
 

@@ -19,10 +19,10 @@ extension Shard {
         if work.kind != .get {
             announceChanges()
             if store.limits.quota != nil {
-                if work.asker.isBackend {
-                    storeBackend(work.asker.principal)
+                if work.caller.isBackend {
+                    storeBackend(work.caller.principal)
                 } else {
-                    outcome.extras.quotaOwner = work.asker.principal.rawValue
+                    outcome.extras.quotaOwner = work.caller.principal.rawValue
                 }
             }
         }
@@ -39,7 +39,7 @@ extension Shard {
             return work.form.rawValue <= TableWork.Form.value.rawValue
                 ? read(work, key) : readUnusual(work, key)
         }
-        store.keyspace.writer = work.asker
+        store.keyspace.writer = work.caller
         if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
             if work.kind == .logStep { return runLogStep(work, key) }
             if let refusal = readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
@@ -54,13 +54,13 @@ extension Shard {
 
         // The reply contains the record, so there must be memory for it before anything is written.
         if work.valueCount > ReplyMemory.inlineBytesMax,
-            !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.asker))
+            !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.caller))
         {
             replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
         let record = store.keyspace.get(key, at: turn.wallMs)
-        let access = store.writing(work.table, work.asker)
+        let access = store.writing(work.table, work.caller)
         if let refusal = accessRefusal(work, record, access) { return refusal }
         if work.kind == .append, let repeated = repeatedAppend(work) { return repeated }
         if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
@@ -68,7 +68,7 @@ extension Shard {
         {
             return refusal
         }
-        if store.isHeldBack(work.asker), work.grows, !work.isDraft {
+        if store.isHeldBack(work.caller), work.grows, !work.isDraft {
             var outcome = Outcome.error(
                 .serviceUnavailable,
                 "Writes arrive faster than snapshots can compact the journal: try again")
@@ -76,13 +76,13 @@ extension Shard {
             return outcome
         }
         var command = unsafe Command(
-            .put, key, by: work.asker.principal,
+            .put, key, by: work.caller.principal,
             reach: access.reach(at: work.key.bytes, deletes: work.kind == .delete),
             value: work.form == .record
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
         if work.ttlMs > 0 { command.expiry = .at(turn.wallMs + work.ttlMs) }
-        store.keyspace.sparesReserve = work.asker.rights.contains(.sparesReserve)
+        store.keyspace.sparesReserve = work.caller.rights.contains(.sparesReserve)
         defer { store.keyspace.sparesReserve = false }
         switch work.kind {
         case .publish: return publish(work, isJSON: true)
@@ -144,7 +144,7 @@ extension Shard {
     /// Why the client may not read the key; nil if it may.
     @inline(__always)
     mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        let access = store.reading(work.table, work.asker)
+        let access = store.reading(work.table, work.caller)
         if access.reach == .all { return nil }
         let isOpen =
             record.map { unsafe access.covers($0) } ?? (unsafe access.admits(work.key.bytes))
@@ -156,19 +156,19 @@ extension Shard {
         let rules = store.rules(of: work.table)
         if rules.read == .open {
             return .error(
-                work.asker.isSignedIn ? .forbidden : .unauthorized,
+                work.caller.isSignedIn ? .forbidden : .unauthorized,
                 record?.owner.isPartOfNode == true
                     ? "The node wrote this record: only the admin and backends see it until the table has a read rule"
                     : "This record was imported, or written over RESP by the admin or without a login: only the admin sees it here until the table has a read rule"
             )
         }
-        guard work.asker.isSignedIn else {
+        guard work.caller.isSignedIn else {
             return .error(
                 .unauthorized,
                 "This table is not public: send Authorization: Bearer TOKEN, from POST /auth/NAME or, if its rule is granted, one whose read list names the key"
             )
         }
-        return .error(.forbidden, Store.mayNotRead(rules, work.asker))
+        return .error(.forbidden, Store.mayNotRead(rules, work.caller))
     }
 
     static var notOwner: StaticString {
@@ -184,7 +184,7 @@ extension Shard {
 
     /// Why the client may not write the key; nil if it may.
     mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        accessRefusal(work, record, store.writing(work.table, work.asker))
+        accessRefusal(work, record, store.writing(work.table, work.caller))
     }
 
     @inline(always)
@@ -193,7 +193,7 @@ extension Shard {
     ) -> Outcome? {
         guard unsafe access.reach(at: work.key.bytes, deletes: work.kind == .delete) != .nothing
         else {
-            return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
+            return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.caller))
         }
         if let record, unsafe !access.covers(record) { return .error(.unauthorized, Self.notOwner) }
         return nil
@@ -232,7 +232,7 @@ extension Shard {
 
     /// The reply contains the present record if the client may read it.
     mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
-        guard store.shows(record, to: work.asker) else {
+        guard store.shows(record, to: work.caller) else {
             return .error(.preconditionFailed, "The record does not meet the precondition")
         }
         return .record(.preconditionFailed, record)

@@ -70,7 +70,7 @@ import Storage
     var isDraft = false
     /// The reply gives the length of its body, but no body.
     var isHead = false
-    var asker = Asker.nobody
+    var caller = Caller.nobody
     /// A route checks its request before it may create a table. It then sets both with `address`.
     var table: TableNumber = 0
     var hash: UInt64 = 0
@@ -113,14 +113,14 @@ extension TableWork {
 extension Shard {
     /// Lends complete work on a key to `body`.
     mutating func withWork<Value>(
-        _ kind: TableWork.Kind, form: TableWork.Form = .record, as asker: Asker,
+        _ kind: TableWork.Kind, form: TableWork.Form = .record, as caller: Caller,
         in table: TableNumber,
         key: [UInt8], value: RawSpan = RawSpan(), _ body: (inout Shard, inout TableWork) -> Value
     ) -> Value {
         unsafe key.withUnsafeBytes { key in
             unsafe value.withUnsafeBytes { value in
                 var work = unsafe TableWork(
-                    kind: kind, form: form, asker: asker, key: key, value: value)
+                    kind: kind, form: form, caller: caller, key: key, value: value)
                 unsafe work.address(to: table, store.keyspace.hashing)
                 return body(&self, &work)
             }

@@ -15,7 +15,7 @@ public struct ClientFilter: Sendable {
     private var address: [UInt8]?
     private var localAddress: [UInt8]?
     private var user: [UInt8]?
-    private var sparesAsker = false
+    private var sparesCaller = false
 
     /// nil: the error has been written.
     public static func read(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
@@ -79,7 +79,7 @@ public struct ClientFilter: Sendable {
             filter.address = Array(words[2])
             return filter
         }
-        filter.sparesAsker = true
+        filter.sparesCaller = true
         for place in stride(from: 2, to: count, by: 2) {
             let option = words[place]
             guard place + 1 < count else {
@@ -105,7 +105,7 @@ public struct ClientFilter: Sendable {
             } else if option.isOption("skipme"),
                 value.isOption("yes") || value.isOption("no")
             {
-                filter.sparesAsker = value.isOption("yes")
+                filter.sparesCaller = value.isOption("yes")
             } else {
                 out.error("ERR syntax error")
                 return nil
@@ -128,12 +128,13 @@ public struct ClientFilter: Sendable {
         return nil
     }
 
-    /// Whether the filter selects a connection. `asker` is the id of the client that sent the
+    /// Whether the filter selects a connection. `caller` is the id of the client that sent the
     /// command.
     public func matches(
-        id: UInt64, address: String, local: String, user: [UInt8], isSubscribed: Bool, asker: UInt64
+        id: UInt64, address: String, local: String, user: [UInt8], isSubscribed: Bool,
+        caller: UInt64
     ) -> Bool {
-        if sparesAsker, id == asker { return false }
+        if sparesCaller, id == caller { return false }
         if let ids, !ids.contains(id) { return false }
         if let wanted = self.address, wanted != Array(address.utf8) { return false }
         if let localAddress, localAddress != Array(local.utf8) { return false }

@@ -48,7 +48,7 @@ extension Call {
     func seek(_ log: Log, _ place: LogPlace, bound: LogID? = nil) -> LogCursor {
         var cursor = store.seek(log, place)
         cursor.boundID = bound
-        if context.asker.isOrdinaryUser {
+        if context.caller.isOrdinaryUser {
             cursor.holesLeft =
                 Self.holesMax / (facts.readsStreams ? max(1, words.count / 2 - 3) : 1)
         }
@@ -110,8 +110,8 @@ extension Call {
     func logWrite(at place: Int, creates: Bool = false) -> LogWrite {
         let key = words[place]
         var write = unsafe LogWrite(
-            storeKey(key), by: context.asker.author,
-            reach: store.writing(context.table, context.asker).reach(at: key))
+            storeKey(key), by: context.caller.author,
+            reach: store.writing(context.table, context.caller).reach(at: key))
         write.creates = creates
         return write
     }
@@ -301,7 +301,7 @@ extension Call {
     private func finishTrim(_ write: LogWrite, after first: LogReply) -> (removed: Int, LogReply) {
         var reply = first
         var removed = first.removed
-        for _ in 0..<(context.asker.isOrdinaryUser ? Self.trimWritesMax : .max) {
+        for _ in 0..<(context.caller.isOrdinaryUser ? Self.trimWritesMax : .max) {
             guard reply.isTrimUnfinished else { break }
             reply = store.writeLog(write)
             removed += reply.removed

@@ -161,8 +161,8 @@ extension Store {
     }
 
     /// The packed topic lists of a credential; nil if it has none.
-    public mutating func topicLists(of asker: Asker) -> [UInt8]? {
-        asker.grants == 0 ? nil : unsafe Array(grants.topics(asker.grants))
+    public mutating func topicLists(of caller: Caller) -> [UInt8]? {
+        caller.grants == 0 ? nil : unsafe Array(grants.topics(caller.grants))
     }
 
     private mutating func mayHaveHook(_ table: TableNumber, _ key: RawSpan) -> Bool {

@@ -50,7 +50,9 @@ extension Store {
     }
 
     /// Why `restore` might fail for lack of room. The estimate is generous.
-    public mutating func refusal(ofRestoring stream: RDBStream, _ write: LogWrite, by asker: Asker)
+    public mutating func refusal(
+        ofRestoring stream: RDBStream, _ write: LogWrite, by caller: Caller
+    )
         -> Reply.Status?
     {
         var bytes = stream.sides.reduce(2048) { $0 + 1024 + 4 * $1.edits.bytes.count }
@@ -59,7 +61,7 @@ extension Store {
             return true
         }
         bytes += min(bytes, 32 << 10)
-        guard fitsQuota(keys: 0, bytes: bytes, asker) else { return .overQuota }
+        guard fitsQuota(keys: 0, bytes: bytes, caller) else { return .overQuota }
         let kept = keyspace.bytesKept(from: keyspace.writer)
         guard limits.evicts || mayGrow(by: bytes + kept) else { return .outOfMemory }
         let changes = 8 + stream.groups.count + bytes >> 12

@@ -105,7 +105,7 @@ extension Shard {
     mutating func person(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Identity.Principal? {
-        guard case .user(let principal) = caller(of: request) else {
+        guard case .user(let principal) = authenticate(of: request) else {
             replyError(line, shape, .unauthorized, tokenRefusal(request))
             return nil
         }
@@ -191,9 +191,9 @@ extension Shard {
                 return replyError(line, shape, .badRequest, "period must be hour or day")
             }
         }
-        guard let (user, asker) = tenant(line, request, shape) else { return }
+        guard let (user, caller) = tenant(line, request, shape) else { return }
         if let database = accounts.database {
-            let owner = asker.principal.rawValue
+            let owner = caller.principal.rawValue
             ask(database, .showUsage(Self.view(form), owner: owner), for: user, line, shape)
             return
         }

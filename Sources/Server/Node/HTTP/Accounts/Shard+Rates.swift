@@ -81,9 +81,9 @@ extension Shard {
 
     /// nil: no rate applies to the sender.
     private mutating func subject(of request: borrowing Request, _ line: Line) -> RateSubject? {
-        let caller = caller(of: request)
-        if case .user(let principal) = caller {
-            return credential(of: caller).asker(atMs: turn.wallMs).hasNoUserLimits
+        let authentication = authenticate(of: request)
+        if case .user(let principal) = authentication {
+            return credential(of: authentication).caller(atMs: turn.wallMs).hasNoUserLimits
                 ? nil : .user(principal.user)
         }
         return .address(client(of: request, on: line))

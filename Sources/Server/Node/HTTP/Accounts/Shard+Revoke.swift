@@ -13,19 +13,19 @@ extension Shard {
     @inline(never)
     mutating func routeRevocation(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         if isLoading { return replyLoading(line, shape) }
-        let asker = credential(of: caller(of: request)).asker(atMs: turn.wallMs)
-        guard asker.isSignedIn else {
+        let caller = credential(of: authenticate(of: request)).caller(atMs: turn.wallMs)
+        guard caller.isSignedIn else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
-        guard asker.isBackend || asker.mayAdminister else {
+        guard caller.isBackend || caller.mayAdminister else {
             return replyError(
                 line, shape, .forbidden,
                 "Only a backend or the admin may revoke tokens: see needletail token --backend")
         }
-        if !asker.mayAdminister, asker.rights.contains(.writesNothing) {
+        if !caller.mayAdminister, caller.rights.contains(.writesNothing) {
             return replyError(line, shape, .forbidden, "The API key has no scope write")
         }
-        if let lists = store.topicLists(of: asker), !Grants(packed: lists).hasTopic(for: .write) {
+        if let lists = store.topicLists(of: caller), !Grants(packed: lists).hasTopic(for: .write) {
             return replyError(
                 line, shape, .forbidden, "A backend that may write nothing may not revoke tokens")
         }
@@ -34,13 +34,13 @@ extension Shard {
         let nowS = Clock.wallMs() / 1000
         do throws(RequestRefusal) {
             var revocation = try AccountBody.revocation(body, nowS: nowS)
-            revocation.sparesPrivileged = !asker.mayAdminister
+            revocation.sparesPrivileged = !caller.mayAdminister
             let owners = store.owners
             log.info(
                 "tokens revoked", ("user", owners.label(of: revocation.user)),
                 ("devices", revocation.session == revocation.user ? "all" : "one"),
-                ("by", owners.label(of: owners.identifier(of: asker.principal.rawValue))),
-                ("as", asker.mayAdminister ? "admin" : "backend"))
+                ("by", owners.label(of: owners.identifier(of: caller.principal.rawValue))),
+                ("as", caller.mayAdminister ? "admin" : "backend"))
             revoke(revocation, line, shape)
         } catch {
             replyError(line, shape, error.status, error.sentence)

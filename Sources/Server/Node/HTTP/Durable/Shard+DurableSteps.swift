@@ -28,7 +28,7 @@ final class DurableCall {
     var location: String?
     /// For a live read: the client's network.
     var network: UInt64 = 0
-    var payer: Payer { Payer(credential.asker(atMs: .min), network: network) }
+    var payer: Payer { Payer(credential.caller(atMs: .min), network: network) }
     /// Under a map: the request's head, from which a replica makes the same call.
     var head: [UInt8] = []
 
@@ -97,7 +97,7 @@ extension Shard {
         let submitted = unsafe name.key.withUnsafeBytes { key in
             var work = unsafe TableWork(
                 kind: writes ? .logStep : .get, form: .log,
-                asker: call.credential.asker(atMs: turn.wallMs),
+                caller: call.credential.caller(atMs: turn.wallMs),
                 table: table, hash: store.keyspace.hashing.hash(table, key.bytes), key: key,
                 value: bytes.unsafeBuffer)
             work.consistency = call.consistency
@@ -154,7 +154,7 @@ extension Shard {
         let record = store.keyspace.get(key, at: turn.wallMs)
         let refusal = work.kind == .get ? readRefusal(work, record) : accessRefusal(work, record)
         if let refusal { throw DurableReply(namingKey(of: work, refusal)) }
-        if work.grows, !work.isDraft, store.isHeldBack(work.asker) {
+        if work.grows, !work.isDraft, store.isHeldBack(work.caller) {
             throw .later("Writes arrive faster than snapshots can compact the journal: try again")
         }
         return record
@@ -179,8 +179,8 @@ extension Shard {
 
     mutating func logWrite(by work: TableWork, _ key: Key) -> LogWrite {
         unsafe LogWrite(
-            key, by: work.asker.principal,
-            reach: store.writing(work.table, work.asker).reach(at: work.key.bytes))
+            key, by: work.caller.principal,
+            reach: store.writing(work.table, work.caller).reach(at: work.key.bytes))
     }
 
     // MARK: The reply
@@ -205,19 +205,19 @@ extension Shard {
 
     mutating func finish(_ call: DurableCall, _ reply: DurableReply, _ body: SharedBytes? = nil) {
         resume(call) { shard, line in
-            let asker = call.credential.asker(atMs: shard.turn.wallMs)
+            let caller = call.credential.caller(atMs: shard.turn.wallMs)
             if reply.status.isTrouble {
                 let topic = TopicText.of(table: call.name.table, key: call.name.key, isKey: true)
-                shard.expectRefusal(of: asker, topic: topic, on: line)
+                shard.expectRefusal(of: caller, topic: topic, on: line)
             }
-            shard.send(reply, body, on: line, call.shape, by: asker)
+            shard.send(reply, body, on: line, call.shape, by: caller)
         }
     }
 
     /// `isEndless`: events follow the body, which has its own framing.
     mutating func send(
         _ reply: DurableReply, _ body: SharedBytes? = nil, on line: Line, _ shape: ReplyShape,
-        by asker: Asker = .nobody, isEndless: Bool = false
+        by caller: Caller = .nobody, isEndless: Bool = false
     ) {
         var writer = unsafe beginReply(line, shape, reply.status)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
@@ -228,7 +228,9 @@ extension Shard {
                 "Access-Control-Expose-Headers", DurableReply.exposedFields, into: &writer)
         }
         if shape.contains(.withToken) { writeToken(shape, into: &writer) }
-        if asker.isSignedIn, body == nil { writeQuota(of: asker.principal.rawValue, into: &writer) }
+        if caller.isSignedIn, body == nil {
+            writeQuota(of: caller.principal.rawValue, into: &writer)
+        }
         let errorBody = reply.error?.body ?? []
         if let error = reply.error {
             HTTPReplyHead.field("Content-Type", "application/json", into: &writer)

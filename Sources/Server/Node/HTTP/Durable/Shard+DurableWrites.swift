@@ -74,10 +74,10 @@ extension Shard {
         }
         // In a cluster another node may know the table, and only the leader can tell about the log.
         if makesTable, request.method == .put || (writes && store.isInCluster) {
-            let asker = credential.asker(atMs: turn.wallMs)
+            let caller = credential.caller(atMs: turn.wallMs)
             let refusal =
-                store.table(name.table.bytes, for: asker, writes: true) == nil
-                ? DurableReply(store.tableRefusal(name.table.bytes, asker)) : nil
+                store.table(name.table.bytes, for: caller, writes: true) == nil
+                ? DurableReply(store.tableRefusal(name.table.bytes, caller)) : nil
             if let refusal { throw refusal }
         }
         if store.mapView != nil { call.head = Array(request.headBytes) }

@@ -134,7 +134,7 @@ extension Shard {
     ) -> PassedLogRequest? {
         var packer = Packer()
         packer.put(call.name.stored)
-        pack(call.credential.asker(atMs: turn.wallMs), into: &packer)
+        pack(call.credential.caller(atMs: turn.wallMs), into: &packer)
         packer.put(call.credential.endsAtMs)
         packer.put(call.credential.login)
         packer.put(call.network)
@@ -225,10 +225,10 @@ extension Shard {
         let writes = outer.takeStamps()
         var from = Unpacker(outer.takeBytes())
         guard serves(target), let name = LogName(stored: from.takeBytes()[...]),
-            let asker = takeAsker(&from, for: flow), let line = admitGuest(on: flow)
+            let caller = takeCaller(&from, for: flow), let line = admitGuest(on: flow)
         else { return refuse(flow) }
         let credential = Credential(
-            asker: asker, endsAtMs: from.take(Int64.self), login: from.take(UInt64.self))
+            caller: caller, endsAtMs: from.take(Int64.self), login: from.take(UInt64.self))
         let network = from.take(UInt64.self)
         let location = from.takeOptional()
         let token = from.takeStamps().first

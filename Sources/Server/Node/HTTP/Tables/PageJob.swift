@@ -80,7 +80,7 @@ struct PageJob: GatherJob {
     static let kind = FlowKind.page
 
     let table: TableNumber
-    let asker: Asker
+    let caller: Caller
     let prefix: [UInt8]
     let after: [UInt8]
     let withRecords: Bool
@@ -88,14 +88,15 @@ struct PageJob: GatherJob {
 
     func step(on shard: inout Shard) -> JobStep<GatheredPage> {
         let made = shard.makePage(
-            table, prefix: prefix, after: after, withRecords: withRecords, asker: asker, of: groups)
+            table, prefix: prefix, after: after, withRecords: withRecords, caller: caller,
+            of: groups)
         guard var page = made else { return .waits }
         return .done(GatheredPage(taking: &page))
     }
 
     func pack(into packer: inout Packer, on shard: inout Shard) {
         shard.pack(table: table, into: &packer)
-        shard.pack(asker, into: &packer)
+        shard.pack(caller, into: &packer)
         packer.put(prefix)
         packer.put(after)
         packer.put(withRecords)
@@ -103,10 +104,10 @@ struct PageJob: GatherJob {
 
     static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
         guard let table = shard.takeTable(&read, adding: true),
-            let asker = shard.takeAsker(&read, for: flow)
+            let caller = shard.takeCaller(&read, for: flow)
         else { return nil }
         return Self(
-            table: table, asker: asker, prefix: read.takeBytes(), after: read.takeBytes(),
+            table: table, caller: caller, prefix: read.takeBytes(), after: read.takeBytes(),
             withRecords: read.takeFlag())
     }
 }

@@ -90,7 +90,7 @@ struct PrefixCount: GatherJob {
                 PrefixResult(.error(.serviceUnavailable, "The client has stopped sending")))
         }
         let isAsked = shard.store.filter(groups, in: walk.table)
-        let access = shard.store.reading(walk.table, credential.asker(atMs: shard.turn.wallMs))
+        let access = shard.store.reading(walk.table, credential.caller(atMs: shard.turn.wallMs))
         var found = 0
         walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
             if isAsked($0), unsafe access.covers($0) { found += 1 }
@@ -199,8 +199,10 @@ struct PrefixDeletion: GatherJob {
         }
         if keys.isEmpty {
             let isAsked = shard.store.filter(groups, in: walk.table)
-            let reading = shard.store.reading(walk.table, credential.asker(atMs: shard.turn.wallMs))
-            let writing = shard.store.writing(walk.table, credential.asker(atMs: shard.turn.wallMs))
+            let reading = shard.store.reading(
+                walk.table, credential.caller(atMs: shard.turn.wallMs))
+            let writing = shard.store.writing(
+                walk.table, credential.caller(atMs: shard.turn.wallMs))
             var found: [[UInt8]] = []
             walk.advance(in: &shard.store, steps: Self.stepsMax) {
                 if isAsked($0), unsafe reading.covers($0), unsafe writing.covers($0) {
@@ -234,8 +236,8 @@ struct PrefixDeletion: GatherJob {
 
     /// nil: the key holds a strong log, and the result comes in `agreed`.
     private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
-        let asker = credential.asker(atMs: shard.turn.wallMs)
-        return shard.withWork(.delete, as: asker, in: walk.table, key: key) {
+        let caller = credential.caller(atMs: shard.turn.wallMs)
+        return shard.withWork(.delete, as: caller, in: walk.table, key: key) {
             shard, work -> Outcome? in
             if shard.hasLocks, shard.mustWait(work.hash) { return .later }
             if shard.store.events.interest.listeners(of: work.table, work.hash, key.bytes) > 0 {
@@ -274,7 +276,7 @@ extension Shard {
     fileprivate mutating func pack(_ walk: PrefixWalk, _ who: Credential, into packer: inout Packer)
     {
         pack(table: walk.table, into: &packer)
-        pack(who.asker(atMs: turn.wallMs), into: &packer)
+        pack(who.caller(atMs: turn.wallMs), into: &packer)
         packer.put(walk.prefix)
         packer.put(who.endsAtMs)
         packer.put(who.login)
@@ -283,11 +285,12 @@ extension Shard {
     fileprivate mutating func takeWalk(_ read: inout Unpacker, _ flow: Flow) -> (
         PrefixWalk, Credential
     )? {
-        guard let table = takeTable(&read, adding: true), let asker = takeAsker(&read, for: flow)
+        guard let table = takeTable(&read, adding: true), let caller = takeCaller(&read, for: flow)
         else { return nil }
         return (
             PrefixWalk(table, prefix: read.takeBytes()),
-            Credential(asker: asker, endsAtMs: read.take(Int64.self), login: read.take(UInt64.self))
+            Credential(
+                caller: caller, endsAtMs: read.take(Int64.self), login: read.take(UInt64.self))
         )
     }
 }

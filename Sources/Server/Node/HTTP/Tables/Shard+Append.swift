@@ -13,10 +13,10 @@ extension Shard {
     ) {
         if seemsUnfit, unfitness == .cutOff { return replyUnfit(.cutOff, line, shape) }
         var shape = shape
-        guard let asker = identify(request) else {
+        guard let caller = identify(request) else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
-        var work = unsafe TableWork(kind: .append, asker: asker, key: path.key.unsafeBuffer)
+        var work = unsafe TableWork(kind: .append, caller: caller, key: path.key.unsafeBuffer)
         if store.isInCluster { shape.insert(.withToken) }
         let options: AppendOptions
         do throws(RequestRefusal) {
@@ -24,7 +24,7 @@ extension Shard {
         } catch {
             return replyError(line, shape, error.status, error.sentence)
         }
-        guard let table = store.table(path.table, for: work.asker, writes: true) else {
+        guard let table = store.table(path.table, for: work.caller, writes: true) else {
             return replyOutcome(line, shape, tableRefusal(Array(path.table), work))
         }
         address(&work, to: table, line, request)
@@ -58,7 +58,7 @@ extension Shard {
                 throw .bad("Idempotency-Key must be 1 to 255 bytes")
             }
             options.idempotencyKey = unsafe store.digest(
-                ofIdempotencyKey: field.unsafeBuffer, for: work.key, by: work.asker.principal)
+                ofIdempotencyKey: field.unsafeBuffer, for: work.key, by: work.caller.principal)
         }
         return options
     }

@@ -62,7 +62,7 @@ extension Shard {
         _ line: Line, _ listing: Listing, of table: TableNumber
     ) {
         let isPublic = store.rules(of: table).showsOnlyPublic(
-            to: listing.credential.asker(atMs: turn.wallMs))
+            to: listing.credential.caller(atMs: turn.wallMs))
         listing.table = table
         listing.isCompressible = listing.question == nil && isPublic
         if store.tables[table].isConfigured { listing.isConfigured = true }
@@ -122,11 +122,11 @@ extension Shard {
             guard let table else {
                 return shard.refuseListing(line, listing, .notFound, .noSuchTable)
             }
-            let asker = listing.credential.asker(atMs: shard.turn.wallMs)
+            let caller = listing.credential.caller(atMs: shard.turn.wallMs)
             let prefix = listing.prefix
             guard
                 let refusal = shard.refusal(
-                    ofPrefix: prefix.bytes, in: table, to: asker)
+                    ofPrefix: prefix.bytes, in: table, to: caller)
             else {
                 return shard.startListing(line, listing, of: table)
             }
@@ -149,7 +149,7 @@ extension Shard {
         }
         let job = PageJob(
             table: listing.table,
-            asker: listing.credential.asker(atMs: turn.wallMs),
+            caller: listing.credential.caller(atMs: turn.wallMs),
             prefix: listing.prefix, after: after,
             withRecords: listing.withRecords)
         let take = Self.resuming(line, listing) {
@@ -261,7 +261,7 @@ extension Shard {
                         listing.table,
                         prefix: listing.prefix,
                         after: after, withRecords: listing.withRecords,
-                        asker: listing.credential.asker(atMs: turn.wallMs))
+                        caller: listing.credential.caller(atMs: turn.wallMs))
                     guard let next = made else {
                         // Once there is memory, the page is delivered like a page from another
                         // shard.
@@ -515,11 +515,11 @@ extension Shard {
     /// A page of this shard's own records. Nil: there is no memory for it now.
     mutating func makePage(
         _ table: TableNumber, prefix: [UInt8], after: [UInt8],
-        withRecords: Bool, asker: Asker, of groups: GroupSet? = nil
+        withRecords: Bool, caller: Caller, of groups: GroupSet? = nil
     ) -> ListingPage? {
         guard replyMemory.admits(ListingPage.bytesMax) else { return nil }
         let isAsked = groups.map { store.filter($0, in: table) }
-        let access = store.reading(table, asker)
+        let access = store.reading(table, caller)
         var page = ListingPage()
         page.tableCount = store.keyspace.count(of: table)
         var scan = store.keyspace.list(
@@ -599,7 +599,7 @@ extension Shard {
     {
         let head = Message.List(
             connection: line.number, serial: listing.serial, table: listing.table,
-            withRecords: listing.withRecords, asker: listing.credential.asker(atMs: turn.wallMs),
+            withRecords: listing.withRecords, caller: listing.credential.caller(atMs: turn.wallMs),
             payer: payer(of: line), prefixCount: UInt32(listing.prefix.count),
             afterCount: UInt32(after.count))
         let names = listing.prefix + after
@@ -613,10 +613,10 @@ extension Shard {
         let prefix = body.take(head.prefixCount)
         let after = body.take(head.afterCount)
         let ticks = Clock.ticks()
-        defer { if tookLong(since: ticks) { charge(head.asker, since: ticks, for: "a list") } }
+        defer { if tookLong(since: ticks) { charge(head.caller, since: ticks, for: "a list") } }
         let made = makePage(
             head.table, prefix: Array(prefix), after: Array(after),
-            withRecords: head.withRecords, asker: head.asker)
+            withRecords: head.withRecords, caller: head.caller)
         guard let page = made else { return waitForRoom(message, from: shard) }
         run(on: shard) { [number] in $0.receivePage(page, for: head, from: number) }
     }

@@ -60,7 +60,7 @@ extension Shard {
         table name: RawSpan
     ) {
         let sender = identify(request)
-        var work = unsafe TableWork(kind: kind == .read ? .get : .check, asker: sender ?? .nobody)
+        var work = unsafe TableWork(kind: kind == .read ? .get : .check, caller: sender ?? .nobody)
         if kind == .store, sender == nil {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
@@ -78,11 +78,11 @@ extension Shard {
         }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
-        let table = store.table(name, for: work.asker, writes: kind == .store)
+        let table = store.table(name, for: work.caller, writes: kind == .store)
         let unknownTable = table == nil && kind == .read ? Array(name) : nil
         guard table != nil || unknownTable.map({ isSpread(named: $0) }) == true else {
             return kind == .store
-                ? replyOutcome(line, shape, store.tableRefusal(name, work.asker))
+                ? replyOutcome(line, shape, store.tableRefusal(name, work.caller))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
         work.table = table ?? 0
@@ -344,7 +344,7 @@ extension Shard {
                 }
                 let work = request.work
                 let topic = shard.store.text(in: work.table, key: [], isKey: false)
-                shard.expectRefusal(of: work.asker, topic: topic, on: line)
+                shard.expectRefusal(of: work.caller, topic: topic, on: line)
                 shard.replyBody(line, shape, status, .none, .error(error))
             }
         }

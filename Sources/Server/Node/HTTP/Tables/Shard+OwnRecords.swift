@@ -11,12 +11,12 @@ extension Shard {
     /// has been sent.
     mutating func tenant(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
-    ) -> (user: Identifier, asker: Asker)? {
-        guard let asker = identify(request) else {
+    ) -> (user: Identifier, caller: Caller)? {
+        guard let caller = identify(request) else {
             replyError(line, shape, .unauthorized, tokenRefusal(request))
             return nil
         }
-        return (store.owners.identifier(of: asker.principal.rawValue), asker)
+        return (store.owners.identifier(of: caller.principal.rawValue), caller)
     }
 
     /// `/v1/kv/{key}`
@@ -31,12 +31,12 @@ extension Shard {
         default: work.kind = .delete
         }
         let shape = store.isInCluster && work.kind != .get ? shape.union(.withToken) : shape
-        guard let (user, asker) = tenant(line, request, shape) else { return }
-        work.asker = asker
+        guard let (user, caller) = tenant(line, request, shape) else { return }
+        work.caller = caller
         unsafe work.ifMatch = request.field(.ifMatch)
         unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
         if let refusal = prepareValue(&work, request) {
-            countUse(by: work.asker, isServed: false)
+            countUse(by: work.caller, isServed: false)
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
         guard let table = ownTable(of: user) else {
@@ -77,7 +77,7 @@ extension Shard {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
         if let type = request.value(of: .contentType) {
-            guard let number = store.contentTypes.number(of: type, for: work.asker)
+            guard let number = store.contentTypes.number(of: type, for: work.caller)
             else {
                 return (
                     .unsupportedMediaType,

@@ -22,8 +22,8 @@ extension Shard {
         // Read before the token is checked, so that no revocation falls between the two.
         let endsSeen = accounts.authenticator.endsSoFar
         let credential = credential(line, request, token: nil)
-        let asker = credential.asker(atMs: turn.wallMs)
-        if deletes, !asker.isSignedIn {
+        let caller = credential.caller(atMs: turn.wallMs)
+        if deletes, !caller.isSignedIn {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
         guard let consistency = request.consistency else {
@@ -44,12 +44,12 @@ extension Shard {
         }
         if let table,
             let (status, why) = refusal(
-                ofPrefix: query.prefix, in: table, to: asker, deletes: deletes)
+                ofPrefix: query.prefix, in: table, to: caller, deletes: deletes)
         {
             let topic = store.text(in: table, key: Array(query.prefix), isKey: false)
             return replyError(
                 line, shape, status,
-                asker.isSignedIn ? ErrorText(why).naming(topic) : tokenRefusal(request))
+                caller.isSignedIn ? ErrorText(why).naming(topic) : tokenRefusal(request))
         }
         if deletes, !query.hasPrefix {
             return replyError(
@@ -61,8 +61,8 @@ extension Shard {
             return replyOutcome(line, shape, refusal)
         }
         let address = client(of: request, on: line)
-        let payer = Payer(asker, network: address.network)
-        guard asker.isSignedIn || mail.prefixRequests.count < Self.placesForStrangers,
+        let payer = Payer(caller, network: address.network)
+        guard caller.isSignedIn || mail.prefixRequests.count < Self.placesForStrangers,
             mail.prefixRequests.take(1, for: payer)
         else { return replyError(line, shape, .serviceUnavailable, .tooBusy) }
         // Later requests of the connection must see the result.
@@ -94,7 +94,7 @@ extension Shard {
                 return finish(&shard, result.map { _ in PrefixResult(count: 0) })
             }
             let refusal = shard.refusal(
-                ofPrefix: prefix.bytes, in: table, to: asker, deletes: deletes)
+                ofPrefix: prefix.bytes, in: table, to: caller, deletes: deletes)
             guard let (status, why) = refusal else { return run(&shard, table) }
             finish(&shard, .success(PrefixResult(.error(status, why))))
         }

@@ -10,14 +10,14 @@ extension Shard {
     mutating func routePublish(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
-        guard let asker = identify(request) else {
+        guard let caller = identify(request) else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
-        var work = unsafe TableWork(kind: .publish, asker: asker, key: path.key.unsafeBuffer)
+        var work = unsafe TableWork(kind: .publish, caller: caller, key: path.key.unsafeBuffer)
         if let refusal = prepareWrite(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
-        guard let table = store.table(path.table, for: work.asker, writes: true) else {
+        guard let table = store.table(path.table, for: work.caller, writes: true) else {
             return replyOutcome(line, shape, tableRefusal(Array(path.table), work))
         }
         address(&work, to: table, line, request)

@@ -30,25 +30,25 @@ extension Shard {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
         let credential = credential(line, request, token: nil)
-        let asker = credential.asker(atMs: turn.wallMs)
+        let caller = credential.caller(atMs: turn.wallMs)
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
         switch ListQuery.parse(
             request.queryItems, request.span,
             scratch: http.scratch)
         {
         case .malformed(let sentence):
-            if isOwn { countUse(by: asker, isServed: false) }
+            if isOwn { countUse(by: caller, isServed: false) }
             replyError(line, shape, .badRequest, ErrorText(sentence))
         case .query(let query):
-            if let table, unsafe !store.reading(table, asker).admits(prefix: query.prefix) {
-                if isOwn { countUse(by: asker, isServed: false) }
-                return asker.isSignedIn
+            if let table, unsafe !store.reading(table, caller).admits(prefix: query.prefix) {
+                if isOwn { countUse(by: caller, isServed: false) }
+                return caller.isSignedIn
                     ? replyError(
                         line, shape, .forbidden,
-                        mayNotRead(table, key: Array(query.prefix), isKey: false, asker))
+                        mayNotRead(table, key: Array(query.prefix), isKey: false, caller))
                     : replyError(line, shape, .unauthorized, tokenRefusal(request))
             }
-            if isOwn { countUse(by: asker, isServed: true) }
+            if isOwn { countUse(by: caller, isServed: true) }
             beginListing(
                 line, shape, table, path: Array(request.path), withRecords: withRecords,
                 credential, query, exists: isOwn, consistency: consistency,
@@ -109,17 +109,17 @@ extension Shard {
         }
     }
 
-    /// Why an asker may not read, or delete, the keys with a prefix.
+    /// Why a caller may not read, or delete, the keys with a prefix.
     mutating func refusal(
-        ofPrefix prefix: RawSpan, in table: TableNumber, to asker: Asker,
+        ofPrefix prefix: RawSpan, in table: TableNumber, to caller: Caller,
         deletes: Bool = false
     ) -> (status: HTTPStatus, sentence: StaticString)? {
-        let access = deletes ? store.writing(table, asker) : store.reading(table, asker)
+        let access = deletes ? store.writing(table, caller) : store.reading(table, caller)
         if unsafe access.admits(prefix: prefix) { return nil }
-        guard asker.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
+        guard caller.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
         let rules = store.rules(of: table)
         return (
-            .forbidden, deletes ? Store.mayNotWrite(rules, asker) : Store.mayNotRead(rules, asker)
+            .forbidden, deletes ? Store.mayNotWrite(rules, caller) : Store.mayNotRead(rules, caller)
         )
     }
 
@@ -127,11 +127,11 @@ extension Shard {
     mutating func isAdmin(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
-        guard let asker = identify(request) else {
+        guard let caller = identify(request) else {
             replyError(line, shape, .unauthorized, tokenRefusal(request))
             return false
         }
-        if !asker.mayAdminister {
+        if !caller.mayAdminister {
             replyError(line, shape, .forbidden, adminNeeded)
             return false
         }

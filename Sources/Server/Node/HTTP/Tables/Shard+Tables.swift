@@ -27,8 +27,8 @@ extension Shard {
         }
         unsafe work.ifMatch = request.field(.ifMatch)
         unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
-        if let asker = identify(request) {
-            work.asker = asker
+        if let caller = identify(request) {
+            work.caller = caller
         } else {
             guard work.kind == .get else {
                 return replyError(line, shape, .unauthorized, tokenRefusal(request))
@@ -45,7 +45,7 @@ extension Shard {
         }
         guard
             let table = store.table(
-                path.table, for: work.asker, writes: work.kind == .put)
+                path.table, for: work.caller, writes: work.kind == .put)
         else {
             if work.kind != .put,
                 pass(work, inUnknown: path.table, line, request, shape)
@@ -62,8 +62,8 @@ extension Shard {
             )
         }
         // A read with a refused token is anonymous. If that is not enough, say what is wrong with it.
-        if !work.asker.isSignedIn, store.reading(table, .nobody).reach == .nothing,
-            caller(of: request) != .nobody
+        if !work.caller.isSignedIn, store.reading(table, .nobody).reach == .nothing,
+            authenticate(of: request) != .nobody
         {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
@@ -101,13 +101,15 @@ extension Shard {
     }
 
     /// Who sent the request. Nil: it has no valid credentials, so it may not write.
-    mutating func identify(_ request: borrowing Request) -> Asker? {
-        switch caller(of: request) {
+    mutating func identify(_ request: borrowing Request) -> Caller? {
+        switch authenticate(of: request) {
         case .nobody, .invalid: return nil
-        case let caller:
-            if request.method == .get { rememberCaller(credential(of: caller), of: request) }
+        case let authentication:
+            if request.method == .get {
+                rememberCaller(credential(of: authentication), of: request)
+            }
             if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
-            return caller.asker
+            return authentication.caller
         }
     }
 

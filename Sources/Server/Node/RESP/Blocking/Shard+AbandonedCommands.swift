@@ -31,22 +31,22 @@ extension Shard {
         let head = long.head
         guard head.facts.flags.contains(.readonly), head.ticket != 0 else { return }
         let isOld = turn.nowMs &- long.sinceMs > Self.halfOpenMsMax
-        let asker = long.asker
-        if asker == number {
+        let caller = long.caller
+        if caller == number {
             if isAbandoned(head.ticket, isOld) { long.work = .abandoned }
         } else if turn.nowMs &- long.askedMs >= Self.askEveryMs {
             long.askedMs = turn.nowMs
             sendAbandoned(
-                asker, Message.Abandoned(isQuestion: true, isOld: isOld, ticket: head.ticket))
+                caller, Message.Abandoned(isQuestion: true, isOld: isOld, ticket: head.ticket))
         }
     }
 
     /// Ends the wait of a blocked command if its client has left.
-    mutating func askWhetherAbandoned(_ ticket: UInt64, of asker: Int) {
-        guard asker == number else {
-            return sendAbandoned(asker, Message.Abandoned(isQuestion: true, ticket: ticket))
+    mutating func askWhetherAbandoned(_ ticket: UInt64, of caller: Int) {
+        guard caller == number else {
+            return sendAbandoned(caller, Message.Abandoned(isQuestion: true, ticket: ticket))
         }
-        if isAbandoned(ticket, false) { endWaiting(ticket, of: asker) }
+        if isAbandoned(ticket, false) { endWaiting(ticket, of: caller) }
     }
 
     mutating func receiveAbandoned(_ message: MessageView, from shard: Int) {
@@ -56,7 +56,7 @@ extension Shard {
             return sendAbandoned(shard, Message.Abandoned(isQuestion: false, ticket: about.ticket))
         }
         endWaiting(about.ticket, of: shard)
-        for long in resp.longCommands where long.asker == shard && long.head.ticket == about.ticket
+        for long in resp.longCommands where long.caller == shard && long.head.ticket == about.ticket
         {
             long.work = .abandoned
         }

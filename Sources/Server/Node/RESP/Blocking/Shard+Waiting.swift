@@ -24,7 +24,7 @@ extension Shard {
         let keys = waitedKeys(head.facts, words).map {
             WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
         }
-        guard let held = holdForWaiting(words, of: head.context.asker) else {
+        guard let held = holdForWaiting(words, of: head.context.caller) else {
             let refusal = RESPTransaction.outOfRoom
             return postReply(refusal.bytes, telling: 0, to: shard, ticket: head.ticket)
         }
@@ -37,7 +37,7 @@ extension Shard {
         countWaiting(1)
         block(
             WaitingClients.Client(
-                asker: shard, ticket: head.ticket, keys: keys, kind: wait.kind,
+                caller: shard, ticket: head.ticket, keys: keys, kind: wait.kind,
                 untilMs: wait.ms == 0 ? 0 : turn.nowMs + wait.ms, command: command, held: held,
                 group: waitedGroup(head.facts, words)))
         // The client may have left while its command waited for a lock.
@@ -46,9 +46,9 @@ extension Shard {
 
     /// Counts what a blocked command takes on all shards: its words, the names of its keys twice,
     /// and a queue for each key. nil: client memory is full. A short command always fits.
-    private mutating func holdForWaiting(_ words: RESPWords, of asker: Asker) -> HeldBytes? {
+    private mutating func holdForWaiting(_ words: RESPWords, of caller: Caller) -> HeldBytes? {
         let bytes = 3 * words.packedBytes + words.count * WaitingClients.keyBytes
-        let held = memory(for: asker)
+        let held = memory(for: caller)
         replyMemory.dropUnusedTexts(for: bytes)
         if held.grow(by: bytes, isNeeded: bytes <= WaitingClients.shortBytesMax) { return held }
         replyMemory.callForRoom()
@@ -156,7 +156,7 @@ extension Shard {
             promised += 1
             if client.isCalled { continue }
             resp.waiting.call(number)
-            sendWaitNotice(.call, client.ticket, [], to: client.asker)
+            sendWaitNotice(.call, client.ticket, [], to: client.caller)
         }
     }
 
@@ -180,7 +180,7 @@ extension Shard {
                 }
             } else if !client.isCalled {
                 resp.waiting.call(number)
-                sendWaitNotice(.call, client.ticket, [], to: client.asker)
+                sendWaitNotice(.call, client.ticket, [], to: client.caller)
             }
             if let group = client.group { doneGroups.insert(group) }
         }
@@ -211,7 +211,7 @@ extension Shard {
             postReply(
                 reply, Self.parts(resp.out, from: start),
                 telling: store.revealedWrite,
-                to: client.asker, ticket: client.ticket)
+                to: client.caller, ticket: client.ticket)
         }
         store.commandClient = commandClient
         scratch.mayWait = mayWait
@@ -246,7 +246,7 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
-        guard let asker = RESPNumber.integer(words[1]),
+        guard let caller = RESPNumber.integer(words[1]),
             let ticket = UInt64(String(decoding: words[2]))
         else { return }
         switch context.step {
@@ -256,33 +256,34 @@ extension Shard {
             }
             block(
                 WaitingClients.Client(
-                    asker: Int(asker), ticket: ticket, keys: keys, kind: waitedKind(facts.command),
+                    caller: Int(caller), ticket: ticket, keys: keys,
+                    kind: waitedKind(facts.command),
                     untilMs: 0, command: nil,
                     group: facts.command == .xreadgroup ? Array(words[0]) : nil))
             out.ok()
         case .leave:
             endWaiting(
-                ticket, of: Int(asker), error: words.count > 3 ? Array(words[3]) : nil)
+                ticket, of: Int(caller), error: words.count > 3 ? Array(words[3]) : nil)
         default: resp.called.append(ticket)
         }
     }
 
     /// Takes a client out of this shard's queues. Its reply is `error`, or else that of a timeout.
-    mutating func endWaiting(_ ticket: UInt64, of asker: Int, error: [UInt8]? = nil) {
-        guard let client = resp.waiting.remove(asker: asker, ticket: ticket),
+    mutating func endWaiting(_ ticket: UInt64, of caller: Int, error: [UInt8]? = nil) {
+        guard let client = resp.waiting.remove(caller: caller, ticket: ticket),
             // The client's reply slot stays reserved until it gets a reply.
             client.command != nil
         else { return }
         guard let error else { return answerNothing(client) }
         countWaiting(-1)
-        postReply(error.bytes, telling: 0, to: asker, ticket: ticket)
+        postReply(error.bytes, telling: 0, to: caller, ticket: ticket)
     }
 
     private mutating func answerNothing(_ client: WaitingClients.Client) {
         countWaiting(-1)
         let version = client.command?.entries.first?.context.version ?? 2
         let nothing = RESPText.nullArray(version: version)
-        postReply(nothing.bytes, telling: 0, to: client.asker, ticket: client.ticket)
+        postReply(nothing.bytes, telling: 0, to: client.caller, ticket: client.ticket)
     }
 
     // MARK: Keys on several shards
@@ -307,7 +308,7 @@ extension Shard {
             let nothing = context.version == 3 ? "_\r\n" : "*-1\r\n"
             return answered(transaction, number, Array(nothing.utf8))
         }
-        guard let held = holdForWaiting(words, of: context.asker) else {
+        guard let held = holdForWaiting(words, of: context.caller) else {
             return answered(transaction, number, RESPTransaction.outOfRoom)
         }
         transaction.heldForWaiting = held
@@ -355,7 +356,7 @@ extension Shard {
         guard untilMs > 0 else { return }
         block(
             WaitingClients.Client(
-                asker: Self.ownClock, ticket: ticket, keys: [], kind: .list, untilMs: untilMs,
+                caller: Self.ownClock, ticket: ticket, keys: [], kind: .list, untilMs: untilMs,
                 command: nil))
     }
 
@@ -381,7 +382,7 @@ extension Shard {
             for ticket in called { tryAgain(ticket) }
         }
         while let client = resp.waiting.nextDue(at: turn.nowMs) {
-            if client.asker == Self.ownClock {
+            if client.caller == Self.ownClock {
                 endParked(client.ticket)
             } else {
                 answerNothing(client)
@@ -414,7 +415,7 @@ extension Shard {
         }
         resp.parked[ticket] = nil
         countWaiting(-1)
-        resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
+        resp.waiting.remove(caller: Self.ownClock, ticket: ticket)
         let hasBegun = beginTransaction(again: parked, ticket)
         if hasBegun { return }
         leaveLines(ticket, parked.shards)
@@ -469,7 +470,7 @@ extension Shard {
             return false
         }
         countWaiting(-1)
-        resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
+        resp.waiting.remove(caller: Self.ownClock, ticket: ticket)
         leaveLines(ticket, parked.shards)
         let version = parked.queue.entries[0].context.version
         answerWaiting(ticket, error ?? (version == 3 ? "_\r\n" : "*-1\r\n"))

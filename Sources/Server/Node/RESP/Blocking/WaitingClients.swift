@@ -19,7 +19,7 @@ struct WaitingClients {
 
     struct Client {
         /// The client's shard, and the ticket of the pending reply there.
-        let asker: Int
+        let caller: Int
         let ticket: UInt64
         let keys: [WaitingKey]
         /// The kind of value that the client waits for.
@@ -61,7 +61,7 @@ struct WaitingClients {
     private var changed: [WaitingKey] = []
 
     private struct Place: Hashable {
-        var asker: Int
+        var caller: Int
         var ticket: UInt64
     }
 
@@ -74,7 +74,7 @@ struct WaitingClients {
 
     /// Adds a client. A client that was woken but got no element keeps its position in the queue.
     mutating func add(_ client: Client) {
-        let place = Place(asker: client.asker, ticket: client.ticket)
+        let place = Place(caller: client.caller, ticket: client.ticket)
         if let number = numbers[place] {
             clients[number]?.isCalled = false
             return
@@ -94,15 +94,15 @@ struct WaitingClients {
     }
 
     @discardableResult
-    mutating func remove(asker: Int, ticket: UInt64) -> Client? {
-        guard let number = numbers[Place(asker: asker, ticket: ticket)] else { return nil }
+    mutating func remove(caller: Int, ticket: UInt64) -> Client? {
+        guard let number = numbers[Place(caller: caller, ticket: ticket)] else { return nil }
         return remove(number)
     }
 
     @discardableResult
     mutating func remove(_ number: UInt64) -> Client? {
         guard let client = clients.removeValue(forKey: number) else { return nil }
-        numbers[Place(asker: client.asker, ticket: client.ticket)] = nil
+        numbers[Place(caller: client.caller, ticket: client.ticket)] = nil
         if client.untilMs > 0 {
             dues.remove(at: dues.firstPlace { $0 <= (client.untilMs, number) })
         }

@@ -78,7 +78,7 @@ extension Shard {
                 if !held.isOverShare { replyMemory.callForRoom() }
                 return resp.out.error(RedisError.outOfRoom)
             }
-            let user = sessions[session].context.asker
+            let user = sessions[session].context.caller
             if isCompared, user.isOrdinaryUser,
                 !resp.channels.add(pattern: name, for: user.principal)
             {
@@ -264,7 +264,7 @@ extension Shard {
     /// record.
     mutating func deliverKeyEvent(_ words: RESPWords, _ context: RESPContext) {
         let rules = store.rules(of: context.table)
-        let owner = context.asker.principal
+        let owner = context.caller.principal
         // A client whose credential names topics gets no keyspace notifications, because they cover
         // all keys.
         _ = deliverToSubscribers(words[1], words[2]) {
@@ -275,7 +275,7 @@ extension Shard {
     mutating func deliverToSubscribers(
         _ channel: RawSpan, _ message: RawSpan,
         visit: (Line, _ isPattern: Bool) -> Void = { _, _ in },
-        where mayRead: (inout Shard, Asker) -> Bool
+        where mayRead: (inout Shard, Caller) -> Bool
     ) -> Int {
         guard !resp.channels.isEmpty else { return 0 }
         let start = Clock.ticks()
@@ -286,7 +286,7 @@ extension Shard {
             let index = resp.channels.connection(of: next)
             next = resp.channels.subscription(after: next)
             guard let index else { continue }
-            let reader = asker(on: transport.line(index))
+            let reader = caller(on: transport.line(index))
             guard mayRead(&self, reader) else { continue }
             visit(transport.line(index), false)
             push(to: transport.line(index)) { out in
@@ -309,7 +309,7 @@ extension Shard {
                 let index = resp.channels.connection(of: next)
                 next = resp.channels.subscription(after: next)
                 guard let index else { continue }
-                let reader = asker(on: transport.line(index))
+                let reader = caller(on: transport.line(index))
                 guard mayRead(&self, reader) else { continue }
                 visit(transport.line(index), true)
                 push(to: transport.line(index)) { out in
@@ -325,9 +325,9 @@ extension Shard {
         return delivered
     }
 
-    private mutating func asker(on line: Line) -> Asker {
+    private mutating func caller(on line: Line) -> Caller {
         guard let session = line.resp else { return .nobody }
-        return sessions[session].context.asker
+        return sessions[session].context.caller
     }
 
     /// Sends a message that is not a reply to a connection of this shard. Nothing follows a

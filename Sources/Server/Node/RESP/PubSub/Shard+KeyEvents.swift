@@ -54,7 +54,7 @@ extension Shard {
         }
         let name = Array(event.rawValue.utf8)
         var context = RESPContext(table: changed.table)
-        context.asker = Asker(changed.owner)
+        context.caller = Caller(changed.owner)
         context.step = .keyEvent
         let chosen = store.keyEvents
         if chosen.contains(.keyspace) {

@@ -28,8 +28,8 @@ extension Shard {
         _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
-        let asker = sessions[session].context.asker
-        let delay = messageDelay(of: words, by: asker)
+        let caller = sessions[session].context.caller
+        let delay = messageDelay(of: words, by: caller)
         let sinceMs = sessions[session].publishWaitsSinceMs.take() ?? turn.nowMs
         if delay != nil, turn.nowMs < sinceMs + Self.messageWaitMs {
             sessions[session].publishWaitsSinceMs = sinceMs
@@ -46,7 +46,7 @@ extension Shard {
             return false
         }
         if let delay {
-            countRefusedMessage(of: asker, delay)
+            countRefusedMessage(of: caller, delay)
             resp.out.error(Self.topicIsFull)
             return true
         }
@@ -59,15 +59,15 @@ extension Shard {
         "TRYAGAIN too many messages are queued for this topic"
     }
 
-    private mutating func messageDelay(of words: RESPWords, by asker: Asker) -> MessageDelay? {
+    private mutating func messageDelay(of words: RESPWords, by caller: Caller) -> MessageDelay? {
         guard !isLoading, let path = Self.topic(ofChannel: words[1]),
-            let table = store.table(path.table.bytes, for: asker, writes: true)
+            let table = store.table(path.table.bytes, for: caller, writes: true)
         else { return nil }
         return unsafe path.key.withUnsafeBytes { key in
             let work = unsafe TableWork(
-                kind: .publish, asker: asker, table: table,
+                kind: .publish, caller: caller, table: table,
                 hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
-            return messageDelay(work, by: asker.author, valueBytes: words[2].count)
+            return messageDelay(work, by: caller.author, valueBytes: words[2].count)
         }
     }
 
@@ -76,17 +76,17 @@ extension Shard {
     mutating func publishToTopic(
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) {
-        let asker = context.asker
+        let caller = context.caller
         guard let path = Self.topic(ofChannel: words[1])
         else { return out.error("ERR the channel name must be __topic__:TABLE/KEY") }
         guard !isLoading else { return out.error("LOADING the node is still loading") }
-        let table = store.table(path.table.bytes, for: asker, writes: true)
+        let table = store.table(path.table.bytes, for: caller, writes: true)
         guard let table else { return out.error(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
             _ = unsafe deliverToSubscribers(words[1], key.bytes) {
                 shard, reader in
-                if unsafe shard.store.reading(table, reader).covers(key.bytes, of: asker.author) {
+                if unsafe shard.store.reading(table, reader).covers(key.bytes, of: caller.author) {
                     count += 1
                 }
                 return false
@@ -99,7 +99,7 @@ extension Shard {
                 return out.error("TRYAGAIN another node holds this topic's key")
             }
             var work = unsafe TableWork(
-                kind: .check, asker: asker, table: table,
+                kind: .check, caller: caller, table: table,
                 hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
             var outcome = runWork(work)
             unsafe work.value = words[2].unsafeBuffer

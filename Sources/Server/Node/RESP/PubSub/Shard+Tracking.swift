@@ -190,7 +190,7 @@ extension Shard {
             for entry in invalidated.entries where tracking.wants(entry.key, hash: entry.hash) {
                 // The key stays tracked, because the client may cache what it has written.
                 if tracking.options.hasNoLoop, entry.writer == context.client { continue }
-                guard mayLearn(context.asker, of: entry) else { continue }
+                guard mayLearn(context.caller, of: entry) else { continue }
                 keys.entries.append(entry)
                 if !isReading { tracking.forget(entry.hash) }
             }
@@ -228,15 +228,15 @@ extension Shard {
         for case .bulk(let key) in names {
             keys.entries.append(
                 .init(
-                    key: key, hash: 0, table: context.table, owner: context.asker.principal,
+                    key: key, hash: 0, table: context.table, owner: context.caller.principal,
                     writer: 0))
         }
         notify(line, session, of: keys)
     }
 
     /// A client that may not read a record must not learn that it changed.
-    private mutating func mayLearn(_ asker: Asker, of entry: InvalidatedKeys.Entry) -> Bool {
-        unsafe store.reading(entry.table, asker).covers(entry.key.bytes, of: entry.owner)
+    private mutating func mayLearn(_ caller: Caller, of entry: InvalidatedKeys.Entry) -> Bool {
+        unsafe store.reading(entry.table, caller).covers(entry.key.bytes, of: entry.owner)
     }
 
     private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
@@ -256,16 +256,16 @@ extension Shard {
     // MARK: REDIRECT
 
     /// Finds a connection of the same user. A client must not send anything to other users.
-    private func ownClient(_ id: UInt64, of asker: Asker) -> ClientPlace? {
+    private func ownClient(_ id: UInt64, of caller: Caller) -> ClientPlace? {
         let place = nodeState.redisAdmin.clients.withLock { $0[id] }
-        return place?.user == asker.principal ? place : nil
+        return place?.user == caller.principal ? place : nil
     }
 
     private mutating func redirect(
         _ keys: InvalidatedKeys, of line: Line, _ tracking: ClientTracking, _ context: RESPContext
     ) {
         let id = tracking.options.redirect
-        guard let place = ownClient(id, of: context.asker) else {
+        guard let place = ownClient(id, of: context.caller) else {
             tracking.isRedirectBroken = true
             guard context.version == 3 else { return }
             return push(to: line) { out in
@@ -274,7 +274,7 @@ extension Shard {
                 out.integer(Int64(id))
             }
         }
-        let held = memory(for: context.asker)
+        let held = memory(for: context.caller)
         let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
         var keys = held.grow(by: bytes) ? keys : .everything
         keys.receiver = (id, place)
@@ -287,12 +287,12 @@ extension Shard {
         let line = transport.line(place.line)
         // The connection may have closed or changed its user while the keys were in the mailbox.
         guard let session = session(of: line, withClientID: id),
-            sessions[session].context.asker.principal == place.user,
+            sessions[session].context.caller.principal == place.user,
             sessions[session].context.version == 3 || sessions[session].isSubscribed
         else { return }
         // The receiver may have a weaker credential than the client that read the keys.
-        let asker = sessions[session].context.asker
-        let keys = keys.entries.allSatisfy { mayLearn(asker, of: $0) } ? keys : .everything
+        let caller = sessions[session].context.caller
+        let keys = keys.entries.allSatisfy { mayLearn(caller, of: $0) } ? keys : .everything
         push(to: line) { Self.write(keys, into: &$0) }
     }
 
@@ -304,8 +304,8 @@ extension Shard {
     ) {
         let isOn = words[2].isOption("on")
         guard isOn || words[2].isOption("off") else { return out.error(RedisError.syntax) }
-        let asker = sessions[session].context.asker
-        guard var options = trackingOptions(words, asker, into: &out) else { return }
+        let caller = sessions[session].context.caller
+        guard var options = trackingOptions(words, caller, into: &out) else { return }
         guard isOn else {
             stopTracking(line, session)
             return out.ok()
@@ -359,7 +359,7 @@ extension Shard {
 
     /// Parses the options after ON or OFF. nil: they are invalid, and the error has been written.
     private mutating func trackingOptions(
-        _ words: RESPWords, _ asker: Asker, into out: inout RESPWriter
+        _ words: RESPWords, _ caller: Caller, into out: inout RESPWriter
     ) -> TrackingOptions? {
         var tracking = TrackingOptions()
         var modes: [TrackingOptions.Mode] = []
@@ -380,7 +380,7 @@ extension Shard {
                 place += 1
             } else if word.isOption("redirect"), place < words.count {
                 guard let id = out.requireInteger(words[place]) else { return nil }
-                guard id > 0, ownClient(UInt64(id), of: asker) != nil else {
+                guard id > 0, ownClient(UInt64(id), of: caller) != nil else {
                     out.error("ERR The client ID you want redirect to does not exist")
                     return nil
                 }

@@ -130,7 +130,7 @@ extension Shard {
         let parts = Self.parts(resp.out, from: start)
         if parts.isEmpty { return run.machine.run(replyBytes: reply) }
         let whole = LongText(Array(reply), parts).flattened(
-            heldBy: memory(for: run.context.asker), isNeeded: facts.flags.contains(.write))
+            heldBy: memory(for: run.context.caller), isNeeded: facts.flags.contains(.write))
         if whole == nil { replyMemory.callForRoom() }
         return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
     }
@@ -152,10 +152,10 @@ extension Shard {
             line.state == .open ? awaitAnswer(line, [], pauses: true) : PendingReplies.noTicket
         let transaction = RESPTransaction(
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
-            heldReplies: memory(for: run.context.asker))
+            heldReplies: memory(for: run.context.caller))
         transaction.reservedBytes = reservedBytes
         transaction.isMuted = resp.mutes
-        transaction.asker = run.context.asker
+        transaction.caller = run.context.caller
         transaction.lockSets = lockSet.isEmpty ? [] : [(number, lockSet)]
         transaction.scanned.command = .max
         transaction.lockedCount = transaction.lockSets.count

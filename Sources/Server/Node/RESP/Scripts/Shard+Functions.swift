@@ -130,7 +130,8 @@ extension Shard {
                     at: name.bytes)
                 let reply = unsafe store.change(
                     Command(
-                        .put, key, by: Asker.admin.author, reach: reach, value: Value(.bytes, bytes)
+                        .put, key, by: Caller.admin.author, reach: reach,
+                        value: Value(.bytes, bytes)
                     ))
                 guard reply.status == .created || reply.status == .updated else {
                     out.error(RedisError.refusal(reply.status, isInCluster: store.isInCluster))

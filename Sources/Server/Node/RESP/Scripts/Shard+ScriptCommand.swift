@@ -7,10 +7,10 @@ import Wire
 
 /// SCRIPT: the scripts that the node knows.
 extension Shard {
-    mutating func scriptCommand(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter) {
+    mutating func scriptCommand(_ words: RESPWords, _ caller: Caller, into out: inout RESPWriter) {
         guard let row = out.subcommand(of: .script, words) else { return }
         switch row.name {
-        case "load": loadScript(words, asker, into: &out)
+        case "load": loadScript(words, caller, into: &out)
         case "exists":
             out.array(words.count - 2)
             for place in 2..<words.count {
@@ -34,15 +34,16 @@ extension Shard {
         }
     }
 
-    private mutating func loadScript(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter)
-    {
+    private mutating func loadScript(
+        _ words: RESPWords, _ caller: Caller, into out: inout RESPWriter
+    ) {
         let text = Array(words[2])
         if let mistake = ScriptMachine.mistake(in: text) {
             return out.error("ERR Error compiling script (new function): ", mistake)
         }
         // A user's script can be evicted, like one from EVAL. Otherwise one user could fill the
         // shared cache.
-        switch addScript(text, isLoaded: !asker.isOrdinaryUser) {
+        switch addScript(text, isLoaded: !caller.isOrdinaryUser) {
         case .success(let known): out.bulk(known.name.digits)
         case .failure(let mistake):
             out.error("", mistake.text)

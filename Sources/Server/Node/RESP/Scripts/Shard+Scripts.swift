@@ -332,7 +332,7 @@ extension Shard {
                     "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'"
                 ))
         }
-        let owner = context.asker.principal
+        let owner = context.caller.principal
         let forgotten = nodeState.scripts.forgotten.load(ordering: .relaxed)
         let machine =
             resp.machines.take(owner, forgotten: forgotten)

@@ -101,7 +101,7 @@ extension Shard {
         out.version = context.version
         executeInDraft(facts, words, context, into: &out)
         return LongText(unsafe Array(out.written), Self.parts(out))
-            .flattened(heldBy: memory(for: context.asker), isNeeded: false)
+            .flattened(heldBy: memory(for: context.caller), isNeeded: false)
             ?? dropDraft(.outOfMemory)
     }
 

@@ -19,41 +19,41 @@ extension Shard {
         into out: inout RESPWriter
     ) {
         guard let filter = ClientFilter.read(words, into: &out) else { return }
-        filter.reply(to: [clients(filter, asker: sessions[session].id)], into: &out)
+        filter.reply(to: [clients(filter, caller: sessions[session].id)], into: &out)
     }
 
     /// This shard's part of the reply: its lines of CLIENT LIST, or how many clients it has closed.
-    mutating func clients(_ filter: ClientFilter, asker: UInt64) -> [UInt8] {
+    mutating func clients(_ filter: ClientFilter, caller: UInt64) -> [UInt8] {
         filter.kills
-            ? RESPText.integer(killClients(filter, asker: asker))
-            : Array(clientList(filter, asker: asker).utf8)
+            ? RESPText.integer(killClients(filter, caller: caller))
+            : Array(clientList(filter, caller: caller).utf8)
     }
 
-    private mutating func clientList(_ filter: ClientFilter, asker: UInt64) -> String {
+    private mutating func clientList(_ filter: ClientFilter, caller: UInt64) -> String {
         var text = ""
         for place in 0..<resp.sessionLines.count {
             let index = resp.sessionLines[place]
             guard let session = transport.line(index).resp,
-                filter.matches(sessions[session], asker: asker)
+                filter.matches(sessions[session], caller: caller)
             else { continue }
             text += clientLine(transport.line(index), session) + "\n"
         }
         return text
     }
 
-    private mutating func killClients(_ filter: ClientFilter, asker: UInt64) -> Int {
+    private mutating func killClients(_ filter: ClientFilter, caller: UInt64) -> Int {
         var killed = 0
         for place in 0..<resp.sessionLines.count {
             let line = transport.line(resp.sessionLines[place])
             guard line.state == .open, let session = line.resp,
-                filter.matches(sessions[session], asker: asker)
+                filter.matches(sessions[session], caller: caller)
             else { continue }
             if let how = filter.unblocks {
                 if unblock(line, error: how == .error ? Self.unblocked : nil) { killed += 1 }
                 continue
             }
             killed += 1
-            if sessions[session].id == asker {
+            if sessions[session].id == caller {
                 // The client still gets the reply before its connection closes.
                 line.flags.insert(.closeAfterReply)
             } else {
@@ -65,9 +65,9 @@ extension Shard {
 }
 
 extension ClientFilter {
-    fileprivate func matches(_ session: borrowing RESPSession, asker: UInt64) -> Bool {
+    fileprivate func matches(_ session: borrowing RESPSession, caller: UInt64) -> Bool {
         matches(
             id: session.id, address: session.address, local: session.local,
-            user: session.user, isSubscribed: session.isSubscribed, asker: asker)
+            user: session.user, isSubscribed: session.isSubscribed, caller: caller)
     }
 }

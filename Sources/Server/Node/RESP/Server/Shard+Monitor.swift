@@ -244,8 +244,8 @@ extension Shard {
         let monitors = resp.monitors
         for number in monitors {
             guard let session = transport.line(number).resp else { continue }
-            let asker = sessions[session].context.asker
-            guard asker.mayAdminister || asker.principal == context.asker.principal else {
+            let caller = sessions[session].context.caller
+            guard caller.mayAdminister || caller.principal == context.caller.principal else {
                 continue
             }
             push(to: transport.line(number)) { out in out.add(words[1]) }

@@ -50,7 +50,7 @@ struct GuestSettings: Equatable {
     enum Tracking { case off, on, withoutOwnWrites }
 
     let table: TableNumber
-    let asker: Asker
+    let caller: Caller
     let version: UInt8
     let readsLocally: Bool
     let tracking: Tracking

@@ -35,7 +35,7 @@ extension Shard {
             tracking = options.hasNoLoop ? .withoutOwnWrites : .on
         }
         return GuestSettings(
-            table: context.table, asker: context.asker, version: context.version,
+            table: context.table, caller: context.caller, version: context.version,
             readsLocally: sessions[session].readsLocally, tracking: tracking)
     }
 
@@ -106,7 +106,7 @@ extension Shard {
         }
         let spare = passing.guests.filter { $0.node == node && $0.sent.isEmpty }
         for (number, old) in spare.reversed().enumerated()
-        where number >= Self.spareGuestsMax || old.settings.asker != settings.asker {
+        where number >= Self.spareGuestsMax || old.settings.caller != settings.caller {
             forget(old, passing)
         }
         let guest = GuestLink(on: node, settings, serial: passing.nextSerial())
@@ -168,7 +168,7 @@ extension Shard {
     private mutating func holdPartialReply(of guest: GuestLink) {
         let count = guest.replies.partialCount
         guard count > ReplyMemory.copiedBytesMax else { return }
-        let held = guest.held ?? memory(for: guest.settings.asker)
+        let held = guest.held ?? memory(for: guest.settings.caller)
         guest.held = held
         let writes = guest.sent.first?.request.writes == true
         replyMemory.dropUnusedTexts(for: count - held.count)

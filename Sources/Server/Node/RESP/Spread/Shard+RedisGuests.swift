@@ -11,7 +11,7 @@ import Wire
 extension Shard {
     mutating func introduction(_ settings: GuestSettings, of line: Line) -> [UInt8] {
         var packer = Packer()
-        pack(settings.asker, into: &packer)
+        pack(settings.caller, into: &packer)
         pack(table: settings.table, into: &packer)
         packer.put(settings.version)
         packer.put(settings.readsLocally)
@@ -24,13 +24,13 @@ extension Shard {
     mutating func acceptRedisGuest(_ flow: Flow, _ first: [UInt8]) {
         var from = Unpacker(first)
         guard store.mapView != nil || flow.peer == store.outbox.origin,
-            let asker = takeAsker(&from, for: flow), let table = takeTable(&from, adding: true),
+            let caller = takeCaller(&from, for: flow), let table = takeTable(&from, adding: true),
             let line = admitGuest(on: flow)
         else { return refuse(flow) }
         let session = makeSession(line, allowsInline: false)
         line.session = .resp(session)
         sessions[session].refusedGroups = []
-        sessions[session].context.asker = asker
+        sessions[session].context.caller = caller
         sessions[session].context.table = table
         sessions[session].context.version = from.take(UInt8.self)
         sessions[session].readsLocally = from.takeFlag()
@@ -149,7 +149,7 @@ extension Shard {
         }
         guard hasMoved else { return }
         let ticket = client.ticket
-        runLater(on: client.asker) { shard in
+        runLater(on: client.caller) { shard in
             guard let line = shard.line(of: ticket) else { return }
             _ = shard.unblock(line, error: Self.notHereReply)
         }

@@ -87,7 +87,7 @@ extension Shard {
         else {
             return spreadUse(facts, words, context)
         }
-        let table = store.table(path.table.bytes, for: context.asker, writes: true)
+        let table = store.table(path.table.bytes, for: context.caller, writes: true)
         guard let table, store.isSpread(table) else { return .none }
         return .slot(tableSlot(of: path.key.bytes, in: table))
     }

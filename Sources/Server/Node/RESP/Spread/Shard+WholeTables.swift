@@ -69,7 +69,7 @@ extension Shard {
             return scan(survey, from: cursor, primaries, found: [])
         }
         let nodes = Set(primaries)
-        let collect = collector(of: nodes.count, for: Payer(survey.settings.asker)) {
+        let collect = collector(of: nodes.count, for: Payer(survey.settings.caller)) {
             shard, replies in
             if !shard.endsEarly(survey, replies) {
                 survey.answer(&shard, Self.joined(replies, survey))
@@ -176,7 +176,7 @@ extension Shard {
             words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
         guard words.count == 1 || hasOption else { return refuseCommand(RedisError.syntax) }
         let everyKey = RawSpan()
-        guard unsafe store.reading(context.table, context.asker).admits(prefix: everyKey)
+        guard unsafe store.reading(context.table, context.caller).admits(prefix: everyKey)
         else {
             return refuseCommand(RedisError.noPermission)
         }
@@ -196,7 +196,7 @@ extension Shard {
             answer(&shard, facts.command == .dbsize ? RESPText.integer(tally.count) : RESPText.ok)
         }
         let walk = PrefixWalk(context.table)
-        let node = Credential(asker: .admin)
+        let node = Credential(caller: .admin)
         if facts.command == .dbsize {
             let job = PrefixCount(walk: walk, credential: node, groups: groups)
             runOnAllShards(job, then: finish)

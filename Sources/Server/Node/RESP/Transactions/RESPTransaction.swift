@@ -25,7 +25,7 @@ final class RESPTransaction {
     var queue: CommandQueue
     /// The watched keys with their stamps, and the client for which the stamps are read again.
     var watched: [WatchedKey]
-    var asker = Asker.nobody
+    var caller = Caller.nobody
     /// Whether any of its commands may write.
     let writes: Bool
     /// The position of the transaction's last record in the journal of each participant.

@@ -56,11 +56,11 @@ extension Shard {
     /// Whether a command may lock its keys, or make others wait behind it for them.
     mutating func mayLock(_ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext) -> Bool
     {
-        guard context.asker.isOrdinaryUser, !context.ownsLocks else { return true }
+        guard context.caller.isOrdinaryUser, !context.ownsLocks else { return true }
         for place in facts.keys(words) {
             let target =
                 facts.command == .copy && place == 2 ? targetTable(facts, words, context) : nil
-            guard mayLock(words[place], target ?? context.table, context.asker)
+            guard mayLock(words[place], target ?? context.table, context.caller)
             else {
                 return false
             }
@@ -69,7 +69,7 @@ extension Shard {
             guard let record = store.keyspace.record(withHash: hash, at: turn.wallMs) else {
                 continue
             }
-            if !mayLock(record, context.asker) { return false }
+            if !mayLock(record, context.caller) { return false }
         }
         return true
     }
@@ -82,6 +82,8 @@ extension Shard {
             return
         }
         let named = lockSet(head.facts, words, head.context).keys
-        if named.meets(unlocked) { head.context.asker = head.context.asker.adding(.writesNothing) }
+        if named.meets(unlocked) {
+            head.context.caller = head.context.caller.adding(.writesNothing)
+        }
     }
 }

@@ -49,12 +49,12 @@ extension Shard {
         let context = sessions[session].context
         if isDivided(facts, words), let arrived = sessions[session].arriving {
             replyMemory.dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
-            var queue = CommandQueue(heldBy: memory(for: context.asker))
+            var queue = CommandQueue(heldBy: memory(for: context.caller))
             return unsafe queue.adopt(facts, context, arrived) ? queue : nil
         }
         // A long command is copied for each shard that takes part, so its memory is counted.
         let isLong = words.packedBytes > ReplyMemory.inlineBytesMax
-        var queue = CommandQueue(heldBy: isLong ? memory(for: context.asker) : nil)
+        var queue = CommandQueue(heldBy: isLong ? memory(for: context.caller) : nil)
         if isLong { replyMemory.dropUnusedTexts(for: 2 * words.packedBytes) }
         return queue.append(facts, context, words) ? queue : nil
     }
@@ -92,7 +92,7 @@ extension Shard {
         transaction.reservedBytes = reservedBytes
         transaction.isMuted = resp.mutes
         if let session = line.resp {
-            transaction.asker = sessions[session].context.asker
+            transaction.caller = sessions[session].context.caller
         }
         if kind == .watch {
             lockNext(transaction)
@@ -125,10 +125,10 @@ extension Shard {
         guard reservedBytes == 0 || store.reserveJournal(reservedBytes) else { return false }
         let transaction = RESPTransaction(
             id: store.nextTransaction(), kind: .single, ticket: ticket, queue: parked.queue,
-            watched: [], heldReplies: memory(for: parked.queue.entries[0].context.asker))
+            watched: [], heldReplies: memory(for: parked.queue.entries[0].context.caller))
         register(transaction)
         transaction.reservedBytes = reservedBytes
-        transaction.asker = parked.queue.entries[0].context.asker
+        transaction.caller = parked.queue.entries[0].context.caller
         transaction.waitsUntilMs = parked.untilMs
         transaction.waitsOn = parked.shards
         beginLocking(transaction)
@@ -217,12 +217,12 @@ extension Shard {
         _ key: RawSpan, _ table: TableNumber,
         _ transaction: RESPTransaction
     ) {
-        let user = transaction.asker
+        let user = transaction.caller
         let number = transaction.scanned.command
         if user.isOrdinaryUser, !mayLock(key, table, user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
             if number < transaction.queue.entries.count {
-                transaction.queue.entries[number].context.asker = user.adding(
+                transaction.queue.entries[number].context.caller = user.adding(
                     .writesNothing)
             }
             return
@@ -250,7 +250,7 @@ extension Shard {
             "a transaction locks shards out of order")
         requestLocks(
             lockSet, for: transaction.id, of: shard, ticket: ticket,
-            user: transaction.asker)
+            user: transaction.caller)
     }
 
     /// Reserves a slot for a pending reply. If none is free, the transaction tries again next turn.
@@ -404,7 +404,7 @@ extension Shard {
             else { continue }
             transaction.pending += 1
             var context = RESPContext(table: watched[number].table)
-            context.asker = transaction.asker
+            context.caller = transaction.caller
             context.transaction = transaction.id
             context.step = .stamp
             PackedCommand([Array("watch".utf8), watched[number].key]).withWords { words in
@@ -424,9 +424,9 @@ extension Shard {
         // The transaction may have ended on return.
         let first = transaction.queue.entries.first
         let command = transaction.kind == .single ? first?.facts.command : nil
-        let asker = first?.context.asker ?? transaction.asker
+        let caller = first?.context.caller ?? transaction.caller
         let start = Clock.ticks()
-        defer { charge(asker, since: start, for: command ?? .exec) }
+        defer { charge(caller, since: start, for: command ?? .exec) }
         if transaction.weighing != nil {
             guard weigh(transaction), admit(transaction) else { return }
             let watched = transaction.watched
@@ -497,7 +497,7 @@ extension Shard {
         guard transaction.kind == .exec && transaction.step == 0,
             transaction.batches == nil, !transaction.lockSets.isEmpty
         else { return nil }
-        if facts.mayJournalMuch, store.isHeldBack(transaction.asker, isMidway: true) {
+        if facts.mayJournalMuch, store.isHeldBack(transaction.caller, isMidway: true) {
             return Store.heldBack
         }
         guard facts.flags.contains(.readonly),

@@ -63,7 +63,7 @@ extension Shard {
         default: break
         }
         let context = sessions[session].context
-        if context.asker.isOrdinaryUser,
+        if context.caller.isOrdinaryUser,
             sessions[session].queue?.entries.count == Weighing.commandsMax
         {
             sessions[session].queue?.isBroken = true
@@ -128,7 +128,7 @@ extension Shard {
         for place in 1..<words.count {
             let key = words[place]
             guard key.count <= Key.bytesMax else { continue }
-            guard let stamp = store.stamp(key, context.table, for: context.asker) else {
+            guard let stamp = store.stamp(key, context.table, for: context.caller) else {
                 resp.out.error(RedisError.noPermission)
                 return true
             }
@@ -197,7 +197,7 @@ extension Shard {
             return false
         }
         for one in watched {
-            let stamp = store.stamp(one.key.bytes, one.table, for: sessions[session].context.asker)
+            let stamp = store.stamp(one.key.bytes, one.table, for: sessions[session].context.caller)
             if stamp != one.stamp {
                 resp.out.version = sessions[session].context.version
                 resp.out.nullArray()

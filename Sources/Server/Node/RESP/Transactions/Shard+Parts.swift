@@ -274,9 +274,9 @@ extension Shard {
         transaction.parts = [RESPTransaction.Part(shard: self.number, words: [])]
         transaction.step = 1
         transaction.pending += 1
-        let asker = clientNumber(transaction)
+        let caller = clientNumber(transaction)
         askAllShards {
-            $0.clients(filter, asker: asker)
+            $0.clients(filter, caller: caller)
         } then: { shard, answers in
             let reply = shard.written(context.version) { filter.reply(to: answers, into: &$1) }
             let kept = shard.keep(reply.bytes, of: transaction, isNeeded: filter.kills)

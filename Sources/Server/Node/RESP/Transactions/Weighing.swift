@@ -44,7 +44,7 @@ struct Weighing {
 extension Shard {
     /// Continues the weighing. True: it is complete.
     mutating func weigh(_ transaction: RESPTransaction) -> Bool {
-        guard transaction.writes || transaction.asker.isOrdinaryUser else {
+        guard transaction.writes || transaction.caller.isOrdinaryUser else {
             return true
         }
         let queue = transaction.queue
@@ -202,7 +202,7 @@ extension Shard {
         {
             transaction.isLong = true
         }
-        let user = transaction.asker.principal
+        let user = transaction.caller.principal
         let waitsIfLong =
             transactions.blocksLongWriters || resp.longUsers.contains(user)
         guard transaction.writes,
@@ -223,12 +223,12 @@ extension Shard {
     private mutating func refusal(
         _ transaction: RESPTransaction, _ weighing: Weighing
     ) -> StaticString? {
-        if store.isHeldBack(transaction.asker),
+        if store.isHeldBack(transaction.caller),
             transaction.queue.entries.contains(where: { $0.facts.mayJournalMuch })
         {
             return Store.heldBack
         }
-        guard transaction.asker.isOrdinaryUser else { return nil }
+        guard transaction.caller.isOrdinaryUser else { return nil }
         guard transaction.kind == .exec else {
             let isSliced = transaction.queue.entries[0].facts.isSliced
             return !isSliced && weighing.effortUs > StoreLimits.effortUsMax
@@ -251,16 +251,16 @@ extension Shard {
         transactions.activeWriters += 1
         guard transaction.isLong else { return }
         transactions.longWriters += 1
-        let asker = transaction.asker
-        if asker.isOrdinaryUser, !transaction.queue.runsScripts {
-            resp.longUsers.insert(asker.principal)
+        let caller = transaction.caller
+        if caller.isOrdinaryUser, !transaction.queue.runsScripts {
+            resp.longUsers.insert(caller.principal)
         }
     }
 
     /// Called when any transaction ends or restarts. After a long one, its user's next may begin.
     mutating func endWriter(_ transaction: RESPTransaction) {
         let isWriter = transaction.isWriter
-        let user = transaction.asker.principal
+        let user = transaction.caller.principal
         transaction.isWriter = false
         if isWriter {
             invariant(transactions.activeWriters > 0, "a writer ends that was not counted")
@@ -272,7 +272,7 @@ extension Shard {
             transactions.longWriters -= 1
             resp.longUsers.remove(user)
         }
-        if let place = resp.waitingWriters.firstIndex(where: { $0.asker.principal == user }) {
+        if let place = resp.waitingWriters.firstIndex(where: { $0.caller.principal == user }) {
             let next = resp.waitingWriters.remove(at: place)
             pause(next)
         }

@@ -4,15 +4,15 @@ public import Pools
 extension Payer {
     /// For work that no anonymous client can cause, or whose address is not known here.
     @inlinable
-    public init(_ asker: Asker) { self.init(asker, network: 0) }
+    public init(_ caller: Caller) { self.init(caller, network: 0) }
 
     /// Who pays for a caller's work. `network` is needed only if the caller has not signed in.
     @inlinable
-    public init(_ asker: Asker, network: @autoclosure () -> UInt64) {
-        if asker.hasNoUserLimits {
+    public init(_ caller: Caller, network: @autoclosure () -> UInt64) {
+        if caller.hasNoUserLimits {
             self = .backend
-        } else if asker.isSignedIn {
-            self = .user(asker.principal.rawValue)
+        } else if caller.isSignedIn {
+            self = .user(caller.principal.rawValue)
         } else {
             self = .address(network())
         }

@@ -27,26 +27,26 @@ extension Shard {
         return number.map { RecordOwner(rawValue: $0) }
     }
 
-    mutating func pack(_ asker: Asker, into packer: inout Packer) {
-        pack(owner: asker.principal, into: &packer)
-        packer.put(asker.rights.rawValue)
-        packer.put(asker.grants != 0)
+    mutating func pack(_ caller: Caller, into packer: inout Packer) {
+        pack(owner: caller.principal, into: &packer)
+        packer.put(caller.rights.rawValue)
+        packer.put(caller.grants != 0)
         // The list of an expired token is empty, and so opens nothing.
-        if asker.grants != 0 { packer.put(accounts.grants.list(asker.grants) ?? []) }
+        if caller.grants != 0 { packer.put(accounts.grants.list(caller.grants) ?? []) }
     }
 
     /// nil: the bytes are malformed, or this node has too many users or topic lists.
-    mutating func takeAsker(_ from: inout Unpacker, for flow: Flow) -> Asker? {
+    mutating func takeCaller(_ from: inout Unpacker, for flow: Flow) -> Caller? {
         let principal = takeOwner(&from)
-        let rights = Asker.Rights(rawValue: from.take(UInt32.self))
+        let rights = Caller.Rights(rawValue: from.take(UInt32.self))
         let topics = from.takeFlag() ? Grants(packed: from.takeBytes()) : nil
         guard let principal, from.isWhole else { return nil }
-        guard let topics else { return Asker(principal, rights) }
+        guard let topics else { return Caller(principal, rights) }
         let registry = accounts.grants
         guard let grants = registry.number(keeping: topics, nowS: UInt64(turn.wallMs / 1000))
         else { return nil }
         if !flow.grants.insert(grants).inserted { registry.release(grants) }
-        return Asker(principal, rights, grants: grants)
+        return Caller(principal, rights, grants: grants)
     }
 
     mutating func releaseGrants(of flow: Flow) {
