@@ -6,8 +6,8 @@ import Testing
 @Suite("Strong tables on several nodes") struct StrongTests {
     @Test
     func `a moved key is refused in the words on which a node of the first release tries again`() {
-        let sentence = "The key has moved to another node, so nothing was changed: try again"
-        #expect("\(WriteBlock.moved.sentence)" == sentence)
+        let message = "The key has moved to another node, so nothing was changed: try again"
+        #expect("\(WriteBlock.moved.message)" == message)
     }
 
     private struct NoRecords: GroupRecords {

@@ -4,9 +4,9 @@ import Testing
 @testable import HTTPAPI
 
 @Suite("Errors as JSON") struct ErrorTextTests {
-    private func body(_ sentence: ErrorText) -> String {
-        let written = written(sentence.bodyCount) { sentence.write(into: &$0) }
-        #expect(bytes(written) == sentence.body)
+    private func body(_ message: ErrorText) -> String {
+        let written = written(message.bodyCount) { message.write(into: &$0) }
+        #expect(bytes(written) == message.body)
         return written
     }
 
@@ -14,7 +14,7 @@ import Testing
         withExact(name) { body("There is no \(SentText($0.bytes)) here") }
     }
 
-    @Test func `a sentence with quotes in it is still JSON`() {
+    @Test func `a message with quotes in it is still JSON`() {
         #expect(body("The key is missing") == #"{"error":"The key is missing"}"#)
         #expect(body("No member \"value\"") == #"{"error":"No member \"value\""}"#)
         #expect(
@@ -22,10 +22,10 @@ import Testing
                 == #"{"error":"No member \"value\""}"#)
     }
 
-    @Test func `a sentence that begins as a literal can go on`() {
-        var sentence: ErrorText = "This path takes only "
-        sentence.appendLiteral("GET")
-        #expect(body(sentence) == #"{"error":"This path takes only GET"}"#)
+    @Test func `a message that begins as a literal can go on`() {
+        var message: ErrorText = "This path takes only "
+        message.appendLiteral("GET")
+        #expect(body(message) == #"{"error":"This path takes only GET"}"#)
     }
 
     @Test func `what the client called something is quoted, whatever it is`() {

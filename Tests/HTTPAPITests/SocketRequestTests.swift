@@ -13,7 +13,7 @@ import Wire
                 switch SocketRequest.parse(
                     message.bytes, scratch: ByteWriter(scratch, capacity: size))
                 {
-                case .refused(let id, let sentence): return "! \(text(id)): \(sentence.text)"
+                case .refused(let id, let message): return "! \(text(id)): \(message.text)"
                 case .request(let request): return words(request)
                 }
             }

@@ -10,7 +10,7 @@ import Wire
         withExact(bytes(body)) { body in
             switch BodyMember.value.find(in: body.bytes) {
             case .found(let place): text(UnsafeRawBufferPointer(rebasing: body[place]))
-            case .refused(let fault): BodyMember.value.sentence(fault, in: body.bytes).text
+            case .refused(let fault): BodyMember.value.message(fault, in: body.bytes).text
             }
         }
     }
@@ -39,7 +39,7 @@ import Wire
                         return steps + ["goes on"]
                     case .refused(let refusal):
                         if checked != .failure(refusal) { steps.append("check disagrees") }
-                        steps.append("! \(refusal.sentence(in: body.bytes).text)")
+                        steps.append("! \(refusal.message(in: body.bytes).text)")
                         if case .refused(refusal) = walk.next(in: body.bytes, scratch: scratch) {
                             return steps
                         }
@@ -60,7 +60,7 @@ import Wire
         #expect(value("{\"timestamp\":{\"value\":1},\"value\":2}") == "2")
     }
 
-    @Test func `a body without one value is refused with a sentence`() {
+    @Test func `a body without one value is refused with a message`() {
         #expect(
             value("{}") == "The body has no field 'value': it should look like {\"value\":1}")
         #expect(value("{\"Value\":1}").hasPrefix("Unknown field 'Value'"))

@@ -26,8 +26,8 @@ struct Listed: Equatable {
                 case .query(let query):
                     return Listed(
                         prefix: text(query.prefix), limit: query.limit, after: text(query.after))
-                case .malformed(let sentence):
-                    return Listed(refused: String("\(sentence)".prefix { $0 != " " }))
+                case .malformed(let message):
+                    return Listed(refused: String("\(message)".prefix { $0 != " " }))
                 }
             }
         }

@@ -18,7 +18,7 @@ import Testing
         }
     }
 
-    @Test func `every option says what it is for in a sentence`() {
+    @Test func `every option says what it is for in a message`() {
         for option in Option.table {
             #expect(option.doc.hasSuffix("."), "\(option.spelling)")
             #expect(!option.doc.contains("\n"), "\(option.spelling)")

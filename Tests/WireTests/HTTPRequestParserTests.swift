@@ -56,11 +56,11 @@ import Testing
         #expect(words(parse(rest), rest) == example.verdict)
     }
 
-    @Test func `tells every violation in a sentence that JSON need not escape`() {
+    @Test func `tells every violation in a message that JSON need not escape`() {
         for violation in HTTPViolation.allCases {
-            let sentence = "\(violation.sentence)"
-            #expect(sentence.count > 10)
-            #expect(!sentence.contains { $0 == "\"" || $0 == "\\" || $0 < " " })
+            let message = "\(violation.message)"
+            #expect(message.count > 10)
+            #expect(!message.contains { $0 == "\"" || $0 == "\\" || $0 < " " })
             #expect(violation.status.rawValue >= 400)
         }
     }

@@ -99,7 +99,7 @@ import Testing
         }
     }
 
-    @Test func `has a sentence for every fault`() {
+    @Test func `has a message for every fault`() {
         let faults = (0...).lazy.map { JSONFault(rawValue: UInt8($0)) }.prefix { $0 != nil }
         #expect(Set(faults.map { "\($0!.text)" }).count == 15)
     }

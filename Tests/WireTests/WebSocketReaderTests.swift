@@ -126,7 +126,7 @@ func hear(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBy
     @Test func `every violation has a code that may be sent and a reason that fits`() {
         for violation in WebSocketViolation.allCases {
             #expect(violation.code.mayBeSent)
-            #expect(violation.sentence.utf8CodeUnitCount <= WebSocketFrame.reasonBytesMax)
+            #expect(violation.message.utf8CodeUnitCount <= WebSocketFrame.reasonBytesMax)
         }
     }
 }

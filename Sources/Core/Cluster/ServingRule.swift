@@ -5,7 +5,7 @@ public enum Unfitness: UInt8, Sendable {
     /// The node runs alone at a member's address. It refuses reads and writes too.
     case wrongData
 
-    public var sentence: StaticString {
+    public var message: StaticString {
         switch self {
         case .cutOff: "The node can reach fewer than half of the nodes"
         case .diskStalled: "A sync of the node's disk has waited for over 5 s"

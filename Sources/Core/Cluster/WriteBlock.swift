@@ -17,7 +17,7 @@ public enum WriteBlock: Sendable {
         }
     }
 
-    public var sentence: StaticString {
+    public var message: StaticString {
         switch self {
         case .slow, .noMajority:
             "A majority of the nodes is unreachable, so nothing was changed: try again"

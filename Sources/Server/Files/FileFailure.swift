@@ -6,7 +6,7 @@ public enum FileFailure: Error, Sendable, Equatable {
     /// It may work later.
     case unavailable(String)
 
-    public var sentence: String {
+    public var message: String {
         switch self {
         case .notFound: "There is no such file or folder"
         case .isFolder: "This is a folder, not a file"
@@ -21,7 +21,7 @@ public enum FileFailure: Error, Sendable, Equatable {
         case .tooLarge: "The file is larger than --max-file allows"
         case .overQuota: "The folder would exceed --file-quota: delete files"
         case .diskFull: "The node's disk has no space for files"
-        case .forbidden(let sentence), .noRoom(let sentence), .unavailable(let sentence): sentence
+        case .forbidden(let message), .noRoom(let message), .unavailable(let message): message
         }
     }
 }

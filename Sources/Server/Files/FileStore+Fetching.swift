@@ -159,10 +159,10 @@ extension FileStore {
         }
         // The first tries after a start may come before the other nodes are heard.
         if case .failure(let why) = result, fetch.failures == 3 {
-            directory.log.warn("file missing", ("id", "\(id)"), ("why", why.sentence))
+            directory.log.warn("file missing", ("id", "\(id)"), ("why", why.message))
         }
         // To a reader, a full disk is a reason to ask another node.
-        let told = result.mapError { $0 == .diskFull ? .unavailable($0.sentence) : $0 }
+        let told = result.mapError { $0 == .diskFull ? .unavailable($0.message) : $0 }
         for waiter in fetch.waiters { waiter(told) }
     }
 }

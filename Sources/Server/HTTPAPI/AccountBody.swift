@@ -36,7 +36,7 @@ public enum AccountBody {
     ) throws(RequestRefusal) -> (name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer) {
         let user = request.path.extracting(droppingFirst: "/auth/".utf8.count)
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
-            throw RequestRefusal(status: .unsupportedMediaType, sentence: .notSentAsJSON)
+            throw RequestRefusal(status: .unsupportedMediaType, message: .notSentAsJSON)
         }
         var room = unsafe ByteWriter(scratch, capacity: scratchBytes)
         guard Percent.decode(user, as: .path, into: &room) != nil else {
@@ -48,7 +48,7 @@ public enum AccountBody {
         case .found(let range):
             raw = request.bodySpan.extracting(range)
         case .refused(let fault):
-            throw .bad(BodyMember.secret.sentence(fault, in: request.bodySpan))
+            throw .bad(BodyMember.secret.message(fault, in: request.bodySpan))
         }
         guard JSONKind(of: raw) == .string else {
             throw .bad("The secret has to be a string")
@@ -118,7 +118,7 @@ public enum AccountBody {
     /// JSON may escape each byte of a secret as six characters.
     static var secretTextBytesMax: Int { 6 * Secret.bytesMax + 2 }
 
-    public static func sentence(_ fault: KeyRequest.Fault) -> ErrorText {
+    public static func message(_ fault: KeyRequest.Fault) -> ErrorText {
         switch fault {
         case .notAnObject: "The body must be JSON like {'name':'my program'}"
         case .unknown(let name): unknownMember(name)
@@ -130,7 +130,7 @@ public enum AccountBody {
         }
     }
 
-    public static func sentence(_ fault: SignupRequest.Fault, isSignup: Bool) -> ErrorText {
+    public static func message(_ fault: SignupRequest.Fault, isSignup: Bool) -> ErrorText {
         switch fault {
         case .notAnObject:
             return isSignup

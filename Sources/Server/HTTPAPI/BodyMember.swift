@@ -63,7 +63,7 @@ public enum BodyMember: Equatable {
     }
 
     /// The error for the client.
-    public func sentence(_ fault: Fault, in body: RawSpan) -> ErrorText {
+    public func message(_ fault: Fault, in body: RawSpan) -> ErrorText {
         switch fault {
         case .missing: return "The body has no field '\(name)': it should look like \(example)"
         case .repeated: return "The body has more than one field '\(name)'"

@@ -6,8 +6,8 @@ extension ErrorText {
         "This write would exceed the key or byte quota of the owner \(owner): delete records, or write with a backend's token"
     }
 
-    public static var noSuchTable: ErrorText { ErrorText(noSuchTableSentence) }
-    public static var noSuchTableSentence: StaticString {
+    public static var noSuchTable: ErrorText { ErrorText(noSuchTableMessage) }
+    public static var noSuchTableMessage: StaticString {
         "There is no such table: store its first record to create it, as in PUT /TABLE/key/KEY"
     }
     public static var tooManyTables: ErrorText {

@@ -45,16 +45,16 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
 
     private var content: Content
 
-    public init(_ sentence: StaticString) { content = .fixed(sentence) }
+    public init(_ message: StaticString) { content = .fixed(message) }
 
     @_disfavoredOverload
-    public init(_ sentence: String) { content = .built(Array(sentence.utf8.prefix(Self.bytesMax))) }
+    public init(_ message: String) { content = .built(Array(message.utf8.prefix(Self.bytesMax))) }
 
-    public init(copying sentence: RawSpan) {
-        content = .built(Array(sentence))
+    public init(copying message: RawSpan) {
+        content = .built(Array(message))
     }
 
-    public init(stringLiteral sentence: StaticString) { content = .fixed(sentence) }
+    public init(stringLiteral message: StaticString) { content = .fixed(message) }
 
     public init(stringInterpolation built: ErrorText) { self = built }
 
@@ -109,9 +109,9 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     /// The sentence in an error's body that another node has sent. nil: the body is no error.
     public init?(foreignBody body: [UInt8]) {
         guard case .found(let range) = JSONScanner.find("error", in: body.bytes),
-            let sentence = JSONString.decoded(body.bytes.extracting(range))
+            let message = JSONString.decoded(body.bytes.extracting(range))
         else { return nil }
-        content = .built(sentence)
+        content = .built(message)
     }
 
     // MARK: The body
@@ -124,14 +124,14 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     }
 
     /// The body's length for a fixed sentence, computed without a copy.
-    public static func bodyCount(_ sentence: StaticString) -> Int {
+    public static func bodyCount(_ message: StaticString) -> Int {
         bodyCount(
-            sentence.bytes)
+            message.bytes)
     }
 
-    public static func write(_ sentence: StaticString, into writer: inout ByteWriter) {
+    public static func write(_ message: StaticString, into writer: inout ByteWriter) {
         write(
-            sentence.bytes,
+            message.bytes,
             into: &writer)
     }
 
@@ -142,22 +142,22 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
 
     private static let opening: StaticString = "{\"error\":"
 
-    public static func bodyCount(_ sentence: RawSpan) -> Int {
-        opening.utf8CodeUnitCount + LooseText.byteCount(sentence) + 1
+    public static func bodyCount(_ message: RawSpan) -> Int {
+        opening.utf8CodeUnitCount + LooseText.byteCount(message) + 1
     }
 
-    public static func write(_ sentence: RawSpan, into writer: inout ByteWriter) {
+    public static func write(_ message: RawSpan, into writer: inout ByteWriter) {
         writer.write(opening)
-        LooseText.write(sentence, into: &writer)
+        LooseText.write(message, into: &writer)
         writer.write(byte: UInt8(ascii: "}"))
     }
 
     /// Lends the sentence itself, without JSON.
     public func withBytes<Result>(_ body: (RawSpan) -> Result) -> Result {
         switch content {
-        case .fixed(let sentence):
+        case .fixed(let message):
             body(
-                sentence.bytes)
+                message.bytes)
         case .built(let bytes): body(bytes.bytes)
         }
     }
@@ -170,12 +170,12 @@ public enum ReplyBody: Sendable {
 
     public init(json: String) { self = .json(Array(json.utf8)) }
 
-    public var error: ErrorText? { if case .error(let sentence) = self { sentence } else { nil } }
+    public var error: ErrorText? { if case .error(let message) = self { message } else { nil } }
 
     public var bytes: [UInt8] {
         switch self {
         case .json(let bytes): bytes
-        case .error(let sentence): sentence.body
+        case .error(let message): message.body
         }
     }
 }

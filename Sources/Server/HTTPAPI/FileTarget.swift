@@ -102,7 +102,7 @@ public struct FileTarget {
     {
         switch ListQuery.parse(request.queryItems, request.span, scratch: scratch)
         {
-        case .malformed(let sentence): return ErrorText(sentence)
+        case .malformed(let message): return ErrorText(message)
         case .query(let query):
             if query.limit != ListQuery.unlimited { limit = query.limit }
             after = Array(query.after)

@@ -37,14 +37,14 @@ public struct ManyBody {
         case tooMany
 
         /// The error for the client.
-        public func sentence(in body: RawSpan) -> ErrorText {
+        public func message(in body: RawSpan) -> ErrorText {
             switch self {
             case .invalid(_, .notAnObject):
                 "The body is not an object: it should look like {\"KEY\":1,\"OTHER\":2}"
             case .invalid(_, .notAnArray):
                 "The body is not a list of keys: it should look like [\"a\",\"b\"]"
             case .invalid(let offset, let reason): .notJSON(at: offset, reason)
-            case .member(let fault): BodyMember.keys.sentence(fault, in: body)
+            case .member(let fault): BodyMember.keys.message(fault, in: body)
             case .badKey: "A key must be 1 to 1024 bytes"
             case .notAKey: "Keys must be strings, as in [\"a\",\"b\"]"
             case .tooMany: "At most 100000 keys can be in one request: send several"

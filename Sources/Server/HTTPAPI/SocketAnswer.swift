@@ -30,13 +30,13 @@ public struct SocketAnswer: ~Escapable {
 
     /// The error for a failed precondition. The body is then the present record, and has no error
     /// text.
-    private var sentence: StaticString {
+    private var message: StaticString {
         !isOpened && status == .preconditionFailed
             ? ",\"error\":\"The precondition failed\"" : ""
     }
 
     public var byteCount: Int {
-        var count = 6 + idCount + sentence.utf8CodeUnitCount + 10 + 3 + 1
+        var count = 6 + idCount + message.utf8CodeUnitCount + 10 + 3 + 1
         count += name.utf8CodeUnitCount
         let shown = body.count - (isOpened ? 1 : 0)
         return count + shown
@@ -54,7 +54,7 @@ public struct SocketAnswer: ~Escapable {
             let members = body.extracting(1..<body.count - 1)
             writer.write(members)
         }
-        writer.write(sentence)
+        writer.write(message)
         writer.write(",\"status\":")
         writer.write(decimal: UInt64(status.rawValue))
         writer.write(name)

@@ -173,14 +173,14 @@ public struct SubscribeQuery {
 /// Why a request is refused.
 public struct RequestRefusal: Error {
     public let status: HTTPStatus
-    public let sentence: ErrorText
+    public let message: ErrorText
 
-    public init(status: HTTPStatus, sentence: ErrorText) {
+    public init(status: HTTPStatus, message: ErrorText) {
         self.status = status
-        self.sentence = sentence
+        self.message = message
     }
 
-    public static func bad(_ sentence: ErrorText) -> RequestRefusal {
-        RequestRefusal(status: .badRequest, sentence: sentence)
+    public static func bad(_ message: ErrorText) -> RequestRefusal {
+        RequestRefusal(status: .badRequest, message: message)
     }
 }

@@ -22,7 +22,7 @@ public enum TableSettingsBody {
         case repeatedMember, badRead, badWrite, badConsistency, badSpread, badLogs
 
         /// The error for the client.
-        public func sentence(in body: RawSpan) -> ErrorText {
+        public func message(in body: RawSpan) -> ErrorText {
             switch self {
             case .invalid(_, .notAnObject):
                 return "The body is not an object: it should look like {\"read\":\"owner\"}"

@@ -249,8 +249,8 @@ public struct HookOrder: Sendable {
             """
     }
 
-    public static func error(_ status: HTTPStatus, _ sentence: StaticString) -> HTTPReply {
-        (status, .error(ErrorText(sentence)))
+    public static func error(_ status: HTTPStatus, _ message: StaticString) -> HTTPReply {
+        (status, .error(ErrorText(message)))
     }
 
     private static func refusal(_ status: Reply.Status) -> HTTPReply? {

@@ -6,9 +6,9 @@ import Wire
 
 /// Why the body or the address of a hook is refused.
 public struct HookFault: Error, Sendable {
-    public let sentence: StaticString
+    public let message: StaticString
 
-    init(_ sentence: StaticString) { self.sentence = sentence }
+    init(_ message: StaticString) { self.message = message }
 }
 
 /// The bodies of `PUT /hooks/{name}` and `POST /hooks/{name}`.

@@ -58,8 +58,8 @@ public struct RequestNote {
 
     /// An error's sentence without the words that it quotes from the client: those may
     /// come from a query or a body.
-    public static func withoutQuotes(_ sentence: String) -> String {
-        var text = Array(sentence.utf8)
+    public static func withoutQuotes(_ message: String) -> String {
+        var text = Array(message.utf8)
         let quote = UInt8(ascii: "'")
         if let first = text.indices.first(where: {
             text[$0] == quote && ($0 == 0 || text[$0 - 1] == 0x20)

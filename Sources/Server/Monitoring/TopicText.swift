@@ -29,13 +29,13 @@ public enum TopicText {
     }
 
     /// The sentence of a 403, which ends with the topic that was refused.
-    public static func sentence(_ reason: String, naming topic: String) -> String {
+    public static func message(_ reason: String, naming topic: String) -> String {
         reason + opening + topic + ")"
     }
 
     /// Takes such a sentence apart. It is all that comes back from another node.
-    public static func split(_ sentence: String) -> (reason: String, topic: String)? {
-        let bytes = Array(sentence.utf8)
+    public static func split(_ message: String) -> (reason: String, topic: String)? {
+        let bytes = Array(message.utf8)
         guard let start = bytes.indices.first(where: { bytes[$0...].starts(with: opening.utf8) })
         else { return nil }
         let topic = bytes.dropFirst(start + opening.utf8.count).dropLast()

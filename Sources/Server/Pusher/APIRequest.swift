@@ -5,11 +5,11 @@ public import Wire
 /// Why a request of the HTTP API is refused.
 public struct APIRefusal: Error, Equatable, Sendable {
     public let status: HTTPStatus
-    public let sentence: String
+    public let message: String
 
-    init(_ sentence: String, _ status: HTTPStatus = .badRequest) {
+    init(_ message: String, _ status: HTTPStatus = .badRequest) {
         self.status = status
-        self.sentence = sentence
+        self.message = message
     }
 }
 

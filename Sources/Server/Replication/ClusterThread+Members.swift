@@ -350,9 +350,9 @@ extension ClusterThread {
             view.trouble = "The node is catching up with its cluster: changes from the other nodes"
         }
         if hasHeardAll, isMinority(with: alive) {
-            view.trouble = Unfitness.cutOff.sentence
+            view.trouble = Unfitness.cutOff.message
         }
-        if let block = health.block, block.refusesAll { view.trouble = block.sentence }
+        if let block = health.block, block.refusesAll { view.trouble = block.message }
         view.isClockFar = clock.isFar
         view.behindCount = (health.others.values + [health.own]).count { $0 != .well }
         view.lostWrites = exchange.lostWrites.load(ordering: .relaxed)

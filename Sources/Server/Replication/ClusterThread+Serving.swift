@@ -41,7 +41,7 @@ extension ClusterThread {
         let silent = others.filter { !heard.contains($0) }
         let addresses = silent.compactMap { journal.next.membership[$0]?.address }
         log.warn(
-            "not fit to serve", ("why", "\(unfitness.sentence)"),
+            "not fit to serve", ("why", "\(unfitness.message)"),
             ("unreachable", addresses.joined(separator: ",")),
             ("hint", "the node ends its streams and refuses publishes until this is over"))
     }

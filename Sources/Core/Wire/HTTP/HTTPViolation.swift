@@ -51,7 +51,7 @@ public enum HTTPViolation: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     }
 
     /// The message for the reply body, `{"error":"one sentence"}`. It needs no JSON escaping.
-    public var sentence: StaticString {
+    public var message: StaticString {
         switch self {
         case .malformedMethod: "The method is not a token"
         case .unknownLongMethod: "The method is too long"

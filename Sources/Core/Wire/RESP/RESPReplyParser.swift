@@ -57,9 +57,9 @@ public struct RESPReplyParser: Sendable {
         while true {
             switch value() {
             case .needMore: return .needMore
-            case .violation(let sentence):
-                failure = sentence
-                return .violation(sentence)
+            case .violation(let message):
+                failure = message
+                return .violation(message)
             case .opened: continue
             case .value(let value):
                 if let whole = close(value) {

@@ -54,7 +54,7 @@ public enum WebSocketViolation: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     }
 
     /// At most `WebSocketFrame.reasonBytesMax` bytes.
-    public var sentence: StaticString {
+    public var message: StaticString {
         switch self {
         case .reservedBit: "A reserved bit is set and no extension was agreed on"
         case .unknownOpcode: "The opcode is not known"

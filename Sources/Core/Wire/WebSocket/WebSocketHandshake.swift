@@ -92,7 +92,7 @@ public enum WebSocketRefusal: UInt8, Sendable, BitwiseCopyable, CaseIterable {
         self == .otherVersion ? .upgradeRequired : .badRequest
     }
 
-    public var sentence: StaticString {
+    public var message: StaticString {
         switch self {
         case .otherVersion: "Only version 13 of the WebSocket protocol is supported"
         case .badKey: "Sec-WebSocket-Key is not sixteen bytes in base64"

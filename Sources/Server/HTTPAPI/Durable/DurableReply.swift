@@ -23,14 +23,14 @@ public struct DurableReply: Error {
         self.error = error
     }
 
-    public static func error(_ status: HTTPStatus, _ sentence: ErrorText) -> DurableReply {
-        DurableReply(status, error: sentence)
+    public static func error(_ status: HTTPStatus, _ message: ErrorText) -> DurableReply {
+        DurableReply(status, error: message)
     }
 
-    public static func bad(_ sentence: ErrorText) -> DurableReply { .error(.badRequest, sentence) }
+    public static func bad(_ message: ErrorText) -> DurableReply { .error(.badRequest, message) }
 
-    public static func later(_ sentence: ErrorText) -> DurableReply {
-        .error(.serviceUnavailable, sentence).with("Retry-After", "1")
+    public static func later(_ message: ErrorText) -> DurableReply {
+        .error(.serviceUnavailable, message).with("Retry-After", "1")
     }
 
     public static var noLog: DurableReply {

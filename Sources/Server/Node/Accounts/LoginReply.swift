@@ -13,10 +13,10 @@ struct LoginReply {
     private(set) var token: [UInt8] = []
 
     /// The cluster could not confirm the request.
-    init(unavailable sentence: StaticString) {
+    init(unavailable message: StaticString) {
         status = .serviceUnavailable
         extras = AnswerExtras(retryAfterS: 1)
-        body = .error(ErrorText(sentence))
+        body = .error(ErrorText(message))
     }
 
     /// `signup`: a refusal must not reveal which names exist.

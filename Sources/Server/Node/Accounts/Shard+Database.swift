@@ -17,9 +17,9 @@ extension Shard {
         if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
             return true
         }
-        let sentence = database.isAway ? ErrorText.databaseAway : .tooBusy
+        let message = database.isAway ? ErrorText.databaseAway : .tooBusy
         sendAnswer(
-            .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(sentence), ticket: ticket)
+            .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(message), ticket: ticket)
         return false
     }
 

@@ -140,6 +140,6 @@ extension FTPReply {
             case .badOffset: 554
             default: 550
             }
-        self.init(code, failure.sentence)
+        self.init(code, failure.message)
     }
 }

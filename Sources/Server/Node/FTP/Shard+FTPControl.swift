@@ -106,7 +106,7 @@ extension Shard {
         if turn.wallMs >= session.credential.endsAtMs { return .revoked }
         if session.isBusy { return nil }
         if acceptsNoMoreRequests { return .draining }
-        if let why = unfitness, why == .wrongData { return FTPReply(421, "\(why.sentence)") }
+        if let why = unfitness, why == .wrongData { return FTPReply(421, "\(why.message)") }
         let isLate = !session.credential.hasSignedIn && turn.nowMs >= session.loginDueMs
         return isLate ? FTPReply(421, "Login timed out") : nil
     }

@@ -134,10 +134,10 @@ extension Shard {
         case .here: submit(change, call, isStrong: false, reply)
         case .refused(let block):
             Self.reportRefusal(block)
-            reply(.failure(.unavailable("\(block.sentence)")))
+            reply(.failure(.unavailable("\(block.message)")))
         case .waits:
             asLeader { shard, block in
-                if let block { return reply(.failure(.unavailable("\(block.sentence)"))) }
+                if let block { return reply(.failure(.unavailable("\(block.message)"))) }
                 shard.submit(change, call, isStrong: false, reply)
             }
         }
@@ -177,14 +177,14 @@ extension Shard {
     }
 
     private static func failure(_ answer: WorkAnswer) -> FileFailure? {
-        let sentence = unsafe answer.error?.string ?? ""
+        let message = unsafe answer.error?.string ?? ""
         return switch answer.status {
         case .ok, .created: nil
         case .notFound: .notFound
         case .preconditionFailed, .badRequest: .changed
-        case .unauthorized, .forbidden: .forbidden(sentence)
-        case .insufficientStorage: .noRoom(sentence)
-        default: .unavailable(sentence)
+        case .unauthorized, .forbidden: .forbidden(message)
+        case .insufficientStorage: .noRoom(message)
+        default: .unavailable(message)
         }
     }
 }

@@ -165,7 +165,7 @@ extension Shard {
             used = consumed
         case .violation(let violation):
             dropFile(line)
-            refuseRequest(line, violation.status, ErrorText(violation.sentence))
+            refuseRequest(line, violation.status, ErrorText(violation.message))
             return used
         }
         let taken = upload.write(bytes.extracting(data))
@@ -246,9 +246,9 @@ extension Shard {
             }
         let writer = unsafe startHead(
             exchange, line, status, status == .serviceUnavailable ? [("Retry-After", "1")] : [])
-        let sentence = failure == .signedOut ? exchange.tokenRefusal : nil
+        let message = failure == .signedOut ? exchange.tokenRefusal : nil
         if status.isTrouble, let request = exchange.request { expectRefusal(of: request, on: line) }
-        finishError(line, exchange.shape, status, sentence ?? ErrorText(failure.sentence), writer)
+        finishError(line, exchange.shape, status, message ?? ErrorText(failure.message), writer)
         endExchange(exchange, line)
     }
 

@@ -104,7 +104,7 @@ extension Shard {
                 complete(line, id)
                 return used + consumed
             case .violation(let violation):
-                refuseRequest(line, violation.status, ErrorText(violation.sentence))
+                refuseRequest(line, violation.status, ErrorText(violation.message))
                 return count
             }
         }

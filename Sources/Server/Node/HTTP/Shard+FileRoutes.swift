@@ -20,7 +20,7 @@ extension Shard {
         let scratch = http.scratch
         guard let target = FileTarget(request, scratch: scratch), let path = FilePath(target.path)
         else {
-            return replyError(line, shape, .badRequest, ErrorText(FileFailure.badPath.sentence))
+            return replyError(line, shape, .badRequest, ErrorText(FileFailure.badPath.message))
         }
         if let refusal = target.refusal { return replyError(line, shape, .badRequest, refusal) }
         let token = request.parameter("access_token", scratch: scratch).map { Array($0.utf8) }

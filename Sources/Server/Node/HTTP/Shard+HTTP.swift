@@ -36,7 +36,7 @@ extension Shard {
             }
             let isToHead = raw.begins(with: "HEAD ")
             refuseRequest(
-                line, violation.status, ErrorText(violation.sentence), toHead: isToHead, raw: raw)
+                line, violation.status, ErrorText(violation.message), toHead: isToHead, raw: raw)
             return count
         case .head:
             http.rememberHead(raw, connection: line.number)
@@ -227,10 +227,10 @@ extension Shard {
     }
 
     mutating func replyError(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ sentence: ErrorText
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText
     ) {
         let writer = unsafe beginReply(line, shape, status)
-        finishError(line, shape, status, sentence, writer)
+        finishError(line, shape, status, message, writer)
     }
 
     /// Writes the status line and the fields that every reply has. The caller adds its own.
@@ -251,29 +251,29 @@ extension Shard {
     }
 
     mutating func finishError(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ sentence: ErrorText,
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText,
         _ begun: ByteWriter
     ) {
-        if status.isRefusal { reportRefusal(line, status, sentence) }
+        if status.isRefusal { reportRefusal(line, status, message) }
         var writer = begun
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
-        HTTPReplyHead.framing(.length(UInt64(sentence.bodyCount)), into: &writer)
+        HTTPReplyHead.framing(.length(UInt64(message.bodyCount)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        if !shape.contains(.headOnly) { sentence.write(into: &writer) }
+        if !shape.contains(.headOnly) { message.write(into: &writer) }
         commit(line, writer)
     }
 
     /// Replies to a request that can't be served, and closes the connection. A reply to HEAD never
     /// has a body, even if the request was malformed.
     mutating func refuseRequest(
-        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool = false
+        _ line: Line, _ status: HTTPStatus, _ message: ErrorText, toHead: Bool = false
     ) {
-        refuseRequest(line, status, sentence, toHead: toHead, raw: nil)
+        refuseRequest(line, status, message, toHead: toHead, raw: nil)
     }
 
     /// `raw` begins with the request, for the log.
     mutating func refuseRequest(
-        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool,
+        _ line: Line, _ status: HTTPStatus, _ message: ErrorText, toHead: Bool,
         raw: RawSpan?
     ) {
         let isNoted = beginNote(line, unserved: raw)
@@ -292,7 +292,7 @@ extension Shard {
         dropArriving(line)
         line.flags.insert(.closeAfterReply)
         guard hasReplyRoom(line) else { return close(line) }
-        replyError(line, shape, status, sentence)
+        replyError(line, shape, status, message)
     }
 
     /// The bytes that begin with a request which is refused before it is routed.

@@ -26,7 +26,7 @@ extension Shard {
             guard let read = try hookOrder(route, line, request, shape) else { return }
             order = read
         } catch {
-            return replyError(line, shape, error.status, error.sentence)
+            return replyError(line, shape, error.status, error.message)
         }
         if order.writes, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
         // Later requests of the connection must see the result.
@@ -44,7 +44,7 @@ extension Shard {
         _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) throws(RequestRefusal) -> HookOrder? {
         let pushIsOff = RequestRefusal(
-            status: .notImplemented, sentence: "Web Push is off: start the node with --push-contact"
+            status: .notImplemented, message: "Web Push is off: start the node with --push-contact"
         )
         if route == .pushKey {
             guard hooks.pushContact != nil else { throw pushIsOff }
@@ -52,7 +52,7 @@ extension Shard {
         }
         let authentication = authenticate(of: request)
         guard case .user(let principal) = authentication else {
-            throw RequestRefusal(status: .unauthorized, sentence: tokenRefusal(request))
+            throw RequestRefusal(status: .unauthorized, message: tokenRefusal(request))
         }
         let caller = credential(of: authentication).caller(atMs: turn.wallMs)
         let isOfAll = route == .allHooks || route == .anyHook
@@ -66,7 +66,7 @@ extension Shard {
             caller: caller, isOfAll: isOfAll)
         guard isList || isOfAll || HookBody.isName(name) else {
             throw RequestRefusal(
-                status: .badRequest, sentence: "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
+                status: .badRequest, message: "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
         }
         if isList { order.verb = try hookListing(request) }
         if request.method == .delete { order.verb = .delete }
@@ -87,7 +87,7 @@ extension Shard {
         // Another shard may have revoked the token since it was checked. The hook would then have
         // the era after that revocation, and outlive it.
         guard case .user = self.authenticate(of: request) else {
-            throw RequestRefusal(status: .unauthorized, sentence: tokenRefusal(request))
+            throw RequestRefusal(status: .unauthorized, message: tokenRefusal(request))
         }
         do throws(HookFault) {
             guard request.method == .put else {
@@ -103,7 +103,7 @@ extension Shard {
                 return order
             }
         } catch {
-            throw RequestRefusal(status: .badRequest, sentence: ErrorText(error.sentence))
+            throw RequestRefusal(status: .badRequest, message: ErrorText(error.message))
         }
         throw pushIsOff
     }
@@ -120,7 +120,7 @@ extension Shard {
             } else if QueryName.isNamed(all.slice(item.name), "owner") {
                 var name = http.scratch
                 guard Percent.decode(all.slice(item.value), as: .query, into: &name) != nil else {
-                    throw RequestRefusal(status: .badRequest, sentence: .badEscape)
+                    throw RequestRefusal(status: .badRequest, message: .badEscape)
                 }
                 owner = Array(name.bytes())
             } else {
@@ -130,7 +130,7 @@ extension Shard {
         guard let limit, (1...Self.hooksListedMax).contains(limit), after.count < 128 else {
             throw RequestRefusal(
                 status: .badRequest,
-                sentence: "limit must be 1 to 1000, and cursor a page's next field")
+                message: "limit must be 1 to 1000, and cursor a page's next field")
         }
         return .list(after: after, limit: limit, owner: owner)
     }

@@ -186,7 +186,7 @@ extension Shard {
             return replyError(line, shape, .serviceUnavailable, reason)
         }
         if let trouble = diskTrouble {
-            return replyError(line, shape, .serviceUnavailable, ErrorText(trouble.sentence))
+            return replyError(line, shape, .serviceUnavailable, ErrorText(trouble.message))
         }
         // Reads still work at the memory limit, so the node stays in service.
         let isFull = store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
@@ -335,14 +335,14 @@ extension Shard {
     ) {
         var writer = unsafe beginReply(line, shape, .methodNotAllowed)
         writeAllow(route, into: &writer)
-        var sentence: ErrorText = "This path takes only "
+        var message: ErrorText = "This path takes only "
         var isFirst = true
         route.row.forEachMethod {
-            if !isFirst { sentence.appendLiteral(", ") }
-            sentence.appendLiteral($0)
+            if !isFirst { message.appendLiteral(", ") }
+            message.appendLiteral($0)
             isFirst = false
         }
-        finishError(line, shape, .methodNotAllowed, sentence, writer)
+        finishError(line, shape, .methodNotAllowed, message, writer)
     }
 
     private func writeAllow(_ route: Route?, into writer: inout ByteWriter) {

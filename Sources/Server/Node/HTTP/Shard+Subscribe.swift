@@ -29,7 +29,7 @@ extension Shard {
             listener.form = query.form
             try admitPresences(request, query, &listener)
         } catch {
-            return replyError(line, shape, error.status, error.sentence)
+            return replyError(line, shape, error.status, error.message)
         }
         switch request.opening {
         case .none: break
@@ -80,7 +80,7 @@ extension Shard {
             let caller = listener.credential.caller(atMs: turn.wallMs)
             guard caller.isSignedIn else {
                 throw RequestRefusal(
-                    status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
+                    status: .unauthorized, message: tokenRefusal(request, query.accessToken))
             }
             own = ownTable(of: store.owners.identifier(of: caller.principal.rawValue))
             guard own != nil else { return (nil, listener) }
@@ -103,13 +103,13 @@ extension Shard {
                     throw listener.credential.hasSignedIn
                         ? RequestRefusal(
                             status: .forbidden,
-                            sentence: mayNotRead(
+                            message: mayNotRead(
                                 table, key: topic.bytes, isKey: topic.isKey,
                                 listener.credential.caller(atMs: turn.wallMs))
                         )
                         : RequestRefusal(
                             status: .unauthorized,
-                            sentence: tokenRefusal(request, query.accessToken))
+                            message: tokenRefusal(request, query.accessToken))
                 }
                 listener.needsToken = true
                 // If the client may read only its own records, the key's shard must check the
@@ -142,7 +142,7 @@ extension Shard {
         for path in query.presences.keys {
             guard caller.isSignedIn else {
                 throw RequestRefusal(
-                    status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
+                    status: .unauthorized, message: tokenRefusal(request, query.accessToken))
             }
             let presence = try admitPresence(
                 table: path.table.bytes, key: path.key.bytes, caller,
@@ -228,9 +228,9 @@ extension Shard {
         }
         guard hasReplyRoom(line) else { return close(line) }
         if refusal.status == .serviceUnavailable {
-            postponeStream(line, shape, refusal.status, refusal.sentence)
+            postponeStream(line, shape, refusal.status, refusal.message)
         } else {
-            replyError(line, shape, refusal.status, refusal.sentence)
+            replyError(line, shape, refusal.status, refusal.message)
         }
         settle(line)
     }

@@ -18,7 +18,7 @@ extension Shard {
         case .subscribe, .subscribeKey, .subscribeTable, .ownStream, .ownStreams:
             guard request.opening == .none else { return false }
             dismissCarrier(of: line)
-            postponeStream(line, shape, .serviceUnavailable, ErrorText(why.sentence))
+            postponeStream(line, shape, .serviceUnavailable, ErrorText(why.message))
             return true
         default: if why != .wrongData || route.isForOperators { return false }
         }
@@ -33,6 +33,6 @@ extension Shard {
         let shape = shape.union(.closes)
         var writer = unsafe beginReply(line, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &writer)
-        finishError(line, shape, .serviceUnavailable, ErrorText(why.sentence), writer)
+        finishError(line, shape, .serviceUnavailable, ErrorText(why.message), writer)
     }
 }

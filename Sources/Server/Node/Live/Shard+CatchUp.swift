@@ -243,7 +243,7 @@ extension Shard {
     ) {
         let topic = store.text(of: subscribers.topics.topic(of: subscription))
         let reason: ErrorText = "Another user owns this record, and only owners may read this table"
-        refuseStream(stream, RequestRefusal(status: .forbidden, sentence: reason.naming(topic)))
+        refuseStream(stream, RequestRefusal(status: .forbidden, message: reason.naming(topic)))
     }
 
     private mutating func endUnavailableStream(_ line: Line) {

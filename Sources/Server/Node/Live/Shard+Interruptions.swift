@@ -25,7 +25,7 @@ extension Shard {
     }
 
     private mutating func dismissListener(_ line: Line) {
-        guard let why = unfitness?.sentence else { return }
+        guard let why = unfitness?.message else { return }
         switch (line.session, line.stream) {
         case (.resp, _): closeIfSubscribed(line, because: why)
         case (.webSocket, _), (.http, .events), (.http, .passed):

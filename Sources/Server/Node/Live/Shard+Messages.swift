@@ -52,7 +52,7 @@ extension Shard {
 
     /// A node that is not fit to serve might not get a message to all others.
     var publishRefusal: Outcome? {
-        mutating get { unfitness.map { .error(.serviceUnavailable, $0.sentence) } }
+        mutating get { unfitness.map { .error(.serviceUnavailable, $0.message) } }
     }
 
     /// Publishes for a client that may write the key. The outcome is `later` if the message must

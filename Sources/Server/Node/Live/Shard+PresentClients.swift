@@ -33,7 +33,7 @@ extension Shard {
         guard reach != .nothing else {
             let reason = ErrorText(Store.mayNotWrite(store.rules(of: number), caller))
             let topic = store.text(in: number, key: Array(key), isKey: true)
-            throw RequestRefusal(status: .forbidden, sentence: reason.naming(topic))
+            throw RequestRefusal(status: .forbidden, message: reason.naming(topic))
         }
         return StreamPresence(
             name: RecordName(table: number, key: Array(key)),
@@ -57,7 +57,7 @@ extension Shard {
         guard case .webSocket(let session) = line.session else {
             return refuseStream(stream, refusal)
         }
-        recordEnding(line, because: refusal.sentence.string)
+        recordEnding(line, because: refusal.message.string)
         let isPassing = refusal.status == .serviceUnavailable
         end(
             line, session, isPassing ? .tryAgainLater : .policyViolation, "The key can't be held")
@@ -166,6 +166,6 @@ extension Shard {
 
 extension RequestRefusal {
     init(_ outcome: Outcome) {
-        unsafe self.init(status: outcome.status, sentence: outcome.error ?? "")
+        unsafe self.init(status: outcome.status, message: outcome.error ?? "")
     }
 }

@@ -18,7 +18,7 @@ import Safety
     /// Forwarded reads that are answered together: fewer than `aheadMax`, and those of one more message.
     let askedReads: ImmortalArray<AskedRead>
     /// The text of the last `Outcome` that names a refused key.
-    var sentence = ScratchBuffer()
+    var message = ScratchBuffer()
     /// This turn's answers to other shards that reveal a write: they leave after the commit point.
     var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
     /// Work that goes on in the next turn: it found a mailbox full, or has had its share of this turn.

@@ -84,9 +84,9 @@ enum Recipient {
     let extras: AnswerExtras
     var body: UnsafeRawBufferPointer
     /// For an error: what the body says.
-    var sentence: UnsafeRawBufferPointer? = nil
+    var message: UnsafeRawBufferPointer? = nil
 
-    @unsafe var error: ErrorText? { unsafe sentence.map { unsafe ErrorText(copying: $0.bytes) } }
+    @unsafe var error: ErrorText? { unsafe message.map { unsafe ErrorText(copying: $0.bytes) } }
 }
 
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a

@@ -423,7 +423,7 @@ extension Shard {
         unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
             var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
             unsafe ErrorText.write(bytes.bytes, into: &writer)
-            unsafe answer.sentence = bytes
+            unsafe answer.message = bytes
             unsafe answer.body = UnsafeRawBufferPointer(writer.written)
             passToRecipient(answer, nil, ticket: head.ticket)
         }

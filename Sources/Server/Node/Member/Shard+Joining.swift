@@ -78,7 +78,7 @@ extension Shard {
 
 extension ClusterExchange {
     var refusal: ErrorText? {
-        if let unfitness { return ErrorText(unfitness.sentence) }
+        if let unfitness { return ErrorText(unfitness.message) }
         guard let view = self.view.withLock({ $0 }) else { return nil }
         if Clock.kernelMonotonicNs() > view.expiresNs {
             return "The node's cluster thread has been silent for longer than --ttl"

@@ -189,7 +189,7 @@ extension Shard {
                     .conflict,
                     "Only an empty table can change its consistency or stop being spread")
                 step(&shard, found.tables.isEmpty ? nil : full)
-            case .failure(let failure): step(&shard, .error(.serviceUnavailable, failure.sentence))
+            case .failure(let failure): step(&shard, .error(.serviceUnavailable, failure.message))
             }
             shard.unpinLease()
         }

@@ -54,8 +54,8 @@ extension Shard {
     private static var receiptWaitMs: Int64 { 10_000 }
 
     /// What `Outcome.Body.moved` is in RESP.
-    static var notHereReply: String { "-TRYAGAIN \(WriteBlock.moved.sentence)\r\n" }
-    static var noMajority: StaticString { WriteBlock.noMajority.sentence }
+    static var notHereReply: String { "-TRYAGAIN \(WriteBlock.moved.message)\r\n" }
+    static var noMajority: StaticString { WriteBlock.noMajority.message }
     static var unconfirmed: StaticString {
         "No majority of the nodes confirmed the change: it may still take effect"
     }

@@ -94,15 +94,15 @@ extension Shard {
         }
     }
 
-    mutating func recordRefusal(of request: ActivityEvent, _ status: HTTPStatus, _ sentence: String)
+    mutating func recordRefusal(of request: ActivityEvent, _ status: HTTPStatus, _ message: String)
     {
         var event = request
         event.status = Int(status.rawValue)
-        if status == .forbidden, let (reason, topic) = TopicText.split(sentence) {
+        if status == .forbidden, let (reason, topic) = TopicText.split(message) {
             event.topics = [topic]
             return record(.refused, event, because: reason)
         }
-        record(.refused, event, because: RequestNote.withoutQuotes(sentence))
+        record(.refused, event, because: RequestNote.withoutQuotes(message))
     }
 
     // MARK: Streams

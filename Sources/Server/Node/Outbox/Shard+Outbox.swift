@@ -142,11 +142,11 @@ extension Shard {
         case .here: startRuns(of: parcel)
         case .refused(let block):
             Self.reportRefusal(block)
-            delayRest(of: parcel, "\(block.sentence)")
+            delayRest(of: parcel, "\(block.message)")
         case .waits:
             asLeader(route.group) { shard, block in
                 guard let block else { return shard.startRuns(of: parcel) }
-                shard.delayRest(of: parcel, "\(block.sentence)")
+                shard.delayRest(of: parcel, "\(block.message)")
             }
         }
     }

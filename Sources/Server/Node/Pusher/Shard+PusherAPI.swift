@@ -34,7 +34,7 @@ extension Shard {
             beginPusherCall(
                 try APICall(head, body: Array(request.bodySpan), for: app), line, shape)
         } catch {
-            replyError(line, shape, error.status, ErrorText(error.sentence))
+            replyError(line, shape, error.status, ErrorText(error.message))
         }
     }
 
@@ -69,7 +69,7 @@ extension Shard {
                 }
             }
         } catch {
-            refuse(ticket, error.status, ErrorText(error.sentence))
+            refuse(ticket, error.status, ErrorText(error.message))
         }
     }
 
@@ -83,7 +83,7 @@ extension Shard {
         let first = writes.prefix(max(1, Self.submittedBytesMax / max(1, longest)))
         let rest = Array(writes.dropFirst(first.count))
         var left = first.count
-        var refusal: (status: HTTPStatus, sentence: ErrorText)?
+        var refusal: (status: HTTPStatus, message: ErrorText)?
         let ttlMs = kind == .put ? PusherLimits.cacheMs : 0
         for write in first {
             submitToPusher(kind, write.key, value: write.value, ttlMs: ttlMs) { shard, answer in
@@ -91,16 +91,16 @@ extension Shard {
                 if status.rawValue >= 300 { refusal = unsafe (status, answer?.error ?? .tooBusy) }
                 left -= 1
                 guard left == 0 else { return }
-                if let refusal { return shard.refuse(ticket, refusal.status, refusal.sentence) }
+                if let refusal { return shard.refuse(ticket, refusal.status, refusal.message) }
                 if rest.isEmpty { return then(&shard) }
                 shard.runLater(on: shard.number) { $0.submitAll(kind, rest, ticket, then: then) }
             }
         }
     }
 
-    private mutating func refuse(_ ticket: UInt64, _ status: HTTPStatus, _ sentence: ErrorText) {
+    private mutating func refuse(_ ticket: UInt64, _ status: HTTPStatus, _ message: ErrorText) {
         let isPassing = status == .tooManyRequests || status == .serviceUnavailable
         let extras = AnswerExtras(retryAfterS: isPassing ? 1 : 0)
-        sendAnswer(status, extras, .error(sentence), ticket: ticket)
+        sendAnswer(status, extras, .error(message), ticket: ticket)
     }
 }

@@ -110,7 +110,7 @@ extension Shard {
             case .starting: "LOADING"
             default: "CLUSTERDOWN"
             }
-        let reply = block == .moved ? Self.notHereReply : "-\(code) \(block.sentence)\r\n"
+        let reply = block == .moved ? Self.notHereReply : "-\(code) \(block.message)\r\n"
         resp.out.add(error: reply)
         return .isAnswered
     }

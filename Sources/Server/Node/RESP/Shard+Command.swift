@@ -352,7 +352,7 @@ extension Shard {
             return refuseForMemory(session, facts)
         }
         breakQueue(session)
-        resp.out.error("CLUSTERDOWN ", "\(why.sentence)", "")
+        resp.out.error("CLUSTERDOWN ", "\(why.message)", "")
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
             line.flags.insert(.closeAfterReply)
         }

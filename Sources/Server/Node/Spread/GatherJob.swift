@@ -45,7 +45,7 @@ struct Freshness: OptionSet, Sendable {
 enum GatherFailure: UInt8, Error {
     case noReplica, unanswered, unconfirmed, stale, busy, moved
 
-    var sentence: StaticString {
+    var message: StaticString {
         switch self {
         case .noReplica: "Some of the records have no live replica: start the missing nodes"
         case .unanswered: "The replicas of some of the records do not answer: try again"

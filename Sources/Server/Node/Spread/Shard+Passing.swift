@@ -207,7 +207,7 @@ extension Shard {
         }
         let isError = answer.status.rawValue >= 400 && answer.tag == nil
         if isError, let error = ErrorText(foreignBody: answer.body) {
-            return error.withBytes { unsafe forward(.sentence($0.unsafeBuffer)) }
+            return error.withBytes { unsafe forward(.message($0.unsafeBuffer)) }
         }
         unsafe answer.body.withUnsafeBytes { unsafe forward(.made($0)) }
     }
@@ -217,8 +217,8 @@ extension Shard {
         refuse(request.ticket, failure == .noReplica ? Self.noReplica : Self.replicaIsSilent)
     }
 
-    private mutating func refuse(_ ticket: UInt64, _ sentence: StaticString) {
-        var outcome = Outcome.error(.serviceUnavailable, sentence)
+    private mutating func refuse(_ ticket: UInt64, _ message: StaticString) {
+        var outcome = Outcome.error(.serviceUnavailable, message)
         outcome.extras.retryAfterS = 1
         sendAnswer(outcome, to: number, ticket: ticket)
     }

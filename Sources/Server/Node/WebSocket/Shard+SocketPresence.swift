@@ -26,7 +26,7 @@ extension Shard {
                 table: request.table, key: request.key, caller,
                 lingerMs: request.lingerMs)
         } catch {
-            return sendError(line, id: request.id, error.status, error.sentence)
+            return sendError(line, id: request.id, error.status, error.message)
         }
         if case .none = line.stream {
             _ = openStream(line, format: .webSocket, [], listener, mayGrow: true)

@@ -55,11 +55,11 @@ extension Shard {
                 }
                 operation = request.operation.name
                 runSocketRequest(line, session, request, caller)
-            case .refused(let id, let sentence):
+            case .refused(let id, let message):
                 if line.flags.contains(.logsRefusals) {
                     note(line, session, id, nil)
                 }
-                sendError(line, id: id, .badRequest, sentence)
+                sendError(line, id: id, .badRequest, message)
             }
         }
     }
@@ -203,7 +203,7 @@ extension Shard {
         let ticket = ask(line, session, request.id)
         let absent: Outcome =
             request.operation == .keys
-            ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound
+            ? .error(.notFound, ErrorText.noSuchTableMessage) : .keyNotFound
         let answer = { (shard: inout Shard, isAgreed: Bool) in
             let table = shard.store.table(name.bytes, adding: false)
             let why: StaticString =
@@ -393,14 +393,14 @@ extension Shard {
 
     mutating func sendError(
         _ line: Line, id: RawSpan, _ status: HTTPStatus,
-        _ sentence: ErrorText
+        _ message: ErrorText
     ) {
-        let count = sentence.bodyCount
+        let count = message.bodyCount
         ByteWriter.withScratch(capacity: count) { writer in
-            sentence.write(into: &writer)
+            message.write(into: &writer)
             let body = writer.bytes()
             sendSocketAnswer(
-                line, SocketAnswer(id: id, status: status, body: body), sentence)
+                line, SocketAnswer(id: id, status: status, body: body), message)
         }
     }
 

@@ -53,7 +53,7 @@ extension Shard {
     ) {
         var writer = unsafe beginReply(line, shape, refusal.status)
         if refusal == .otherVersion { writeUpgradeFields(into: &writer) }
-        finishError(line, shape, refusal.status, ErrorText(refusal.sentence), writer)
+        finishError(line, shape, refusal.status, ErrorText(refusal.message), writer)
     }
 
     /// The fields that RFC 9110 15.5.22 and RFC 6455 4.4 require in a 426.
@@ -175,7 +175,7 @@ extension Shard {
             line.flags.insert(.closeAfterReply)
             return count
         case .violation(let violation):
-            fail(line, session, violation.code, violation.sentence)
+            fail(line, session, violation.code, violation.message)
             return count
         }
     }
@@ -356,7 +356,7 @@ extension Shard {
         {
             sendControl(number, "bye")
         }
-        let why = unfitness?.sentence ?? "The node is draining"
+        let why = unfitness?.message ?? "The node is draining"
         end(line, session, .goingAway, why)
     }
 

@@ -42,7 +42,7 @@ import Wire
         /// An error that names the owner whose quota is used up.
         case overQuota(UnsafeRawBufferPointer)
         /// An error whose sentence is not a literal. It is valid as long as `made` is.
-        case sentence(UnsafeRawBufferPointer)
+        case message(UnsafeRawBufferPointer)
         /// The work was accepted, but this node has lost its group since. Nothing has run.
         case moved
         /// An error about invalid JSON: the position and the reason.
@@ -76,21 +76,21 @@ import Wire
         Outcome(status: status, body: .record(record), tag: (record.version, record.stamp))
     }
 
-    static func error(_ status: HTTPStatus, _ sentence: StaticString) -> Outcome {
-        Outcome(status: status, body: .error(sentence))
+    static func error(_ status: HTTPStatus, _ message: StaticString) -> Outcome {
+        Outcome(status: status, body: .error(message))
     }
 
     static func refused(_ block: WriteBlock) -> Outcome {
         Outcome(
-            status: .serviceUnavailable, body: block == .moved ? .moved : .error(block.sentence))
+            status: .serviceUnavailable, body: block == .moved ? .moved : .error(block.message))
     }
 
     @unsafe var error: ErrorText? {
         switch body {
-        case .error(let sentence): ErrorText(sentence)
-        case .sentence(let sentence): unsafe ErrorText(copying: sentence.bytes)
+        case .error(let message): ErrorText(message)
+        case .message(let message): unsafe ErrorText(copying: message.bytes)
         case .overQuota(let name): unsafe .overQuota(owner: SentText(name.bytes))
-        case .moved: ErrorText(WriteBlock.moved.sentence)
+        case .moved: ErrorText(WriteBlock.moved.message)
         case .notJSON(let offset, let reason): .notJSON(at: offset, reason)
         default: nil
         }
@@ -98,7 +98,7 @@ import Wire
 
     var reason: Reason {
         switch body {
-        case .error, .sentence, .overQuota, .notJSON: .error
+        case .error, .message, .overQuota, .notJSON: .error
         case .moved: .moved
         default: .none
         }
@@ -141,8 +141,8 @@ import Wire
             RecordText.byteCount(
                 record, owner: owners.name(of: record.owner.rawValue))
                 + 9 + ByteWriter.decimalDigits(of: UInt64(count))
-        case .error(let sentence): ErrorText.bodyCount(sentence)
-        case .sentence(let sentence): unsafe ErrorText.bodyCount(sentence.bytes)
+        case .error(let message): ErrorText.bodyCount(message)
+        case .message(let message): unsafe ErrorText.bodyCount(message.bytes)
         case .moved, .overQuota, .notJSON: unsafe error?.bodyCount ?? 0
         }
     }
@@ -188,8 +188,8 @@ import Wire
             writer.write(",\"after\":")
             writer.write(decimal: count)
             writer.write("}")
-        case .error(let sentence): ErrorText.write(sentence, into: &writer)
-        case .sentence(let sentence): unsafe ErrorText.write(sentence.bytes, into: &writer)
+        case .error(let message): ErrorText.write(message, into: &writer)
+        case .message(let message): unsafe ErrorText.write(message.bytes, into: &writer)
         case .moved, .overQuota, .notJSON: unsafe error?.write(into: &writer)
         }
     }
@@ -257,7 +257,7 @@ extension Store {
                 return .error(.serviceUnavailable, "The node is still loading")
             }
             let trouble = journal.value.trouble ?? .full
-            return .error(.serviceUnavailable, trouble.sentence)
+            return .error(.serviceUnavailable, trouble.message)
         }
     }
 }

@@ -44,18 +44,18 @@ extension Shard {
 
     private mutating func naming(_ topic: String, _ outcome: Outcome) -> Outcome {
         guard outcome.status == .forbidden,
-            let sentence = unsafe outcome.error?.naming(topic).string
+            let message = unsafe outcome.error?.naming(topic).string
         else { return outcome }
-        let memory = unsafe mail.sentence.take(sentence.utf8.count)
-        unsafe memory.copyBytes(from: sentence.utf8)
+        let memory = unsafe mail.message.take(message.utf8.count)
+        unsafe memory.copyBytes(from: message.utf8)
         var named = outcome
-        named.body = unsafe .sentence(.init(memory))
+        named.body = unsafe .message(.init(memory))
         return named
     }
 }
 
 extension ErrorText {
     func naming(_ topic: String) -> ErrorText {
-        ErrorText(TopicText.sentence(string, naming: topic))
+        ErrorText(TopicText.message(string, naming: topic))
     }
 }

@@ -9,7 +9,7 @@ public enum DiskTrouble: UInt64 {
     /// A write or a sync failed, so it is unknown what the disk holds.
     case failed = 3
 
-    public var sentence: StaticString {
+    public var message: StaticString {
         switch self {
         case .full: "The disk is full: writes are refused until there is space"
         case .stuck: "The journal cannot grow: writes are refused until it can"

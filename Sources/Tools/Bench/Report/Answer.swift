@@ -6,7 +6,7 @@ extension Report {
     var answer: String {
         let didNothing = cautions.contains(Self.onlyFailures)
         let sentences = didNothing ? refusals + ["No request succeeded"] : faults + [result]
-        return sentences.map(Cells.sentence).joined(separator: " ")
+        return sentences.map(Cells.message).joined(separator: " ")
     }
 
     /// The work that was lost, beginning with refusals.

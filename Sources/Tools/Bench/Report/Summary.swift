@@ -12,9 +12,9 @@ extension Verdicts {
         let losses = lines.filter { !$0.isWhole && !$0.remark.isEmpty }
         let loss = losses.first(where: \.isRefused) ?? losses.first
         if command == .measure {
-            return loss.map { "FAIL: \(Cells.sentence($0.remark))" } ?? answerForNode
+            return loss.map { "FAIL: \(Cells.message($0.remark))" } ?? answerForNode
         }
-        return (loss.map { "\($0.promise.title): \(Cells.sentence($0.remark)) " } ?? "")
+        return (loss.map { "\($0.promise.title): \(Cells.message($0.remark)) " } ?? "")
             + answerForMachine
     }
 

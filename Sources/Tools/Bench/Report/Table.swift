@@ -51,7 +51,7 @@ enum Cells {
         "\(grouped(count)) \(noun)\(count == 1 ? "" : "s")"
     }
 
-    static func sentence(_ text: String) -> String { text.hasSuffix(".") ? text : text + "." }
+    static func message(_ text: String) -> String { text.hasSuffix(".") ? text : text + "." }
 
     static func milliseconds(_ ns: UInt64) -> String { Verdicts.value(Double(ns) / 1e6, .ms) }
 

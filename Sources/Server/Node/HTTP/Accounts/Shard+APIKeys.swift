@@ -27,7 +27,7 @@ extension Shard {
         do throws(KeyRequest.Fault) {
             asked = try KeyRequest(body)
         } catch {
-            return replyError(line, shape, .badRequest, AccountBody.sentence(error))
+            return replyError(line, shape, .badRequest, AccountBody.message(error))
         }
         if !asked.scopes.isDisjoint(with: [.admin, .backend]), !principal.scopes.contains(.admin) {
             return replyError(

@@ -27,7 +27,7 @@ extension Shard {
             unsafe (name, secret) = try AccountBody.login(
                 request, http.scratchMemory, HTTPState.scratchBytes)
         } catch {
-            return replyError(line, shape, error.status, error.sentence)
+            return replyError(line, shape, error.status, error.message)
         }
         let peer = PeerAddress.of(transport.fd(of: line))
         warnOfProxy(request, peer)

@@ -43,7 +43,7 @@ extension Shard {
                 ("as", caller.mayAdminister ? "admin" : "backend"))
             revoke(revocation, line, shape)
         } catch {
-            replyError(line, shape, error.status, error.sentence)
+            replyError(line, shape, error.status, error.message)
         }
     }
 

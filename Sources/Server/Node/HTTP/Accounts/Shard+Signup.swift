@@ -69,7 +69,7 @@ extension Shard {
             asked = try read(body)
         } catch {
             return replyError(
-                line, shape, .badRequest, AccountBody.sentence(error, isSignup: form == .signup))
+                line, shape, .badRequest, AccountBody.message(error, isSignup: form == .signup))
         }
         let peer = PeerAddress.of(transport.fd(of: line))
         warnOfProxy(request, peer)

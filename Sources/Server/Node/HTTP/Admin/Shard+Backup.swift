@@ -43,7 +43,7 @@ extension Shard {
         guard gathered != nil || store.mapView == nil else {
             backup.end()
             return replyError(
-                line, shape, .serviceUnavailable, ErrorText(GatherFailure.noReplica.sentence))
+                line, shape, .serviceUnavailable, ErrorText(GatherFailure.noReplica.message))
         }
         line.phase = .streaming
         line.stream = .backup
@@ -146,7 +146,7 @@ extension Shard {
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             let tally = PrefixResult(result)
             let body: ReplyBody =
-                tally.failure.map { .error(ErrorText($0.sentence)) }
+                tally.failure.map { .error(ErrorText($0.message)) }
                 ?? ReplyBody(json: "{\"restored\":true}")
             shard.sendAnswer(tally.failure?.status ?? .ok, .none, body, ticket: ticket)
         }
@@ -171,7 +171,7 @@ extension Shard {
             shard.takeCensus(.anyRecord(nil), having: .heard) { shard, result in
                 let refusal: Outcome
                 switch result {
-                case .failure(let failure): refusal = .error(.serviceUnavailable, failure.sentence)
+                case .failure(let failure): refusal = .error(.serviceUnavailable, failure.message)
                 case .success(let found)
                 where !found.tables.isEmpty || accounts.contains { $0 > 0 }:
                     refusal = .error(

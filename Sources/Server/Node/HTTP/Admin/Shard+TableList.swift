@@ -22,7 +22,7 @@ extension Shard {
                     shard.sendAnswer(.ok, AnswerExtras(noStore: true), .json(body), ticket: ticket)
                 case .failure(let failure):
                     shard.sendAnswer(
-                        .error(.serviceUnavailable, failure.sentence), to: shard.number,
+                        .error(.serviceUnavailable, failure.message), to: shard.number,
                         ticket: ticket)
                 }
             }

@@ -181,8 +181,8 @@ extension Shard {
         let verdict = passed.retry.failed(
             isWrite: passed.isWrite, mayHaveRun: !isRefused, at: turn.nowMs)
         guard verdict == .again, !passed.hasBytes else {
-            let sentence = verdict == .unconfirmed ? Self.replicaIsSilent : Self.noReplica
-            return end(passed, .later(ErrorText(sentence)))
+            let message = verdict == .unconfirmed ? Self.replicaIsSilent : Self.noReplica
+            return end(passed, .later(ErrorText(message)))
         }
         after(ms: passed.retry.pauseMs) { if passed.take != nil { $0.open(passed) } }
     }
@@ -205,7 +205,7 @@ extension Shard {
     /// Ends a long poll or a stream of events, for a client that has left or a node that stops.
     mutating func endPassedLiveRead(_ line: Line) {
         guard let passed = peers.passing.logRequests[line.number], passed.isLive else { return }
-        let why = unfitness?.sentence ?? "The node is shutting down"
+        let why = unfitness?.message ?? "The node is shutting down"
         end(passed, .later(ErrorText(why)))
     }
 

@@ -10,7 +10,7 @@ import Wire
 /// How many records one shard has counted or deleted, and why it has stopped early.
 struct PrefixResult: GatheredAnswer {
     var count = 0
-    var failure: (status: HTTPStatus, sentence: String)?
+    var failure: (status: HTTPStatus, message: String)?
 
     init(count: Int) { self.count = count }
 
@@ -23,7 +23,7 @@ struct PrefixResult: GatheredAnswer {
     init(_ gathered: Result<PrefixResult, GatherFailure>) {
         switch gathered {
         case .success(let result): self = result
-        case .failure(let why): failure = (.serviceUnavailable, "\(why.sentence)")
+        case .failure(let why): failure = (.serviceUnavailable, "\(why.message)")
         }
     }
 
@@ -45,7 +45,7 @@ struct PrefixResult: GatheredAnswer {
         packer.put(failure != nil)
         guard let failure else { return }
         packer.put(failure.status.rawValue)
-        packer.put(failure.sentence)
+        packer.put(failure.message)
     }
 
     /// The number of an expired token's topic list may soon stand for another list.

@@ -22,7 +22,7 @@ extension Shard {
         do throws(RequestRefusal) {
             options = try prepareAppend(&work, request)
         } catch {
-            return replyError(line, shape, error.status, error.sentence)
+            return replyError(line, shape, error.status, error.message)
         }
         guard let table = store.table(path.table, for: work.caller, writes: true) else {
             return replyOutcome(line, shape, tableRefusal(Array(path.table), work))
@@ -41,7 +41,7 @@ extension Shard {
         work.consistency = consistency
         work.needsSync = consistency == .strong
         if let refusal = prepareWrite(&work, request) {
-            throw RequestRefusal(status: refusal.status, sentence: refusal.sentence)
+            throw RequestRefusal(status: refusal.status, message: refusal.message)
         }
         guard var options = AppendOptions(request.queryItems, request.span) else {
             throw .bad(.badRetention)
@@ -67,7 +67,7 @@ extension Shard {
     @inline(never)
     mutating func preparePlace(
         _ work: inout TableWork, _ request: borrowing Request
-    ) -> (status: HTTPStatus, sentence: ErrorText)? {
+    ) -> (status: HTTPStatus, message: ErrorText)? {
         do throws(RequestRefusal) {
             guard let text = try LogFrom.text(in: request.queryItems, request.span)
             else {
@@ -76,7 +76,7 @@ extension Shard {
             work.form = .place
             unsafe work.from = text.unsafeBuffer
         } catch {
-            return (error.status, error.sentence)
+            return (error.status, error.message)
         }
         return nil
     }

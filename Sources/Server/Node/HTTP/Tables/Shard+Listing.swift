@@ -100,7 +100,7 @@ extension Shard {
     private mutating func fail(
         _ line: Line, _ listing: Listing, _ failure: GatherFailure
     ) {
-        fail(line, listing, .serviceUnavailable, ErrorText(failure.sentence))
+        fail(line, listing, .serviceUnavailable, ErrorText(failure.message))
     }
 
     /// A reply that has begun ends with its connection, so that no client takes it for complete.
@@ -130,7 +130,7 @@ extension Shard {
             else {
                 return shard.startListing(line, listing, of: table)
             }
-            shard.refuseListing(line, listing, refusal.status, ErrorText(refusal.sentence))
+            shard.refuseListing(line, listing, refusal.status, ErrorText(refusal.message))
         }
         findTable(name, having: listing.freshness, then: found)
     }
@@ -186,14 +186,14 @@ extension Shard {
     /// Ends a listing with an error, before any of its reply was sent.
     private mutating func refuseListing(
         _ line: Line, _ listing: Listing, _ status: HTTPStatus,
-        _ sentence: ErrorText
+        _ message: ErrorText
     ) {
         let shape = listing.shape
         let question = listing.question
         dropListing(line)
         guard hasReplyRoom(line) else { return close(line) }
-        guard let question else { return replyError(line, shape, status, sentence) }
-        sendError(line, id: question.id.bytes, status, sentence)
+        guard let question else { return replyError(line, shape, status, message) }
+        sendError(line, id: question.id.bytes, status, message)
     }
 
     /// Continues as far as the pages and the client's reading allow.

@@ -98,7 +98,7 @@ extension Shard {
         let items = ManyKeysItems(kind, copying: request.bodySpan)
         if let refusal = items.check(hashing: store.keyspace.hashing, scratch: http.scratch) {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
-            return replyError(line, shape, status, refusal.sentence(in: request.bodySpan))
+            return replyError(line, shape, status, refusal.message(in: request.bodySpan))
         }
         let hasToken = store.isInCluster && kind == .store
         let ticket = awaitAnswer(line, hasToken ? shape.union(.withToken) : shape, pauses: true)
@@ -327,7 +327,7 @@ extension Shard {
         if store.commitPoint.mustDelay(position), let (status, error) = refusal {
             error.withBytes {
                 let outcome = unsafe Outcome(
-                    status: status, body: .sentence($0.unsafeBuffer), position: position)
+                    status: status, body: .message($0.unsafeBuffer), position: position)
                 postAnswer(outcome, to: number, ticket: ticket)
             }
         } else if store.commitPoint.mustDelay(position) {

@@ -37,7 +37,7 @@ extension Shard {
         unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
         if let refusal = prepareValue(&work, request) {
             countUse(by: work.caller, isServed: false)
-            return replyError(line, shape, refusal.status, refusal.sentence)
+            return replyError(line, shape, refusal.status, refusal.message)
         }
         guard let table = ownTable(of: user) else {
             return replyError(line, shape, .insufficientStorage, .tooManyTables)
@@ -51,7 +51,7 @@ extension Shard {
     /// Checks the query, the size and the consistency, which needs no record. nil: all are valid.
     private mutating func prepareValue(
         _ work: inout TableWork, _ request: borrowing Request
-    ) -> (status: HTTPStatus, sentence: ErrorText)? {
+    ) -> (status: HTTPStatus, message: ErrorText)? {
         guard let consistency = request.consistency else { return (.badRequest, .badConsistency) }
         work.consistency = consistency
         // On one node 'strong' means that the write is on the disk.

@@ -38,8 +38,8 @@ extension Shard {
             request.queryItems, request.span,
             scratch: http.scratch)
         {
-        case .malformed(let sentence):
-            return replyError(line, shape, .badRequest, ErrorText(sentence))
+        case .malformed(let message):
+            return replyError(line, shape, .badRequest, ErrorText(message))
         case .query(let parsed): query = parsed
         }
         if let table,
@@ -105,12 +105,12 @@ extension Shard {
         let count = result.count
         let failure = result.failure
         deliverInOrder(ticket) { shard, line, shape in
-            guard let (status, sentence) = failure else {
+            guard let (status, message) = failure else {
                 return shard.replyText(
                     line, shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)))
             }
             let warning = name == "deleted" ? " (some of the records may have been deleted)" : ""
-            shard.replyError(line, shape, status, ErrorText(sentence + warning))
+            shard.replyError(line, shape, status, ErrorText(message + warning))
         }
     }
 }

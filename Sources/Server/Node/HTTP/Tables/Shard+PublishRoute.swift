@@ -15,7 +15,7 @@ extension Shard {
         }
         var work = unsafe TableWork(kind: .publish, caller: caller, key: path.key.unsafeBuffer)
         if let refusal = prepareWrite(&work, request) {
-            return replyError(line, shape, refusal.status, refusal.sentence)
+            return replyError(line, shape, refusal.status, refusal.message)
         }
         guard let table = store.table(path.table, for: work.caller, writes: true) else {
             return replyOutcome(line, shape, tableRefusal(Array(path.table), work))

@@ -36,9 +36,9 @@ extension Shard {
             request.queryItems, request.span,
             scratch: http.scratch)
         {
-        case .malformed(let sentence):
+        case .malformed(let message):
             if isOwn { countUse(by: caller, isServed: false) }
-            replyError(line, shape, .badRequest, ErrorText(sentence))
+            replyError(line, shape, .badRequest, ErrorText(message))
         case .query(let query):
             if let table, unsafe !store.reading(table, caller).admits(prefix: query.prefix) {
                 if isOwn { countUse(by: caller, isServed: false) }
@@ -70,7 +70,7 @@ extension Shard {
         }
         switch TableSettingsBody.parse(request.bodySpan) {
         case .refused(let refusal):
-            replyError(line, shape, .badRequest, refusal.sentence(in: request.bodySpan))
+            replyError(line, shape, .badRequest, refusal.message(in: request.bodySpan))
         case .settings(var settings):
             guard let table = store.table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
@@ -103,7 +103,7 @@ extension Shard {
                 case .success(let table?): shard.replySettings(line, shape, table)
                 case .success: shard.replyError(line, shape, .notFound, .noSuchTable)
                 case .failure(let failure):
-                    shard.replyError(line, shape, .serviceUnavailable, ErrorText(failure.sentence))
+                    shard.replyError(line, shape, .serviceUnavailable, ErrorText(failure.message))
                 }
             }
         }
@@ -113,7 +113,7 @@ extension Shard {
     mutating func refusal(
         ofPrefix prefix: RawSpan, in table: TableNumber, to caller: Caller,
         deletes: Bool = false
-    ) -> (status: HTTPStatus, sentence: StaticString)? {
+    ) -> (status: HTTPStatus, message: StaticString)? {
         let access = deletes ? store.writing(table, caller) : store.reading(table, caller)
         if unsafe access.admits(prefix: prefix) { return nil }
         guard caller.isSignedIn else { return (.unauthorized, "This table needs a valid token") }

@@ -41,7 +41,7 @@ extension Shard {
         }
         work.consistency = consistency
         if let refusal = prepare(&work, request) {
-            return replyError(line, shape, refusal.status, refusal.sentence)
+            return replyError(line, shape, refusal.status, refusal.message)
         }
         guard
             let table = store.table(
@@ -126,7 +126,7 @@ extension Shard {
     @inline(__always)
     private mutating func prepare(
         _ work: inout TableWork, _ request: borrowing Request
-    ) -> (status: HTTPStatus, sentence: ErrorText)? {
+    ) -> (status: HTTPStatus, message: ErrorText)? {
         guard work.kind == .put || work.kind == .patch else {
             return request.queryItems.isEmpty ? nil : preparePlace(&work, request)
         }
@@ -136,7 +136,7 @@ extension Shard {
     @inline(__always)
     mutating func prepareWrite(
         _ work: inout TableWork, _ request: borrowing Request
-    ) -> (status: HTTPStatus, sentence: ErrorText)? {
+    ) -> (status: HTTPStatus, message: ErrorText)? {
         if let type = request.value(of: .contentType),
             !Request.isJSON(type, orPatch: work.kind == .patch)
         {
@@ -155,7 +155,7 @@ extension Shard {
                 unsafe work.value = request.bodySpan.extracting(place).unsafeBuffer
             case .refused(let fault):
                 return (
-                    .badRequest, BodyMember.value.sentence(fault, in: request.bodySpan)
+                    .badRequest, BodyMember.value.message(fault, in: request.bodySpan)
                 )
             }
         }

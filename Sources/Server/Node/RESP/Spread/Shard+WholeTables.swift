@@ -191,7 +191,7 @@ extension Shard {
             shard.resp.tableWalks -= 1
             let tally = PrefixResult(joining: parts)
             if let failure = tally.failure {
-                return answer(&shard, RESPText.error("ERR \(failure.sentence)"))
+                return answer(&shard, RESPText.error("ERR \(failure.message)"))
             }
             answer(&shard, facts.command == .dbsize ? RESPText.integer(tally.count) : RESPText.ok)
         }
