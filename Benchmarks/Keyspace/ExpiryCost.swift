@@ -23,7 +23,7 @@ enum ExpiryCost {
         while load.space.count > 10_000 {
             let start = nanoseconds()
             now = due + Int64((start - began) / 1_000_000)
-            _ = load.space.tend(at: now, budget: budget)
+            _ = load.space.runUpkeep(at: now, budget: budget)
             for _ in 0..<getsPerTurn {
                 let number = records + load.roll(10_000)
                 if load.space.get(load.named(number), at: now) != nil { hits += 1 }

@@ -48,7 +48,7 @@ enum MemoryCost {
             _ = load.space.run(
                 Command(.delete, load.named(number), by: Principal(rawValue: 2)), at: Load.start)
         }
-        while load.space.tend(at: Load.start, budget: 256) {}
+        while load.space.runUpkeep(at: Load.start, budget: 256) {}
         let deleted = residentBytes()
         print(
             "  after deleting 90 %: resident \(deleted >> 10) KiB,",
@@ -61,7 +61,7 @@ enum MemoryCost {
             let number = load.roll(kept)
             sizes[number] = load.roll(1000)
             load.put(number, bytes: sizes[number], at: now)
-            if put % 16 == 0 { _ = load.space.tend(at: now, budget: 1) }
+            if put % 16 == 0 { _ = load.space.runUpkeep(at: now, budget: 1) }
             if put % 65_536 == 65_535 {
                 now += 1000
                 let live = kept * Load.keyBytes + sizes.reduce(0, +)

@@ -64,7 +64,7 @@ private struct MergedKeys: Records {
         gainer.synced(point)
         var request: CopyRequest?
         for now: Int64 in [0, 1000] {
-            for case .copy(let asked, from: 1) in gainer.tendMoves(
+            for case .copy(let asked, from: 1) in gainer.advanceMoves(
                 at: now, living: [1], reports: [:], sequence: sequence, &records)
             { request = asked }
         }

@@ -116,7 +116,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         try append(20, by: (killed + 1) % 3)
         // The keeper starts it again, and it has everything.
         let isBack = (0..<600).contains { _ in
-            _ = engines.tend(killed)
+            _ = engines.supervise(killed)
             if engines.supervisors[killed].health().isHealthy { return true }
             usleep(50_000)
             return false
@@ -183,7 +183,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         var line: String?
         for _ in 0..<600 where line == nil {
             usleep(50_000)
-            line = engines.tend(0)
+            line = engines.supervise(0)
         }
         #expect(line?.contains("killed by SIGKILL") == true, "\(line ?? "")")
     }
@@ -217,9 +217,9 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         engines.supervisors[2].stop()
         engines.supervisors[2].wipe(newName: "n2+1")
         try engines.start(2)
-        // Only what `tend` does makes the others forget the former name, and give their copies to the new one.
+        // Only what `supervise` does makes the others forget the former name, and give their copies to the new one.
         let isWhole = (0..<1200).contains { _ in
-            _ = engines.tend(2)
+            _ = engines.supervise(2)
             usleep(50_000)
             let health = engines.supervisors[2].health()
             return health.isHealthy && health.storedBytes > 0 && engines.supervisors[2].hasOneName

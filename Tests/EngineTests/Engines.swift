@@ -60,9 +60,9 @@ final class Engines: @unchecked Sendable {
         if let failure { throw failure }
     }
 
-    func tend(_ index: Int) -> String? {
+    func supervise(_ index: Int) -> String? {
         var line: String?
-        host.run { line = self.supervisors[index].tend() }
+        host.run { line = self.supervisors[index].supervise() }
         if line != nil { links[index].use([supervisors[index].address]) }
         return line
     }
@@ -122,7 +122,7 @@ final class Engines: @unchecked Sendable {
                 if case .connected = event { true } else { nil }
             }
             if isConnected == true { return true }
-            if !supervisors[index].isRunning, let line = tend(index) { print(line) }
+            if !supervisors[index].isRunning, let line = supervise(index) { print(line) }
         }
         return false
     }
@@ -175,7 +175,7 @@ final class Engines: @unchecked Sendable {
                     usleep(10_000)
                 }
                 return nil
-            case .unknown, nil: _ = supervisors.indices.map { tend($0) }
+            case .unknown, nil: _ = supervisors.indices.map { supervise($0) }
             }
         }
         return nil

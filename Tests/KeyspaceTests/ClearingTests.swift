@@ -22,7 +22,7 @@ struct ClearingTests {
         #expect(shard.delete("k8").status == .missing)
         #expect(shard.names(0) == ["k7"])
         shard.now += 20_000
-        shard.tend(1000)
+        shard.runUpkeep(1000)
         #expect(shard.happenings.allSatisfy { $0.kind == .deleted })
 
         var told = 0
@@ -80,7 +80,7 @@ struct ClearingTests {
                 if eviction == .none { #expect(found.text == model[key]) }
                 if model[key] == nil { #expect(found.status == .missing) }
             case 950..<997: shard.takeOutCleared(dice.roll(100))
-            case 997: shard.tend(64)
+            case 997: shard.runUpkeep(64)
             default:
                 guard dice.roll(5) == 0 else { continue }
                 shard.clearAtOnce(0)

@@ -24,15 +24,15 @@ struct ExpiryTests {
         var wakes = 0
         // A loop that sleeps until it is told to look again.
         while shard.count > 0, wakes < 10_000 {
-            shard.now = max(shard.now, shard.nextTendMs ?? .max)
-            shard.tend(100)
+            shard.now = max(shard.now, shard.nextUpkeepMs ?? .max)
+            shard.runUpkeep(100)
             wakes += 1
         }
         #expect(shard.happenings.map(\.kind) == [.expired])
         #expect(shard.now >= start + ahead)
         #expect(shard.now <= start + ahead + 32)
         #expect(wakes < 100)
-        #expect(shard.nextTendMs == nil)
+        #expect(shard.nextUpkeepMs == nil)
     }
 
     @Test func `a record that is due a lap of the wheel later delays no other`() throws {
@@ -42,7 +42,7 @@ struct ExpiryTests {
         let start = shard.now
         shard.put("late", "1", expiry: .at(start + 1_048_576 - 1024))
         shard.put("soon", "1", expiry: .at(start + 10_000))
-        #expect(try #require(shard.nextTendMs) <= start + 10_032)
+        #expect(try #require(shard.nextUpkeepMs) <= start + 10_032)
     }
 
     @Test func `nothing is taken out early when the clock steps, and nothing is forgotten`() throws
@@ -55,7 +55,7 @@ struct ExpiryTests {
         var dice = Dice(3)
         for _ in 0..<3000 {
             shard.now += Int64(dice.roll(20_000)) - 9_000
-            while shard.tend(50) {}
+            while shard.runUpkeep(50) {}
             for happening in shard.happenings {
                 let number = try #require(Int(happening.name.dropFirst()))
                 #expect(start + 1_000_000 + Int64(number) * 977 <= shard.now)
@@ -63,7 +63,7 @@ struct ExpiryTests {
         }
         shard.space.audit()
         shard.now = start + 4_000_000
-        while shard.tend(50) {}
+        while shard.runUpkeep(50) {}
         #expect(shard.count == 0)
     }
 
@@ -74,7 +74,7 @@ struct ExpiryTests {
         var turns = 0
         var expired = 0
         while shard.count > 0 {
-            shard.tend(100)
+            shard.runUpkeep(100)
             #expect(shard.changeCount <= 100)
             expired += shard.changeCount
             turns += 1
@@ -115,7 +115,7 @@ struct ExpiryTests {
         let shard = try Shard()
         #expect(shard.put("k", "1", expiry: .at(0)).status == .created)
         #expect(shard.get("k").status == .missing)
-        _ = shard.space.tend(at: shard.now + 16, budget: 10)
+        _ = shard.space.runUpkeep(at: shard.now + 16, budget: 10)
         #expect(shard.happenings.map(\.kind) == [.expired])
     }
 }

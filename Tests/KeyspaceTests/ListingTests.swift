@@ -72,7 +72,7 @@ struct ListingTests {
         let full = shard.memoryBytes
         for place in names.indices { names.swapAt(place, dice.roll(names.count)) }
         for name in names.dropFirst(2000) { shard.delete(name) }
-        while shard.tend(64) {}
+        while shard.runUpkeep(64) {}
         shard.space.audit()
         #expect(shard.names() == names.prefix(2000).sorted())
         #expect(shard.memoryBytes < full * 2 / 3)

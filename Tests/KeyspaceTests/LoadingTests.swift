@@ -92,7 +92,7 @@ import Testing
         shard.space.audit()
         #expect(shard.names() == (names + names.map { $0 + "+" }).sorted())
         for name in names { shard.delete(name) }
-        while shard.tend(64) {}
+        while shard.runUpkeep(64) {}
         shard.space.audit()
         #expect(shard.names() == names.map { $0 + "+" }.sorted())
     }
@@ -122,7 +122,7 @@ import Testing
         shard.space.audit()
         #expect(shard.names() == there.keys.sorted())
         for (name, size) in there { #expect(shard.get(name).value?.count == size) }
-        while shard.tend(64) {}
+        while shard.runUpkeep(64) {}
         shard.space.audit()
     }
 

@@ -152,7 +152,7 @@ struct MemberTests {
                 shard.space.audit()
             }
             shard.now += 1
-            shard.tend(64)
+            shard.runUpkeep(64)
         }
     }
 
@@ -198,7 +198,7 @@ struct MemberTests {
         shard.expire("k", .at(shard.now + 500))
         shard.now += 501
         #expect(shard.get("k").status == .missing)
-        shard.tend(64)
+        shard.runUpkeep(64)
         shard.space.audit()
     }
 }

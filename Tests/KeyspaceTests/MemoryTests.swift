@@ -33,7 +33,7 @@ struct MemoryTests {
         var isMore = true
         while isMore {
             let before = shard.memoryBytes
-            isMore = shard.tend(32)
+            isMore = shard.runUpkeep(32)
             #expect(before - shard.memoryBytes <= 2 << 20)
             calls += 1
         }
@@ -85,7 +85,7 @@ struct MemoryTests {
             evicted += shard.happenings.filter { $0.kind == .evicted }.count
             _ = shard.get("hot\(number % 100)")
             if number % 50 == 0 {
-                shard.tend(32)
+                shard.runUpkeep(32)
                 evicted += shard.changeCount
             }
             if shard.memoryBytes > 4 << 20 { Issue.record("over the limit") }
@@ -184,7 +184,7 @@ struct MemoryTests {
         }
 
         for number in order where again.liveBytes > limit / 4 { again.delete("k\(number)") }
-        while again.tend(64) {}
+        while again.runUpkeep(64) {}
         #expect(again.memoryBytes <= limit)
         #expect(again.put("new", String(repeating: "v", count: limit / 8)).status == .created)
         again.space.audit()
@@ -213,7 +213,7 @@ struct MemoryTests {
         for number in 0..<stored { #expect(shard.get("k\(number)").status == .found) }
         shard.space.audit()
         for number in 0..<500 { shard.delete("k\(number)") }
-        while shard.tend(64) {}
+        while shard.runUpkeep(64) {}
         #expect(shard.put("again", value).status == .created)
     }
 }

@@ -163,7 +163,7 @@ struct Duel {
         case 60..<75: delete(name, owner, now)
         case 75..<80: expire(name, owner, now)
         case 80..<84: list(now)
-        case 84..<94: tend(now)
+        case 84..<94: runUpkeep(now)
         case 94..<99: shard.now += Int64(dice.roll(2000))
         default:
             // The clock steps, in either direction.
@@ -339,8 +339,8 @@ struct Duel {
         }
     }
 
-    mutating func tend(_ now: Int64) {
-        _ = shard.space.tend(at: now, budget: 1 + dice.roll(64))
+    mutating func runUpkeep(_ now: Int64) {
+        _ = shard.space.runUpkeep(at: now, budget: 1 + dice.roll(64))
         // Which due records were taken out, and whose tombstones were forgotten, is the shard's
         // choice within its budget; that they were due is checked.
         var expected: [(Change.Kind, Model.Name)] = []

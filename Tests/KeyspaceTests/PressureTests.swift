@@ -154,7 +154,7 @@ import Testing
             case 90..<94: shard.takeOutCleared(dice.roll(50))
             case 94..<98:
                 shard.now += Int64(dice.roll(300))
-                shard.tend(dice.roll(64))
+                shard.runUpkeep(dice.roll(64))
             default:
                 guard dice.roll(15) == 0 else { continue }
                 shard.clearAtOnce(0)

@@ -76,7 +76,7 @@ struct RecordTests {
         #expect(shard.put("k", "3").version == 4)
         shard.delete("k")
         shard.now += 1001
-        shard.tend(10)
+        shard.runUpkeep(10)
         #expect(shard.put("k", "4").version == 1)
     }
 
@@ -148,7 +148,7 @@ struct RecordTests {
         #expect(shard.run(.get, key).record?.valueCount == large.count + 1)
         shard.space.audit()
         shard.delete("film")
-        while shard.tend(1) {}
+        while shard.runUpkeep(1) {}
         #expect(shard.memoryBytes < before + 100_000)
         #expect(shard.put("film", "1").version == 4)
         shard.space.audit()

@@ -112,13 +112,13 @@ final class Shard {
     var count: Int { space.count }
     var position: CommitPosition { space.position }
     var changeCount: Int { space.changeCount }
-    var nextTendMs: Int64? { space.nextTendMs }
+    var nextUpkeepMs: Int64? { space.nextUpkeepMs }
     var lastStamp: Stamp { space.clock.last }
 
     func count(of table: TableNumber) -> Int { space.count(of: table) }
 
     @discardableResult
-    func tend(_ budget: Int) -> Bool { space.tend(at: now, budget: budget) }
+    func runUpkeep(_ budget: Int) -> Bool { space.runUpkeep(at: now, budget: budget) }
 
     func clear(_ table: TableNumber, _ budget: Int) -> Int {
         space.clear(table, budget: budget, at: now)

@@ -19,9 +19,9 @@ import Testing
             try Certificates.open(configuration, log: Logger(level: .error, format: .text)))
         let first = certificates.context
         try FileManager.default.removeItem(atPath: folder + "/key.pem")
-        certificates.tend()
+        certificates.refresh()
         #expect(certificates.context === first)
-        certificates.tend(nowS: Int64(time(nil)) + 13 * 3600)
+        certificates.refresh(nowS: Int64(time(nil)) + 13 * 3600)
         #expect(certificates.context !== first)
     }
 

@@ -124,7 +124,7 @@ extension Replica {
 
     /// Once a turn. `living` are the other members that this node hears, and `sequence` is how far
     /// it has applied the strong log.
-    public mutating func tendMoves(
+    public mutating func advanceMoves(
         at now: Int64, living: Set<Origin>, reports: [Origin: Report], sequence: UInt64,
         _ records: inout some Records
     ) -> [Move] {
@@ -137,7 +137,7 @@ extension Replica {
             reporting.marks[origin] = member.cursor.mark
         }
         if mapState.gain == nil { chooseGain(at: now, living, reports, sequence) }
-        tendGain(at: now, living, &moves, &records)
+        advanceGain(at: now, living, &moves, &records)
         sweepLeftovers(at: now, &moves)
         checkMoves()
         if mapState.wantsSync { moves.append(.sync) }
@@ -210,7 +210,7 @@ extension Replica {
         return best
     }
 
-    private mutating func tendGain(
+    private mutating func advanceGain(
         at now: Int64, _ living: Set<Origin>, _ moves: inout [Move], _ records: inout some Records
     ) {
         guard var gain = mapState.gain else { return }

@@ -29,7 +29,7 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 /// Each modifying call first releases the memory that the previous call left readable. So a
 /// `Record` is valid only until the next modifying call. A call's changes are in
 /// `change(0..<changeCount)` afterwards. Work that could pile up (expired records, garbage,
-/// tombstones) is done in bounded steps: a few with every write, the rest in `tend`, which the
+/// tombstones) is done in bounded steps: a few with every write, the rest in `runUpkeep`, which the
 /// shard's loop calls once a turn.
 ///
 /// GET and overwriting PUT allocate nothing.
@@ -68,7 +68,7 @@ public struct Keyspace: ~Copyable {
     public static let valueBytesMax = 512 << 20
     /// The most records that one call may evict or expire: about two milliseconds of work.
     public static let removalsPerCallMax = 2048
-    /// The most bytes of dead large records that one `tend` call returns to the kernel.
+    /// The most bytes of dead large records that one `runUpkeep` call returns to the kernel.
     static let givenBackPerCallMax = 2 << 20
     /// The most bytes that cleaning moves in one call, unless memory pressure forces more.
     static let cleaningPerCallMax = 256 << 10

@@ -30,7 +30,7 @@ typealias Ref = UInt32
 
 /// An in-place view of one record in its shard's arena: a single pointer.
 ///
-/// It is valid until the next call that changes the keyspace (a write, `tend`, a removal): that
+/// It is valid until the next call that changes the keyspace (a write, `runUpkeep`, a removal): that
 /// call may move records. A caller that needs the bytes longer copies them; replies do, so the
 /// arena never has to pin anything.
 ///

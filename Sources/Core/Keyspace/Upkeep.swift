@@ -4,7 +4,7 @@ extension Keyspace {
     /// Does one turn's maintenance: removes at most `budget` expired records, drops old tombstones,
     /// evicts ahead of need and cleans. The removals appear in the changes. Returns true if more
     /// work is ready.
-    public mutating func tend(at now: Int64, budget: Int) -> Bool {
+    public mutating func runUpkeep(at now: Int64, budget: Int) -> Bool {
         arena.isQuiet = cleaningDebt == 0
         cleaningDebt += budget * 1024
         begin(expecting: 0)
@@ -58,10 +58,10 @@ extension Keyspace {
         }
     }
 
-    /// When `tend` should be called next if nothing else happens; nil for never.
+    /// When `runUpkeep` should be called next if nothing else happens; nil for never.
     ///
     /// A mutating getter, so that the keyspace is handed over by its address and not copied for it.
-    public var nextTendMs: Int64? { mutating get { wheel.nextDueMs } }
+    public var nextUpkeepMs: Int64? { mutating get { wheel.nextDueMs } }
 
     // MARK: Memory
 

@@ -4,7 +4,7 @@ internal import Machine
 
 /// Starts `nats-server` as a child of this process, watches it, and starts it again when it ends.
 ///
-/// The child lives as long as the thread that called `start` or `tend`, so all calls come from one
+/// The child lives as long as the thread that called `start` or `supervise`, so all calls come from one
 /// thread that lives as long as the node. The engine's files are in the folder `engine` of the
 /// node's `--dir`.
 public final class EngineSupervisor {
@@ -76,7 +76,7 @@ public final class EngineSupervisor {
     private var formerNames: [String] = []
 
     /// Where this node's ``EngineLink`` connects. It changes when the engine could not have its
-    /// port and `tend` gave it another.
+    /// port and `supervise` gave it another.
     public private(set) var address: EngineLink.Address
 
     public init(_ settings: Settings) {
@@ -103,7 +103,7 @@ public final class EngineSupervisor {
         endLeftover()
         do throws(SystemError) {
             // The port is released before the engine binds it. If another process takes it first,
-            // the engine exits and `tend` tries another port.
+            // the engine exits and `supervise` tries another port.
             let free = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
             address.port = free.address.port
         } catch {
@@ -225,7 +225,7 @@ public final class EngineSupervisor {
     ///
     /// - Parameter areOthersHealthy: there are at least two other members, and all report healthy
     ///   engines.
-    public func tend(areOthersHealthy: Bool = false) -> String? {
+    public func supervise(areOthersHealthy: Bool = false) -> String? {
         let nowMs = Clock.monotonicMs()
         if startedMs > 0 || repair.isStopped, nowMs >= repairDueMs {
             repairDueMs = nowMs + Self.repairEveryMs
@@ -348,7 +348,7 @@ public final class EngineSupervisor {
 
     /// Deletes all of the engine's data. Call after `stop`, when the data is damaged.
     /// To rejoin the same cluster, the engine needs a new name, because the others
-    /// still rely on promises made under the old one. `tend` removes the old name.
+    /// still rely on promises made under the old one. `supervise` removes the old name.
     public func wipe(newName: String) {
         guard !isRunning else { return }
         // Save the new name first. After a power cut, the engine must not vote under the old one.

@@ -28,7 +28,7 @@ public final class EngineThread: Sendable {
         var hasEnded = false
     }
 
-    private static let tendEveryMs: UInt64 = 1000
+    private static let pollEveryMs: UInt64 = 1000
     /// How often a healthy engine is asked whether it still is.
     private static let healthEveryMs: UInt64 = 3000
 
@@ -39,7 +39,7 @@ public final class EngineThread: Sendable {
     private let areOthersHealthy: @Sendable () -> Bool
 
     /// Returns as soon as the engine's process runs. For `areOthersHealthy`, see
-    /// ``EngineSupervisor/tend(areOthersHealthy:)``.
+    /// ``EngineSupervisor/supervise(areOthersHealthy:)``.
     public static func start(
         _ settings: EngineSupervisor.Settings, _ log: Logger,
         areOthersHealthy: @escaping @Sendable () -> Bool
@@ -108,14 +108,14 @@ public final class EngineThread: Sendable {
         var healthDueMs: UInt64 = 0
         while true {
             state.withLock { $0.status = status }
-            waker.wait(ms: Self.tendEveryMs)
+            waker.wait(ms: Self.pollEveryMs)
             let wanted = requests.withLock { exchange(&$0, with: Requests()) }
             if wanted.stops { return }
             if let routes = wanted.routes {
                 supervisor.change(routes: routes.others, advertise: routes.advertise)
             }
             if let name = wanted.removal, remove(name, by: supervisor) { status.removed = name }
-            if let line = supervisor.tend(areOthersHealthy: areOthersHealthy()) {
+            if let line = supervisor.supervise(areOthersHealthy: areOthersHealthy()) {
                 log.warn("engine", ("event", line))
                 status = Status(address: supervisor.address, nodeName: supervisor.nodeName)
             } else if !status.health.isHealthy || Clock.monotonicMs() >= healthDueMs {

@@ -103,7 +103,7 @@ public final class FileStore: Sendable {
             _ = try Thread.start(name: "file timer") { [self] in
                 while true {
                     sleep(1)
-                    indexer.run { [self] in tend(sync) }
+                    indexer.run { [self] in runUpkeep(sync) }
                 }
             }
         } catch {
@@ -251,7 +251,7 @@ public final class FileStore: Sendable {
 
     /// Unused bytes go only after a sync of the journals. Else a power cut could bring back a record
     /// that names them.
-    private func tend(_ sync: JournalSync) {
+    private func runUpkeep(_ sync: JournalSync) {
         let nowMs = Clock.monotonicMs()
         remove(locked { $0.index.takePartials(endedAt: nowMs) })
         for retry in locked({ exchange(&$0.delayed, with: []) }) { retry() }

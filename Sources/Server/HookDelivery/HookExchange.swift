@@ -102,7 +102,7 @@ public final class HookExchange: @unchecked Sendable {
         isInUse ? min(nowMs, missedSinceMs.load(ordering: .relaxed)) - Self.tombstoneLifeMs : .max
     }
 
-    /// Makes shard 0 run `tendHooks`.
+    /// Makes shard 0 run `runHooks`.
     public func call() {
         guard !isCalled.exchange(true, ordering: .sequentiallyConsistent) else { return }
         cluster.send(.hooks, to: 0)

@@ -143,7 +143,7 @@ extension ClusterThread {
     private var auditedMap: Placement? { exchange.view.withLock { $0?.mapView?.map } }
 
     /// The living member with the lowest origin audits once an hour.
-    func tendAudit() {
+    func runAudit() {
         guard nowMs >= audits.dueMs ?? startedMs + Self.auditEveryMs else { return }
         if audits.running.take() != nil {
             log.warn("audit given up", ("hint", "a node did not answer, or groups have moved"))

@@ -7,8 +7,8 @@ extension ClusterThread {
         cut = BackupCut(snapshot: snapshot, groups: groups, at: nowMs)
     }
 
-    /// Call before `tendLease`, which passes a lease on in the turn of its arrival.
-    func tendCut() {
+    /// Call before `advanceLease`, which passes a lease on in the turn of its arrival.
+    func advanceCut() {
         guard var cut, let replica else { return }
         let served = groupLeases.map?.served(by: replica.origin) ?? []
         let here = BackupCut.Leases(

@@ -24,14 +24,14 @@ extension ClusterThread {
         return sinceMs
     }
 
-    /// When `tendElection` has to run next, if an append waits.
+    /// When `pollElection` has to run next, if an append waits.
     var electionDueMs: Int64? {
         guard let elections, let sinceMs = unansweredSinceMs else { return nil }
         return sinceMs == elections.appendMs ? elections.dueMs : sinceMs + EarlyElection.tickMs
     }
 
     /// Once a turn.
-    func tendElection() {
+    func pollElection() {
         guard let elections else { return }
         let dueMs = min(elections.dueMs, electionDueMs ?? .max)
         guard nowMs >= dueMs else { return }

@@ -65,7 +65,7 @@ extension ClusterThread {
     }
 
     /// Called once a second.
-    func tendEngine() {
+    func pollEngine() {
         guard let link else { return retryEngine() }
         let status = supervisor?.status
         if let status { connect(to: status.address) }

@@ -95,7 +95,7 @@ extension ClusterThread {
     }
 
     /// Once a turn.
-    func tendCatchUp() {
+    func pollCatchUp() {
         guard fitness.needsRound else { return }
         guard alive.count == others.count || nowMs >= fitness.patientUntilMs else {
             return callSilentMembers()

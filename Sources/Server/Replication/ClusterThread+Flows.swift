@@ -19,7 +19,7 @@ extension ClusterThread {
         carryOut(flows: flows.receive(batch, at: nowMs))
     }
 
-    func tendFlows() {
+    func pollFlows() {
         let outputs = flows.tick(at: nowMs) {
             nowMs < doubtUntilMs || members.isAlive($0, at: nowMs)
         }

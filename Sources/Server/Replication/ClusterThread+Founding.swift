@@ -126,7 +126,7 @@ extension ClusterThread {
     }
 
     /// Called at the end of a turn, because the turn must not go on once the node is alone.
-    func tendAdmissions() {
+    func pollAdmissions() {
         if admissions.isLastSurvivor { return goOnAlone() }
         guard replica != nil else { return }
         for (origin, dueMs) in admissions.awaited {

@@ -28,7 +28,7 @@ extension ClusterThread {
     private var presentStamp: Stamp { Stamp(milliseconds: stampMs, counter: 0, origin: 0) }
 
     /// `cluster` is the outlook of the common lease.
-    func tendGroupLeases(_ cluster: WriteLease.Outlook, _ replica: Replica) {
+    func advanceGroupLeases(_ cluster: WriteLease.Outlook, _ replica: Replica) {
         adoptMapForLeases()
         guard groupLeases.number > 0 else { return }
         if !replica.isRelaying { groupLeases.taken.relayed() }

@@ -52,12 +52,12 @@ extension ClusterThread {
     private static let emptyForMs: Int64 = 1000
 
     /// Once a turn.
-    func tendMoves() {
+    func advanceMoves() {
         if journal.hasLeftovers { ownReplica.noteLeftovers() }
         journal.hasLeftovers = false
         if ownReplica.map != nil {
             if !health.fullShards.isEmpty { refuseGains() }
-            let steps = ownReplica.tendMoves(
+            let steps = ownReplica.advanceMoves(
                 at: nowMs, living: living, reports: moves.reports, sequence: journal.sequence,
                 &journal)
             for step in steps { carryOut(step) }

@@ -63,7 +63,7 @@ extension ClusterThread {
         queries[UInt64.random(in: 0 ... .max)] = query
     }
 
-    func tendQueries() {
+    func expireQueries() {
         for (id, query) in queries {
             let waitMs = queries.count > Self.crowdedCount ? Self.crowdedMs : Self.queryMs
             var isLate = nowMs >= query.beganMs + waitMs

@@ -46,7 +46,7 @@ extension ClusterThread {
         regrouping = plan
     }
 
-    func tendRegrouping() {
+    func advanceRegrouping() {
         // Once the replica is settled, every survivor has sent all its records.
         if journal.next.isRegrouping, replica?.isSettled == true {
             journal.next.isRegrouping = false

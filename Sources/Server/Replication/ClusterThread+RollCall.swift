@@ -49,7 +49,7 @@ extension ClusterThread {
         standing = .starting
         calls.startMs = nowMs + Self.firstCallsMs
         calls.needsConfirmation = !file.lock.isEmpty && file.lock != lockIdentity
-        tendRollCall()
+        runRollCall()
     }
 
     func takePart() {
@@ -61,7 +61,7 @@ extension ClusterThread {
 
     private var lockIdentity: String { fileBirth(settings.directory + "/lock") ?? "" }
 
-    func tendRollCall() {
+    func runRollCall() {
         if replica?.isCopy == true { return leave(.copy) }
         let replies = calls.replies.list.withLock { list in
             defer { list = [] }

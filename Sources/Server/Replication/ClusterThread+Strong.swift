@@ -64,7 +64,7 @@ extension ClusterThread {
 
     // MARK: Proposing
 
-    func tendStrong() {
+    func pollStrongLog() {
         refuseWithoutMajority()
         guard replica?.isNew == false, isConnected else { return }
         // The members wait for different times, so that usually one of them appends.

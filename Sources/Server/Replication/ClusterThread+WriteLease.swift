@@ -197,12 +197,12 @@ extension ClusterThread {
 
     // MARK: The lease
 
-    func tendLease() {
+    func advanceLease() {
         let trouble: WriteBlock? =
             standing ?? (clock.isFar ? .clock : health.cannotWrite ? .diskFull : nil)
         if let replica {
             let outlook = outlook(replica, isSick: trouble != nil)
-            tendGroupLeases(outlook, replica)
+            advanceGroupLeases(outlook, replica)
             for output in lease.tick(at: nowMs, commonOutlook(outlook, replica)) {
                 carryOut(output)
             }
@@ -297,7 +297,7 @@ extension ClusterThread {
         }
     }
 
-    func tendReceipts() {
+    func pollReceipts() {
         guard !receiptWaits.isEmpty else { return }
         let others = others
         let living = responsive

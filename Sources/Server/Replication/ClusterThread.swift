@@ -185,7 +185,7 @@ final class ClusterThread {
     var provideDueMs: Int64 = 0
     /// A new member's engine is about to start, so a failed change of the streams is soon repeated.
     var provideSoonUntilMs: Int64 = 0
-    var tendDueMs: Int64 = 0
+    var checksDueMs: Int64 = 0
     var viewDueMs: Int64 = 0
     var leader = ""
     var watch = EngineWatch()
@@ -249,8 +249,8 @@ final class ClusterThread {
             for event in events { take(event) }
             finishSaves()
             turn()
-            tendRollCall()
-            tendAdmissions()
+            runRollCall()
+            pollAdmissions()
             // A turn that starts or stops the engine may wait.
             if isConnected { reportIfSlow(turnCheck) }
         }
@@ -432,11 +432,11 @@ final class ClusterThread {
     // MARK: A turn
 
     private func turn() {
-        if replica != nil { tendRegrouping() }
+        if replica != nil { advanceRegrouping() }
         limitOutbox()
         if replica != nil {
-            tendElection()
-            tendStrong()
+            pollElection()
+            pollStrongLog()
             carryOut(ownReplica.tick(at: nowMs, &journal))
             flush()
             if isRepeatDue, ownReplica.isFenced {
@@ -445,25 +445,25 @@ final class ClusterThread {
                 let file = journal.next
                 walk(.repeating, after: file.storedStamp, origin: file.origin)
             }
-            tendMoves()
+            advanceMoves()
             continueWalks()
             continueCopy()
             if syncing == nil, !isSavingEpoch, nowMs >= nextSyncMs { beginSync() }
             provideStreams()
         }
-        tendFlows()
+        pollFlows()
         watchDisk()
         sendHealth()
-        tendCut()
-        tendLease()
-        tendReceipts()
-        tendQueries()
-        if nowMs >= tendDueMs {
-            tendDueMs = nowMs + 1000
-            tendEngine()
+        advanceCut()
+        advanceLease()
+        pollReceipts()
+        expireQueries()
+        if nowMs >= checksDueMs {
+            checksDueMs = nowMs + 1000
+            pollEngine()
             removeEngines()
             forgetMembers()
-            tendAudit()
+            runAudit()
             if isConnected, let replica {
                 // A node that was cut off has missed the live messages about members.
                 readMembers()
@@ -487,7 +487,7 @@ final class ClusterThread {
             publishView()
             shareProblems()
         }
-        tendCatchUp()
+        pollCatchUp()
     }
 
     /// Sends the shards the records that they must merge.

@@ -144,9 +144,9 @@ extension Store {
 
     /// Expires, evicts and cleans up a limited number of records. True: the keyspace's metrics are
     /// out of date.
-    public mutating func tend() -> Bool {
+    public mutating func runUpkeep() -> Bool {
         let hadUpkeep = hasUpkeep
-        hasUpkeep = keyspace.tend(at: wallMs, budget: Self.upkeepBudget)
+        hasUpkeep = keyspace.runUpkeep(at: wallMs, budget: Self.upkeepBudget)
         if keyspace.changeCount > 0 { recordChanges() }
         // Only writes and upkeep change these figures. Tombstones that expire are noticed once a
         // second.

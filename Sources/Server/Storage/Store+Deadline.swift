@@ -8,8 +8,8 @@ extension Store {
     public var nextDueMs: UInt64? {
         mutating get {
             var due = clearingDueMs
-            if let tendMs = keyspace.nextTendMs {
-                due = earlier(due, monotonicMs(atWallMs: tendMs))
+            if let upkeepMs = keyspace.nextUpkeepMs {
+                due = earlier(due, monotonicMs(atWallMs: upkeepMs))
             }
             if keyspace.nextTaskMs != .max {
                 due = earlier(due, monotonicMs(atWallMs: keyspace.nextTaskMs))

@@ -437,7 +437,7 @@ public struct SpreadTrial {
                 of: node.origin, isFit: isWell && 2 * (living.count + 1) > nodes.count,
                 heard: ballots(heardBy: node))
         }
-        for move in node.replica.tendMoves(
+        for move in node.replica.advanceMoves(
             at: now, living: living, reports: reports, sequence: node.records.next.sequence,
             &node.records)
         {

@@ -15,7 +15,7 @@ extension Shard {
         let startNs = store.continueSnapshot(
             longWriters: transactions.longWriters, activeWriters: transactions.activeWriters)
         if let startNs { countSlice(since: startNs) }
-        if number == 0 { tendBackupCut() }
+        if number == 0 { advanceBackupCut() }
         let blocks = store.snapshotBlocks
         if blocks.longWriters {
             (transactions.blocksLongWriters, transactions.blocksAllWriters) = blocks

@@ -111,7 +111,7 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func tendHooks() {
+    mutating func runHooks() {
         let exchange = hooks
         let service = hooks.service
         exchange.isCalled.store(false, ordering: .sequentiallyConsistent)

@@ -44,7 +44,7 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func tendFeeds() {
+    mutating func pollFeeds() {
         guard let feeds = live.feeds else { return }
         removeEndedTopics(feeds)
         feeds.router.tick(at: turn.nowMs) { topic in

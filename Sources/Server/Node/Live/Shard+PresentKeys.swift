@@ -108,14 +108,14 @@ extension Shard {
 
     /// Takes the steps that are due.
     @inline(never)
-    mutating func tendPresences() {
+    mutating func advancePresences() {
         guard let dueMs = store.events.presences.dueMs, dueMs <= turn.wallMs else { return }
         renewOutlook()
         let endNs = Clock.monotonicNs() + Self.presenceNsMax
         while Clock.monotonicNs() < endNs,
             let hash = store.events.presences.nextDue(at: turn.wallMs)
         {
-            if let presence = store.events.presences[hash] { tend(presence, hash) }
+            if let presence = store.events.presences[hash] { advancePresence(presence, hash) }
             nodeState.presentKeys.set(
                 hash, isPresent: store.events.presences.isPresent(hash))
         }
@@ -137,7 +137,7 @@ extension Shard {
             store.isInCluster ? turn.wallMs + Self.outlookEveryMs : nil
     }
 
-    private mutating func tend(_ presence: Presence, _ hash: UInt64) {
+    private mutating func advancePresence(_ presence: Presence, _ hash: UInt64) {
         let name = presence.name
         let step = store.events.presences.step(
             of: presence, hasRecord: store.record(named: name) != nil, replicas: replicas(of: name),

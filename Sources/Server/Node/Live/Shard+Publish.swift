@@ -19,7 +19,7 @@ extension Shard {
     /// mailboxes of other shards.
     mutating func deliverChanges() {
         guard store.events.hasSubscribers else { return }
-        if let dueMs = store.events.feedsDueMs, dueMs <= turn.nowMs { tendFeeds() }
+        if let dueMs = store.events.feedsDueMs, dueMs <= turn.nowMs { pollFeeds() }
         store.writeLateEvents()
         if live.publisher.behindCount > 0 { catchUpOutlets() }
         let limit = store.deliverable
@@ -56,7 +56,7 @@ extension Shard {
         if !store.events.recent.holds(live.publisher.deliveredCursor) {
             live.publisher.deliveredCursor = store.events.recent.start
         }
-        if !store.events.presences.isEmpty { tendPresences() }
+        if !store.events.presences.isEmpty { advancePresences() }
         let place = storePlace
         live.publisher.forget(at: turn.nowMs, in: &place.value.events)
     }

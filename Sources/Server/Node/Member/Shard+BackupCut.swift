@@ -6,7 +6,7 @@ import Storage
 extension Shard {
     /// Asks for the cut once the walks are done. The deadline is kept here, because the cluster
     /// thread's parcels wait on a full disk, and the snapshot must end even then.
-    mutating func tendBackupCut() {
+    mutating func advanceBackupCut() {
         guard let snapshotter = store.durability.snapshotter,
             let (snapshot, groups) = snapshotter.endingBackup
         else { return }

@@ -41,7 +41,7 @@ extension Shard {
     }
 
     @inline(__always)
-    mutating func tendCluster() {
+    mutating func pollCluster() {
         if !peers.requests.isEmpty { expireStrongRequests() }
         if peers.exchange.hasParcels(for: number) || !peers.parcels.isEmpty { takeParcels() }
     }
@@ -63,7 +63,7 @@ extension Shard {
                 } else if case .missed(let counts) = parcel {
                     reportMissed(counts)
                 } else if case .hooks = parcel {
-                    tendHooks()
+                    runHooks()
                 } else if case .flows(let news) = parcel {
                     peers.flows.incoming.append(news)
                 } else if case .placement(let mapView) = parcel, store.journal == nil {

@@ -17,7 +17,7 @@ extension Shard {
             transferLate()
         }
         sendSafeChanges()
-        if !peers.transfers.isEmpty { tendTransfers() }
+        if !peers.transfers.isEmpty { continueTransfers() }
         answerSyncs()
         if peers.isDiskFull != (metrics.counters.diskTrouble != 0) {
             peers.isDiskFull.toggle()

@@ -66,7 +66,7 @@ extension Shard {
         peers.transfers.append(transfer)
     }
 
-    mutating func tendTransfers() {
+    mutating func continueTransfers() {
         var room = store.outbox.isBacklogged ? 0 : Peers.sliceBytes
         if acceptsNoMoreRequests { room = .max }
         for place in peers.transfers.indices {

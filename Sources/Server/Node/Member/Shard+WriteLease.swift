@@ -285,7 +285,7 @@ extension Shard {
             guard !hasLongWrite(since: sinceMs) else { return false }
             condition = .sent(flushChanges())
             sendSafeChanges()
-            tendTransfers()
+            continueTransfers()
             return isMet(&condition)
         case .idle(let groups): return !hasRequests(of: groups)
         case .sent(let flush): return peers.isDone(flush)

@@ -412,7 +412,7 @@ extension Shard {
         resumeTransactions()
         continueLongCommands()
         if hasFollowers { runFollowers() }
-        tendWaiting()
+        pollBlockedClients()
         endDecided()
     }
 

@@ -178,8 +178,8 @@ struct Shard: ~Copyable {
             expireTimers()
             accounts.service?.value.summarize(nowMs: turn.nowMs)
             saveUsage()
-            if store.tend() { measureKeyspace() }
-            tendCluster()
+            if store.runUpkeep() { measureKeyspace() }
+            pollCluster()
             store.continueClearing()
             snapshots.isActive = store.hasWalk
             if snapshots.isActive { continueSnapshots() }

@@ -65,7 +65,7 @@ final class Certificates: Sendable {
 
     /// Replaces an old ticket key, and loads files that have changed. With `isAsked` the files are
     /// loaded in any case.
-    func tend(isAsked: Bool = false, nowS: Int64 = Int64(time(nil))) {
+    func refresh(isAsked: Bool = false, nowS: Int64 = Int64(time(nil))) {
         renewTicketKey(nowS: nowS)
         let files = source.fileStates()
         if isAsked || files != state.withLock({ $0.files }) { reload(files, nowS: nowS) }

@@ -281,7 +281,7 @@ public struct Node {
                 state.value.problemCheck.run()
                 state.value.extendHistory()
             } while signal != SIGHUP && Clock.monotonicMs() < endMs
-            certificates?.tend(isAsked: signal == SIGHUP)
+            certificates?.refresh(isAsked: signal == SIGHUP)
             releaseMs = releaseMs.flatMap { $0 < 60_000 ? 2 * $0 : nil }
         }
     }

@@ -151,7 +151,7 @@ extension Store {
     /// A stamp before every change and every expiry that the node has not taken from this shard.
     public mutating func hookedFloor() -> Stamp {
         var floor = keyspace.step(at: wallMs)
-        if let dueMs = keyspace.nextTendMs {
+        if let dueMs = keyspace.nextUpkeepMs {
             floor = min(floor, Stamp(milliseconds: dueMs - 1, counter: 0, origin: 0))
         }
         if !hooked.missed.isEmpty { return Stamp(rawValue: 0) }

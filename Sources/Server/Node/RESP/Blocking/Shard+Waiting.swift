@@ -370,7 +370,7 @@ extension Shard {
 
     /// Runs once a turn: retries the commands of woken clients, and replies to clients that timed
     /// out.
-    mutating func tendWaiting() {
+    mutating func pollBlockedClients() {
         resumePaused()
         if resp.waiting.hasLeaving {
             resp.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
