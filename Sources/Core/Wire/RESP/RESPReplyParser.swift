@@ -1,3 +1,5 @@
+import Safety
+
 /// An incremental parser of RESP2 and RESP3 replies. Feed it the received bytes, then call `next`
 /// until it needs more.
 ///
@@ -223,12 +225,12 @@ public struct RESPReplyParser: Sendable {
     }
 
     private func integer(_ text: [UInt8]) -> Int64? {
-        unsafe RESPNumber.integer(text.bytes)
+        RESPNumber.integer(text.bytes)
     }
 
     private func double(_ text: [UInt8]) -> Double? {
         if text == Array("nan".utf8) { return .nan }
-        return unsafe RESPNumber.double(text.bytes)
+        return RESPNumber.double(text.bytes)
     }
 
     private func shown(_ text: [UInt8]) -> String {

@@ -100,7 +100,7 @@ extension Shard {
             }
         }
         guard let upload = exchange.upload else { return }
-        let taken = unsafe upload.write(exchange.early.bytes)
+        let taken = unsafe exchange.early.withUnsafeBytes { unsafe upload.write($0.bytes) }
         exchange.early = taken == exchange.early.count ? [] : exchange.early.dropFirst(taken)
         if upload.failure != nil || exchange.hasWholeBody && exchange.early.isEmpty {
             exchange.upload = nil
