@@ -426,16 +426,16 @@ import func TestClient.requireInTime
 
     @Test func `it says when it was itself the limit`() {
         var report = Report(command: "get", target: "t", label: "")
-        var figures = ThreadFigures()
+        var stats = ThreadStats()
         for _ in 0..<100 {
-            figures.lateness.record(5_000_000)
-            figures.reads.record(6_000_000)
+            stats.lateness.record(5_000_000)
+            stats.reads.record(6_000_000)
         }
-        report.judge(busiest: 0.97, figures: figures, isOpen: true)
+        report.judge(busiest: 0.97, stats: stats, isOpen: true)
         #expect(report.cautions.contains { $0.contains("97 % of a processor") })
         #expect(report.cautions.contains { $0.contains("generator was late") })
         var calm = Report(command: "get", target: "t", label: "")
-        calm.judge(busiest: 0.5, figures: ThreadFigures(), isOpen: false)
+        calm.judge(busiest: 0.5, stats: ThreadStats(), isOpen: false)
         #expect(calm.cautions.isEmpty)
     }
 }

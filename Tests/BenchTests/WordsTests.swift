@@ -186,7 +186,7 @@ import Testing
     }
 
     @Test func `kernel memory is the slabs and what TCP holds`() {
-        let bytes = ServerFigures.kernelMemory(
+        let bytes = ServerStats.kernelMemory(
             meminfo: "MemFree: 10 kB\nSlab:           2000 kB\n",
             sockstat: "sockets: used 3\nTCP: inuse 5 orphan 0 tw 1 alloc 6 mem 3\nUDP: inuse 0\n")
         // An optional number handed to #expect is read past its end: AddressSanitizer says so.

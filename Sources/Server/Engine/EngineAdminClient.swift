@@ -90,14 +90,14 @@ final class EngineAdminClient {
         }
     }
 
-    /// `{"server":{…},"data":{"status":"ok"}}`, and likewise for JetStream's figures.
+    /// `{"server":{…},"data":{"status":"ok"}}`, and likewise for JetStream's metrics.
     func fill(_ health: inout EngineSupervisor.Health) throws(EngineFailure) {
         let state = try ask("$SYS.REQ.SERVER.\(serverID).HEALTHZ", "")
         let verdict = Self.member("data", of: state)
         health.isHealthy = JetStreamAnswer.string("status", in: verdict.bytes) == "ok"
         health.why = JetStreamAnswer.string("error", in: verdict.bytes) ?? ""
-        let figures = try ask("$SYS.REQ.SERVER.\(serverID).JSZ", "")
-        let data = Self.member("data", of: figures)
+        let stats = try ask("$SYS.REQ.SERVER.\(serverID).JSZ", "")
+        let data = Self.member("data", of: stats)
         let cluster = Self.member("meta_cluster", of: data)
         health.leader = JetStreamAnswer.string("leader", in: cluster.bytes) ?? ""
         health.storedBytes = Int(clamping: JetStreamAnswer.number("storage", in: data.bytes) ?? 0)

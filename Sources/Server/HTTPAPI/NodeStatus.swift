@@ -30,7 +30,7 @@ public struct NodeStatus: Equatable, Sendable {
         let connections = metrics.at("connections")
         let size = { (field: JSONText) in Self.size(field.number) }
         let verdict = problems.isEmpty ? ["All is well."] : problems
-        let figures: [String] =
+        let stats: [String] =
             [
                 "node     \(id) at \(own.name.shown), version \(metrics.at("version").shown), "
                     + "up for \(Self.time(ms: metrics.at("uptime_seconds").number * 1000))",
@@ -45,7 +45,7 @@ public struct NodeStatus: Equatable, Sendable {
                         + "at most \(Self.time(ms: lagMs)) behind",
             ]
         let files = metrics.at("files")
-        lines = verdict + figures + Self.copies(own.value, metrics) + Self.spread(own.value, files)
+        lines = verdict + stats + Self.copies(own.value, metrics) + Self.spread(own.value, files)
     }
 
     private static func copies(_ own: JSONText, _ metrics: JSONText) -> [String] {

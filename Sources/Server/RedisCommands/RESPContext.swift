@@ -48,7 +48,7 @@ public enum PartStep: UInt8, BitwiseCopyable, Sendable {
     case weigh
     /// Returns the stamp of a key's record; 0 if the key does not exist.
     case stamp
-    /// Returns the shard's figures for each database, in the text form of `DatabaseMetrics`.
+    /// Returns the shard's metrics for each database, in the text form of `DatabaseMetrics`.
     case databases
 
     /// Shows a command to the connections that sent MONITOR.

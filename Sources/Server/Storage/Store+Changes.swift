@@ -148,7 +148,7 @@ extension Store {
         let hadUpkeep = hasUpkeep
         hasUpkeep = keyspace.runUpkeep(at: wallMs, budget: Self.upkeepBudget)
         if keyspace.changeCount > 0 { recordChanges() }
-        // Only writes and upkeep change these figures. Tombstones that expire are noticed once a
+        // Only writes and upkeep change these metrics. Tombstones that expire are noticed once a
         // second.
         if isMeasured, keyspace.position == measuredPosition,
             keyspace.changeCount == 0, !hadUpkeep,

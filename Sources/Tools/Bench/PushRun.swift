@@ -14,11 +14,11 @@ struct PushRun {
     /// `whenOpen` runs between opening the streams and the first write.
     func report(whenOpen: () -> Void = {}) throws(RunError) -> Report {
         let isPush = settings.publishes
-        let before = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+        let before = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
         let log = isPush ? EventLog(run: runNumber, keys: settings.keys) : nil
         let control = RunControl()
         var listeners = try open(log, control)
-        let held = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+        let held = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
         var report = Report(
             command: settings.command.rawValue, target: settings.target + (settings.path ?? ""),
             label: settings.label)
@@ -68,7 +68,7 @@ struct PushRun {
     }
 
     /// Says why streams are missing after the opening; nil if the server has taken them all.
-    private func refusal(of heard: ListenerFigures) -> String? {
+    private func refusal(of heard: ListenerStats) -> String? {
         let missing = UInt64(settings.listeners) - heard.connected
         if heard.closedAtOnce > 0 {
             // Browsers would not come back after another status.
@@ -91,8 +91,8 @@ struct PushRun {
     /// Writes the events. Returns the server's resource usage after the warm-up.
     private func push(
         _ listeners: inout Listeners, _ log: EventLog?, _ control: RunControl,
-        _ before: ServerFigures, _ report: inout Report
-    ) throws(RunError) -> ServerFigures {
+        _ before: ServerStats, _ report: inout Report
+    ) throws(RunError) -> ServerStats {
         var texts = RequestTexts(settings: settings, headers: headers)
         texts.isStamped = true
         let run = RequestRun(settings: settings, peer: peer, maker: maker, headers: headers)
@@ -138,8 +138,8 @@ struct PushRun {
     /// the warm-up.
     private func hold(
         _ listeners: inout Listeners, _ control: RunControl,
-        _ before: ServerFigures, _ report: inout Report
-    ) -> ServerFigures {
+        _ before: ServerStats, _ report: inout Report
+    ) -> ServerStats {
         let startNs = RequestRun.begin(control)
         var watch = Watch(settings: settings, startNs: startNs)
         watch.follow(control, threads: settings.threads) { listeners.progress }

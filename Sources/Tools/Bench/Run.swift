@@ -17,7 +17,7 @@ struct RequestRun {
     func report() throws(RunError) -> Report {
         if settings.fills { try fill() }
         let texts = RequestTexts(settings: settings, headers: headers)
-        let before = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+        let before = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
         return try measure(plans(), texts, before)
     }
 
@@ -86,11 +86,11 @@ struct RequestRun {
         Self.begin(control)
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
-        let figures = senders.merged()
-        guard figures.statuses[2] == UInt64(settings.keys) else {
+        let stats = senders.merged()
+        guard stats.statuses[2] == UInt64(settings.keys) else {
             throw RunError(
-                figures.refusedWrites.text(of: "write")
-                    ?? "only \(figures.statuses[2]) of \(settings.keys) keys could be written")
+                stats.refusedWrites.text(of: "write")
+                    ?? "only \(stats.statuses[2]) of \(settings.keys) keys could be written")
         }
     }
 
@@ -119,7 +119,7 @@ struct RequestRun {
     }
 
     private func measure(
-        _ plans: [LoadPlan], _ texts: RequestTexts, _ before: ServerFigures
+        _ plans: [LoadPlan], _ texts: RequestTexts, _ before: ServerStats
     ) throws(RunError) -> Report {
         let control = RunControl()
         var senders = try start(plans, texts, nil, control)
@@ -133,14 +133,14 @@ struct RequestRun {
         watch.follow(control, threads: plans.count) { senders.progress }
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
-        let figures = senders.merged()
+        let stats = senders.merged()
         var report = Report(
             command: settings.command.rawValue, target: settings.target + (settings.path ?? ""),
             label: settings.label)
         report.conditions = conditions
-        report.add(figures, settings: settings)
-        report.add(server: watch, before: before, each: (figures.replied, "a reply"))
-        report.addGenerator(senders, figures, settings: settings, watch: watch)
+        report.add(stats, settings: settings)
+        report.add(server: watch, before: before, each: (stats.replied, "a reply"))
+        report.addGenerator(senders, stats, settings: settings, watch: watch)
         return report
     }
 

@@ -39,7 +39,7 @@ extension Shard {
 
     // MARK: Counting
 
-    /// Publishes the turn's figures, at its end.
+    /// Publishes the turn's metrics, at its end.
     ///
     /// The duration of a request is that of the turn that answered it, from the arrival of its
     /// batch of input to this call. So the clock is read once a turn, however many requests there

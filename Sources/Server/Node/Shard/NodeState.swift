@@ -11,7 +11,7 @@ import Safety
 import Storage
 import Synchronization
 
-/// State that all shards of a node share: a few counters, and the figures that each shard publishes
+/// State that all shards of a node share: a few counters, and the metrics that each shard publishes
 /// at the end of a turn. The counters change when a connection opens or closes and when a body does
 /// not fit one buffer, never for an ordinary request.
 ///
@@ -86,7 +86,7 @@ import Synchronization
     let mailboxes: ImmortalArray<Mailbox>
     let wakeFlags: ImmortalArray<WakeFlag>
     let wakers: ImmortalArray<Waker>
-    /// The figures of each shard. Any shard may read them.
+    /// The metrics of each shard. Any shard may read them.
     let metrics: [ShardMetrics]
     let facts: NodeFacts
     let backendAddresses: BackendAddresses

@@ -12,7 +12,7 @@ import Synchronization
 /// the dump is saved either with its old or with its new value. Nothing is copied on write, and
 /// nobody waits.
 public final class Dumper: @unchecked Sendable {
-    /// Figures about dumps that clients can ask for.
+    /// Metrics about dumps that clients can ask for.
     public struct Metrics: Sendable {
         /// Successful dumps.
         public var saves: UInt64 = 0

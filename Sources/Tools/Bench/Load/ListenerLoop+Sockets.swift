@@ -99,9 +99,9 @@ extension ListenerLoop {
     /// The prepared request, with the id to resume from if there is one.
     private mutating func nextRequest(_ index: Int) -> [UInt8] {
         let text = request.bytes(key: slots[index].key)
-        if slots[index].isSettled { figures.reconnects += 1 }
+        if slots[index].isSettled { stats.reconnects += 1 }
         guard slots[index].idCount > 0 else { return text }
-        figures.resumed += 1
+        stats.resumed += 1
         let start = index * SubscriptionText.idBytesMax
         let id = [UInt8](ids.bytes.extracting(start..<start + Int(slots[index].idCount)))
         return subscription.resuming(text, from: id)
@@ -144,11 +144,11 @@ extension ListenerLoop {
                 hear(link, bytes.extracting(step.body), moment)
                 if step.kind == .reply { return lost(link) }
             } else if slots[link].phase == .refused, step.kind != .needMore,
-                figures.refusal == nil
+                stats.refusal == nil
             {
                 let body = Array(
                     bytes.extracting(step.body))
-                figures.refusal = Refusal(status: Int(status), body: body)
+                stats.refusal = Refusal(status: Int(status), body: body)
             }
             used += step.consumed
         }
@@ -210,22 +210,22 @@ extension ListenerLoop {
     mutating func settle(_ index: Int, isOpen: Bool?) {
         guard !slots[index].isSettled else { return }
         slots[index].isSettled = true
-        figures.connected += isOpen == true ? 1 : 0
-        figures.refused += isOpen == false ? 1 : 0
+        stats.connected += isOpen == true ? 1 : 0
+        stats.refused += isOpen == false ? 1 : 0
         settled += 1
     }
 
     // MARK: Ending
 
     private mutating func violated(_ link: Int) {
-        figures.violations += 1
+        stats.violations += 1
         lost(link)
     }
 
     private mutating func failed(_ link: Int) {
         hangUp(link)
         for index in members(link) where slots[index].phase != .waiting {
-            figures.connectFailures += 1
+            stats.connectFailures += 1
             retryLater(index)
         }
     }
@@ -238,10 +238,10 @@ extension ListenerLoop {
 
     private mutating func ended(_ index: Int) {
         guard slots[index].phase != .waiting else { return }
-        figures.disconnects += 1
+        stats.disconnects += 1
         if fromNs == .max, slots[index].phase == .open && !slots[index].wasClosedAtOnce {
             slots[index].wasClosedAtOnce = true
-            figures.closedAtOnce += 1
+            stats.closedAtOnce += 1
         }
         retryLater(index)
     }
@@ -323,7 +323,7 @@ extension ListenerLoop {
             } else {
                 guard links[link].changeNs < untilNs else { continue }
                 watch(link, EPOLL_CTL_DEL)
-                figures.outages += UInt64(members(link).count)
+                stats.outages += UInt64(members(link).count)
             }
             links[link].isCut.toggle()
             links[link].changeNs = nowNs + plan.outageNs

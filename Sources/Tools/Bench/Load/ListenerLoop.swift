@@ -121,8 +121,8 @@ import Synchronization
     let plan: Plan
     let peer: Peer
     private let log: EventLog?
-    var figures = ListenerFigures()
-    private let status: ThreadStatus<ListenerFigures>
+    var stats = ListenerStats()
+    private let status: ThreadStatus<ListenerStats>
     let control: RunControl
     let subscription: SubscriptionText
     let request: RequestTemplate
@@ -131,7 +131,7 @@ import Synchronization
     var slots: PagedArray<Slot>
     var links: PagedArray<Link>
     var ids: PagedArray<UInt8>
-    private var receptions = PagedArray<ListenerFigures.Reception>.zeroes(EventLog.eventsMax)
+    private var receptions = PagedArray<ListenerStats.Reception>.zeroes(EventLog.eventsMax)
     private var buffer = [UInt8](repeating: 0, count: readBytes)
     private var ready = unsafe [epoll_event](repeating: epoll_event(), count: eventsPerTurn)
 
@@ -156,7 +156,7 @@ import Synchronization
 
     static func make(
         plan: Plan, peer: Peer, log: EventLog?, subscription: SubscriptionText,
-        status: ThreadStatus<ListenerFigures>, control: RunControl
+        status: ThreadStatus<ListenerStats>, control: RunControl
     ) throws(SystemError) -> ListenerLoop {
         guard subscription.template.count <= Self.requestBytesMax else {
             throw SystemError("subscribe", E2BIG, hint: "shorten the path or --header")
@@ -177,7 +177,7 @@ import Synchronization
 
     private init(
         plan: Plan, peer: Peer, log: EventLog?, subscription: SubscriptionText,
-        status: ThreadStatus<ListenerFigures>,
+        status: ThreadStatus<ListenerStats>,
         control: RunControl, epollFD: Int32, slots: consuming PagedArray<Slot>,
         links: consuming PagedArray<Link>
     ) {
@@ -221,7 +221,7 @@ import Synchronization
             if isAnswering { isAnswering = wait(forAnswers: members(link).upperBound - burst) }
         }
         if isAnswering { _ = wait(forAnswers: plan.listeners) }
-        figures.connectNs = Clock.monotonicNs() - beganNs
+        stats.connectNs = Clock.monotonicNs() - beganNs
         status.progress.store(0, ordering: .relaxed)
     }
 
@@ -251,22 +251,22 @@ import Synchronization
         while true {
             turn()
             let nowNs = Clock.monotonicNs()
-            if figures.startNs == 0, nowNs >= fromNs {
-                figures.startNs = fromNs
+            if stats.startNs == 0, nowNs >= fromNs {
+                stats.startNs = fromNs
                 cpuStartNs = Clock.processorNs()
             }
             let count =
-                plan.isStorm ? figures.back.count : figures.received
+                plan.isStorm ? stats.back.count : stats.received
             status.progress.store(count, ordering: .relaxed)
             let isInterrupted = control.interrupted.load(ordering: .relaxed)
-            if figures.endNs == 0, nowNs >= untilNs || isInterrupted {
-                figures.endNs = nowNs
-                figures.cpuNs = Clock.processorNs() - cpuStartNs
+            if stats.endNs == 0, nowNs >= untilNs || isInterrupted {
+                stats.endNs = nowNs
+                stats.cpuNs = Clock.processorNs() - cpuStartNs
             }
             let isOver =
                 plan.writers > 0
                 ? control.sendersDone.load(ordering: .acquiring) >= plan.writers
-                : figures.endNs > 0
+                : stats.endNs > 0
             guard isOver else { continue }
             if deadlineNs == nil {
                 deadlineNs = nowNs + (plan.writers > 0 ? plan.drainNs : 0)
@@ -274,7 +274,7 @@ import Synchronization
                 listen(true)
             }
             if nowNs >= deadlineNs ?? 0 { break }
-            if nowNs >= lookAtNs, figures.endNs > 0 {
+            if nowNs >= lookAtNs, stats.endNs > 0 {
                 if isComplete(taken) { break }
                 lookAtNs = nowNs + Self.lookEveryNs
             }
@@ -319,23 +319,23 @@ import Synchronization
     }
 
     private mutating func settleAccounts() {
-        figures.events = (0..<(log?.count ?? 0)).map { receptions[$0] }
+        stats.events = (0..<(log?.count ?? 0)).map { receptions[$0] }
         let taken = takenPerKey()
         for index in 0..<plan.listeners {
             let key = slots[index].key
             let unheard = slots[index].account.unheard(of: taken[Int(key)])
             let isFinal = hasLastEvent(index)
-            if slots[index].phase == .open { figures.openAtEnd += 1 }
+            if slots[index].phase == .open { stats.openAtEnd += 1 }
             if slots[index].isStopped {
-                figures.stopped.listeners += 1
-                figures.stopped.missed += UInt64(unheard.missed)
-                figures.stopped.conflated += UInt64(unheard.conflated)
-                figures.stopped.told += slots[index].wasTold ? 1 : 0
-                figures.stopped.behindAtEnd += isFinal ? 0 : 1
+                stats.stopped.listeners += 1
+                stats.stopped.missed += UInt64(unheard.missed)
+                stats.stopped.conflated += UInt64(unheard.conflated)
+                stats.stopped.told += slots[index].wasTold ? 1 : 0
+                stats.stopped.behindAtEnd += isFinal ? 0 : 1
             } else {
-                figures.missed += UInt64(unheard.missed)
-                figures.conflated += UInt64(unheard.conflated)
-                figures.behindAtEnd += isFinal ? 0 : 1
+                stats.missed += UInt64(unheard.missed)
+                stats.conflated += UInt64(unheard.conflated)
+                stats.behindAtEnd += isFinal ? 0 : 1
             }
         }
     }
@@ -393,7 +393,7 @@ import Synchronization
         }
         let arrivedNs = wallNs.map { $0 &- wallOffsetNs } ?? 0
         let moment = Moment(nowNs: Clock.monotonicNs(), arrivedNs: arrivedNs)
-        figures.bytesIn += UInt64(count)
+        stats.bytesIn += UInt64(count)
         let input = buffer
         let bytes = input.bytes.extracting(first: count)
         guard let secure else { return read(link, bytes, moment) }
@@ -449,10 +449,10 @@ import Synchronization
         switch step.kind {
         case .needMore: break
         case .idle:
-            if step.hasComment { figures.comments += 1 }
+            if step.hasComment { stats.comments += 1 }
             if let id = step.id, !id.isEmpty { keep(text.extracting(id), index) }
         case .event: note(index, LiveMessage(step, in: text), moment)
-        case .violation: figures.violations += 1
+        case .violation: stats.violations += 1
         }
     }
 
@@ -472,14 +472,14 @@ import Synchronization
         let data = text.extracting(step.data)
         switch step.kind {
         case .needMore, .close: break
-        case .pong: figures.comments += 1
+        case .pong: stats.comments += 1
         case .ping:
-            figures.comments += 1
+            stats.comments += 1
             // A client's frames are masked; a mask of zeroes leaves the bytes as they are.
             let head: [UInt8] = [0x8A, 0x80 | UInt8(data.count), 0, 0, 0, 0]
             send(head + [UInt8](data), index)
         case .message: note(index, LiveMessage(webSocket: data), moment)
-        case .violation: figures.violations += 1
+        case .violation: stats.violations += 1
         }
     }
 
@@ -491,24 +491,24 @@ import Synchronization
         case .change:
             if slots[index].isAway {
                 slots[index].isAway = false
-                figures.back.record(moment.nowNs - stormNs)
+                stats.back.record(moment.nowNs - stormNs)
             }
         case .following:
             settle(index, isOpen: true)
             return
         case .lagged:
-            figures.lagged += 1
+            stats.lagged += 1
             let skipped = message.skipped
-            figures.skippedSaid += UInt64(skipped)
+            stats.skippedSaid += UInt64(skipped)
             slots[index].account.lagged(skipped: skipped)
             slots[index].wasTold = true
             return
         case .reset:
-            figures.resets += 1
+            stats.resets += 1
             slots[index].account.reset()
             return
         case .bye:
-            figures.byes += 1
+            stats.byes += 1
             return
         }
         let stamp = Stamp.find(in: message.data)
@@ -522,30 +522,30 @@ import Synchronization
         _ moment: Moment
     ) {
         guard let log, let stamp, stamp.run == log.run, stamp.key == slots[index].key else {
-            figures.foreign += 1
+            stats.foreign += 1
             return
         }
-        figures.received += 1
+        stats.received += 1
         let isMeasured = stamp.sentNs >= fromNs && stamp.sentNs < untilNs
         let newestBefore = slots[index].account.newestEvent
         let verdict = slots[index].account.noteEvent(
             stamp, isState: isState, isMeasured: isMeasured)
-        if isState { figures.initial += 1 }
+        if isState { stats.initial += 1 }
         guard isMeasured || (isState && verdict == .outOfOrder) else { return }
         let isStopped = slots[index].isStopped
         switch verdict {
-        case .duplicate where isStopped: figures.stopped.duplicates += 1
-        case .duplicate: figures.duplicates += 1
-        case .outOfOrder where isStopped: figures.stopped.outOfOrder += 1
-        case .outOfOrder: figures.outOfOrder += 1
+        case .duplicate where isStopped: stats.stopped.duplicates += 1
+        case .duplicate: stats.duplicates += 1
+        case .outOfOrder where isStopped: stats.stopped.outOfOrder += 1
+        case .outOfOrder: stats.outOfOrder += 1
         case .new, .overtaken, .state: break
         }
         guard verdict != .duplicate, !isState else { return }
         guard !isStopped else {
-            figures.stopped.deliveries += 1
+            stats.stopped.deliveries += 1
             return
         }
-        figures.deliveries += 1
+        stats.deliveries += 1
         guard !plan.isBusy || index == 0 else { return }
         time(stamp, newestBefore: newestBefore, isNew: verdict == .new, moment, log)
     }
@@ -556,20 +556,20 @@ import Synchronization
         let nowNs = moment.nowNs
         let arrivedNs = moment.arrivedNs
         let tookNs = nowNs > stamp.sentNs ? nowNs - stamp.sentNs : 0
-        figures.delivery.record(tookNs)
-        if tookNs > plan.staleNs { figures.stale += 1 }
+        stats.delivery.record(tookNs)
+        if tookNs > plan.staleNs { stats.stale += 1 }
         if isNew {
             // Staleness: the time since the first change after the previously received event.
             let sinceNs = newestBefore > 0 ? log.behindSinceNs(event: newestBefore - 1) : nil
             let sinceOrSentNs = sinceNs ?? stamp.sentNs
-            figures.behind.record(
+            stats.behind.record(
                 nowNs > sinceOrSentNs ? nowNs - sinceOrSentNs : 0)
         }
         var kernelNs = tookNs
         if arrivedNs > 0 {
             kernelNs = arrivedNs > stamp.sentNs ? min(arrivedNs - stamp.sentNs, tookNs) : 0
-            figures.kernelDelivery.record(kernelNs)
-            figures.readDelay.record(nowNs > arrivedNs ? nowNs - arrivedNs : 0)
+            stats.kernelDelivery.record(kernelNs)
+            stats.readDelay.record(nowNs > arrivedNs ? nowNs - arrivedNs : 0)
         }
         guard stamp.event < EventLog.eventsMax else { return }
         receptions[Int(stamp.event)].merge(
@@ -577,7 +577,7 @@ import Synchronization
     }
 
     private static func units(_ ns: UInt64) -> UInt32 {
-        UInt32(clamping: ns / ListenerFigures.lastUnitNs)
+        UInt32(clamping: ns / ListenerStats.lastUnitNs)
     }
 
     /// Saves the event id from which the listener resumes after a reconnect. A skimmed event's id

@@ -2,7 +2,7 @@ import Machine
 import Synchronization
 
 /// Starts the listening threads and collects their figures.
-typealias Listeners = LoadThreads<ListenerFigures>
+typealias Listeners = LoadThreads<ListenerStats>
 
 extension Listeners {
     static func start(
@@ -23,7 +23,7 @@ extension Listeners {
 
     /// Streams answered with 200, once all threads are ready.
     var connectedSoFar: UInt64 {
-        figures.reduce(0) { $0 + $1.connected }
+        stats.reduce(0) { $0 + $1.connected }
     }
 
     /// Records the latency of the slowest listener, for each measured event that all listeners
@@ -32,25 +32,25 @@ extension Listeners {
         _ log: EventLog, listenersOfKey: [UInt32], fromNs: UInt64, untilNs: UInt64,
         ours: inout Histogram, kernel: inout Histogram
     ) -> (measured: UInt64, complete: UInt64) {
-        let threads = figures.map { $0.events }
+        let threads = stats.map { $0.events }
         var measured: UInt64 = 0
         var complete: UInt64 = 0
         log.forEachAcknowledged(fromNs: fromNs, untilNs: untilNs) { number, event in
-            var all = ListenerFigures.Reception()
+            var all = ListenerStats.Reception()
             for thread in threads where number < thread.count { all.merge(thread[number]) }
             measured += 1
             let audience = listenersOfKey[Int(event.key)]
             guard audience > 0, all.heardBy >= audience else { return }
             complete += 1
-            ours.record(UInt64(all.lastNs) * ListenerFigures.lastUnitNs)
-            kernel.record(UInt64(all.lastKernelNs) * ListenerFigures.lastUnitNs)
+            ours.record(UInt64(all.lastNs) * ListenerStats.lastUnitNs)
+            kernel.record(UInt64(all.lastKernelNs) * ListenerStats.lastUnitNs)
         }
         return (measured, complete)
     }
 
     var busiest: Double {
         var most = 0.0
-        for thread in figures {
+        for thread in stats {
             let spanNs = thread.endNs &- thread.startNs
             guard thread.endNs > 0, spanNs > 0 else { continue }
             most = max(most, Double(thread.cpuNs) / Double(spanNs))
@@ -66,7 +66,7 @@ private struct ListenerStart: Sendable {
     let log: EventLog?
     let request: SubscriptionText
     let cpu: Int?
-    let status: ThreadStatus<ListenerFigures>
+    let status: ThreadStatus<ListenerStats>
     let control: RunControl
 
     func run() {
@@ -76,12 +76,12 @@ private struct ListenerStart: Sendable {
                 plan: plan, peer: peer, log: log, subscription: request, status: status,
                 control: control)
             try loop.connect()
-            status.figures = loop.figures
+            status.stats = loop.stats
             control.ready.add(1, ordering: .releasing)
             if let startNs = control.waitForStart() { loop.run(startNs: startNs) }
-            status.figures = loop.figures
+            status.stats = loop.stats
         } catch {
-            status.figures.failure = "\(error)"
+            status.stats.failure = "\(error)"
             control.ready.add(1, ordering: .releasing)
         }
         // Without writers, the main thread waits for the listeners to finish instead.

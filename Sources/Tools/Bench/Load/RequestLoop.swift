@@ -44,8 +44,8 @@ struct RequestLoop: ~Copyable {
     private let peer: Peer
     private let driver: Driver
     private let secure: SecureConnections?
-    private(set) var figures = ThreadFigures()
-    private let status: ThreadStatus<ThreadFigures>
+    private(set) var stats = ThreadStats()
+    private let status: ThreadStatus<ThreadStats>
     private let control: RunControl
     private let events: EventLog?
 
@@ -81,7 +81,7 @@ struct RequestLoop: ~Copyable {
     static func make(
         plan: LoadPlan, peer: Peer, driver: Driver, read: consuming RequestTemplate,
         write: consuming RequestTemplate, events: EventLog?,
-        status: ThreadStatus<ThreadFigures>, control: RunControl
+        status: ThreadStatus<ThreadStats>, control: RunControl
     ) throws(SystemError) -> RequestLoop {
         let batchBytes = plan.pipeline * max(read.count, write.count)
         let outBytes = peer.tls != nil ? SecureConnections.room(for: batchBytes) : batchBytes
@@ -95,7 +95,7 @@ struct RequestLoop: ~Copyable {
     private init(
         plan: LoadPlan, peer: Peer, driver: Driver, read: consuming RequestTemplate,
         write: consuming RequestTemplate, events: EventLog?,
-        status: ThreadStatus<ThreadFigures>, control: RunControl,
+        status: ThreadStatus<ThreadStats>, control: RunControl,
         outBytes: Int, slots: consuming PagedArray<Slot>, out: consuming PagedArray<UInt8>
     ) {
         self.plan = plan
@@ -159,7 +159,7 @@ struct RequestLoop: ~Copyable {
             let batch = unsafe driver.wait(timeoutNs: waitNs(nowNs))
             for place in 0..<batch.count { unsafe act(on: batch[place]) }
             nowNs = Clock.monotonicNs()
-            status.progress.store(figures.replied, ordering: .relaxed)
+            status.progress.store(stats.replied, ordering: .relaxed)
             beginMeasuringIfDue(nowNs)
             if nowNs >= sweepAtNs { sweep(nowNs) }
             if hasEnded(nowNs) { break }
@@ -178,7 +178,7 @@ struct RequestLoop: ~Copyable {
     private mutating func beginMeasuringIfDue(_ nowNs: UInt64) {
         guard !isMeasuring, nowNs >= fromNs else { return }
         isMeasuring = true
-        figures.startNs = fromNs
+        stats.startNs = fromNs
         cpuStartNs = Clock.processorNs()
     }
 
@@ -198,8 +198,8 @@ struct RequestLoop: ~Copyable {
         if isSending {
             guard nowNs >= untilNs || isSpent else { return false }
             isSending = false
-            figures.endNs = min(nowNs, untilNs)
-            figures.cpuNs = Clock.processorNs() - cpuStartNs
+            stats.endNs = min(nowNs, untilNs)
+            stats.cpuNs = Clock.processorNs() - cpuStartNs
         }
         let isBehind = plan.rate != nil && arrivals.nextNs < untilNs && !isSpent
         if owedTotal == 0, !isBehind {
@@ -212,8 +212,8 @@ struct RequestLoop: ~Copyable {
     }
 
     private mutating func endByNumber(_ nowNs: UInt64) {
-        figures.endNs = nowNs
-        figures.cpuNs = Clock.processorNs() - cpuStartNs
+        stats.endNs = nowNs
+        stats.cpuNs = Clock.processorNs() - cpuStartNs
     }
 
     private var isSpent: Bool { plan.requestsMax.map { begun >= $0 } ?? false }
@@ -222,14 +222,14 @@ struct RequestLoop: ~Copyable {
     /// server.
     private mutating func finish(_ nowNs: UInt64) {
         for index in 0..<plan.connections where slots[index].owed > 0 {
-            figures.unfinished += UInt64(slots[index].owed)
+            stats.unfinished += UInt64(slots[index].owed)
             giveUp(index, nowNs)
         }
         while plan.rate != nil, arrivals.nextNs < untilNs, !isSpent {
             if arrivals.nextNs >= fromNs {
-                figures.reads.record(nowNs - arrivals.nextNs)
-                figures.unfinished += 1
-                figures.intended += 1
+                stats.reads.record(nowNs - arrivals.nextNs)
+                stats.unfinished += 1
+                stats.intended += 1
             }
             arrivals.advance()
             begun += 1
@@ -272,7 +272,7 @@ struct RequestLoop: ~Copyable {
         _ index: Int, _ bytes: RawSpan
     ) {
         let nowNs = Clock.monotonicNs()
-        figures.bytesIn &+= UInt64(bytes.count)
+        stats.bytesIn &+= UInt64(bytes.count)
         var used = 0
         while used < bytes.count {
             let rest = bytes.extracting(droppingFirst: used)
@@ -295,7 +295,7 @@ struct RequestLoop: ~Copyable {
                 if pending[index * plan.pipeline + Int(slots[index].next) - 1].isWrite {
                     refusedWrite(status: status, Array(text))
                 } else {
-                    figures.refusedReads.add(status: status, body: Array(text))
+                    stats.refusedReads.add(status: status, body: Array(text))
                 }
             case .violation: return violated(index)
             }
@@ -308,12 +308,12 @@ struct RequestLoop: ~Copyable {
 
     /// Stops the run if a refusal of a write will last. A server that is busy may recover.
     private mutating func refusedWrite(status: Int, _ text: [UInt8]) {
-        figures.refusedWrites.add(status: status, body: text)
+        stats.refusedWrites.add(status: status, body: text)
         let lasts =
             plan.language == .http ? status != 429 && (status < 500 || status == 507) : !hasWritten
-        guard lasts, figures.failure == nil else { return }
+        guard lasts, stats.failure == nil else { return }
         let hint = status == 401 ? "; give --user or --header" : ""
-        figures.failure =
+        stats.failure =
             "a write was \(Refusal(status: status, body: text).text)" + hint
         control.interrupted.store(true, ordering: .relaxed)
     }
@@ -327,20 +327,20 @@ struct RequestLoop: ~Copyable {
         slots[index].next &+= 1
         slots[index].owed &-= 1
         owedTotal &-= 1
-        if nowNs >= fromNs, nowNs < untilNs { figures.replied &+= 1 }
+        if nowNs >= fromNs, nowNs < untilNs { stats.replied &+= 1 }
         let digit: Int
         if plan.language == .http {
             digit = min(Int(slots[index].http.status) / 100, 5)
         } else {
             digit = slots[index].resp.isError ? 5 : 2
-            if slots[index].resp.isNil { figures.absent &+= 1 }
+            if slots[index].resp.isNil { stats.absent &+= 1 }
         }
         if request.startNs >= fromNs, request.startNs < untilNs {
-            figures.statuses[digit] &+= 1
+            stats.statuses[digit] &+= 1
             if request.isWrite {
-                figures.writes.record(nowNs &- request.startNs)
+                stats.writes.record(nowNs &- request.startNs)
             } else {
-                figures.reads.record(nowNs &- request.startNs)
+                stats.reads.record(nowNs &- request.startNs)
             }
         }
         guard request.isWrite else {
@@ -406,7 +406,7 @@ struct RequestLoop: ~Copyable {
         }
         let first = index * plan.pipeline
         for place in 0..<count { pending[first + place].startNs = nowNs }
-        if nowNs >= fromNs { figures.intended &+= UInt64(count) }
+        if nowNs >= fromNs { stats.intended &+= UInt64(count) }
         send(index, count, nowNs)
     }
 
@@ -425,9 +425,9 @@ struct RequestLoop: ~Copyable {
             {
                 pending[first + count].startNs = arrivals.nextNs
                 if arrivals.nextNs >= fromNs {
-                    figures.intended &+= 1
+                    stats.intended &+= 1
                     let readyNs = max(arrivals.nextNs, slots[index].freeNs)
-                    figures.lateness.record(nowNs > readyNs ? nowNs - readyNs : 0)
+                    stats.lateness.record(nowNs > readyNs ? nowNs - readyNs : 0)
                 }
                 arrivals.advance()
                 count += 1
@@ -499,7 +499,7 @@ struct RequestLoop: ~Copyable {
             fd = try peer.connect(number: plan.thread * plan.connections + index)
             try secure?.shakeHands(UInt32(index), fd: fd)
         } catch {
-            figures.connectFailures += 1
+            stats.connectFailures += 1
             throw error
         }
         slots[index] = Slot(state: .open)
@@ -525,14 +525,14 @@ struct RequestLoop: ~Copyable {
         {
             _ = answered(index, Clock.monotonicNs())
         }
-        figures.disconnects += 1
-        figures.lost += UInt64(slots[index].owed)
+        stats.disconnects += 1
+        stats.lost += UInt64(slots[index].owed)
         close(index)
     }
 
     private mutating func violated(_ index: Int) {
-        figures.violations += 1
-        figures.lost += UInt64(slots[index].owed)
+        stats.violations += 1
+        stats.lost += UInt64(slots[index].owed)
         close(index)
     }
 
@@ -555,9 +555,9 @@ struct RequestLoop: ~Copyable {
             if request.startNs >= fromNs, request.startNs < untilNs {
                 let waitedNs = nowNs > request.startNs ? nowNs - request.startNs : 0
                 if request.isWrite {
-                    figures.writes.record(waitedNs)
+                    stats.writes.record(waitedNs)
                 } else {
-                    figures.reads.record(waitedNs)
+                    stats.reads.record(waitedNs)
                 }
             }
             slots[index].next += 1
@@ -575,14 +575,14 @@ struct RequestLoop: ~Copyable {
             }
             guard slots[index].state == .open, slots[index].owed > 0 else { continue }
             guard nowNs > slots[index].sentNs + plan.timeoutNs else { continue }
-            figures.timedOut += UInt64(slots[index].owed)
+            stats.timedOut += UInt64(slots[index].owed)
             close(index)
         }
         // A run with a request limit has no deadline that would end it without its server.
         let isCutOff =
             plan.requestsMax != nil && isSending
             && (0..<plan.connections).allSatisfy { slots[$0].state == .none }
-        if isCutOff { figures.failure = "the server takes no more connections" }
+        if isCutOff { stats.failure = "the server takes no more connections" }
         if isCutOff || Interrupt.hasCome {
             control.interrupted.store(true, ordering: .relaxed)
         }

@@ -90,7 +90,7 @@ struct RequestTexts: Sendable {
 }
 
 /// Starts the sending threads and collects their figures.
-typealias Senders = LoadThreads<ThreadFigures>
+typealias Senders = LoadThreads<ThreadStats>
 
 extension Senders {
     /// Starts a thread for each plan. They connect, report ready, and wait for the control's start.
@@ -113,7 +113,7 @@ extension Senders {
     /// The processor share of the busiest thread.
     var busiest: Double {
         var most = 0.0
-        for thread in figures {
+        for thread in stats {
             let spanNs = thread.endNs &- thread.startNs
             guard spanNs > 0 else { continue }
             most = max(most, Double(thread.cpuNs) / Double(spanNs))
@@ -142,7 +142,7 @@ private struct SenderStart: Sendable {
     let maker: DriverMaker
     let events: EventLog?
     let cpu: Int?
-    let status: ThreadStatus<ThreadFigures>
+    let status: ThreadStatus<ThreadStats>
     let control: RunControl
 
     func run() {
@@ -157,12 +157,12 @@ private struct SenderStart: Sendable {
                 plan: plan, peer: peer, driver: driver, read: texts.read, write: texts.write,
                 events: events, status: status, control: control)
             try loop.connect()
-            status.figures = loop.figures
+            status.stats = loop.stats
             control.ready.add(1, ordering: .releasing)
             if let startNs = control.waitForStart() { loop.run(startNs: startNs) }
-            status.figures = loop.figures
+            status.stats = loop.stats
         } catch {
-            status.figures.failure = "\(error)"
+            status.stats.failure = "\(error)"
             control.ready.add(1, ordering: .releasing)
         }
         control.sendersDone.add(1, ordering: .releasing)

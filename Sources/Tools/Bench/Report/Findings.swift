@@ -10,57 +10,57 @@ extension Report {
     private static let latenessShareMax = 0.2
     private static let strangersShareMax = 0.1
 
-    mutating func add(_ figures: ThreadFigures, settings: Settings) {
-        let seconds = Double(figures.endNs &- figures.startNs) / 1e9
+    mutating func add(_ stats: ThreadStats, settings: Settings) {
+        let seconds = Double(stats.endNs &- stats.startNs) / 1e9
         if settings.publishes {
-            add(Latency("publish", figures.writes))
+            add(Latency("publish", stats.writes))
         } else {
-            let isRead = figures.writes.count == 0
-            add(Latency(isRead ? "latency" : "read", figures.reads))
-            add(Latency(figures.reads.count == 0 ? "latency" : "write", figures.writes))
+            let isRead = stats.writes.count == 0
+            add(Latency(isRead ? "latency" : "read", stats.reads))
+            add(Latency(stats.reads.count == 0 ? "latency" : "write", stats.writes))
         }
-        if let text = figures.refusedWrites.text(of: "write") { refusals.insert(text, at: 0) }
-        if let text = figures.refusedReads.text(of: "read") { refusals.append(text) }
+        if let text = stats.refusedWrites.text(of: "write") { refusals.insert(text, at: 0) }
+        if let text = stats.refusedReads.text(of: "read") { refusals.append(text) }
         let isPush = settings.publishes
         let prefix = isPush ? "publish_" : ""
         add("seconds", seconds, .seconds, "measured")
         add(
-            "\(prefix)rate", seconds > 0 ? Double(figures.replied) / seconds : 0, .perSecond,
+            "\(prefix)rate", seconds > 0 ? Double(stats.replied) / seconds : 0, .perSecond,
             "replies in the measured time")
         if let rate = settings.rate {
             add("\(prefix)rate_asked", rate, .perSecond, "meant to be sent")
         }
-        add("\(prefix)requests", figures.intended, "requests scheduled in that time")
+        add("\(prefix)requests", stats.intended, "requests scheduled in that time")
         let digits = ["", "1xx", "2xx", "3xx", "4xx", "5xx"]
-        for digit in [2, 3, 4, 5] where digit == 2 || figures.statuses[digit] > 0 {
+        for digit in [2, 3, 4, 5] where digit == 2 || stats.statuses[digit] > 0 {
             let says =
                 settings.command != .resp
                 ? "" : digit == 2 ? "successful replies" : "error replies"
-            add("\(prefix)replies_\(digits[digit])", figures.statuses[digit], says)
+            add("\(prefix)replies_\(digits[digit])", stats.statuses[digit], says)
         }
         let troubles: [(String, UInt64, String)] = [
-            ("absent", figures.absent, "replies for missing keys"),
-            ("timed_out", figures.timedOut, "requests without a reply within --timeout"),
-            ("lost", figures.lost, "requests whose connection ended first"),
-            ("unfinished", figures.unfinished, "requests without a reply at the end"),
-            ("disconnects", figures.disconnects, "connections closed by the server"),
-            ("connect_failures", figures.connectFailures, "connections that failed to open"),
-            ("violations", figures.violations, "malformed replies"),
+            ("absent", stats.absent, "replies for missing keys"),
+            ("timed_out", stats.timedOut, "requests without a reply within --timeout"),
+            ("lost", stats.lost, "requests whose connection ended first"),
+            ("unfinished", stats.unfinished, "requests without a reply at the end"),
+            ("disconnects", stats.disconnects, "connections closed by the server"),
+            ("connect_failures", stats.connectFailures, "connections that failed to open"),
+            ("violations", stats.violations, "malformed replies"),
         ]
         for (name, count, says) in troubles where count > 0 {
             add(prefix + name, count, says)
         }
-        if figures.statuses[2] == 0 {
+        if stats.statuses[2] == 0 {
             cautions.append(Self.onlyFailures)
-        } else if figures.absent > figures.replied / 2 {
+        } else if stats.absent > stats.replied / 2 {
             cautions.append("most keys were absent; --fill writes them first")
         }
         if isPush { return }
-        add("bytes_in", seconds > 0 ? Double(figures.bytesIn) / seconds : 0, .bytes, "a second")
+        add("bytes_in", seconds > 0 ? Double(stats.bytesIn) / seconds : 0, .bytes, "a second")
     }
 
     mutating func add(
-        server watch: Watch, before: ServerFigures, each: (count: UInt64, says: String)
+        server watch: Watch, before: ServerStats, each: (count: UInt64, says: String)
     ) {
         let last = watch.last
         let first = watch.first
@@ -101,18 +101,18 @@ extension Report {
     }
 
     mutating func addGenerator(
-        _ senders: borrowing Senders, _ figures: ThreadFigures, settings: Settings,
+        _ senders: borrowing Senders, _ stats: ThreadStats, settings: Settings,
         watch: Watch
     ) {
         let busiest = senders.busiest
         add("generator.cpu", busiest * 100, .percent, "of its busiest thread's processor")
-        add(Latency("own lateness", figures.lateness))
-        judge(busiest: busiest, figures: figures, isOpen: settings.rate != nil)
+        add(Latency("own lateness", stats.lateness))
+        judge(busiest: busiest, stats: stats, isOpen: settings.rate != nil)
         addStrangers(watch)
     }
 
     /// Checks whether the generator itself was the bottleneck.
-    mutating func judge(busiest: Double, figures: ThreadFigures, isOpen: Bool) {
+    mutating func judge(busiest: Double, stats: ThreadStats, isOpen: Bool) {
         if busiest > Self.busyShareMax {
             var text =
                 "the generator used \(Cells.decimals(busiest * 100, 0)) % of a processor and may "
@@ -123,8 +123,8 @@ extension Report {
             text += isOpen ? "" : ": the rate is a lower bound"
             cautions.append(text + "; --threads gives it more")
         }
-        let late = figures.lateness.percentile(0.99)
-        let served = max(figures.reads.percentile(0.99), figures.writes.percentile(0.99))
+        let late = stats.lateness.percentile(0.99)
+        let served = max(stats.reads.percentile(0.99), stats.writes.percentile(0.99))
         if late > Self.latenessNsMax, Double(late) > Double(served) * Self.latenessShareMax {
             cautions.append(
                 "the generator was late: 1 % of requests were sent \(Cells.time(Double(late))) or "

@@ -6,7 +6,7 @@ extension Report {
     private static let readDelayShareMax = 0.2
 
     mutating func add(
-        _ heard: ListenerFigures, log: EventLog?, listeners: borrowing Listeners,
+        _ heard: ListenerStats, log: EventLog?, listeners: borrowing Listeners,
         settings: Settings
     ) {
         add(Latency("delivery", heard.delivery))
@@ -51,7 +51,7 @@ extension Report {
         addStreams(heard, asked: settings.listeners)
     }
 
-    private mutating func addStopped(_ stopped: ListenerFigures.Stopped) {
+    private mutating func addStopped(_ stopped: ListenerStats.Stopped) {
         guard stopped.listeners > 0 else { return }
         add("stopped.listeners", stopped.listeners, "that read nothing while events were written")
         add("stopped.told", stopped.told, "of them were told lagged")
@@ -63,7 +63,7 @@ extension Report {
         add("stopped.out_of_order", stopped.outOfOrder, "")
     }
 
-    mutating func addStreams(_ heard: ListenerFigures, asked: Int) {
+    mutating func addStreams(_ heard: ListenerStats, asked: Int) {
         add("streams", heard.connected, "opened, of \(asked)")
         add("streams_at_end", heard.openAtEnd, "still open, or open again")
         add(
@@ -92,7 +92,7 @@ extension Report {
         }
     }
 
-    mutating func addListening(_ heard: ListenerFigures, busiest: Double) {
+    mutating func addListening(_ heard: ListenerStats, busiest: Double) {
         add(
             "listening.cpu", busiest * 100, .percent, "of the busiest listening thread's processor")
         add(Latency("own read delay", heard.readDelay))
@@ -114,7 +114,7 @@ extension Report {
 
     /// Adds the server's cost per stream, from its usage before the first and after the last was
     /// opened.
-    mutating func add(held: ServerFigures, before: ServerFigures, listeners: UInt64) {
+    mutating func add(held: ServerStats, before: ServerStats, listeners: UInt64) {
         guard listeners > 0 else { return }
         let parts: [(String, UInt64?, UInt64?, String)] = [
             (
@@ -145,7 +145,7 @@ extension Report {
 
     /// Adds the memory per stream right after opening. A burst of connections takes memory that is
     /// not needed once they idle.
-    mutating func add(opened: ServerFigures, before: ServerFigures, listeners: UInt64) {
+    mutating func add(opened: ServerStats, before: ServerStats, listeners: UInt64) {
         addShare(
             "server.opening_a_stream", opened.ownMemory, before.ownMemory, listeners,
             "of the process's own memory, when the last one was opened")

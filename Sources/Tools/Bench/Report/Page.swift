@@ -53,7 +53,7 @@ struct Page {
                 details: [memory == nil ? "needs --pid" : "resident, at the end"]))
         load = Self.list(report.conditions)
         notes = report.cautions.map { "Caution: \($0)" }
-        let counts = report.figures.map { figure in
+        let counts = report.stats.map { figure in
             "<tr><th class=m>\(Self.escaped(figure.name))"
                 + "<td class=n>\(Cells.value(figure.value, figure.unit))"
                 + "<td class=dim>\(Self.escaped(figure.says))"

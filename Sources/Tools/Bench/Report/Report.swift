@@ -51,7 +51,7 @@ struct Report {
     var label: String
     /// The run's parameters, such as `closed loop` and `64 connections`.
     var conditions: [String] = []
-    var figures: [Figure] = []
+    var stats: [Figure] = []
     var latencies: [Latency] = []
     /// Warnings about the reliability of the figures. Empty if there are none.
     var cautions: [String] = []
@@ -62,7 +62,7 @@ struct Report {
     mutating func add(
         _ name: String, _ value: Double, _ unit: Figure.Unit = .count, _ says: String
     ) {
-        figures.append(Figure(name: name, value: value, unit: unit, says: says))
+        stats.append(Figure(name: name, value: value, unit: unit, says: says))
     }
 
     mutating func add(_ name: String, _ value: UInt64, _ says: String) {
@@ -82,7 +82,7 @@ struct Report {
     /// Counts that are 0 are often left out.
     func count(_ name: String) -> Double { figure(name) ?? 0 }
 
-    func figure(_ name: String) -> Double? { figures.first { $0.name == name }?.value }
+    func figure(_ name: String) -> Double? { stats.first { $0.name == name }?.value }
 
     func latency(_ name: String) -> Latency? { latencies.first { $0.name == name } }
 
@@ -93,7 +93,7 @@ struct Report {
             ("tool", .string("needletail-bench")), ("format", .number(1)),
             ("command", .string(command)), ("target", .string(target)), ("label", .string(label)),
             ("answer", .string(answer)), ("conditions", .array(conditions.map { .string($0) })),
-            ("figures", .object(figures.map { ($0.name, .number($0.value)) })),
+            ("figures", .object(stats.map { ($0.name, .number($0.value)) })),
             ("latencies_ns", .object(latencies.map { ($0.name, Self.json($0)) })),
             ("refusals", .array(refusals.map { .string($0) })),
             ("cautions", .array(cautions.map { .string($0) })),

@@ -17,7 +17,7 @@ extension Report {
             }
             text += "\n"
         }
-        for figure in figures {
+        for figure in stats {
             text += Cells.left(figure.name, 26)
             text += Cells.right(Cells.value(figure.value, figure.unit), 14)
             text += figure.says.isEmpty ? "\n" : "  \(figure.says)\n"

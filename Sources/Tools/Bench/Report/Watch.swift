@@ -7,9 +7,9 @@ import Synchronization
 /// Runs on the main thread during a measurement. Shows progress, and samples the server's usage
 /// when the measured period begins and ends.
 struct Watch {
-    private(set) var first = ServerFigures()
-    private(set) var middle: ServerFigures?
-    private(set) var last = ServerFigures()
+    private(set) var first = ServerStats()
+    private(set) var middle: ServerStats?
+    private(set) var last = ServerStats()
     private(set) var seconds = 0.0
     /// The progress between `first` and `last`.
     private(set) var done: UInt64 = 0
@@ -44,16 +44,16 @@ struct Watch {
             let nowNs = Clock.monotonicNs()
             let isDone = control.sendersDone.load(ordering: .acquiring) >= threads
             if beganNs == nil, nowNs >= fromNs {
-                first = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+                first = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
                 busyAtStart = strangers(first)
                 beganNs = nowNs
                 done = progress()
             }
             if middle == nil, nowNs >= fromNs + (untilNs - fromNs) / 2 {
-                middle = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+                middle = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
             }
             if !hasLast, nowNs >= untilNs || isDone {
-                last = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+                last = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
                 seconds = Double(nowNs - (beganNs ?? nowNs)) / 1e9
                 if settings.pid != nil, last.userNs != nil {
                     strangersSeconds = strangers(last) - busyAtStart
@@ -86,7 +86,7 @@ struct Watch {
     }
 
     /// The machine's busy CPU seconds, minus those of this process and the server.
-    private func strangers(_ server: ServerFigures) -> Double {
+    private func strangers(_ server: ServerStats) -> Double {
         guard settings.pid != nil, let stat = FileBytes.text("/proc/stat"),
             let line = stat.split(separator: "\n").first
         else { return 0 }

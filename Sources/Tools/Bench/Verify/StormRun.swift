@@ -37,7 +37,7 @@ struct StormRun {
             let readyMs = try node.start()
             let readyNs = Clock.monotonicNs()
             report.add("restart", readyMs, .ms, "from the node's start until /ready")
-            let before = ServerFigures.read(pid: Int(node.pid), cgroup: nil)
+            let before = ServerStats.read(pid: Int(node.pid), cgroup: nil)
             try readAsOthers(settings, peer, maker, &report) {
                 control.stormNs.store(readyNs, ordering: .releasing)
                 let leastNs = Clock.monotonicNs() + Self.othersNsMin
@@ -48,7 +48,7 @@ struct StormRun {
                     usleep(PushRun.pollUs)
                 }
             }
-            let after = ServerFigures.read(pid: Int(node.pid), cgroup: nil)
+            let after = ServerStats.read(pid: Int(node.pid), cgroup: nil)
             if let used = Self.cpuMs(after), let usedBefore = Self.cpuMs(before) {
                 report.add("server.cpu_time", used - usedBefore, .ms, "during the storm")
             }
@@ -71,8 +71,8 @@ struct StormRun {
         return report
     }
 
-    private static func cpuMs(_ figures: ServerFigures) -> Double? {
-        guard let userNs = figures.userNs, let systemNs = figures.systemNs else { return nil }
+    private static func cpuMs(_ stats: ServerStats) -> Double? {
+        guard let userNs = stats.userNs, let systemNs = stats.systemNs else { return nil }
         return Double(userNs + systemNs) / 1e6
     }
 

@@ -191,7 +191,7 @@ struct VerifyRun {
     ) throws(RunError) -> Verdicts.Line {
         switch promise.name {
         case "memory":
-            guard let rss = ServerFigures.read(pid: Int(node.pid), cgroup: nil).rss else {
+            guard let rss = ServerStats.read(pid: Int(node.pid), cgroup: nil).rss else {
                 throw RunError("the node's memory can't be read")
             }
             return Verdicts.Line(

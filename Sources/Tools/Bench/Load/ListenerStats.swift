@@ -1,7 +1,7 @@
 import Machine
 
 /// The counters of one listening thread.
-struct ListenerFigures: LoadFigures {
+struct ListenerStats: LoadStats {
     /// Latency from an event's scheduled write until we read it, and until its last byte reached
     /// this machine's TCP stack. The difference is the delay that the generator added.
     var delivery = Histogram()
@@ -90,7 +90,7 @@ struct ListenerFigures: LoadFigures {
     /// Latencies of events are kept in units of 64 ns, so that 32 bits hold four and a half minutes.
     static let lastUnitNs: UInt64 = 64
 
-    mutating func merge(_ other: ListenerFigures) {
+    mutating func merge(_ other: ListenerStats) {
         delivery.merge(other.delivery)
         kernelDelivery.merge(other.kernelDelivery)
         readDelay.merge(other.readDelay)

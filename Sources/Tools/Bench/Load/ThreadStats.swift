@@ -1,7 +1,7 @@
 import Synchronization
 
 /// The counters of one sending thread.
-struct ThreadFigures: LoadFigures {
+struct ThreadStats: LoadStats {
     /// Latency from the scheduled send time to the reply, for requests scheduled in the measured
     /// period.
     var reads = Histogram()
@@ -39,7 +39,7 @@ struct ThreadFigures: LoadFigures {
     /// Why the thread could not start, or why it stopped the run.
     var failure: String? = nil
 
-    mutating func merge(_ other: ThreadFigures) {
+    mutating func merge(_ other: ThreadStats) {
         reads.merge(other.reads)
         writes.merge(other.writes)
         lateness.merge(other.lateness)

@@ -2,7 +2,7 @@ import Glibc
 import Machine
 
 /// The server's resource usage at one moment, read from its process and its control group.
-struct ServerFigures: Equatable {
+struct ServerStats: Equatable {
     /// Resident memory of the process, and its peak.
     var rss: UInt64?
     var rssMax: UInt64?
@@ -23,16 +23,16 @@ struct ServerFigures: Equatable {
 
     private static let pageBytes: UInt64 = 4096
 
-    static func read(pid: Int?, cgroup: String?) -> ServerFigures {
-        var figures = ServerFigures()
-        if let pid { figures.readProcess(pid) }
+    static func read(pid: Int?, cgroup: String?) -> ServerStats {
+        var stats = ServerStats()
+        if let pid { stats.readProcess(pid) }
         if let group = cgroup ?? pid.flatMap({ memoryGroup(ofProcess: $0) }) {
-            figures.readGroup(group, withTime: pid == nil)
+            stats.readGroup(group, withTime: pid == nil)
         }
-        figures.machineKernelMemory = kernelMemory(
+        stats.machineKernelMemory = kernelMemory(
             meminfo: FileBytes.text("/proc/meminfo") ?? "",
             sockstat: FileBytes.text("/proc/net/sockstat") ?? "")
-        return figures
+        return stats
     }
 
     private mutating func readProcess(_ pid: Int) {
