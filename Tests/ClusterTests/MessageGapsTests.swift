@@ -12,9 +12,9 @@ import Testing
 
     private mutating func beat() -> MessageCounts? {
         var packer = Packer()
-        packer.put(sender.ownTally(at: 200))
+        packer.put(sender.ownSenderCounts(at: 200))
         var from = Unpacker(packer.bytes)
-        return from.takeTally().map { receiver.receive($0, at: 200) }
+        return from.takeSenderCounts().map { receiver.receive($0, at: 200) }
     }
 
     @Test mutating func `the next message or heartbeat reveals a loss, once`() {
@@ -44,7 +44,7 @@ import Testing
     @Test mutating func `a loss that a witness has reported is not reported again`() {
         #expect(beat() == .zero)
         let early = sender.publish(one, at: 200)
-        #expect(receiver.receive(relayed: sender.ownTally(at: 200), at: 200) == one)
+        #expect(receiver.receive(relayed: sender.ownSenderCounts(at: 200), at: 200) == one)
         #expect(receiver.receive(early, at: 200) == .zero)
         #expect(beat() == .zero)
     }

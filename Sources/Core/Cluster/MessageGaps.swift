@@ -35,7 +35,7 @@ public struct MessageCounts: Equatable, Sendable {
 /// reveals the loss of the last ones. NATS keeps a sender's order, so a late message is no gap.
 public struct MessageGaps: Sendable {
     /// What a member has published since its start.
-    public struct Tally: Equatable, Sendable {
+    public struct SenderCounts: Equatable, Sendable {
         public let origin: Origin
         /// Differs with each start.
         let run: UInt64
@@ -46,29 +46,29 @@ public struct MessageGaps: Sendable {
         var isFinal = false
     }
 
-    private var own: Tally
+    private var own: SenderCounts
     private let startedMs: Int64
     private var publishedMs: Int64
     /// The messages up to these have arrived, or were reported as missed.
-    private var known: [Origin: Tally] = [:]
+    private var known: [Origin: SenderCounts] = [:]
 
     public init(_ me: Origin, run: UInt64, at now: Int64) {
-        own = Tally(origin: me, run: run)
+        own = SenderCounts(origin: me, run: run)
         startedMs = now
         publishedMs = now
     }
 
     // MARK: Sending
 
-    public func ownTally(at now: Int64) -> Tally {
+    public func ownSenderCounts(at now: Int64) -> SenderCounts {
         var tally = own
         tally.quietMs = now - publishedMs
         return tally
     }
 
     /// Counts a message, even if it can't be sent. Returns the tally that travels with it.
-    public mutating func publish(_ message: MessageCounts, at now: Int64) -> Tally {
-        let before = ownTally(at: now)
+    public mutating func publish(_ message: MessageCounts, at now: Int64) -> SenderCounts {
+        let before = ownSenderCounts(at: now)
         own.counts.add(message)
         publishedMs = now
         return before
@@ -76,13 +76,13 @@ public struct MessageGaps: Sendable {
 
     public mutating func finish() { own.isFinal = true }
 
-    public func tally(of origin: Origin) -> Tally? { known[origin] }
+    public func tally(of origin: Origin) -> SenderCounts? { known[origin] }
 
     // MARK: Receiving
 
     /// Takes a member's own tally, and the message that it came with. Returns what was missed.
     public mutating func receive(
-        _ tally: Tally, with message: MessageCounts = .zero, at now: Int64
+        _ tally: SenderCounts, with message: MessageCounts = .zero, at now: Int64
     ) -> MessageCounts {
         let missed = missed(before: tally, at: now)
         var next = tally
@@ -96,13 +96,13 @@ public struct MessageGaps: Sendable {
     }
 
     /// Takes a witness's tally of a member that this node does not hear.
-    public mutating func receive(relayed tally: Tally, at now: Int64) -> MessageCounts {
+    public mutating func receive(relayed tally: SenderCounts, at now: Int64) -> MessageCounts {
         known[tally.origin]?.run == tally.run ? receive(tally, at: now) : .zero
     }
 
     public mutating func forget(_ origin: Origin) { known[origin] = nil }
 
-    private func missed(before tally: Tally, at now: Int64) -> MessageCounts {
+    private func missed(before tally: SenderCounts, at now: Int64) -> MessageCounts {
         guard let last = known[tally.origin] else {
             // Nobody listened here before this node's start.
             return tally.quietMs > now - startedMs ? .zero : tally.counts.oneOfEach
@@ -116,7 +116,7 @@ public struct MessageGaps: Sendable {
 }
 
 extension Packer {
-    public mutating func put(_ tally: MessageGaps.Tally) {
+    public mutating func put(_ tally: MessageGaps.SenderCounts) {
         put(tally.origin)
         put(tally.run)
         put(tally.counts.topics)
@@ -128,9 +128,9 @@ extension Packer {
 
 extension Unpacker {
     /// nil: none follows, as after a message of version 1.1.0.
-    public mutating func takeTally() -> MessageGaps.Tally? {
+    public mutating func takeSenderCounts() -> MessageGaps.SenderCounts? {
         guard left > 0 else { return nil }
-        let tally = MessageGaps.Tally(
+        let tally = MessageGaps.SenderCounts(
             origin: take(Origin.self), run: take(UInt64.self),
             counts: MessageCounts(topics: take(UInt64.self), channels: take(UInt64.self)),
             quietMs: take(Int64.self), isFinal: takeFlag())

@@ -84,7 +84,7 @@ public enum PeerMessage: Equatable, Sendable {
     /// The sender lacks changes of a silent member that the receiver has.
     case askRelay
     /// Sent with each heartbeat. The tallies are the sender's, and those of the members it has chosen.
-    case serving(ServingRule.Report, [MessageGaps.Tally])
+    case serving(ServingRule.Report, [MessageGaps.SenderCounts])
 
     /// Whether the receiver can act on the note only once it has reached the end of the sender's chain.
     public var namesOwnMark: Bool {
@@ -223,7 +223,7 @@ public enum PeerMessage: Equatable, Sendable {
         case 41: note = .askRelay
         case 71: note = .askLogRules(id: from.take(UInt64.self), digest: from.takeBytes())
         case 70: note = .agreed(id: from.take(UInt64.self), sequence: from.take(UInt64.self))
-        case 80: note = .serving(from.takeServingReport(), from.takeTallies())
+        case 80: note = .serving(from.takeServingReport(), from.takeAllSenderCounts())
         case 6: note = .askEnd(id: from.take(UInt64.self), isPrompt: from.left > 0)
         case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
         case 8:
@@ -274,7 +274,7 @@ extension Packer {
     }
 
     fileprivate mutating func put(
-        serving report: ServingRule.Report, _ tallies: [MessageGaps.Tally]
+        serving report: ServingRule.Report, _ tallies: [MessageGaps.SenderCounts]
     ) {
         put(UInt8(80))
         put(report)
@@ -309,8 +309,8 @@ extension Packer {
 }
 
 extension Unpacker {
-    fileprivate mutating func takeTallies() -> [MessageGaps.Tally] {
-        (0..<takeCount(bytesMin: 34)).compactMap { _ in takeTally() }
+    fileprivate mutating func takeAllSenderCounts() -> [MessageGaps.SenderCounts] {
+        (0..<takeCount(bytesMin: 34)).compactMap { _ in takeSenderCounts() }
     }
 
     fileprivate mutating func takeBallot() -> Ballot? {

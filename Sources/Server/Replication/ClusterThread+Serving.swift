@@ -49,11 +49,12 @@ extension ClusterThread {
     func sendServing(to origin: Origin) {
         let report = serving.rule.report
         let relayed = report.chosen.compactMap { serving.gaps.tally(of: $0) }
-        send(.serving(report, [serving.gaps.ownTally(at: nowMs)] + relayed), to: origin)
+        send(.serving(report, [serving.gaps.ownSenderCounts(at: nowMs)] + relayed), to: origin)
     }
 
-    func receive(_ report: ServingRule.Report, _ tallies: [MessageGaps.Tally], from sender: Origin)
-    {
+    func receive(
+        _ report: ServingRule.Report, _ tallies: [MessageGaps.SenderCounts], from sender: Origin
+    ) {
         serving.rule.receive(report, from: sender, at: nowMs)
         for tally in tallies {
             if tally.origin == sender {
@@ -93,7 +94,7 @@ extension ClusterThread {
         if let message = TopicMessage(from: &from) {
             let waitingBytes = exchange.mergingBytes.load(ordering: .relaxed)
             guard waitingBytes < 2 * Self.mergingBytesMax else { return }
-            noteArrival(of: MessageCounts(topics: 1), from.takeTally())
+            noteArrival(of: MessageCounts(topics: 1), from.takeSenderCounts())
             return exchange.deliver(isCrowded ? message.lost : message)
         }
         from = Unpacker(payload)
@@ -102,11 +103,11 @@ extension ClusterThread {
         let message = from.takeBytes()
         let isSharded = from.takeFlag()
         guard from.isWhole, !isCrowded else { return }
-        noteArrival(of: MessageCounts(channels: 1), from.takeTally())
+        noteArrival(of: MessageCounts(channels: 1), from.takeSenderCounts())
         exchange.deliver(channel, message, isSharded: isSharded)
     }
 
-    private func noteArrival(of message: MessageCounts, _ tally: MessageGaps.Tally?) {
+    private func noteArrival(of message: MessageCounts, _ tally: MessageGaps.SenderCounts?) {
         guard let tally else { return }
         reportGap(serving.gaps.receive(tally, with: message, at: nowMs), from: tally.origin)
     }
