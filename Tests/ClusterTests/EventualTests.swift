@@ -54,7 +54,7 @@ private struct NoRecords: Records {
             _ = writer.tick(at: 1000, &records)
             _ = writer.appended(.stored(sequence), at: 1000, &records)
         }
-        #expect(writer.outbox.isEmpty)
+        #expect(writer.unstored.isEmpty)
     }
 
     @Test func `a stored write outlives a crash of its node and then the loss of that disk`() throws

@@ -1,7 +1,7 @@
 /// Deliberate bugs that the simulator enables one at a time, to prove that it detects them. A real
 /// node never sets one.
 public enum Flaw: String, CaseIterable, Sendable {
-    /// The outbox pointer moves when a batch is sent, not when it is stored.
+    /// The queue of unstored changes pointer moves when a batch is sent, not when it is stored.
     case pointerMovesEarly = "pointer-moves-early"
     /// A live message is applied although an earlier one is missing.
     case gapIgnored = "gap-ignored"

@@ -382,7 +382,7 @@ extension Replica {
     /// A report waits until `E` has the writes from before its map. A replica that the planner then
     /// drops is not the only other member that has one of them.
     mutating func releaseReport() {
-        guard let (report, position) = reporting.synced, isFenced, outboxStart >= position else {
+        guard let (report, position) = reporting.synced, isFenced, unstoredStart >= position else {
             return
         }
         invariant(report.number >= reporting.released?.number ?? 0, "a report names an older map")

@@ -40,9 +40,9 @@ extension Replica {
     }
 
     mutating func sendParts(at now: Int64, _ outputs: inout [Output], _ records: some Records) {
-        if published < outboxStart {
+        if published < unstoredStart {
             // Changes already in `E` are not sent live. The members find the gap.
-            published = outboxStart
+            published = unstoredStart
             mapState.unsent = [:]
             noteLeftovers()
         }

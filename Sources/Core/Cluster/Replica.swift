@@ -130,11 +130,11 @@ public struct Replica: Sendable {
     /// All writes that `safe.claim` covers are at or before this position.
     private var claimAt: UInt64 = 0
 
-    /// Local changes that the stream `E` does not have, from position `outboxStart + 1` on.
-    public private(set) var outbox: [Entry]
-    /// The size of the outbox in bytes.
-    public private(set) var outboxBytes = 0
-    private(set) var outboxStart: UInt64 = 0
+    /// Local changes that the stream `E` does not have, from position `unstoredStart + 1` on.
+    public private(set) var unstored: [Entry]
+    /// The size of the queue of unstored changes in bytes.
+    public private(set) var unstoredBytes = 0
+    private(set) var unstoredStart: UInt64 = 0
     var published: UInt64 = 0
     private var lastPublishedMs: Int64 = 0
 
@@ -205,7 +205,7 @@ public struct Replica: Sendable {
     /// horizon only when all members have also passed the claims that followed those relays.
     private var nextHorizon: (stamp: Stamp, newestClaim: Stamp)?
 
-    var last: UInt64 { outboxStart + UInt64(outbox.count) }
+    var last: UInt64 { unstoredStart + UInt64(unstored.count) }
 
     /// The last change of this node's chain.
     public var end: Mark { Mark(epoch, last) }
@@ -246,9 +246,9 @@ public struct Replica: Sendable {
         stored = recovered.stored
         storedSequence = recovered.storedSequence
         lastSequence = recovered.storedSequence
-        outbox = recovered.unstored
-        outboxBytes = outbox.reduce(0) { $0 + $1.size }
-        claimAt = UInt64(outbox.count)
+        unstored = recovered.unstored
+        unstoredBytes = unstored.reduce(0) { $0 + $1.size }
+        claimAt = UInt64(unstored.count)
         isNew = recovered.isNew
         isRepeating = recovered.repeats
         if recovered.owesRelay { relay = .wanted }
@@ -288,8 +288,8 @@ public struct Replica: Sendable {
 
     /// Carries out a write of this node.
     public mutating func write(_ entry: Entry, _ records: inout some Records) {
-        outbox.append(entry)
-        outboxBytes += entry.size
+        unstored.append(entry)
+        unstoredBytes += entry.size
         records.commit(entry)
     }
 
@@ -319,7 +319,7 @@ public struct Replica: Sendable {
     }
 
     private mutating func endRelay(_ records: inout some Records) {
-        guard case .sent(let position) = relay, outboxStart >= position else { return }
+        guard case .sent(let position) = relay, unstoredStart >= position else { return }
         relay = .none
         records.keepRelay(false)
     }
@@ -375,7 +375,8 @@ public struct Replica: Sendable {
     public mutating func tick(at now: Int64, _ records: inout some Records) -> [Output] {
         invariant(
             max(published, claimAt, followingAt) <= last, "a position is past the chain's end")
-        invariant(!isFenced || stored <= Mark(epoch, outboxStart), "the outbox has stored changes")
+        invariant(
+            !isFenced || stored <= Mark(epoch, unstoredStart), "the outbox has stored changes")
         invariant(storedSequence <= lastSequence, "an append expects a sequence that is over")
         var outputs: [Output] = []
         if relay == .wanted, !isNew {
@@ -392,7 +393,7 @@ public struct Replica: Sendable {
         } else if published < last || now - lastPublishedMs >= heartbeatMs {
             repeat {
                 // Changes already in `E` are not published live.
-                let batch = batch(after: max(published, outboxStart))
+                let batch = batch(after: max(published, unstoredStart))
                 published = batch.last
                 outputs.append(.publish(batch))
             } while published < last
@@ -419,9 +420,9 @@ public struct Replica: Sendable {
     /// Republishes changes that a member missed and that `E` lacks, for example while there is no
     /// majority. They are not filtered, because the member may have a newer map.
     public func resend(after mark: Mark, to member: Origin) -> [Output] {
-        // Changes older than the outbox have to be read from `E` first.
+        // Changes older than the queue of unstored changes have to be read from `E` first.
         var position = mark.epoch == epoch ? mark.position : 0
-        guard position >= outboxStart else { return [] }
+        guard position >= unstoredStart else { return [] }
         var outputs: [Output] = []
         while position < published, outputs.count < Replica.resentBatchesMax {
             let batch = batch(after: position)
@@ -432,18 +433,19 @@ public struct Replica: Sendable {
     }
 
     func batch(after position: UInt64, isEmpty: Bool = false) -> Batch {
-        invariant(position >= outboxStart && position <= last, "a batch begins outside the outbox")
-        let first = Int(position - outboxStart)
+        invariant(
+            position >= unstoredStart && position <= last, "a batch begins outside the outbox")
+        let first = Int(position - unstoredStart)
         var end = first
         var bytes = 0
-        while end < outbox.count, bytes < batchBytesMax, !isEmpty {
-            bytes += outbox[end].size
+        while end < unstored.count, bytes < batchBytesMax, !isEmpty {
+            bytes += unstored[end].size
             end += 1
         }
-        let last = outboxStart + UInt64(end)
+        let last = unstoredStart + UInt64(end)
         return Batch(
             origin: origin, epoch: epoch, start: start, previous: position,
-            entries: Array(outbox[first..<end]),
+            entries: Array(unstored[first..<end]),
             claim: last >= claimAt && !isRepeating ? safe.claim : Stamp(rawValue: 0),
             complete: last >= claimAt ? safe.complete : Stamp(rawValue: 0),
             following: last >= followingAt ? following : [:],
@@ -458,9 +460,9 @@ public struct Replica: Sendable {
             // The first batch of an epoch is stored even if it is empty: it fences off late batches
             // of earlier epochs.
             let isDue =
-                now - lastStoredMs >= Replica.storeEveryMs || outboxBytes >= Replica.fullBytes
-            guard !isFenced || (!outbox.isEmpty && isDue) else { return }
-            inFlight = batch(after: outboxStart)
+                now - lastStoredMs >= Replica.storeEveryMs || unstoredBytes >= Replica.fullBytes
+            guard !isFenced || (!unstored.isEmpty && isDue) else { return }
+            inFlight = batch(after: unstoredStart)
             appendDueMs = now
         }
         guard now >= appendDueMs, let inFlight else { return }
@@ -468,7 +470,7 @@ public struct Replica: Sendable {
         lastStoredMs = now
         outputs.append(.append(inFlight, expecting: lastSequence))
         if flaw == .pointerMovesEarly {
-            moveOutbox(to: inFlight.last)
+            moveUnstored(to: inFlight.last)
             records.keepStored(Mark(epoch, inFlight.last), sequence: storedSequence)
         }
     }
@@ -556,25 +558,26 @@ public struct Replica: Sendable {
         _ batch: Batch, _ sequence: UInt64, _ records: inout some Records
     ) {
         invariant(batch.epoch == epoch, "a batch of another epoch was in flight")
-        invariant(batch.previous <= outboxStart, "the stored chain has a gap")
+        invariant(batch.previous <= unstoredStart, "the stored chain has a gap")
         storedSequence = sequence
         lastSequence = sequence
         stored = Mark(epoch, batch.last)
         isFenced = true
         inFlight = nil
-        moveOutbox(to: batch.last)
+        moveUnstored(to: batch.last)
         records.keepStored(stored, sequence: sequence)
         endRelay(&records)
     }
 
-    private mutating func moveOutbox(to position: UInt64) {
-        guard position > outboxStart else { return }
-        let count = Int(position - outboxStart)
-        outboxBytes -= outbox[..<count].reduce(0) { $0 + $1.size }
-        outbox.removeFirst(count)
-        outboxStart = position
+    private mutating func moveUnstored(to position: UInt64) {
+        guard position > unstoredStart else { return }
+        let count = Int(position - unstoredStart)
+        unstoredBytes -= unstored[..<count].reduce(0) { $0 + $1.size }
+        unstored.removeFirst(count)
+        unstoredStart = position
         invariant(
-            outbox.isEmpty ? outboxBytes == 0 : outboxBytes >= 0, "the outbox's size is wrong")
+            unstored.isEmpty ? unstoredBytes == 0 : unstoredBytes >= 0, "the outbox's size is wrong"
+        )
     }
 
     /// Handles an origin's messages read from `E`, in order. They may come from a lagging server.
@@ -682,7 +685,7 @@ public struct Replica: Sendable {
         var known = Int(clamping: Int64(position) - Int64(batch.previous))
         if batch.filter?.omits == true, batch.last > position { known = 0 }
         for entry in batch.entries.dropFirst(max(0, known)) {
-            // A member repeats its outbox after a crash. A record up to the horizon may have been
+            // A member repeats its queue of unstored changes after a crash. A record up to the horizon may have been
             // deleted since, and its tombstone dropped. An eviction has its record's old stamp.
             guard entry.stamp > horizon || entry.isTombstone else { continue }
             merge(entry, of: batch, &records)

@@ -56,7 +56,7 @@ extension HookService {
             let last = store.record(.checkpoint)?.stamp.origin
             let sender = store.mapView?.me ?? living.first { $0 == last } ?? living.min()
             isSender =
-                sender == store.outbox.origin && 2 * living.count >= view.nodes.count
+                sender == store.pendingChanges.origin && 2 * living.count >= view.nodes.count
                 && (isOn || view.isCaughtUp)
             if isSender, last != sender, store.mapView == nil {
                 let hasCheckpoint = isOn && groups == nil

@@ -239,7 +239,7 @@ public final class HookService {
     }
 
     private func statusDigest(_ store: inout Store) -> [UInt8] {
-        HookRecord.statusDigest(of: groups == nil ? nil : store.outbox.origin)
+        HookRecord.statusDigest(of: groups == nil ? nil : store.pendingChanges.origin)
     }
 
     /// How a hook is doing on all nodes that send.
@@ -402,7 +402,7 @@ public final class HookService {
         guard hook.isPush, let caller = caller(of: hook, &store) else { return true }
         return store.with(note.subject) { store, table, key in
             guard let table else { return false }
-            return store.reading(table, caller).covers(
+            return unsafe store.reading(table, caller).covers(
                 key, of: RecordOwner(rawValue: note.owner))
         }
     }
@@ -532,7 +532,8 @@ public final class HookService {
         // Under a map, a node that takes a group over does not read this node's statuses.
         let limitMs = groups != nil || handover != nil ? queue.missedSinceMs : nil
         if next != checkpoint || limitMs != checkpointLimitMs {
-            let name = groups == nil ? HookRecord.checkpoint : .assignment(store.outbox.origin)
+            let name =
+                groups == nil ? HookRecord.checkpoint : .assignment(store.pendingChanges.origin)
             let stored = limitMs.map(next.limited(beforeMs:)) ?? next
             let value =
                 groups.map { HookAssignment(groups: $0, checkpoint: stored).encoded }

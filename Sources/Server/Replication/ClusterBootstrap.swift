@@ -19,7 +19,7 @@ public struct ClusterBootstrap {
     /// The file of a cluster's last survivor, which runs as a single node.
     public private(set) var alone: ClusterFile?
     /// The name that stays the same while a node grows into a cluster, or a cluster shrinks. A node
-    /// with an outbox always has one.
+    /// with a queue of unstored changes always has one.
     public private(set) var lineage: String?
     private let nodeID: String
     private let listener: Int32

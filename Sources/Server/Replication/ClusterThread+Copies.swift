@@ -50,8 +50,8 @@ struct Copying {
 /// A copy is sent through the engine in chunks. The receiver requests a chunk only after it has
 /// accepted the previous one, so neither side holds more than one.
 extension ClusterThread {
-    /// A scan pauses while the outbox exceeds this size.
-    private static let outboxBytesMax = 8 << 20
+    /// A scan pauses while the queue of unstored changes exceeds this size.
+    private static let unstoredBytesMax = 8 << 20
     private static let repeatMs: Int64 = 1000
     /// The first request is repeated often, because it is lost until the engines are connected to
     /// each other.
@@ -85,7 +85,7 @@ extension ClusterThread {
                     exchange.sendAll(.endWalk(number: number))
                     walks[number] = nil
                 }
-            } else if ownReplica.outboxBytes < Self.outboxBytesMax {
+            } else if ownReplica.unstoredBytes < Self.unstoredBytesMax {
                 askSlice(number)
             }
         }
@@ -115,7 +115,7 @@ extension ClusterThread {
             guard isDone else { return }
             walks[number] = nil
             ownReplica.repeated()
-            hasDroppedOutbox = false
+            hasDroppedUnstored = false
         case .copy(let inbox, let next, _):
             guard walk.head.map(ownReplica.mayGive) ?? true else {
                 exchange.sendAll(.endWalk(number: number))

@@ -358,7 +358,7 @@ extension ClusterThread {
         view.lostWrites = exchange.lostWrites.load(ordering: .relaxed)
         view.hasEngine = isConnected
         view.engine = watch
-        view.unstored = replica?.outbox.count ?? 0
+        view.unstored = replica?.unstored.count ?? 0
         view.merged = journal.mergedCount
         view.appends = appends
         view.audits = audits.counts

@@ -77,7 +77,7 @@ extension ClusterThread {
     /// Whether this node has acknowledged writes that its chain may lack. After a restart, only a
     /// majority lets it add them. A minority must keep working, so it does not wait for that.
     var hasUnchainedWrites: Bool {
-        hasDroppedOutbox || isSavingEpoch || (replica?.isRepeating == true && hasMajority)
+        hasDroppedUnstored || isSavingEpoch || (replica?.isRepeating == true && hasMajority)
     }
 
     /// The shards may act as the write leader for this long after the thread's last turn. The lease

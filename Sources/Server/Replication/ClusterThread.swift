@@ -111,7 +111,7 @@ final class ClusterThread {
     var syncing: Syncing?
     var savings: [Saving] = []
     /// The next epoch is on its way to the disk. A sync would overwrite it with the present one.
-    /// New changes already stay out of the outbox, because that epoch will read them again.
+    /// New changes already stay out of the queue of unstored changes, because that epoch will read them again.
     var isSavingEpoch = false
     var lastSync: UInt64 = 0
     var nextSyncMs: Int64 = 0
@@ -127,12 +127,12 @@ final class ClusterThread {
 
     /// Local changes from before this epoch must be read from the shards and sent again.
     private var isRepeatDue = false
-    /// New changes do not enter the outbox. They will be read from the shards later.
+    /// New changes do not enter the queue of unstored changes. They will be read from the shards later.
     private var isHoldingBack = false
-    /// The outbox was dropped, and the scan that reads those changes again has not ended.
-    var hasDroppedOutbox = false
+    /// The queue of unstored changes was dropped, and the scan that reads those changes again has not ended.
+    var hasDroppedUnstored = false
     /// The size limit for changes that wait for the engine.
-    private static let outboxBytesMax = 64 << 20
+    private static let unstoredBytesMax = 64 << 20
 
     // Scans of this node's records, and the copy that it takes from another member.
     var walks: [UInt64: Walking] = [:]
@@ -260,12 +260,12 @@ final class ClusterThread {
 
     private var hasEnded: Bool {
         guard let endMs else { return false }
-        return nowMs >= endMs || !isConnected || replica?.outbox.isEmpty != false
+        return nowMs >= endMs || !isConnected || replica?.unstored.isEmpty != false
     }
 
     private var waitMs: Int {
         guard let replica else { return 1000 }
-        let isIdle = replica.outbox.isEmpty && asked.isEmpty && receiptWaits.isEmpty
+        let isIdle = replica.unstored.isEmpty && asked.isEmpty && receiptWaits.isEmpty
         let isHurried =
             awaitsReplicasUntilMs > 0 || nowMs < max(provideSoonUntilMs, fitness.patientUntilMs)
         let pauseMs = isIdle && copying == nil && !isHurried ? 100 : Self.soonMs
@@ -333,19 +333,19 @@ final class ClusterThread {
         isRepeatDue = found.repeats
     }
 
-    private func limitOutbox() {
-        guard replica?.outboxBytes ?? 0 > Self.outboxBytesMax, !isSavingEpoch else { return }
+    private func limitUnstored() {
+        guard replica?.unstoredBytes ?? 0 > Self.unstoredBytesMax, !isSavingEpoch else { return }
         isSavingEpoch = true
         syncing = nil
         save(journal.withNextEpoch) { thread, isSaved in
             thread.isSavingEpoch = false
-            if isSaved { thread.letGoOfOutbox() } else { thread.quit() }
+            if isSaved { thread.dropUnstored() } else { thread.quit() }
         }
     }
 
-    /// Drops the outbox when the engine accepts no appends, for example without a majority. The
+    /// Drops the queue of unstored changes when the engine accepts no appends, for example without a majority. The
     /// changes are on the shards' disks, and a new epoch rereads them once the engine is back.
-    private func letGoOfOutbox() {
+    private func dropUnstored() {
         for (number, walk) in walks {
             if case .copy = walk.purpose { continue }
             exchange.send(.endWalk(number: number), to: min(walk.shard, exchange.shardCount - 1))
@@ -354,7 +354,7 @@ final class ClusterThread {
         journal.next.last = ownReplica.end
         beginEpoch()
         isHoldingBack = true
-        hasDroppedOutbox = true
+        hasDroppedUnstored = true
         for place in receiptWaits.indices { receiptWaits[place].mark = nil }
         log.warn(
             "changes wait for the engine",
@@ -433,7 +433,7 @@ final class ClusterThread {
 
     private func turn() {
         if replica != nil { advanceRegrouping() }
-        limitOutbox()
+        limitUnstored()
         if replica != nil {
             pollElection()
             pollStrongLog()

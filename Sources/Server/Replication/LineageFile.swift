@@ -1,12 +1,12 @@
 import Glibc
 import Machine
 
-/// The name under which a single node owns an outbox. A cluster that the node founds takes it as
-/// its `ClusterID.lineage`, so the outbox stays with it. A backup does not have the file.
+/// The name under which a single node owns a queue of unstored changes. A cluster that the node founds takes it as
+/// its `ClusterID.lineage`, so the queue of unstored changes stays with it. A backup does not have the file.
 public enum LineageFile {
     public static let name = "lineage"
 
-    /// nil: the node has never had an outbox.
+    /// nil: the node has never had a queue of unstored changes.
     static func read(_ directory: String) throws(SystemError) -> String? {
         let path = directory + "/" + name
         let bytes: [UInt8]

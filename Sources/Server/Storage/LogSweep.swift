@@ -122,7 +122,8 @@ extension Store {
             }
         }
         logs.sweep.dueMs = 0
-        let isMine = !isInCluster || last.map { $0.stamp.origin == outbox.origin } ?? hasEnded
+        let isMine =
+            !isInCluster || last.map { $0.stamp.origin == pendingChanges.origin } ?? hasEnded
         guard isMine || logs.sweep.round % LogSweep.patienceRounds == 0 else { return nil }
         let name = unsafe RecordName(table: table, key: Array(key.bytes))
         let mayHaveExpired = last.map { $0.expiry != nil } ?? true

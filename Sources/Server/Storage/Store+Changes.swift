@@ -57,7 +57,7 @@ extension Store {
             if isWatched { queue(change) }
             appendToJournal(change)
             if hasStrongTables, change.position > 0 { syncIfStrong(change.table) }
-            if outbox.isReplicating { share(change) }
+            if pendingChanges.isReplicating { share(change) }
             if events.hasSubscribers { record(change) }
         }
     }
@@ -79,7 +79,7 @@ extension Store {
         }
         if change.kind == .evicted {
             counts.evicted &+= 1
-            if !outbox.isMergingEviction { reachMemoryLimit(for: 0) }
+            if !pendingChanges.isMergingEviction { reachMemoryLimit(for: 0) }
         }
         var record = journalRecord(of: change)
         if change.position == keyspace.spliced.position {

@@ -58,7 +58,8 @@ extension Store {
     /// Remembers a flush for the keys that only an absent member has. nil: FLUSHALL.
     public mutating func noteFlush(of table: TableNumber?) {
         guard isInCluster else { return }
-        outbox.flushes[table] = Stamp(milliseconds: wallMs - 1, counter: 0, origin: outbox.origin)
+        pendingChanges.flushes[table] = Stamp(
+            milliseconds: wallMs - 1, counter: 0, origin: pendingChanges.origin)
     }
 
     public mutating func clear(_ table: TableNumber) {

@@ -119,7 +119,7 @@ extension Store {
             guard draftPart(key) else { return }
             var clock = keyspace.clock
             let stamp = clock.next(at: wallMs)
-            let sharedCount = outbox.changes.count
+            let sharedCount = pendingChanges.changes.count
             unsafe append.packed.withUnsafeBytes { value in
                 let incoming = unsafe Incoming(
                     key, Value(.bytes, value), version: 1, stamp: stamp, created: stamp,

@@ -95,7 +95,7 @@ extension Store {
         if chargesGuest, writer.isSignedIn, !writer.isPrivileged {
             command.principal = writer.principal
         }
-        let sharedCount = outbox.changes.count
+        let sharedCount = pendingChanges.changes.count
         let reply = Log(head).parts?.withKey(.side, name) { side in
             command.key = unsafe Key(LogParts.table, side.unsafeBuffer, keyspace.hashing)
             return changePart(command)
@@ -107,8 +107,10 @@ extension Store {
 
     /// No node may have an append without the record that remembers it, or a retry would double it.
     mutating func shareFirst(changeAfter sharedCount: Int) {
-        guard let first = logs.sharedFrom, outbox.changes.count > sharedCount else { return }
-        outbox.changes.insert(outbox.changes.removeLast(), at: first)
+        guard let first = logs.sharedFrom, pendingChanges.changes.count > sharedCount else {
+            return
+        }
+        pendingChanges.changes.insert(pendingChanges.changes.removeLast(), at: first)
         logs.sharedFrom = first + 1
     }
 
@@ -116,7 +118,7 @@ extension Store {
     public mutating func beginLogWrites() -> Bool {
         guard journalRange.transaction == 0, !isDrafting else { return false }
         beginAtomicWrites()
-        logs.sharedFrom = outbox.changes.count
+        logs.sharedFrom = pendingChanges.changes.count
         return true
     }
 

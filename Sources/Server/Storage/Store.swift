@@ -9,7 +9,7 @@ public import Synchronization
 /// from which a change may be revealed.
 ///
 /// The store calls nobody. It writes each change into its outlets, and the node reads them: the
-/// journal, the changed keys, `events` and `outbox`.
+/// journal, the changed keys, `events` and `pendingChanges`.
 public struct Store: ~Copyable {
     /// An atomic cannot move, so `Store` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
@@ -91,7 +91,7 @@ public struct Store: ~Copyable {
     var keptJournalBytes: [UInt64: Int] = [:]
 
     public var events: ChangeEvents
-    public var outbox: ClusterOutbox
+    public var pendingChanges: PendingChanges
     @usableFromInline var changedKeys = ChangedKeys()
     /// The id of the connection whose Redis command is running, or `noCommand`. A command names its
     /// own events.
@@ -114,7 +114,7 @@ public struct Store: ~Copyable {
         _ keyspace: consuming Keyspace, seed: UInt64, shard: Int, wakers: [Waker],
         shared: Immortal<SharedStoreState>, limits: StoreLimits,
         registry: TableRegistry, owners: OwnerNumbers, contentTypes: ContentTypes,
-        grants: GrantRegistry, durability: Durability, outbox: ClusterOutbox,
+        grants: GrantRegistry, durability: Durability, pendingChanges: PendingChanges,
         clientMemory: ClientMemory, log: Logger
     ) {
         invariant(wakers.indices.contains(shard), "shard \(shard) of \(wakers.count)")
@@ -131,7 +131,7 @@ public struct Store: ~Copyable {
         self.contentTypes = contentTypes
         self.grants = GrantCopies(grants)
         self.durability = durability
-        self.outbox = outbox
+        self.pendingChanges = pendingChanges
         // Topics without subscribers are in nobody's share, so they get only a small part.
         events = ChangeEvents(
             hashing: KeyHash(seed: seed),

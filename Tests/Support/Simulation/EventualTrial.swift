@@ -255,7 +255,7 @@ public struct EventualTrial {
         nodes[index].isUp = false
         nodes[index].sync = nil
         nodes[index].records.crash(keeping: random.once(in: 2) ? 0 : random.below(20))
-        for entry in nodes[index].replica.outbox where entry.stamp.origin == nodes[index].origin {
+        for entry in nodes[index].replica.unstored where entry.stamp.origin == nodes[index].origin {
             guard nodes[index].records.records[entry.key].map({ $0.stamp < entry.stamp }) ?? true,
                 let place = writes.firstIndex(where: { $0.entry.stamp == entry.stamp })
             else { continue }
@@ -287,10 +287,10 @@ public struct EventualTrial {
         tell?("\(now) node \(nodes[index].origin) gets a new disk and is \(nextOrigin) now")
         let old = nodes[index].origin
         nodes[index].isUp = false
-        let unstored = Set(nodes[index].replica.outbox.map(\.stamp.rawValue))
+        let unstored = Set(nodes[index].replica.unstored.map(\.stamp.rawValue))
         nodes[index].records = SimulatedRecords()
         nodes[index].records.mergesByArrival = flaw == .mergedByArrival
-        // Writes that have left the outbox are in `E`, unless they were dropped or trimmed.
+        // Writes that have left the queue of unstored changes are in `E`, unless they were dropped or trimmed.
         let mustSurvive = writes.filter {
             $0.entry.stamp.origin == old && !trimmed.contains(old) && !$0.mayBeLost
                 && !$0.wasDropped && !$0.entry.isSplice

@@ -152,7 +152,7 @@ extension Shard {
         switch step {
         case .wait: break
         case .write(let marker): _ = store.write(marker, of: marker.origin, for: name)
-        case .deleteMarker: _ = store.write(nil, of: store.outbox.origin, for: name)
+        case .deleteMarker: _ = store.write(nil, of: store.pendingChanges.origin, for: name)
         case .keep(let terms):
             keep(name, terms) { shard, status in
                 guard status.isDone || status == .notOwner else { return }

@@ -26,9 +26,11 @@ extension Shard {
             if !peers.parcels.isEmpty {
                 return max(peers.retryMs, turn.nowMs)
             }
-            if peers.isSendingWhole { return turn.nowMs + (store.outbox.isBacklogged ? 1 : 0) }
+            if peers.isSendingWhole {
+                return turn.nowMs + (store.pendingChanges.isBacklogged ? 1 : 0)
+            }
             if !peers.leaseWaiters.barriers.isEmpty { return turn.nowMs + 1 }
-            if !store.outbox.late.isEmpty { return store.outbox.lateDueMs }
+            if !store.pendingChanges.late.isEmpty { return store.pendingChanges.lateDueMs }
             return peers.requests.isEmpty ? nil : peers.requests[0].endMs
         }
     }
@@ -106,8 +108,8 @@ extension Shard {
         switch parcel {
         case .share(let origin, let stamp, let isNew):
             store.keyspace.share(as: origin, after: stamp)
-            store.outbox.isReplicating = true
-            store.outbox.origin = origin
+            store.pendingChanges.isReplicating = true
+            store.pendingChanges.origin = origin
             nodeState.redisAdmin.set(.cluster, true)
             peers.isNew = isNew
             // Markers from the time as a single node name no member, so the others would end the
@@ -129,7 +131,7 @@ extension Shard {
         case .checkEmpty(let table): reportIfEmpty(table)
         case .endWalk(let number): peers.walks[number] = nil
         case .dropTombstones(let stamp):
-            store.outbox.flushes = store.outbox.flushes.filter { $0.value > stamp }
+            store.pendingChanges.flushes = store.pendingChanges.flushes.filter { $0.value > stamp }
             return !store.keyspace.dropTombstones(
                 upTo: stamp, madeByMs: hooks.needlessTombstonesMs(at: turn.wallMs), budget: 256)
         case .adopt(let accounts): adopt(accounts)
@@ -276,11 +278,11 @@ extension Shard {
         let key = unsafe Key(table, record.key, store.keyspace.hashing)
         let type =
             unsafe store.contentTypes.number(of: record.contentType.bytes) ?? ContentTypes.unknown
-        store.outbox.isMerging = true
-        defer { store.outbox.isMerging = false }
+        store.pendingChanges.isMerging = true
+        defer { store.pendingChanges.isMerging = false }
         if record.kind == .evicted {
-            store.outbox.isMergingEviction = true
-            defer { store.outbox.isMergingEviction = false }
+            store.pendingChanges.isMergingEviction = true
+            defer { store.pendingChanges.isMergingEviction = false }
             store.keyspace.evict(key, upTo: record.stamp)
             if store.keyspace.changeCount > 0 { store.recordChanges() }
             return
@@ -298,14 +300,14 @@ extension Shard {
         }
         if let cleared = store.keyspace.clearedUpTo(table) ?? flush {
             store.keyspace.takeOutCleared(key, at: turn.wallMs)
-            store.outbox.isMerging = false
+            store.pendingChanges.isMerging = false
             if store.keyspace.changeCount > 0 { store.recordChanges() }
             if record.stamp <= cleared {
                 // The table was cleared after this write, so the deletion must be replicated.
                 incoming.isTombstone = true
                 incoming.stamp = cleared
             } else {
-                store.outbox.isMerging = true
+                store.pendingChanges.isMerging = true
             }
         }
         let formerMarker = table == ReservedTable.holds ? store.storedMarker(key) : nil
@@ -330,11 +332,11 @@ extension Shard {
 
     /// A flush could not delete the keys that only an absent member had.
     private func lastFlush(of table: TableNumber, before endMs: Int64) -> Stamp? {
-        let ofAll = store.outbox.flushes[nil].flatMap { stamp in
+        let ofAll = store.pendingChanges.flushes[nil].flatMap { stamp in
             let databases = 0..<Int64(RESPDatabases.count)
             return databases.contains { store.tables.number(ofDatabase: $0) == table } ? stamp : nil
         }
-        return [ofAll, store.outbox.flushes[table]].compactMap { $0 }
+        return [ofAll, store.pendingChanges.flushes[table]].compactMap { $0 }
             .filter { $0.milliseconds < endMs }.max()
     }
 
@@ -342,7 +344,7 @@ extension Shard {
     private mutating func countLoss(of key: Key, to stamp: Stamp, during time: ClosedRange<Int64>) {
         guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
             let own = store.keyspace.lastVersion(of: key)?.stamp, own < stamp,
-            own.origin == store.outbox.origin, time.contains(own.milliseconds)
+            own.origin == store.pendingChanges.origin, time.contains(own.milliseconds)
         else { return }
         peers.exchange.lostWrites.add(1, ordering: .relaxed)
     }
@@ -442,7 +444,7 @@ extension Shard {
                 let isPart = record.table == ReservedTable.logs
                 guard isPart || request.scope.has(record, store.tables) else { return }
                 // The table of a log's part takes a lookup, which has to wait for the step's end.
-                if record.valueCount >= ClusterOutbox.longBytesMin || isPart && hasMap {
+                if record.valueCount >= PendingChanges.longBytesMin || isPart && hasMap {
                     long.append(unsafe RecordName(table: record.table, key: Array(record.key)))
                 } else {
                     found.append(Store.entry(of: record, store.tables, owners, types))

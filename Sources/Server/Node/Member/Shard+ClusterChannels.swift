@@ -8,7 +8,7 @@ extension Shard {
     mutating func publishToNodes(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
     ) {
-        guard store.outbox.isReplicating else { return }
+        guard store.pendingChanges.isReplicating else { return }
         peers.exchange.send(
             .published(
                 channel: unsafe Array(channel), message: unsafe Array(message), isSharded: isSharded

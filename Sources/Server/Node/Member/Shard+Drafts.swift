@@ -137,7 +137,8 @@ extension Shard {
         if peers.hasBacklog { putLargeBacklogsLast() }
         if peers.draft == nil { peers.draft = try? Draft(store.keyspace.makeDraft()) }
         let draft = peers.draft
-        draft?.keyspace.share(as: store.outbox.origin, after: max(stamp, store.keyspace.clock.last))
+        draft?.keyspace.share(
+            as: store.pendingChanges.origin, after: max(stamp, store.keyspace.clock.last))
         let endNs = Clock.monotonicNs() + Self.draftNsMax
         var count = 0
         for request in peers.requests {

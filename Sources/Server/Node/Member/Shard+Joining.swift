@@ -46,13 +46,13 @@ extension Shard {
 
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {
-        store.outbox.isReplicating = false
+        store.pendingChanges.isReplicating = false
         nodeState.redisAdmin.set(.cluster, false)
-        store.outbox.changes = []
+        store.pendingChanges.changes = []
         peers.unsafeChanges = []
-        store.outbox.unsafeBytes = 0
-        store.outbox.late = [:]
-        store.outbox.spliced = [:]
+        store.pendingChanges.unsafeBytes = 0
+        store.pendingChanges.late = [:]
+        store.pendingChanges.spliced = [:]
         peers.transfers = []
         peers.syncs = []
         peers.walks = [:]

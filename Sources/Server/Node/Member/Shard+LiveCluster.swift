@@ -21,7 +21,7 @@ extension Shard {
     /// two nodes, each decides by itself.
     var presenceOutlook: PresenceOutlook {
         mutating get {
-            let origin = store.outbox.origin
+            let origin = store.pendingChanges.origin
             guard store.isInCluster else {
                 return PresenceOutlook(origin: origin, living: [origin], mayEnd: true)
             }

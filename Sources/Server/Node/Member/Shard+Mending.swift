@@ -25,9 +25,9 @@ extension Shard {
             }
             // An eviction leaves no tombstone. This one must not reach the other nodes.
             record.kind = .evicted
-            store.outbox.isReplicating = false
+            store.pendingChanges.isReplicating = false
             merge(record)
-            store.outbox.isReplicating = true
+            store.pendingChanges.isReplicating = true
         }
     }
 

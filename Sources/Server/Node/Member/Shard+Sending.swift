@@ -11,7 +11,7 @@ extension Shard {
     mutating func sendChanges() {
         if acceptsNoMoreRequests {
             _ = flushChanges()
-        } else if !store.outbox.late.isEmpty, turn.nowMs >= store.outbox.lateDueMs,
+        } else if !store.pendingChanges.late.isEmpty, turn.nowMs >= store.pendingChanges.lateDueMs,
             !peers.isSendingWhole
         {
             transferLate()
@@ -28,17 +28,18 @@ extension Shard {
 
     mutating func sendSafeChanges() {
         let limit = store.deliverable
-        if !store.outbox.changes.isEmpty {
-            let bytes = store.outbox.changes.reduce(0) { $0 + $1.value.count }
-            peers.unsafeChanges.append((store.keyspace.position, store.outbox.changes, bytes))
-            store.outbox.unsafeBytes += bytes
-            store.outbox.changes = []
+        if !store.pendingChanges.changes.isEmpty {
+            let bytes = store.pendingChanges.changes.reduce(0) { $0 + $1.value.count }
+            peers.unsafeChanges.append(
+                (store.keyspace.position, store.pendingChanges.changes, bytes))
+            store.pendingChanges.unsafeBytes += bytes
+            store.pendingChanges.changes = []
         }
         while let first = peers.unsafeChanges.first, first.position <= limit {
             peers.exchange.queue(.changed(first.entries))
             peers.hasQueued = true
             peers.sentCount += UInt64(first.entries.count)
-            store.outbox.unsafeBytes -= first.bytes
+            store.pendingChanges.unsafeBytes -= first.bytes
             peers.unsafeChanges.removeFirst()
         }
     }
@@ -78,7 +79,9 @@ extension Shard {
 extension Shard {
     /// The number of changes sent to the cluster thread, and of those that are still to be sent.
     var notedChangeCount: UInt64 {
-        let count = peers.unsafeChanges.reduce(store.outbox.changes.count) { $0 + $1.entries.count }
+        let count = peers.unsafeChanges.reduce(store.pendingChanges.changes.count) {
+            $0 + $1.entries.count
+        }
         return peers.sentCount + UInt64(count)
     }
 }

@@ -37,20 +37,20 @@ extension Shard {
 
     /// Starts to send all long records that were delayed or sent as splices.
     mutating func flushChanges() -> Peers.Flush {
-        if !store.outbox.late.isEmpty { transferLate() }
-        if !store.outbox.spliced.isEmpty { transferSpliced() }
+        if !store.pendingChanges.late.isEmpty { transferLate() }
+        if !store.pendingChanges.spliced.isEmpty { transferSpliced() }
         return Peers.Flush(changeCount: notedChangeCount, transfer: peers.lastTransfer)
     }
 
     mutating func transferLate() {
-        beginTransfer(of: Set(store.outbox.late.values), with: .sendWhole)
-        store.outbox.late = [:]
-        store.outbox.lateDueMs = turn.nowMs + ClusterOutbox.lateMs
+        beginTransfer(of: Set(store.pendingChanges.late.values), with: .sendWhole)
+        store.pendingChanges.late = [:]
+        store.pendingChanges.lateDueMs = turn.nowMs + PendingChanges.lateMs
     }
 
     private mutating func transferSpliced() {
-        let names = Set(store.outbox.spliced.values)
-        store.outbox.spliced = [:]
+        let names = Set(store.pendingChanges.spliced.values)
+        store.pendingChanges.spliced = [:]
         let bytes = names.reduce(0) { $0 + (store.lastVersion(of: $1)?.valueCount ?? 0) }
         guard bytes > Self.unaskedBytesMax, !acceptsNoMoreRequests else {
             return beginTransfer(of: names, with: .sendWhole)
@@ -67,7 +67,7 @@ extension Shard {
     }
 
     mutating func continueTransfers() {
-        var room = store.outbox.isBacklogged ? 0 : Peers.sliceBytes
+        var room = store.pendingChanges.isBacklogged ? 0 : Peers.sliceBytes
         if acceptsNoMoreRequests { room = .max }
         for place in peers.transfers.indices {
             switch peers.transfers[place].step {
@@ -105,7 +105,7 @@ extension Shard {
             }
             guard let entry = store.entry(of: name) else { continue }
             room -= entry.value.count
-            store.outbox.changes.append(entry)
+            store.pendingChanges.changes.append(entry)
         }
         peers.transfers[place].step = .end(sentCount: notedChangeCount)
     }

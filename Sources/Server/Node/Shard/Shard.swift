@@ -108,7 +108,7 @@ struct Shard: ~Copyable {
                 shared: state.value.stores, limits: start.limits, registry: start.registry,
                 owners: start.owners, contentTypes: start.contentTypes,
                 grants: start.accounts.shared.grants, durability: start.durability,
-                outbox: ClusterOutbox(
+                pendingChanges: PendingChanges(
                     origin: start.exchange.startsAs, newestStamp: start.exchange.newestStamp),
                 clientMemory: state.value.clientMemory, log: start.log))
         return Shard(start, turn: turn, transport: transport, mail: mail, store: store)
@@ -186,7 +186,7 @@ struct Shard: ~Copyable {
             announceChanges()
             // The commit point: no reply that reveals a write leaves before this line.
             commit()
-            if store.outbox.isReplicating { sendChanges() }
+            if store.pendingChanges.isReplicating { sendChanges() }
             sendInvalidations()
             deliverChanges()
             let answers = transport.dirty.count

@@ -104,7 +104,7 @@ extension Shard {
         let table = peers.flows
         guard !table.outgoing.isEmpty else { return }
         for (peer, packets) in table.outgoing {
-            if peer == store.outbox.origin {
+            if peer == store.pendingChanges.origin {
                 peers.exchange.deliver(packets, from: peer)
             } else {
                 let generation = table.generations[peer] ?? 0
@@ -169,7 +169,7 @@ extension Shard {
 
     /// The node has just become unfit, and the other node may not know it yet.
     func isUnfit(for peer: Origin) -> Bool {
-        peer != store.outbox.origin
+        peer != store.pendingChanges.origin
             && turn.nowMs < peers.exchange.refusesUntilMs.load(ordering: .relaxed)
     }
 
@@ -181,7 +181,7 @@ extension Shard {
             if !peers.flows.outgoing.isEmpty { flushFlowsLater() }
         } else if packet.kind == .open, packet.isFromOpener {
             let flow = Flow(name, toShard: UInt16(packet.flow >> 48), in: peers.flows)
-            let isStopping = acceptsNoMoreRequests && peer != store.outbox.origin
+            let isStopping = acceptsNoMoreRequests && peer != store.pendingChanges.origin
             guard !isLoading, !isStopping,
                 let kind = FlowKind(rawValue: UInt8(clamping: packet.value)),
                 kind == .farewell || !isUnfit(for: peer)

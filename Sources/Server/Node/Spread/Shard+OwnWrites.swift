@@ -46,7 +46,7 @@ extension Shard {
     }
 
     func isConfirmed(_ stamp: Stamp) -> Bool {
-        stamp.origin == store.outbox.origin
+        stamp.origin == store.pendingChanges.origin
             || peers.passing.confirmed[stamp.origin].map { $0 >= stamp } == true
     }
 

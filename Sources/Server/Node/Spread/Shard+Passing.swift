@@ -119,14 +119,14 @@ extension Shard {
     mutating func replica(of name: KeyName, group: Int, attempts: Int) -> Origin? {
         guard let mapView = store.mapView, mapView.map.isSpread(name.space, table: name.table)
         else {
-            return store.outbox.origin
+            return store.pendingChanges.origin
         }
         return replica(of: group, attempts: attempts)
     }
 
     /// The same for a group of any spread table. The `failed` nodes are asked last.
     mutating func replica(of group: Int, attempts: Int = 0, failed: Set<Origin> = []) -> Origin? {
-        guard let mapView = store.mapView else { return store.outbox.origin }
+        guard let mapView = store.mapView else { return store.pendingChanges.origin }
         let stopping = peers.passing.stopping
         let nowMs = turn.nowMs
         return mapView.replica(of: group, attempts: attempts) {
@@ -150,7 +150,7 @@ extension Shard {
             shard, flow, event in
             switch event {
             case .message(let bytes, _):
-                if flow.peer == shard.store.outbox.origin { shard.confirm(writes) }
+                if flow.peer == shard.store.pendingChanges.origin { shard.confirm(writes) }
                 shard.answered(key, name, in: group, bytes)
             case .ended(let end): shard.retry(key, name, isRefused: end == .refused)
             case .room: break

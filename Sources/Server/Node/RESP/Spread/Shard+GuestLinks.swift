@@ -118,7 +118,7 @@ extension Shard {
         }
         // On the client's own shard, a guest's commands keep their order with those run directly.
         guest.flow = openFlow(
-            to: node, shard: node == store.outbox.origin ? number : shard, kind: .redis,
+            to: node, shard: node == store.pendingChanges.origin ? number : shard, kind: .redis,
             first: introduction(settings, of: transport.line(passing.line))
         ) { shard, _, event in shard.take(event, from: guest, passing) }
         passing.guests.append(guest)

@@ -23,7 +23,7 @@ extension Shard {
 
     mutating func acceptRedisGuest(_ flow: Flow, _ first: [UInt8]) {
         var from = Unpacker(first)
-        guard store.mapView != nil || flow.peer == store.outbox.origin,
+        guard store.mapView != nil || flow.peer == store.pendingChanges.origin,
             let caller = takeCaller(&from, for: flow), let table = takeTable(&from, adding: true),
             let line = admitGuest(on: flow)
         else { return refuse(flow) }

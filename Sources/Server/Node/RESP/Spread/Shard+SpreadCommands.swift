@@ -79,7 +79,7 @@ extension Shard {
             return refuse(session, moved)
         }
         let group = slot.group
-        let me = store.outbox.origin
+        let me = store.pendingChanges.origin
         guard let node = replica(of: group) else {
             return refuse(session, RESPText.error(Self.replicasDown))
         }
@@ -129,7 +129,7 @@ extension Shard {
     {
         let last = passing.lastNodes[group]
         guard last != 0, last != node else { return false }
-        return !passing.isIdle || (last == store.outbox.origin && line.pendingCount > 0)
+        return !passing.isIdle || (last == store.pendingChanges.origin && line.pendingCount > 0)
     }
 
     /// A request is kept until it is answered, in case it has to go elsewhere.

@@ -7,7 +7,7 @@ public import Synchronization
 
 /// This shard's changes that the other nodes of a cluster do not have yet. A short record goes whole,
 /// and a long one as a splice (a partial update) where possible.
-public struct ClusterOutbox {
+public struct PendingChanges {
     /// A record of this size or more is replicated as splices (partial updates), or whole at most
     /// once every `lateMs`.
     @inlinable public static var longBytesMin: Int { 4096 }
@@ -57,7 +57,7 @@ public struct ClusterOutbox {
 
 extension Store {
     @inlinable
-    public var isInCluster: Bool { outbox.isReplicating }
+    public var isInCluster: Bool { pendingChanges.isReplicating }
 
     /// Table clears and users' request counts are local and are not replicated.
     public static func isForThisNode(_ table: TableNumber) -> Bool {
@@ -67,27 +67,27 @@ extension Store {
     /// Queues a local change for replication. Expiries are skipped: each node detects them itself.
     public mutating func share(_ change: Change) {
         // An eviction that makes room for a merged record is a local change.
-        if outbox.isMerging, change.kind != .evicted { return }
+        if pendingChanges.isMerging, change.kind != .evicted { return }
         guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
         else { return }
-        if change.stamp.origin == outbox.origin {
-            outbox.newestStamp.value.max(change.stamp.rawValue, ordering: .relaxed)
+        if change.stamp.origin == pendingChanges.origin {
+            pendingChanges.newestStamp.value.max(change.stamp.rawValue, ordering: .relaxed)
         }
         // A deletion is never delayed, because its tombstone may be gone before a later transfer.
-        if change.kind == .updated, outbox.isBacklogged { return shareLate(change) }
-        if change.kind == .updated, change.record.valueCount >= ClusterOutbox.shortLogBytesMax,
+        if change.kind == .updated, pendingChanges.isBacklogged { return shareLate(change) }
+        if change.kind == .updated, change.record.valueCount >= PendingChanges.shortLogBytesMax,
             isLong(change)
         {
             return shareLong(change)
         }
-        if !outbox.late.isEmpty || !outbox.spliced.isEmpty {
+        if !pendingChanges.late.isEmpty || !pendingChanges.spliced.isEmpty {
             let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
-            outbox.late[hash] = nil
-            outbox.spliced[hash] = nil
+            pendingChanges.late[hash] = nil
+            pendingChanges.spliced[hash] = nil
         }
         let record = journalRecord(of: change)
         let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
-        unsafe outbox.changes.append(
+        unsafe pendingChanges.changes.append(
             Entry(
                 key: head, value: record.travelling, stamp: change.stamp,
                 isTombstone: change.kind != .updated))
@@ -95,12 +95,12 @@ extension Store {
 
     private mutating func isLong(_ change: Change) -> Bool {
         let count = change.record.valueCount
-        guard count < ClusterOutbox.longBytesMin else {
+        guard count < PendingChanges.longBytesMin else {
             return change.table != ReservedTable.logs || !change.isCreation
-                || count > ClusterOutbox.promptPageBytesMax
+                || count > PendingChanges.promptPageBytesMax
         }
         return change.record.kind == .log && change.position == keyspace.spliced.position
-            && outbox.spliced.count < ClusterOutbox.splicedMax
+            && pendingChanges.spliced.count < PendingChanges.splicedMax
     }
 
     private mutating func shareLong(_ change: Change) {
@@ -111,27 +111,28 @@ extension Store {
         if change.record.kind.isString, unsafe splice.inserted.isEmpty { return shareLate(change) }
         // A record in `late` cannot be sent as a splice, because the members lack its previous
         // version.
-        guard isSplice, outbox.late[hash] == nil, !change.record.hasExpiringFields,
+        guard isSplice, pendingChanges.late[hash] == nil, !change.record.hasExpiringFields,
             unsafe splice.inserted.count < change.record.valueCount,
-            outbox.spliced.count < ClusterOutbox.splicedMax || outbox.spliced[hash] != nil
+            pendingChanges.spliced.count < PendingChanges.splicedMax
+                || pendingChanges.spliced[hash] != nil
         else { return shareLate(change) }
         var record = journalRecord(of: change)
         record.narrow(to: keyspace.spliced)
         let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
         var entry = unsafe Entry(key: head, value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
-        outbox.changes.append(entry)
-        outbox.spliced[hash] = RecordName(of: change)
+        pendingChanges.changes.append(entry)
+        pendingChanges.spliced[hash] = RecordName(of: change)
     }
 
     /// Notes the record's name. A later transfer sends the state that the record has then.
     private mutating func shareLate(_ change: Change) {
         let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
-        if outbox.late.isEmpty, outbox.lateDueMs < nowMs {
-            outbox.lateDueMs = nowMs
+        if pendingChanges.late.isEmpty, pendingChanges.lateDueMs < nowMs {
+            pendingChanges.lateDueMs = nowMs
         }
-        outbox.late[hash] = RecordName(of: change)
-        outbox.spliced[hash] = nil
+        pendingChanges.late[hash] = RecordName(of: change)
+        pendingChanges.spliced[hash] = nil
     }
 
     /// Encodes a record's current state for replication.
