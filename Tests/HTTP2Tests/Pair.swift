@@ -74,21 +74,21 @@ final class Pair {
         while let event = session.next() {
             switch event {
             case .received(let stream, let bytes):
-                if stream.line == nil {
-                    stream.line = UInt32(lines.count)
+                if stream.connection == nil {
+                    stream.connection = UInt32(lines.count)
                     lines.append(Line(stream))
                 }
-                let line = lines[Int(stream.line!)]
+                let line = lines[Int(stream.connection!)]
                 line.heard += bytes
                 answer?(line)
-            case .ended(let stream): lines[Int(stream.line!)].hasEnded = true
+            case .ended(let stream): lines[Int(stream.connection!)].hasEnded = true
             case .sent(let stream):
-                let line = lines[Int(stream.line!)]
+                let line = lines[Int(stream.connection!)]
                 line.inFlight?.deallocate()
                 line.inFlight = nil
                 line.goOn()
             case .gone(let stream):
-                lines[Int(stream.line!)].isGone = true
+                lines[Int(stream.connection!)].isGone = true
                 stream.close()
             case .closed(let line): closed.append(line)
             }

@@ -193,7 +193,7 @@ import Testing
     @Test func `a request that is not taken waits with its client, and others go on`() {
         let pair = Pair()
         let long = [UInt8](repeating: 7, count: 700_000)
-        pair.answer = { if $0.stream.line == 0 { $0.stream.pause() } }
+        pair.answer = { if $0.stream.connection == 0 { $0.stream.pause() } }
         pair.client.ask("PUT", "/a", [("content-length", "700000")], body: long)
         pair.client.ask("PUT", "/b", [("content-length", "700000")], body: long)
         pair.exchange()

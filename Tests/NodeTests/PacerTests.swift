@@ -4,7 +4,7 @@ import Testing
 @testable import Node
 
 @Suite("Pacing") struct PacerTests {
-    /// A line that always has more to send.
+    /// A connection that always has more to send.
     private struct Client {
         var payer = Payer.user(1)
         var shard = 0
@@ -17,19 +17,23 @@ import Testing
     private func percentages(_ clients: [Client], turnUs: [UInt64] = [100]) -> [Double] {
         let pacers = turnUs.map { _ in Pacer(bandwidth, shardCount: turnUs.count) }
         var sent = clients.map { _ in 0 }
-        for (line, client) in clients.enumerated() { pacers[client.shard].reset(UInt32(line)) }
+        for (connection, client) in clients.enumerated() {
+            pacers[client.shard].reset(UInt32(connection))
+        }
         for us in stride(from: UInt64(0), to: 1_000_000, by: 50) {
             let nowNs = 1_000_000_000 + us * 1000
             for (shard, pacer) in pacers.enumerated() where us % turnUs[shard] == 0 {
-                while let (sender, bytes) = pacer.next(atNs: nowNs), case .line(let line) = sender {
-                    pacer.spend(Bandwidth.wireBytes(pacer.grant(bytes, to: line)))
+                while let (sender, bytes) = pacer.next(atNs: nowNs),
+                    case .connection(let connection) = sender
+                {
+                    pacer.spend(Bandwidth.wireBytes(pacer.grant(bytes, to: connection)))
                 }
-                for (line, client) in clients.enumerated() where client.shard == shard {
+                for (connection, client) in clients.enumerated() where client.shard == shard {
                     while let count = pacer.admit(
-                        client.sendBytes, of: UInt32(line), for: client.payer, atNs: nowNs)
+                        client.sendBytes, of: UInt32(connection), for: client.payer, atNs: nowNs)
                     {
                         pacer.countSend(count)
-                        sent[line] += Bandwidth.wireBytes(count)
+                        sent[connection] += Bandwidth.wireBytes(count)
                     }
                 }
                 pacer.endTurn(atNs: nowNs)
@@ -65,19 +69,19 @@ import Testing
 
     @Test func `clients that have saved their credit can't spend it all at once`() {
         let pacer = Pacer(bandwidth, shardCount: 1)
-        for line in UInt32(0)..<100 {
-            pacer.reset(line)
-            pacer.grant(65536, to: line)
+        for connection in UInt32(0)..<100 {
+            pacer.reset(connection)
+            pacer.grant(65536, to: connection)
         }
         pacer.endTurn(atNs: 0)
-        for line in UInt32(0)..<100 {
-            pacer.countSend(pacer.admit(32768, of: line, for: .user(1), atNs: 0) ?? 0)
+        for connection in UInt32(0)..<100 {
+            pacer.countSend(pacer.admit(32768, of: connection, for: .user(1), atNs: 0) ?? 0)
         }
         pacer.endTurn(atNs: 0)
         #expect((32768..<200_000).contains(bandwidth.sentBytes))
     }
 
-    @Test func `the next line in a slot inherits no turn and no credit`() {
+    @Test func `the next connection in a slot inherits no turn and no credit`() {
         let pacer = Pacer(bandwidth, shardCount: 1)
         pacer.reset(0)
         #expect(pacer.admit(65536, of: 0, for: .user(1), atNs: 0) == nil)

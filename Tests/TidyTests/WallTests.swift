@@ -2,7 +2,7 @@ import Testing
 
 /// Rules about the modules below `Node` that the compiler can't check.
 @Suite("Walls around the store") struct WallTests {
-    private static let connectionTypes: Set<Substring> = ["Line", "Connection", "Shard"]
+    private static let connectionTypes: Set<Substring> = ["Connection", "ConnectionSlot", "Shard"]
 
     private static func code(_ line: Substring) -> Substring {
         line.prefix(upTo: line.firstRange(of: "//")?.lowerBound ?? line.endIndex)
@@ -26,7 +26,7 @@ import Testing
     }
 
     @Test func `a planted connection is found`() {
-        #expect(Self.namesConnection("func reply(_ line: Line) {"))
+        #expect(Self.namesConnection("func reply(_ connection: Connection) {"))
         #expect(Self.namesConnection("extension Shard {"))
         #expect(!Self.namesConnection("let journal: ShardJournal  // Shard"))
     }

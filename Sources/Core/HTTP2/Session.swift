@@ -30,9 +30,9 @@ import Safety
     }
 
     /// The owner's number for this connection.
-    public var line: UInt32 {
-        get { unsafe state.pointee.line }
-        nonmutating set { unsafe state.pointee.line = newValue }
+    public var connection: UInt32 {
+        get { unsafe state.pointee.connection }
+        nonmutating set { unsafe state.pointee.connection = newValue }
     }
 
     /// When the owner next sends heartbeats; `.max`: no stream needs any.
@@ -41,13 +41,13 @@ import Safety
         nonmutating set { unsafe state.pointee.heartbeatDueMs = newValue }
     }
 
-    /// Visits the streams that have a line and are not closed.
-    public func forEachStream(_ visit: (HTTP2Stream, _ line: UInt32) -> Void) {
+    /// Visits the streams that have a connection and are not closed.
+    public func forEachStream(_ visit: (HTTP2Stream, _ connection: UInt32) -> Void) {
         unsafe SessionState.forEachStream(of: state) { stream in
-            guard unsafe stream.pointee.line != .max, unsafe !stream.pointee.isReleased else {
+            guard unsafe stream.pointee.connection != .max, unsafe !stream.pointee.isReleased else {
                 return
             }
-            unsafe visit(HTTP2Stream(state: stream), stream.pointee.line)
+            unsafe visit(HTTP2Stream(state: stream), stream.pointee.connection)
         }
     }
 
@@ -157,7 +157,7 @@ import Safety
 
 /// An event on one stream of a connection.
 @unsafe public enum HTTP2Event {
-    /// Text of an HTTP/1.1 request, or bytes of its body. In a stream's first event, `line` is not
+    /// Text of an HTTP/1.1 request, or bytes of its body. In a stream's first event, `connection` is not
     /// set yet. The bytes are valid until the next call of `next`.
     case received(HTTP2Stream, UnsafeRawBufferPointer)
     /// The client of an upgraded stream sends no more.
@@ -167,7 +167,7 @@ import Safety
     /// The stream has completed, or the client cancelled it. The owner must close it.
     case gone(HTTP2Stream)
     /// The stream's `close` has completed. Its handle is no longer valid.
-    case closed(line: UInt32)
+    case closed(connection: UInt32)
 }
 
 public struct HTTP2Limits: Sendable {

@@ -42,7 +42,7 @@ import Safety
 
     let limits: HTTP2Limits
     let frameBuffer: HTTP2FrameBuffer
-    var line: UInt32 = 0
+    var connection: UInt32 = 0
     var heartbeatDueMs = UInt64.max
     let handle: OpaquePointer
     private(set) var blocks: [UnsafeMutablePointer<StreamState>] = unsafe []
@@ -210,9 +210,9 @@ import Safety
             place += 1
             let stream = unsafe HTTP2Stream(state: event.stream)
             if event.kind == .closed {
-                let line = unsafe event.stream.pointee.line
+                let connection = unsafe event.stream.pointee.connection
                 unsafe free(event.stream)
-                if line != .max { return unsafe .closed(line: line) }
+                if connection != .max { return unsafe .closed(connection: connection) }
                 continue
             }
             unsafe lastStream = event.stream.pointee.id

@@ -9,13 +9,13 @@ import Safety
     let state: UnsafeMutablePointer<StreamState>
 
     /// The owner's number for this stream.
-    public var line: UInt32? {
-        get { unsafe state.pointee.line == .max ? nil : state.pointee.line }
-        nonmutating set { unsafe state.pointee.line = newValue ?? .max }
+    public var connection: UInt32? {
+        get { unsafe state.pointee.connection == .max ? nil : state.pointee.connection }
+        nonmutating set { unsafe state.pointee.connection = newValue ?? .max }
     }
 
     /// The owner's number for the stream's connection.
-    public var carrier: UInt32 { unsafe state.pointee.owner.pointee.line }
+    public var carrier: UInt32 { unsafe state.pointee.owner.pointee.connection }
 
     /// Sends the session's `heartbeat` as part of the body, before the bytes of any later `send`.
     /// No event follows. It is left out while a send is in flight.
@@ -107,7 +107,7 @@ import Safety
     private var bits: UInt16 = 0
     /// 0: this place holds no stream.
     var id: Int32
-    var line = UInt32.max
+    var connection = UInt32.max
     var pendingCount: UInt32 = 0
 
     init(owner: UnsafeMutablePointer<SessionState>, id: Int32) {

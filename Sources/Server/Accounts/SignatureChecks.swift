@@ -27,14 +27,14 @@ public struct SignatureChecks: ~Copyable {
 
     /// Gives a token to the worker, for the request of a connection.
     public mutating func check(
-        _ token: RawSpan, by keys: PublicKeys, keysSeen: Int, for line: UInt32
+        _ token: RawSpan, by keys: PublicKeys, keysSeen: Int, for connection: UInt32
     ) {
-        guard inFlight < Self.inFlightMax else { return waiting.append(line) }
-        let check = SignatureCheck(token: Array(token), keysSeen: keysSeen, line: line)
+        guard inFlight < Self.inFlightMax else { return waiting.append(connection) }
+        let check = SignatureCheck(token: Array(token), keysSeen: keysSeen, connection: connection)
         let place = unsafe SignatureJob.make(inbox: inbox, check, by: keys)
         guard unsafe pool.submit(SignatureJob.asJob(place)) else {
             unsafe SignatureJob.free(place)
-            return waiting.append(line)
+            return waiting.append(connection)
         }
         inFlight += 1
     }
@@ -65,7 +65,7 @@ public struct SignatureChecks: ~Copyable {
 public struct SignatureCheck {
     public let token: [UInt8]
     public let keysSeen: Int
-    public let line: UInt32
+    public let connection: UInt32
     public var isSigned = false
 }
 

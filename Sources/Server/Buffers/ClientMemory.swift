@@ -16,7 +16,7 @@ import Synchronization
 ///
 /// - A payer's own memory is charged to it from `take` to `give`. `HeldBytes` does both.
 /// - A **buffer** carries bytes to or from connections, and many may share it. While memory is short,
-///   each shard charges its buffers to the lines that refer to them (`setBuffers`).
+///   each shard charges its buffers to the connections that refer to them (`setBuffers`).
 ///
 /// The last part is a reserve for backends, and for payers within their share. It has room for three
 /// of the longest values, but lies between an eighth and a quarter.

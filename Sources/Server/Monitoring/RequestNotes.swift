@@ -73,7 +73,7 @@ public struct RequestNote {
 /// The requests of one shard's connections that have no reply yet, oldest first. A reply from
 /// another thread comes when the request's bytes are gone.
 public struct RequestNotes {
-    public var byLine: [UInt32: [RequestNote]] = [:]
+    public var byConnection: [UInt32: [RequestNote]] = [:]
     /// A request is being served. It is the last note of its connection.
     public var isOpen = false
 

@@ -17,13 +17,13 @@ func fuzzSession(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
             while let event = session.next() {
                 switch event {
                 case .received(let stream, let text):
-                    if stream.line == nil {
-                        stream.line = UInt32(lines.count)
+                    if stream.connection == nil {
+                        stream.connection = UInt32(lines.count)
                         lines.append([])
                         check(Array(text))
                         stream.send(reply.baseAddress!, count: reply.count)
                     }
-                    lines[Int(stream.line!)] += text
+                    lines[Int(stream.connection!)] += text
                 case .sent(let stream): stream.finishSending()
                 case .gone(let stream): stream.close()
                 case .ended, .closed: break

@@ -86,8 +86,8 @@ extension Shard {
         return request.client(behind: peer, trusted: accounts.trustedProxies)
     }
 
-    mutating func client(of request: borrowing Request, on line: Line) -> IPAddress {
-        client(of: request, from: PeerAddress.of(transport.fd(of: line)))
+    mutating func client(of request: borrowing Request, on connection: Connection) -> IPAddress {
+        client(of: request, from: PeerAddress.of(transport.fd(of: connection)))
     }
 
     /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
@@ -126,8 +126,8 @@ extension Shard {
         service.value.forget(caller: caller.number)
     }
 
-    mutating func order(_ order: AccountOrder, _ line: Line, _ shape: ReplyShape) {
-        let ticket = awaitAnswer(line, shape)
+    mutating func order(_ order: AccountOrder, _ connection: Connection, _ shape: ReplyShape) {
+        let ticket = awaitAnswer(connection, shape)
         if accounts.service != nil {
             return runOrder(order, for: LoginCaller(shard: number, ticket: ticket))
         }

@@ -26,14 +26,14 @@ extension Shard {
     /// Authenticates a new stream or WebSocket by a header field, or by `?access_token=` where a
     /// browser cannot set one. An invalid credential counts as anonymous.
     mutating func credential(
-        _ line: Line, _ request: borrowing Request, token: RawSpan?
+        _ connection: Connection, _ request: borrowing Request, token: RawSpan?
     ) -> Credential {
         var authentication = self.authenticate(of: request)
         if authentication == .nobody, let token = token {
             authentication = self.authenticate(token: token)
         }
         var credential = credential(of: authentication)
-        if isLocal(line, request) { credential.addLocalRights() }
+        if isLocal(connection, request) { credential.addLocalRights() }
         return credential
     }
 
@@ -66,9 +66,9 @@ extension Shard {
 
     /// Gives a local request access to records without an owner.
     mutating func addLocalRights(
-        _ work: inout TableWork, _ line: Line, _ request: borrowing Request
+        _ work: inout TableWork, _ connection: Connection, _ request: borrowing Request
     ) {
-        guard settings.isLocalMode, isLocal(line, request) else { return }
+        guard settings.isLocalMode, isLocal(connection, request) else { return }
         work.caller = work.caller.adding(.ownerless)
     }
 }

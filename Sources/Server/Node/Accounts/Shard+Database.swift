@@ -11,9 +11,9 @@ extension Shard {
     @discardableResult
     mutating func ask(
         _ database: DatabaseExchange, _ work: DatabaseExchange.Work, for user: Identifier,
-        _ line: Line, _ shape: ReplyShape
+        _ connection: Connection, _ shape: ReplyShape
     ) -> Bool {
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
             return true
         }

@@ -17,8 +17,8 @@ extension Shard {
     /// The peer address is not enough: a local proxy forwards remote clients, and nginx's usual
     /// WebSocket configuration passes on neither their address nor the requested host. But the
     /// proxy runs as another user.
-    mutating func isLocal(_ line: Line, _ request: borrowing Request) -> Bool {
-        hasLocalHead(request) && isOwnUser(line)
+    mutating func isLocal(_ connection: Connection, _ request: borrowing Request) -> Bool {
+        hasLocalHead(request) && isOwnUser(connection)
     }
 
     /// The part of `isLocal` that depends only on the header fields.
@@ -27,20 +27,20 @@ extension Shard {
     }
 
     /// Asks the kernel once per connection and caches the result.
-    mutating func isOwnUser(_ line: Line) -> Bool {
-        if line.flags.isDisjoint(with: [.ownUser, .otherUser]) {
-            let isOwn = askWhetherOwnUser(line)
-            line.flags.insert(isOwn ? .ownUser : .otherUser)
+    mutating func isOwnUser(_ connection: Connection) -> Bool {
+        if connection.flags.isDisjoint(with: [.ownUser, .otherUser]) {
+            let isOwn = askWhetherOwnUser(connection)
+            connection.flags.insert(isOwn ? .ownUser : .otherUser)
         }
-        return line.flags.contains(.ownUser)
+        return connection.flags.contains(.ownUser)
     }
 
     /// The streams of an HTTP/2 connection share its cached result.
     @inline(never)
-    private mutating func askWhetherOwnUser(_ line: Line) -> Bool {
-        if let carrier = transport.carrier(of: line) { return isOwnUser(carrier) }
+    private mutating func askWhetherOwnUser(_ connection: Connection) -> Bool {
+        if let carrier = transport.carrier(of: connection) { return isOwnUser(carrier) }
         do throws(SystemError) {
-            return try PeerUser.isOwn(transport.fd(of: line))
+            return try PeerUser.isOwn(transport.fd(of: connection))
         } catch {
             if !nodeState.hasWarnedOfPeerUser.exchange(true, ordering: .relaxed) {
                 log.warn(

@@ -7,13 +7,13 @@ import Wire
 
 extension Shard {
     /// Whether a connection has to wait until a worker has checked this token's signature.
-    mutating func awaitsSignature(_ line: Line, ofToken token: RawSpan) -> Bool {
+    mutating func awaitsSignature(_ connection: Connection, ofToken token: RawSpan) -> Bool {
         // More input has arrived, but the check is still in flight.
-        if line.flags.contains(.awaitsSignature) { return true }
+        if connection.flags.contains(.awaitsSignature) { return true }
         // The request has already waited for the worker. If the worker's result was lost, the shard
         // checks the signature itself.
-        if line.flags.contains(.signatureChecked) {
-            line.flags.remove(.signatureChecked)
+        if connection.flags.contains(.signatureChecked) {
+            connection.flags.remove(.signatureChecked)
             return false
         }
         guard !token.isEmpty, let checks = accounts.signatures else { return false }
@@ -21,8 +21,8 @@ extension Shard {
             let (keys, seen) = accounts.authenticator.keysToCheck(
                 token, nowS: turn.wallMs / 1000)
         else { return false }
-        line.flags.insert(.awaitsSignature)
-        checks.value.check(token, by: keys, keysSeen: seen, for: line.number)
+        connection.flags.insert(.awaitsSignature)
+        checks.value.check(token, by: keys, keysSeen: seen, for: connection.number)
         return true
     }
 
@@ -32,18 +32,18 @@ extension Shard {
         for check in checks.value.takeFinished() {
             accounts.authenticator.add(
                 check.token, isSigned: check.isSigned, keysSeen: check.keysSeen)
-            resumeAfterSignature(check.line, isChecked: true)
+            resumeAfterSignature(check.connection, isChecked: true)
         }
-        for line in checks.value.takeWaiting() {
-            resumeAfterSignature(line, isChecked: false)
+        for connection in checks.value.takeWaiting() {
+            resumeAfterSignature(connection, isChecked: false)
         }
     }
 
     private mutating func resumeAfterSignature(_ number: UInt32, isChecked: Bool) {
-        let line = transport.line(number)
-        guard line.state == .open, line.flags.contains(.awaitsSignature) else { return }
-        line.flags.remove(.awaitsSignature)
-        if isChecked { line.flags.insert(.signatureChecked) }
-        makeRunnable(line)
+        let connection = transport.connection(number)
+        guard connection.state == .open, connection.flags.contains(.awaitsSignature) else { return }
+        connection.flags.remove(.awaitsSignature)
+        if isChecked { connection.flags.insert(.signatureChecked) }
+        makeRunnable(connection)
     }
 }

@@ -28,7 +28,7 @@ struct ShardChecks {
     var dueMs: UInt64 = 0
     /// Set only while a client waits or the memory is above its margin, so an idle node sleeps.
     var wakeMs: UInt64? = nil
-    /// Lines whose client waits. They have the flag `runnable`, but are not in that queue.
+    /// Connections whose client waits. They have the flag `runnable`, but are not in that queue.
     var waiting: Set<UInt32> = []
     /// When the check of rest gives up.
     var restDueMs: UInt64? = nil

@@ -102,14 +102,16 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func charge(_ line: Line, _ request: borrowing Request, since start: UInt64) {
+    mutating func charge(
+        _ connection: Connection, _ request: borrowing Request, since start: UInt64
+    ) {
         guard Clock.monotonicNs() &- turn.startNs > turnNsMax / 100 else { return }
         guard request.fitsHead else { return }
         let sender = caller(of: request)
-        let client = self.client(of: request, on: line)
+        let client = self.client(of: request, on: connection)
         let name = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
         charge(sender, since: start, for: name, at: client)
-        watchShare(line)
+        watchShare(connection)
     }
 
     /// For work on a key that came in a message. Call it before the answer is sent: only the shard
@@ -120,8 +122,8 @@ extension Shard {
         let waitMs = charge(work.caller, since: start, for: "\(work.kind) \(key)")
         guard waitMs > 0, !work.caller.isSignedIn else { return }
         run(on: shard) { shard in
-            guard let line = shard.line(of: ticket) else { return }
-            let payer = shard.payer(of: line)
+            guard let connection = shard.connection(of: ticket) else { return }
+            let payer = shard.payer(of: connection)
             if payer.isAddress { shard.delay(payer.number, forMs: waitMs) }
         }
     }
@@ -161,29 +163,31 @@ extension Shard {
 
     /// Whether the client of a session must wait. Its input then stays unread until the wait ends.
     @inline(never)
-    mutating func mustWaitAfterSlowTurn(_ line: Line) -> Bool {
-        switch line.session {
-        case .webSocket, .ftp, .resp: wait(line, as: payer(of: line))
+    mutating func mustWaitAfterSlowTurn(_ connection: Connection) -> Bool {
+        switch connection.session {
+        case .webSocket, .ftp, .resp: wait(connection, as: payer(of: connection))
         // Each request is judged by its own sender.
         case .unknown, .http, .http2: false
         }
     }
 
-    mutating func wait(_ line: Line, as payer: Payer) -> Bool {
+    mutating func wait(_ connection: Connection, as payer: Payer) -> Bool {
         guard !acceptsNoMoreRequests,
             let untilMs = nodeState.checks.waits.withLock({ $0[payer.number] }),
             untilMs > turn.nowMs
         else { return false }
-        guard !line.flags.contains(.runnable) else { return true }
-        line.flags.insert(.runnable)
-        metrics.checks.waiting.insert(line.number)
+        guard !connection.flags.contains(.runnable) else { return true }
+        connection.flags.insert(.runnable)
+        metrics.checks.waiting.insert(connection.number)
         metrics.checks.dueMs = min(metrics.checks.dueMs, untilMs)
         metrics.checks.wakeMs = metrics.checks.dueMs
         return true
     }
 
-    /// A line has closed. The next client in its slot must not wait.
-    mutating func endWaitAfterSlowTurn(_ line: Line) {
-        if metrics.checks.waiting.remove(line.number) != nil { line.flags.remove(.runnable) }
+    /// A connection has closed. The next client in its slot must not wait.
+    mutating func endWaitAfterSlowTurn(_ connection: Connection) {
+        if metrics.checks.waiting.remove(connection.number) != nil {
+            connection.flags.remove(.runnable)
+        }
     }
 }

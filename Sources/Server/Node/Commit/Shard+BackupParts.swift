@@ -57,12 +57,14 @@ private enum PartMessage: UInt8 {
 
 extension Shard {
     /// nil: a group has no living replica.
-    mutating func gatherBackup(_ own: LiveBackup, under mapView: MapView, for line: Line)
+    mutating func gatherBackup(
+        _ own: LiveBackup, under mapView: MapView, for connection: Connection
+    )
         -> GatheredBackup?
     {
         guard mapView.orphans.isEmpty else { return nil }
         let gathered = GatheredBackup()
-        let index = line.number
+        let index = connection.number
         gathered.parts = [
             BackupPart(
                 PartLabel(groups: mapView.served, exceptions: mapView.map.exceptions), backup: own)
@@ -82,7 +84,7 @@ extension Shard {
             {
                 shard, flow, event in
                 shard.receive(event, of: part, flow)
-                shard.makeRunnable(shard.transport.line(index))
+                shard.makeRunnable(shard.transport.connection(index))
             }
         }
         return gathered
@@ -177,7 +179,7 @@ extension Shard {
     mutating func resumeBackups() {
         for part in snapshots.servedParts { continuePart(part) }
         guard !snapshots.backups.isEmpty else { return }
-        for number in snapshots.backups.keys { makeRunnable(transport.line(number)) }
+        for number in snapshots.backups.keys { makeRunnable(transport.connection(number)) }
     }
 
     // MARK: On a replica

@@ -50,9 +50,9 @@ extension Shard {
 
     /// Closes the connections that have a reply which reveals a write of this turn.
     private mutating func closeRevealed() {
-        for index in transport.lineNumbers {
-            if transport.line(index).revealedTurn == turn.number {
-                close(transport.line(index))
+        for index in transport.connectionNumbers {
+            if transport.connection(index).revealedTurn == turn.number {
+                close(transport.connection(index))
             }
         }
     }

@@ -5,7 +5,7 @@ import Storage
 struct Snapshots {
     /// The last turn found a snapshot or a dump to work on.
     var isActive = false
-    /// The backups being sent, by line. `owedHead` is set until the reply has begun.
+    /// The backups being sent, by connection. `owedHead` is set until the reply has begun.
     var backups: [UInt32: (backup: LiveBackup, owedHead: ReplyShape?, gathered: GatheredBackup?)] =
         [:]
     /// The part that this shard makes for another node's backup.

@@ -1,47 +1,50 @@
 import Safety
 
-/// FTP on a line, which is a session's control connection, its passive listener or its data
+/// FTP on a connection, which is a session's control connection, its passive listener or its data
 /// connection.
 enum FTPConversation: Conversation {
     @inline(never)
     static func receive(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int {
-        guard let session = line.ftp, !session.isOver else { return count }
+        guard let session = connection.ftp, !session.isOver else { return count }
         let bytes = unsafe RawSpan(unsafeBuffer: .init(start: bytes, count: count))
-        if line.number == session.control {
-            return shard.takeFTPCommand(line, session, bytes)
+        if connection.number == session.control {
+            return shard.takeFTPCommand(connection, session, bytes)
         }
-        if line.number == session.data?.line {
-            return shard.takeFTPData(line, session, bytes)
+        if connection.number == session.data?.connection {
+            return shard.takeFTPData(connection, session, bytes)
         }
         return count
     }
 
     @inline(never)
-    static func rest(_ line: Line, in shard: inout Shard) {
-        guard let session = line.ftp, !session.isOver else { return }
-        if line.number == session.control { return shard.settleControl(line, session) }
-        if line.number == session.data?.line { shard.continueTransfer(session) }
+    static func rest(_ connection: Connection, in shard: inout Shard) {
+        guard let session = connection.ftp, !session.isOver else { return }
+        if connection.number == session.control { return shard.settleControl(connection, session) }
+        if connection.number == session.data?.connection { shard.continueTransfer(session) }
     }
 
-    static func expire(_ line: Line, in shard: inout Shard) {
-        guard let session = line.ftp, !session.isOver else { return shard.close(line) }
-        if line.number == session.control { return shard.controlIsDue(line, session) }
-        if line.number == session.data?.line { return shard.dataIsDue(line, session) }
-        shard.close(line)
+    static func expire(_ connection: Connection, in shard: inout Shard) {
+        guard let session = connection.ftp, !session.isOver else { return shard.close(connection) }
+        if connection.number == session.control { return shard.controlIsDue(connection, session) }
+        if connection.number == session.data?.connection {
+            return shard.dataIsDue(connection, session)
+        }
+        shard.close(connection)
     }
 
-    static func drain(_ line: Line, in shard: inout Shard) {
-        guard let session = line.ftp, !session.isOver, line.number == session.control else {
+    static func drain(_ connection: Connection, in shard: inout Shard) {
+        guard let session = connection.ftp, !session.isOver, connection.number == session.control
+        else {
             return
         }
-        shard.settleControl(line, session)
+        shard.settleControl(connection, session)
     }
 
-    static func close(_ line: Line, in shard: inout Shard) {
-        guard case .ftp(let reference) = line.session else { return }
-        line.session = .unknown
-        shard.ftpLineClosed(line, unsafe reference.takeRetainedValue())
+    static func close(_ connection: Connection, in shard: inout Shard) {
+        guard case .ftp(let reference) = connection.session else { return }
+        connection.session = .unknown
+        shard.ftpConnectionClosed(connection, unsafe reference.takeRetainedValue())
     }
 }

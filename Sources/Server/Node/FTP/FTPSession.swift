@@ -6,10 +6,10 @@ import Safety
 import Storage
 import Wire
 
-/// One client of FTP. Its sockets are lines of one shard: the control connection, and at most one
+/// One client of FTP. Its sockets are connections of one shard: the control connection, and at most one
 /// passive listener or data connection.
 final class FTPSession {
-    /// The line of the control connection. It is valid until `isOver`.
+    /// The connection of the control connection. It is valid until `isOver`.
     let control: UInt32
     /// The only address that a data connection may have.
     let peer: IPAddress
@@ -39,7 +39,7 @@ final class FTPSession {
     /// A login or a call to the files is in flight. Commands wait.
     var isAsking = false
 
-    /// The line of the passive listener.
+    /// The connection of the passive listener.
     var passive: UInt32?
     /// From PORT or EPRT: the client's port, to which the next transfer connects.
     var activePort: UInt16?
@@ -59,7 +59,7 @@ final class FTPSession {
 }
 
 struct FTPDataConnection {
-    let line: UInt32
+    let connection: UInt32
     /// In active mode: when the connect began, until it has succeeded.
     var connectingSinceMs: UInt64?
     /// How often the client has ended its sending: in TLS, and then on the socket.
@@ -87,7 +87,7 @@ final class FTPListingRun {
     var prefix: [UInt8] = []
     /// Where the next page begins; nil after the last.
     var next: [UInt8]? = []
-    /// Lines that are not in the connection's output yet.
+    /// Connections that are not in the connection's output yet.
     var text: [UInt8] = []
     private let memory: TransferMemory
 

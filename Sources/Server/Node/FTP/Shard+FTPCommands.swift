@@ -5,12 +5,12 @@ import Wire
 
 /// What each command of FTP does. The calls to the files check all access.
 extension Shard {
-    mutating func carryOut(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+    mutating func carryOut(_ command: FTPCommand, _ connection: Connection, _ session: FTPSession) {
         let renamed = session.renamed.take()
         switch command.verb {
-        case .user, .pass: logIn(command, line, session)
-        case .auth: authorize(command, line, session)
-        case .pbsz, .prot: protect(command, line, session)
+        case .user, .pass: logIn(command, connection, session)
+        case .auth: authorize(command, connection, session)
+        case .pbsz, .prot: protect(command, connection, session)
         case .quit: endFTP(session, because: FTPReply(221, "Goodbye"))
         case .noop: reply(session, 200, "OK")
         case .allo: reply(session, 202, "No need to allocate")
@@ -26,7 +26,7 @@ extension Shard {
         case .type: accept(command, of: ["i", "a", "a n", "l 8"], session)
         case .mode: accept(command, of: ["s"], session)
         case .stru: accept(command, of: ["f"], session)
-        case .pasv, .epsv, .port, .eprt: prepareData(command, line, session)
+        case .pasv, .epsv, .port, .eprt: prepareData(command, connection, session)
         case .rest:
             guard let offset = command.number else { return reply(session, 501, "Not a number") }
             session.offset = offset
@@ -48,7 +48,7 @@ extension Shard {
                 path, toMs: timeMs, as: session.credential,
                 then: answer(session, FTPReply(213, text)))
         case .retr, .stor, .appe, .list, .nlst, .mlsd: beginTransfer(command, session)
-        case .cdup: carryOut(FTPCommand(.cwd, Array("..".utf8)), line, session)
+        case .cdup: carryOut(FTPCommand(.cwd, Array("..".utf8)), connection, session)
         case .cwd, .mkd, .rmd, .dele, .rnfr, .rnto, .size, .mdtm, .mlst, .stat:
             let name = command.verb == .stat ? command.listedPath : command.argument
             guard let path = resolve(name, for: command.verb, session) else { return }

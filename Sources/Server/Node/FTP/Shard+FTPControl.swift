@@ -12,7 +12,7 @@ import Wire
 
 /// The control connection of FTP: its life, TLS, and logins.
 ///
-/// Commands are served one at a time. While one is in progress the next waits in the line's input,
+/// Commands are served one at a time. While one is in progress the next waits in the connection's input,
 /// except for the few that a client sends during a transfer.
 extension Shard {
     /// Each failure also counts in the node's throttle of logins.
@@ -21,24 +21,24 @@ extension Shard {
     private static var loginTimeouts: UInt64 { 3 }
 
     @inline(never)
-    mutating func beginFTP(_ line: Line) {
-        let fd = transport.fd(of: line)
+    mutating func beginFTP(_ connection: Connection) {
+        let fd = transport.fd(of: connection)
         Machine.Listener.keepUrgentByte(of: fd)
         let session = FTPSession(
-            control: line.number, peer: PeerAddress.of(fd),
+            control: connection.number, peer: PeerAddress.of(fd),
             loginDueMs: turn.nowMs + Self.loginTimeouts * settings.headerTimeoutMs)
-        line.session = unsafe .ftp(.passRetained(session))
+        connection.session = unsafe .ftp(.passRetained(session))
         metrics.counters.ftpSessionsOpen &+= 1
-        guard !line.flags.contains(.refused) else {
+        guard !connection.flags.contains(.refused) else {
             return endFTP(session, because: FTPReply(421, "Too many connections: try again later"))
         }
         reply(session, 220, "Needletail is ready")
     }
 
     mutating func takeFTPCommand(
-        _ line: Line, _ session: FTPSession, _ bytes: RawSpan
+        _ connection: Connection, _ session: FTPSession, _ bytes: RawSpan
     ) -> Int {
-        if session.expectsHandshake { return takeHandshake(line, session, bytes) }
+        if session.expectsHandshake { return takeHandshake(connection, session, bytes) }
         if let reason = reasonToEnd(session) {
             endFTP(session, because: reason)
             return bytes.count
@@ -46,10 +46,10 @@ extension Shard {
         let parsed = FTPCommand.parse(bytes)
         if parsed == .needMore { return 0 }
         if session.isBusy, !(session.transfer != nil && parsed.interruptsTransfer) {
-            line.flags.insert(.awaitsFile)
+            connection.flags.insert(.awaitsFile)
             return 0
         }
-        line.turnRequests &-= 8
+        connection.turnRequests &-= 8
         switch parsed {
         case .needMore: return 0
         case .violation(let reason):
@@ -60,11 +60,11 @@ extension Shard {
             return byteCount
         case .command(let command, let byteCount):
             if command.verb == .pass, session.name != nil,
-                awaitsSignature(line, ofToken: command.argument.bytes)
+                awaitsSignature(connection, ofToken: command.argument.bytes)
             {
                 return 0
             }
-            line.deadlineMeaning = .idle
+            connection.deadlineMeaning = .idle
             let caller = session.credential.caller(atMs: turn.wallMs)
             let start = Clock.ticks()
             if !command.verb.isPublic, !caller.isSignedIn {
@@ -72,11 +72,11 @@ extension Shard {
             } else if !command.verb.isPublic, command.verb != .abor, refusesForMemory(caller) {
                 reply(session, 451, "\(Self.unexplainedMemory)")
             } else {
-                carryOut(command, line, session)
+                carryOut(command, connection, session)
             }
             if tookLong(since: start) {
                 charge(caller, since: start, for: "ftp:\(command.verb)", at: session.peer)
-                watchShare(line)
+                watchShare(connection)
             }
             return byteCount
         }
@@ -88,16 +88,16 @@ extension Shard {
 
     /// Also lets the next command begin, if the session is free for it.
     mutating func reply(_ session: FTPSession, _ reply: FTPReply) {
-        let line = transport.line(session.control)
-        guard !session.isOver, line.state == .open else { return }
+        let connection = transport.connection(session.control)
+        guard !session.isOver, connection.state == .open else { return }
         let text = reply.bytes
-        guard append(line, text.bytes, isNeeded: true)
+        guard append(connection, text.bytes, isNeeded: true)
         else {
-            return close(line)
+            return close(connection)
         }
-        line.flags.remove(.awaitsFile)
+        connection.flags.remove(.awaitsFile)
         // Input that waits is served when the reply has left. Until then, the client has to read.
-        setDeadline(line, .send, after: ShardSettings.sendStallMs)
+        setDeadline(connection, .send, after: ShardSettings.sendStallMs)
     }
 
     // MARK: Deadlines and the end
@@ -111,36 +111,36 @@ extension Shard {
         return isLate ? FTPReply(421, "Login timed out") : nil
     }
 
-    mutating func settleControl(_ line: Line, _ session: FTPSession) {
+    mutating func settleControl(_ connection: Connection, _ session: FTPSession) {
         if let reason = reasonToEnd(session) { return endFTP(session, because: reason) }
-        guard line.firstBlock == Connection.noBlock else { return }
+        guard connection.firstBlock == ConnectionSlot.noBlock else { return }
         let leftMs = UInt64(clamping: session.credential.endsAtMs - turn.wallMs)
         if session.isBusy {
-            setDeadline(line, .idle, after: min(settings.idleTimeoutMs, leftMs))
+            setDeadline(connection, .idle, after: min(settings.idleTimeoutMs, leftMs))
         } else if !session.credential.hasSignedIn {
-            setDeadline(line, .idle, after: session.loginDueMs - turn.nowMs)
-        } else if line.input.count == 0 {
-            setDeadline(line, .idle, after: min(settings.idleTimeoutMs, leftMs))
-        } else if line.deadlineMeaning != .head {
+            setDeadline(connection, .idle, after: session.loginDueMs - turn.nowMs)
+        } else if connection.input.count == 0 {
+            setDeadline(connection, .idle, after: min(settings.idleTimeoutMs, leftMs))
+        } else if connection.deadlineMeaning != .head {
             // Further bytes of the line do not prolong this.
-            setDeadline(line, .head, after: min(settings.headerTimeoutMs, leftMs))
+            setDeadline(connection, .head, after: min(settings.headerTimeoutMs, leftMs))
         }
     }
 
-    mutating func controlIsDue(_ line: Line, _ session: FTPSession) {
-        if session.isBusy { return settleControl(line, session) }
+    mutating func controlIsDue(_ connection: Connection, _ session: FTPSession) {
+        if session.isBusy { return settleControl(connection, session) }
         endFTP(session, because: reasonToEnd(session) ?? FTPReply(421, "Idle timeout"))
     }
 
     /// Sends a last reply and closes all of the session's sockets.
     mutating func endFTP(_ session: FTPSession, because reason: FTPReply) {
         guard !session.isOver else { return }
-        let line = transport.line(session.control)
-        if session.expectsHandshake || isInHandshake(line) {
-            close(line)
+        let connection = transport.connection(session.control)
+        if session.expectsHandshake || isInHandshake(connection) {
+            close(connection)
         } else {
             reply(session, reason)
-            line.flags.insert(.closeAfterReply)
+            connection.flags.insert(.closeAfterReply)
         }
         abandon(session)
     }
@@ -150,14 +150,14 @@ extension Shard {
         endTransfer(session, .brokenOff)
     }
 
-    mutating func ftpLineClosed(_ line: Line, _ session: FTPSession) {
-        if line.number == session.control {
+    mutating func ftpConnectionClosed(_ connection: Connection, _ session: FTPSession) {
+        if connection.number == session.control {
             metrics.counters.ftpSessionsOpen &-= 1
             abandon(session)
-        } else if line.number == session.passive {
+        } else if connection.number == session.passive {
             forgetPassive(session)
             if session.transfer != nil { endTransfer(session, .noDataConnection) }
-        } else if let data = session.data, line.number == data.line {
+        } else if let data = session.data, connection.number == data.connection {
             session.data = nil
             guard session.transfer != nil else { return }
             endTransfer(session, data.connectingSinceMs == nil ? .brokenOff : .noDataConnection)
@@ -166,14 +166,15 @@ extension Shard {
 
     // MARK: TLS (RFC 4217)
 
-    mutating func authorize(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+    mutating func authorize(_ command: FTPCommand, _ connection: Connection, _ session: FTPSession)
+    {
         guard transport.hasTLS else {
             return reply(session, 534, "This node has no certificate: start it with --tls-cert")
         }
         guard ["tls", "tls-c", "ssl"].contains(command.word) else {
             return reply(session, 504, "Use AUTH TLS")
         }
-        guard !transport.isSecure(line), !session.credential.hasSignedIn else {
+        guard !transport.isSecure(connection), !session.credential.hasSignedIn else {
             return reply(session, 503, "Send AUTH TLS once, before the login")
         }
         reply(session, 234, "Begin the handshake")
@@ -184,23 +185,25 @@ extension Shard {
     /// Everything behind AUTH TLS goes to TLS. So a command that somebody has slipped in before the
     /// handshake makes it fail, and is never carried out.
     private mutating func takeHandshake(
-        _ line: Line, _ session: FTPSession, _ bytes: RawSpan
+        _ connection: Connection, _ session: FTPSession, _ bytes: RawSpan
     ) -> Int {
         // The reply 234 has to leave unencrypted.
-        guard line.firstBlock == Connection.noBlock else { return 0 }
+        guard connection.firstBlock == ConnectionSlot.noBlock else { return 0 }
         session.expectsHandshake = false
-        if bytes[0] == 0x16, addTLS(to: line, for: .ftpControl),
-            let layer = line.layer
+        if bytes[0] == 0x16, addTLS(to: connection, for: .ftpControl),
+            let layer = connection.layer
         {
-            receivedSecured(line, layer, bytes)
+            receivedSecured(connection, layer, bytes)
         } else {
-            close(line)
+            close(connection)
         }
         return bytes.count
     }
 
-    mutating func protect(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
-        guard transport.isSecure(line) else { return reply(session, 503, "Send AUTH TLS first") }
+    mutating func protect(_ command: FTPCommand, _ connection: Connection, _ session: FTPSession) {
+        guard transport.isSecure(connection) else {
+            return reply(session, 503, "Send AUTH TLS first")
+        }
         if command.verb == .pbsz { return reply(session, 200, "PBSZ=0") }
         guard command.word == "p" || command.word == "c" && !transport.requiresTLS else {
             return reply(session, command.word == "c" ? 534 : 536, "Use PROT P")
@@ -213,9 +216,9 @@ extension Shard {
 
     // MARK: Logging in
 
-    mutating func logIn(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+    mutating func logIn(_ command: FTPCommand, _ connection: Connection, _ session: FTPSession) {
         if session.credential.hasSignedIn { return reply(session, 503, "You are logged in") }
-        if transport.requiresTLS, !transport.isSecure(line) {
+        if transport.requiresTLS, !transport.isSecure(connection) {
             return reply(session, 530, "This node requires TLS: send AUTH TLS first")
         }
         if command.verb == .user {
@@ -236,7 +239,7 @@ extension Shard {
             return refuseLogin(session)
         }
         session.isAsking = true
-        let ticket = awaitAnswer(line, [])
+        let ticket = awaitAnswer(connection, [])
         let isSent = sendLogin(
             name.bytes, secret.bytes, from: session.peer, ticket: ticket, onlyKnown: true)
         if !isSent {
@@ -245,8 +248,8 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func ftpLoginAnswered(_ line: Line, _ reply: LoginReply) {
-        guard let session = line.ftp else { return }
+    mutating func ftpLoginAnswered(_ connection: Connection, _ reply: LoginReply) {
+        guard let session = connection.ftp else { return }
         session.isAsking = false
         switch reply.status {
         case .ok:
@@ -263,7 +266,7 @@ extension Shard {
     private mutating func admit(_ session: FTPSession, as credential: Credential) {
         guard let home = homeFolder(of: credential) else { return refuseLogin(session) }
         session.credential = credential
-        setPayer(session.payer, of: transport.line(session.control))
+        setPayer(session.payer, of: transport.connection(session.control))
         session.folder = home
         reply(session, 230, "Logged in")
     }

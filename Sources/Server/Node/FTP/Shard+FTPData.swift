@@ -14,14 +14,18 @@ extension Shard {
     private static var activePortMin: UInt16 { 1024 }
 
     /// PASV, EPSV, PORT and EPRT.
-    mutating func prepareData(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+    mutating func prepareData(
+        _ command: FTPCommand, _ connection: Connection, _ session: FTPSession
+    ) {
         closeData(of: session)
         if command.verb == .epsv, command.word == "all" {
             session.usesOnlyEPSV = true
             return reply(session, 200, "Only EPSV from now on")
         }
         if session.usesOnlyEPSV, command.verb != .epsv { return reply(session, 503, "Use EPSV") }
-        if command.verb == .pasv || command.verb == .epsv { return listen(command, line, session) }
+        if command.verb == .pasv || command.verb == .epsv {
+            return listen(command, connection, session)
+        }
         guard let (host, port) = command.hostAndPort, let address = IPAddress(host) else {
             return reply(session, 501, "Not an address and a port")
         }
@@ -35,9 +39,11 @@ extension Shard {
         reply(session, 200, "OK")
     }
 
-    private mutating func listen(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
-        guard let local = SocketAddress.local(of: transport.fd(of: line)) else {
-            return close(line)
+    private mutating func listen(
+        _ command: FTPCommand, _ connection: Connection, _ session: FTPSession
+    ) {
+        guard let local = SocketAddress.local(of: transport.fd(of: connection)) else {
+            return close(connection)
         }
         let family = session.peer.isV4 ? "1" : "2"
         if command.verb == .pasv, !session.peer.isV4 {
@@ -64,7 +70,7 @@ extension Shard {
         reply(session, .passive(v4: UInt32(truncatingIfNeeded: address?.low ?? 0), port: port))
     }
 
-    /// Gives the passive port's share back. Returns the listener's line, if there was one.
+    /// Gives the passive port's share back. Returns the listener's connection, if there was one.
     @discardableResult
     func forgetPassive(_ session: FTPSession) -> UInt32? {
         if session.passive != nil {
@@ -73,16 +79,16 @@ extension Shard {
         return session.passive.take()
     }
 
-    private mutating func adopt(_ fd: Int32, for session: FTPSession) -> Line? {
-        guard let line = adopt(fd) else { return nil }
-        setPayer(session.payer, of: line)
-        line.session = unsafe .ftp(.passRetained(session))
-        setDeadline(line, .body, after: settings.bodyTimeoutMs)
-        return line
+    private mutating func adopt(_ fd: Int32, for session: FTPSession) -> Connection? {
+        guard let connection = adopt(fd) else { return nil }
+        setPayer(session.payer, of: connection)
+        connection.session = unsafe .ftp(.passRetained(session))
+        setDeadline(connection, .body, after: settings.bodyTimeoutMs)
+        return connection
     }
 
     /// A client waits at the passive port. A stranger is closed, and the port stays open.
-    private mutating func acceptData(_ listener: Line, _ session: FTPSession) {
+    private mutating func acceptData(_ listener: Connection, _ session: FTPSession) {
         for _ in 0...Machine.Listener.briefBacklog {
             guard let fd = Machine.Listener.accept(from: transport.fd(of: listener)) else { break }
             guard PeerAddress.of(fd) == session.peer else {
@@ -98,7 +104,7 @@ extension Shard {
 
     /// Active mode: connects from the address that the client knows.
     mutating func connectData(to port: UInt16, _ session: FTPSession) {
-        let control = transport.fd(of: transport.line(session.control))
+        let control = transport.fd(of: transport.connection(session.control))
         let source = SocketAddress.local(of: control)?.with(port: 0)
         guard
             let fd = try? SocketAddress.peer(of: control)?.with(port: port).beginConnection(
@@ -110,50 +116,53 @@ extension Shard {
     private mutating func beginData(
         on fd: Int32, _ session: FTPSession, connectingSinceMs: UInt64? = nil
     ) {
-        guard let line = adopt(fd, for: session) else {
+        guard let connection = adopt(fd, for: session) else {
             return endTransfer(session, .noDataConnection)
         }
-        session.data = FTPDataConnection(line: line.number, connectingSinceMs: connectingSinceMs)
+        session.data = FTPDataConnection(
+            connection: connection.number, connectingSinceMs: connectingSinceMs)
         // The node is TLS' server in active mode, too (RFC 4217 7).
-        if session.protectsData, !addTLS(to: line, for: .ftpData) { return close(line) }
-        transport.receive(line)
+        if session.protectsData, !addTLS(to: connection, for: .ftpData) { return close(connection) }
+        transport.receive(connection)
         continueTransfer(session)
     }
 
     /// Whether bytes can be sent. The driver does not report the end of a connect, so this looks
     /// again at growing intervals.
-    mutating func isEstablished(_ line: Line, _ session: FTPSession) -> Bool {
+    mutating func isEstablished(_ connection: Connection, _ session: FTPSession) -> Bool {
         if let sinceMs = session.data?.connectingSinceMs {
-            guard SocketAddress.peer(of: transport.fd(of: line)) != nil else {
+            guard SocketAddress.peer(of: transport.fd(of: connection)) != nil else {
                 let waitedMs = turn.nowMs - sinceMs
-                if waitedMs >= settings.bodyTimeoutMs { close(line) }
-                if line.state == .open { setDeadline(line, .head, after: 1 + waitedMs / 4) }
+                if waitedMs >= settings.bodyTimeoutMs { close(connection) }
+                if connection.state == .open {
+                    setDeadline(connection, .head, after: 1 + waitedMs / 4)
+                }
                 return false
             }
             session.data?.connectingSinceMs = nil
-            setDeadline(line, .body, after: settings.bodyTimeoutMs)
+            setDeadline(connection, .body, after: settings.bodyTimeoutMs)
         }
-        return !isInHandshake(line)
+        return !isInHandshake(connection)
     }
 
     /// Forgets what PASV or PORT prepared, and closes the data connection.
     mutating func closeData(of session: FTPSession) {
         session.activePort = nil
-        if let number = forgetPassive(session) { close(transport.line(number)) }
-        if let data = session.data.take() { close(transport.line(data.line)) }
+        if let number = forgetPassive(session) { close(transport.connection(number)) }
+        if let data = session.data.take() { close(transport.connection(data.connection)) }
     }
 
     /// A socket of FTP receives no more. False: it ends like any other connection.
     @inline(never)
-    mutating func takeFTPEnd(_ line: Line, result: Int32) -> Bool {
-        guard let session = line.ftp, line.state == .open else { return false }
-        if line.number == session.passive, result == -ENOTCONN {
-            acceptData(line, session)
+    mutating func takeFTPEnd(_ connection: Connection, result: Int32) -> Bool {
+        guard let session = connection.ftp, connection.state == .open else { return false }
+        if connection.number == session.passive, result == -ENOTCONN {
+            acceptData(connection, session)
             return true
         }
         // After TLS' own end, it does not matter how the socket ends.
-        guard line.number == session.data?.line,
-            result == 0 || transport.tlsPhase(of: line) == .ended
+        guard connection.number == session.data?.connection,
+            result == 0 || transport.tlsPhase(of: connection) == .ended
         else { return false }
         session.data?.ends += 1
         continueTransfer(session)

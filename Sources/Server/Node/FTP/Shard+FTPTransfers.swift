@@ -110,56 +110,58 @@ extension Shard {
 
     private mutating func wakeData(of session: FTPSession) {
         guard let data = session.data else { return }
-        let line = transport.line(data.line)
-        line.flags.remove(.awaitsFile)
-        makeRunnable(line)
+        let connection = transport.connection(data.connection)
+        connection.flags.remove(.awaitsFile)
+        makeRunnable(connection)
     }
 
     // MARK: In progress
 
-    /// Bytes that cannot be written yet stay in the line's input, which stops reading when it is full.
+    /// Bytes that cannot be written yet stay in the connection's input, which stops reading when it is full.
     mutating func takeFTPData(
-        _ line: Line, _ session: FTPSession, _ bytes: RawSpan
+        _ connection: Connection, _ session: FTPSession, _ bytes: RawSpan
     ) -> Int {
         var count = 0
         if case .upload(let upload) = session.transfer { count = upload.write(bytes) }
         session.data?.receivedCount += count
         // The disk limits an upload, and copying is quick. So it gets more than a request's share.
-        line.turnBytes &+= Int32(truncatingIfNeeded: count - count / 8)
-        if count < bytes.count { line.flags.insert(.awaitsFile) }
+        connection.turnBytes &+= Int32(truncatingIfNeeded: count - count / 8)
+        if count < bytes.count { connection.flags.insert(.awaitsFile) }
         return count
     }
 
     mutating func continueTransfer(_ session: FTPSession) {
         guard let transfer = session.transfer, let data = session.data else { return }
-        let line = transport.line(data.line)
-        guard line.state == .open, isEstablished(line, session) else { return }
+        let connection = transport.connection(data.connection)
+        guard connection.state == .open, isEstablished(connection, session) else { return }
         switch transfer {
-        case .upload(let upload): continueUpload(upload, line, session)
+        case .upload(let upload): continueUpload(upload, connection, session)
         case .download(let download):
-            line.phase = .streaming
-            switch send(download, to: line) {
+            connection.phase = .streaming
+            switch send(download, to: connection) {
             case .more: break
-            case .done: finishSending(line, session)
+            case .done: finishSending(connection, session)
             case .failed: endTransfer(session, FTPReply(451, "The file could not be read"))
             }
-        case .listing(let run): continueListing(run, line, session)
+        case .listing(let run): continueListing(run, connection, session)
         }
     }
 
-    private mutating func continueUpload(_ upload: Upload, _ line: Line, _ session: FTPSession) {
+    private mutating func continueUpload(
+        _ upload: Upload, _ connection: Connection, _ session: FTPSession
+    ) {
         if let failure = upload.failure { return endTransfer(session, FTPReply(failure)) }
-        guard let data = session.data, data.ends > 0, line.input.count == 0 else { return }
+        guard let data = session.data, data.ends > 0, connection.input.count == 0 else { return }
         // Without TLS' own end, anybody on the way could have cut the file short.
-        if transport.tlsPhase(of: line) == .open { return endTransfer(session, .brokenOff) }
+        if transport.tlsPhase(of: connection) == .open { return endTransfer(session, .brokenOff) }
         let dueMs = data.completeAtMs ?? turn.nowMs + Self.uploadGraceMs
         session.data?.completeAtMs = dueMs
-        if turn.nowMs < dueMs { return setDeadline(line, .head, after: dueMs - turn.nowMs) }
-        let control = transport.line(session.control)
+        if turn.nowMs < dueMs { return setDeadline(connection, .head, after: dueMs - turn.nowMs) }
+        let control = transport.connection(session.control)
         guard control.state == .open else { return }
         upload.onReady = nil
         session.transfer = nil
-        retire(line, session)
+        retire(connection, session)
         finishUpload(
             upload,
             then: session.asking { shard, result in
@@ -170,19 +172,22 @@ extension Shard {
             })
     }
 
-    private mutating func continueListing(_ run: FTPListingRun, _ line: Line, _ session: FTPSession)
-    {
-        line.phase = .streaming
+    private mutating func continueListing(
+        _ run: FTPListingRun, _ connection: Connection, _ session: FTPSession
+    ) {
+        connection.phase = .streaming
         if !run.text.isEmpty {
             let text = run.text
-            guard append(line, text.bytes, isNeeded: true)
+            guard append(connection, text.bytes, isNeeded: true)
             else {
-                return close(line)
+                return close(connection)
             }
             run.text = []
         }
-        guard let next = run.next else { return finishSending(line, session) }
-        guard !session.isAsking, line.blockCount < ShardSettings.streamBlocksMax else { return }
+        guard let next = run.next else { return finishSending(connection, session) }
+        guard !session.isAsking, connection.blockCount < ShardSettings.streamBlocksMax else {
+            return
+        }
         listFolder(
             run.folder, after: next, limit: Self.listedPerPageMax, in: nil, as: session.credential,
             then: session.asking { shard, result in
@@ -198,45 +203,45 @@ extension Shard {
     }
 
     private mutating func wakeControl(of session: FTPSession) {
-        let line = transport.line(session.control)
-        line.flags.remove(.awaitsFile)
-        makeRunnable(line)
+        let connection = transport.connection(session.control)
+        connection.flags.remove(.awaitsFile)
+        makeRunnable(connection)
     }
 
-    mutating func dataIsDue(_ line: Line, _ session: FTPSession) {
-        if line.deadlineMeaning == .head {
-            setDeadline(line, .body, after: settings.bodyTimeoutMs)
+    mutating func dataIsDue(_ connection: Connection, _ session: FTPSession) {
+        if connection.deadlineMeaning == .head {
+            setDeadline(connection, .body, after: settings.bodyTimeoutMs)
             return continueTransfer(session)
         }
         let isAlive =
             switch session.transfer {
             case nil: session.isAsking
             case .upload:
-                line.flags.contains(.awaitsFile)
+                connection.flags.contains(.awaitsFile)
                     || session.data?.receivedCount ?? 0 >= settings.bodyBytesDue
             // A client that does not read is closed by the deadline of the send.
-            case .download, .listing: !isInHandshake(line)
+            case .download, .listing: !isInHandshake(connection)
             }
-        guard isAlive else { return close(line) }
+        guard isAlive else { return close(connection) }
         session.data?.receivedCount = 0
-        setDeadline(line, .body, after: settings.bodyTimeoutMs)
+        setDeadline(connection, .body, after: settings.bodyTimeoutMs)
     }
 
     // MARK: The end
 
     /// All of a download or a listing is in the output. It is complete when that has left.
-    private mutating func finishSending(_ line: Line, _ session: FTPSession) {
-        guard line.firstBlock == Connection.noBlock else { return }
-        retire(line, session)
+    private mutating func finishSending(_ connection: Connection, _ session: FTPSession) {
+        guard connection.firstBlock == ConnectionSlot.noBlock else { return }
+        retire(connection, session)
         endTransfer(session, .complete)
     }
 
     /// Ends a data connection cleanly. The kernel may still hold much of a download.
-    private mutating func retire(_ line: Line, _ session: FTPSession) {
+    private mutating func retire(_ connection: Connection, _ session: FTPSession) {
         let ends = session.data.take()?.ends ?? 0
-        if ends > (transport.isSecure(line) ? 1 : 0) { line.flags.insert(.peerEnded) }
-        line.phase = .head
-        linger(line, forMs: ShardSettings.sendStallMs)
+        if ends > (transport.isSecure(connection) ? 1 : 0) { connection.flags.insert(.peerEnded) }
+        connection.phase = .head
+        linger(connection, forMs: ShardSettings.sendStallMs)
     }
 
     private mutating func endTransfer(_ session: FTPSession, refusing failure: FileFailure) {

@@ -103,11 +103,11 @@ extension Shard {
         return unsafe access.admits(key.bytes)
     }
 
-    /// Adds the next piece to a line's output. Call it again when output has left, and from `onReady`.
-    mutating func send(_ download: Download, to line: Line) -> Download.Progress {
+    /// Adds the next piece to a connection's output. Call it again when output has left, and from `onReady`.
+    mutating func send(_ download: Download, to connection: Connection) -> Download.Progress {
         if download.hasFailed { return .failed }
-        if line.blockCount < ShardSettings.streamBlocksMax, let part = download.ready.take() {
-            guard mayGoOn(download), append(line, part) else { return .failed }
+        if connection.blockCount < ShardSettings.streamBlocksMax, let part = download.ready.take() {
+            guard mayGoOn(download), append(connection, part) else { return .failed }
         }
         guard download.ready == nil, !download.isReading else { return .more }
         if download.range.isEmpty { return .done }

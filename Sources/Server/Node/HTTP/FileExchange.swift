@@ -8,10 +8,10 @@ import Wire
 
 /// A request for a file and its reply. The connection serves nothing else until it is over.
 ///
-/// The line's phase is `body` while bytes of an upload are wanted, and else `streaming`. So a client
+/// The connection's phase is `body` while bytes of an upload are wanted, and else `streaming`. So a client
 /// that sends faster than the disk writes is not read from.
 final class FileExchange {
-    let line: UInt32
+    let connection: UInt32
     var shape: ReplyShape
     /// The reply has been written, or the connection is closed.
     var isOver = false
@@ -20,8 +20,8 @@ final class FileExchange {
     var request: ActivityEvent?
     /// Fields that every reply gets, an error too.
     var fields: [(StaticString, String)] = []
-    /// The next step that writes to the line. It runs after all earlier replies.
-    var next: ((inout Shard, Line) -> Void)?
+    /// The next step that writes to the connection. It runs after all earlier replies.
+    var next: ((inout Shard, Connection) -> Void)?
     var download: Download?
     var upload: Upload?
 
@@ -36,8 +36,8 @@ final class FileExchange {
 
     var hasWholeBody: Bool { remaining == 0 && chunks == nil }
 
-    init(_ line: Line, _ shape: ReplyShape) {
-        self.line = line.number
+    init(_ connection: Connection, _ shape: ReplyShape) {
+        self.connection = connection.number
         self.shape = shape
     }
 }
@@ -50,33 +50,33 @@ extension Shard {
         return limits
     }
 
-    private func exchange(of line: Line) -> FileExchange? {
-        guard case .file(let id) = line.stream else { return nil }
+    private func exchange(of connection: Connection) -> FileExchange? {
+        guard case .file(let id) = connection.stream else { return nil }
         return http.fileExchanges[id]
     }
 
-    mutating func beginExchange(_ exchange: FileExchange, on line: Line) {
-        line.phase = .streaming
-        line.stream = .file(http.fileExchanges.insertWithinLimit(exchange))
+    mutating func beginExchange(_ exchange: FileExchange, on connection: Connection) {
+        connection.phase = .streaming
+        connection.stream = .file(http.fileExchanges.insertWithinLimit(exchange))
     }
 
     mutating func resume(_ exchange: FileExchange) {
         guard !exchange.isOver else { return }
-        let line = transport.line(exchange.line)
-        line.phase = .streaming
-        makeRunnable(line)
+        let connection = transport.connection(exchange.connection)
+        connection.phase = .streaming
+        makeRunnable(connection)
     }
 
     /// The receiver of a verb's result. It answers a failure itself.
     static func replying<Value>(
-        _ exchange: FileExchange, _ step: @escaping (inout Shard, Line, Value) -> Void
+        _ exchange: FileExchange, _ step: @escaping (inout Shard, Connection, Value) -> Void
     ) -> FileReply<Value> {
         { shard, result in
             guard !exchange.isOver else { return }
-            exchange.next = { shard, line in
+            exchange.next = { shard, connection in
                 switch result {
-                case .success(let value): step(&shard, line, value)
-                case .failure(let failure): shard.refuse(exchange, line, failure)
+                case .success(let value): step(&shard, connection, value)
+                case .failure(let failure): shard.refuse(exchange, connection, failure)
                 }
             }
             shard.resume(exchange)
@@ -84,19 +84,20 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func continueFile(_ line: Line) {
-        guard let exchange = exchange(of: line), !line.flags.contains(.defersReplies) else {
+    mutating func continueFile(_ connection: Connection) {
+        guard let exchange = exchange(of: connection), !connection.flags.contains(.defersReplies)
+        else {
             return
         }
         if exchange.next != nil {
-            guard hasReplyRoom(line) else { return makeRunnable(line) }
-            exchange.next.take()?(&self, line)
+            guard hasReplyRoom(connection) else { return makeRunnable(connection) }
+            exchange.next.take()?(&self, connection)
         }
         if let download = exchange.download {
-            switch send(download, to: line) {
+            switch send(download, to: connection) {
             case .more: break
-            case .done: endExchange(exchange, line)
-            case .failed: close(line)
+            case .done: endExchange(exchange, connection)
+            case .failed: close(connection)
             }
         }
         guard let upload = exchange.upload else { return }
@@ -106,12 +107,13 @@ extension Shard {
             exchange.upload = nil
             storeUpload(
                 upload,
-                then: Self.replying(exchange) { shard, line, file in
+                then: Self.replying(exchange) { shard, connection, file in
                     let tag = String(decoding: file.tag, as: UTF8.self)
-                    shard.endExchange(exchange, line, .created, file.entry.json, [("ETag", tag)])
+                    shard.endExchange(
+                        exchange, connection, .created, file.entry.json, [("ETag", tag)])
                 })
         } else if exchange.early.isEmpty {
-            line.phase = .body
+            connection.phase = .body
         }
     }
 
@@ -119,39 +121,41 @@ extension Shard {
 
     /// Whether the parsed head is that of an upload which the node will look at.
     @inline(never)
-    func isUpload(_ line: Line, _ raw: RawSpan) -> Bool {
+    func isUpload(_ connection: Connection, _ raw: RawSpan) -> Bool {
         let path = http.head.path
         return http.head.method == .put
-            && line.flags.isDisjoint(with: [.refused, .needsTLS])
+            && connection.flags.isDisjoint(with: [.refused, .needsTLS])
             && raw.slice(path).begins(with: "/file/")
     }
 
     /// Parses a head again whose body is too long for a record. True: it is an upload.
     @inline(never)
-    mutating func parsesAsUpload(_ line: Line, _ raw: RawSpan) -> Bool {
+    mutating func parsesAsUpload(_ connection: Connection, _ raw: RawSpan) -> Bool {
         HTTPRequestParser.parse(raw, limits: uploadLimits, into: &http.head)
             == .head
-            && isUpload(line, raw)
+            && isUpload(connection, raw)
     }
 
     /// Routes an upload whose body has not arrived. A reply that comes before the body's end closes
     /// the connection.
     @inline(never)
-    mutating func answerUpload(_ line: Line, _ raw: RawSpan) {
+    mutating func answerUpload(_ connection: Connection, _ raw: RawSpan) {
         let request = unsafe http.request(raw)
-        let shape = shape(line, request)
-        line.flags.insert(.closeAfterReply)
-        beginNote(line, request)
-        route(line, request, shape.union(.closes))
-        endNote(line)
-        guard let exchange = exchange(of: line), !exchange.hasWholeBody else { return }
+        let shape = shape(connection, request)
+        connection.flags.insert(.closeAfterReply)
+        beginNote(connection, request)
+        route(connection, request, shape.union(.closes))
+        endNote(connection)
+        guard let exchange = exchange(of: connection), !exchange.hasWholeBody else { return }
         exchange.keepsAlive = !shape.contains(.closes)
-        line.flags.remove(.closeAfterReply)
+        connection.flags.remove(.closeAfterReply)
     }
 
     @inline(never)
-    mutating func takeUploadBody(_ line: Line, _ bytes: RawSpan) -> Int {
-        guard let exchange = exchange(of: line), let upload = exchange.upload else { return 0 }
+    mutating func takeUploadBody(_ connection: Connection, _ bytes: RawSpan) -> Int {
+        guard let exchange = exchange(of: connection), let upload = exchange.upload else {
+            return 0
+        }
         var data = 0..<min(bytes.count, exchange.remaining)
         var used = bytes.count
         switch exchange.chunks?.decode(bytes, limits: uploadLimits) {
@@ -164,8 +168,8 @@ extension Shard {
             exchange.chunks = nil
             used = consumed
         case .violation(let violation):
-            dropFile(line)
-            refuseRequest(line, violation.status, ErrorText(violation.message))
+            dropFile(connection)
+            refuseRequest(connection, violation.status, ErrorText(violation.message))
             return used
         }
         let taken = upload.write(bytes.extracting(data))
@@ -178,43 +182,43 @@ extension Shard {
         }
         exchange.received += used
         // Setting bytes aside for the next turn would cost more than copying them now.
-        line.turnBytes &+= Int32(truncatingIfNeeded: taken - taken / 8)
-        if taken < data.count { line.phase = .streaming }
+        connection.turnBytes &+= Int32(truncatingIfNeeded: taken - taken / 8)
+        if taken < data.count { connection.phase = .streaming }
         if exchange.hasWholeBody { resume(exchange) }
         return used
     }
 
     /// Whether an upload has received the minimum for one period. If not, it is ended.
-    mutating func keepsUploading(_ line: Line) -> Bool {
-        guard let exchange = exchange(of: line) else { return false }
+    mutating func keepsUploading(_ connection: Connection) -> Bool {
+        guard let exchange = exchange(of: connection) else { return false }
         defer { exchange.received = 0 }
-        if exchange.received < settings.bodyBytesDue { dropFile(line) }
+        if exchange.received < settings.bodyBytesDue { dropFile(connection) }
         return !exchange.isOver
     }
 
     // MARK: Replies
 
     mutating func beginHead(
-        _ exchange: FileExchange, _ line: Line, _ status: HTTPStatus,
+        _ exchange: FileExchange, _ connection: Connection, _ status: HTTPStatus,
         _ fields: [(StaticString, String)],
         length: Int?
     ) {
-        var writer = unsafe startHead(exchange, line, status, fields)
+        var writer = unsafe startHead(exchange, connection, status, fields)
         if let length { HTTPReplyHead.framing(.length(UInt64(length)), into: &writer) }
         if exchange.shape.contains(.withToken) { writeToken(exchange.shape, into: &writer) }
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
+        commit(connection, writer)
     }
 
     @unsafe @_lifetime(immortal)
     private mutating func startHead(
-        _ exchange: FileExchange, _ line: Line, _ status: HTTPStatus,
+        _ exchange: FileExchange, _ connection: Connection, _ status: HTTPStatus,
         _ fields: [(StaticString, String)]
     ) -> ByteWriter {
         if exchange.keepsAlive, exchange.hasWholeBody, !acceptsNoMoreRequests {
             exchange.shape.remove(.closes)
         }
-        var writer = unsafe beginReply(line, exchange.shape, status)
+        var writer = unsafe beginReply(connection, exchange.shape, status)
         for (name, value) in fields + exchange.fields {
             let bytes = Array(value.utf8)
             HTTPReplyHead.field(name, bytes.bytes, into: &writer)
@@ -223,15 +227,19 @@ extension Shard {
     }
 
     mutating func endExchange(
-        _ exchange: FileExchange, _ line: Line, _ status: HTTPStatus, _ body: [UInt8],
+        _ exchange: FileExchange, _ connection: Connection, _ status: HTTPStatus, _ body: [UInt8],
         _ fields: [(StaticString, String)] = [], type: String = "application/json"
     ) {
-        beginHead(exchange, line, status, [("Content-Type", type)] + fields, length: body.count)
-        if !exchange.shape.contains(.headOnly), !append(line, LongText(body)) { close(line) }
-        endExchange(exchange, line)
+        beginHead(
+            exchange, connection, status, [("Content-Type", type)] + fields, length: body.count)
+        if !exchange.shape.contains(.headOnly), !append(connection, LongText(body)) {
+            close(connection)
+        }
+        endExchange(exchange, connection)
     }
 
-    mutating func refuse(_ exchange: FileExchange, _ line: Line, _ failure: FileFailure) {
+    mutating func refuse(_ exchange: FileExchange, _ connection: Connection, _ failure: FileFailure)
+    {
         let status: HTTPStatus =
             switch failure {
             case .notFound: .notFound
@@ -245,28 +253,32 @@ extension Shard {
             case .unavailable: .serviceUnavailable
             }
         let writer = unsafe startHead(
-            exchange, line, status, status == .serviceUnavailable ? [("Retry-After", "1")] : [])
+            exchange, connection, status,
+            status == .serviceUnavailable ? [("Retry-After", "1")] : [])
         let message = failure == .signedOut ? exchange.tokenRefusal : nil
-        if status.isTrouble, let request = exchange.request { expectRefusal(of: request, on: line) }
-        finishError(line, exchange.shape, status, message ?? ErrorText(failure.message), writer)
-        endExchange(exchange, line)
+        if status.isTrouble, let request = exchange.request {
+            expectRefusal(of: request, on: connection)
+        }
+        finishError(
+            connection, exchange.shape, status, message ?? ErrorText(failure.message), writer)
+        endExchange(exchange, connection)
     }
 
-    mutating func endExchange(_ exchange: FileExchange, _ line: Line) {
-        if exchange.shape.contains(.closes) { line.flags.insert(.closeAfterReply) }
-        dropFile(line)
+    mutating func endExchange(_ exchange: FileExchange, _ connection: Connection) {
+        if exchange.shape.contains(.closes) { connection.flags.insert(.closeAfterReply) }
+        dropFile(connection)
     }
 
     /// Ends the connection's exchange, if it has one.
-    mutating func dropFile(_ line: Line) {
-        guard case .file(let id) = line.stream else { return }
+    mutating func dropFile(_ connection: Connection) {
+        guard case .file(let id) = connection.stream else { return }
         let exchange = http.fileExchanges.remove(id)
         if let upload = exchange.upload.take() { abortUpload(upload) }
         exchange.download?.onReady = nil
         exchange.isOver = true
         exchange.next = nil
         exchange.download = nil
-        line.stream = .none
-        line.phase = .head
+        connection.stream = .none
+        connection.phase = .head
     }
 }

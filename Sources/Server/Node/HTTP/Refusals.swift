@@ -56,11 +56,13 @@ extension Shard {
     }
 
     /// `accessToken` is the value of `?access_token=`, if the request has one.
-    mutating func credential(_ line: Line, _ request: borrowing Request, accessToken: [UInt8]?)
+    mutating func credential(
+        _ connection: Connection, _ request: borrowing Request, accessToken: [UInt8]?
+    )
         -> Credential
     {
-        guard let accessToken else { return credential(line, request, token: nil) }
-        return credential(line, request, token: accessToken.bytes)
+        guard let accessToken else { return credential(connection, request, token: nil) }
+        return credential(connection, request, token: accessToken.bytes)
     }
 
     /// Also the reply to a client with a valid token that is not the admin's.
@@ -77,13 +79,14 @@ extension Shard {
     /// Whether the query has only parameters that the route knows. If not, the error reply has been
     /// sent.
     mutating func takes(
-        _ known: QueryParameters, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ known: QueryParameters, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyShape
     ) -> Bool {
         guard let refusal = known.refusal(of: request.queryItems, in: request.span)
         else {
             return true
         }
-        replyError(line, shape, .badRequest, refusal)
+        replyError(connection, shape, .badRequest, refusal)
         return false
     }
 }

@@ -16,33 +16,33 @@ import Wire
 extension Shard {
     /// Whether a request has to wait until a worker has checked its token's signature.
     @inline(__always)
-    mutating func awaitsSignature(_ line: Line, _ raw: RawSpan) -> Bool {
+    mutating func awaitsSignature(_ connection: Connection, _ raw: RawSpan) -> Bool {
         guard accounts.signatures != nil else { return false }
-        return mustCheckSignature(line, raw)
+        return mustCheckSignature(connection, raw)
     }
 
     @inline(never)
-    private mutating func mustCheckSignature(_ line: Line, _ raw: RawSpan) -> Bool {
+    private mutating func mustCheckSignature(_ connection: Connection, _ raw: RawSpan) -> Bool {
         let request = unsafe http.request(raw)
         let place = request.tokenPlace ?? 0..<0
         return awaitsSignature(
-            line, ofToken: raw.extracting(place))
+            connection, ofToken: raw.extracting(place))
     }
 
     /// Charges a connection to the sender of its request. Only behind a proxy can that change once
     /// the sender has signed in.
     @inline(never) @discardableResult
-    mutating func findPayer(of request: borrowing Request, on line: Line) -> Payer {
-        guard !isLoading else { return payer(of: line) }
+    mutating func findPayer(of request: borrowing Request, on connection: Connection) -> Payer {
+        guard !isLoading else { return payer(of: connection) }
         let sender = caller(of: request)
         if sender.isSignedIn || isFromPusherBackend(request) {
-            setPayer(sender.isSignedIn ? Payer(sender) : .backend, of: line)
-            if !isProxied(line) { line.flags.remove(.needsPayer) }
-        } else if isProxied(line) || !payer(of: line).isAddress {
-            setPayer(.address(client(of: request, on: line).network), of: line)
-            line.flags.insert(.needsPayer)
+            setPayer(sender.isSignedIn ? Payer(sender) : .backend, of: connection)
+            if !isProxied(connection) { connection.flags.remove(.needsPayer) }
+        } else if isProxied(connection) || !payer(of: connection).isAddress {
+            setPayer(.address(client(of: request, on: connection).network), of: connection)
+            connection.flags.insert(.needsPayer)
         }
-        replyMemory.payer = payer(of: line)
+        replyMemory.payer = payer(of: connection)
         return replyMemory.payer
     }
 
@@ -53,7 +53,7 @@ extension Shard {
     /// True: the request is answered. Operators, other nodes and logins are still served.
     @inline(never)
     mutating func refuseForMemory(
-        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
         switch route {
         case .health, .page, .login, .session, .logout, .revocation, .join, .filePiece: return false
@@ -62,30 +62,32 @@ extension Shard {
         }
         guard refusesForMemory(caller(of: request)) else { return false }
         if asksForStream(request) {
-            postponeStream(line, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory))
+            postponeStream(
+                connection, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory))
         } else {
-            var writer = unsafe beginReply(line, shape, .serviceUnavailable)
+            var writer = unsafe beginReply(connection, shape, .serviceUnavailable)
             HTTPReplyHead.field("Retry-After", "1", into: &writer)
-            finishError(line, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory), writer)
+            finishError(
+                connection, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory), writer)
         }
         return true
     }
 
     /// Whether the client of the request whose head was just parsed must wait after a slow turn.
     @inline(never)
-    mutating func mustWaitAfterSlowTurn(_ line: Line, _ raw: RawSpan) -> Bool {
+    mutating func mustWaitAfterSlowTurn(_ connection: Connection, _ raw: RawSpan) -> Bool {
         let request = unsafe http.request(raw)
         guard !isLoading, isCounted(request) else { return false }
         let sender = caller(of: request)
-        let client = self.client(of: request, on: line)
-        return wait(line, as: Payer(sender, network: client.network))
+        let client = self.client(of: request, on: connection)
+        return wait(connection, as: Payer(sender, network: client.network))
     }
 
     /// Whether the request whose head is parsed has to wait for a write of another node, or was
     /// refused.
     @inline(never)
-    mutating func awaitsWrite(_ line: Line, _ raw: RawSpan) -> Bool {
-        if hasPendingLogWrite(line) {
+    mutating func awaitsWrite(_ connection: Connection, _ raw: RawSpan) -> Bool {
+        if hasPendingLogWrite(connection) {
             let kind = pathKind(raw)
             guard http.head.method == .post, kind == .append || kind == .log else {
                 return true
@@ -97,20 +99,21 @@ extension Shard {
         }
         if store.mapView != nil {
             // Another node may make the reply to a request about a log, which can't be kept for later.
-            if line.flags.contains(.defersReplies), pathKind(raw) == .log { return true }
-            peers.passing.tokens[line.number] = stamp.map { Stamp(rawValue: $0) }
+            if connection.flags.contains(.defersReplies), pathKind(raw) == .log { return true }
+            peers.passing.tokens[connection.number] = stamp.map { Stamp(rawValue: $0) }
         }
         let needsTable = listsUnknownTable(raw)
-        let hasWaited = line.flags.remove(.hasWrite) != nil
+        let hasWaited = connection.flags.remove(.hasWrite) != nil
         guard !hasWaited, field != nil || needsTable else { return false }
         let isHead = http.head.method == .head
         if field != nil, stamp == nil {
             refuseRequest(
-                line, .badRequest, "X-Needletail-Token takes the value from the reply to a write",
+                connection, .badRequest,
+                "X-Needletail-Token takes the value from the reply to a write",
                 toHead: isHead, raw: raw)
             return true
         }
-        let resume = suspend(line, isHead: isHead)
+        let resume = suspend(connection, isHead: isHead)
         let proceed = { (shard: inout Shard) in
             guard needsTable else { return resume(&shard, nil) }
             let isWaiting = shard.afterAgreement { resume(&$0, $1 ? nil : Self.noMajority) }
@@ -151,17 +154,17 @@ extension Shard {
     /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it
     /// with a reason.
     private mutating func suspend(
-        _ line: Line, isHead: Bool
+        _ connection: Connection, isHead: Bool
     ) -> (inout Shard, StaticString?) -> Void {
         peers.leaseWaiters.lastWait += 1
-        let index = line.number
+        let index = connection.number
         let wait = ClusterWait.write(wait: peers.leaseWaiters.lastWait)
-        awaitCluster(line, wait)
+        awaitCluster(connection, wait)
         return { shard, refusal in
-            guard let line = shard.endWait(of: index, wait) else { return }
-            line.flags.insert(.hasWrite)
+            guard let connection = shard.endWait(of: index, wait) else { return }
+            connection.flags.insert(.hasWrite)
             guard let refusal else { return }
-            shard.refuseRequest(line, .serviceUnavailable, ErrorText(refusal), toHead: isHead)
+            shard.refuseRequest(connection, .serviceUnavailable, ErrorText(refusal), toHead: isHead)
         }
     }
 }

@@ -33,11 +33,11 @@ extension Shard {
     /// Returns how many it has served. It stops at a read that must wait, or needs the general path.
     @inline(always)
     mutating func answerOrAsk(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber
     ) -> Int {
         let reads = http.aheadReads
         let remote = unsafe findShards(bytes, count: count, table: table)
-        let forwarded = remote == 0 ? nil : forwardedCaller(line, reads[0].section)
+        let forwarded = remote == 0 ? nil : forwardedCaller(connection, reads[0].section)
         var served = 0
         while served < count {
             if reads[served].shard == number {
@@ -46,12 +46,13 @@ extension Shard {
                     let record = store.keyspace.get(
                         key, near: reads[served].record, at: turn.wallMs),
                     let size = plainSize(record),
-                    let place = unsafe reservePlainReply(line, size, isFirst: served == 0)
+                    let place = unsafe reservePlainReply(connection, size, isFirst: served == 0)
                 else { break }
                 unsafe writePlainReply(record, size, to: place)
                 metrics.counters.answers2xx &+= 1
             } else {
-                guard let forwarded, let ticket = awaitAnswerIfRoom(line, forwarded.shape) else {
+                guard let forwarded, let ticket = awaitAnswerIfRoom(connection, forwarded.shape)
+                else {
                     break
                 }
                 reads[served].ticket = ticket
@@ -107,14 +108,14 @@ extension Shard {
     /// not cached.
     @inline(always)
     private mutating func forwardedCaller(
-        _ line: Line, _ section: HTTPHeadMemo.Section
+        _ connection: Connection, _ section: HTTPHeadMemo.Section
     ) -> (caller: Caller, shape: ReplyShape)? {
         // Reading a record without an owner needs a permission, even in an open table.
         guard
             var caller = http.callers.caller(
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
         else { return nil }
-        if http.callers.hasLocalHead(section), isOwnUser(line) {
+        if http.callers.hasLocalHead(section), isOwnUser(connection) {
             caller = caller.adding(.ownerless)
         }
         // The record may turn out to be long enough for compression.
@@ -126,16 +127,16 @@ extension Shard {
     /// The place for the connection's next reply, which the caller must fill; nil: there is no room.
     @inline(always)
     private mutating func reservePlainReply(
-        _ line: Line, _ size: PlainSize, isFirst: Bool
+        _ connection: Connection, _ size: PlainSize, isFirst: Bool
     ) -> UnsafeMutableRawPointer? {
-        if line.flags.contains(.defersReplies) {
-            return unsafe reserveDeferred(line, count: size.count, room: size.total)
+        if connection.flags.contains(.defersReplies) {
+            return unsafe reserveDeferred(connection, count: size.count, room: size.total)
         }
         // `serve` has checked the room for the first reply, so only that one may add a block.
-        var output = unsafe isFirst ? writer(line) : restOfLastBlock(line)
+        var output = unsafe isFirst ? writer(connection) : restOfLastBlock(connection)
         guard output.hasRoom(size.total) else { return nil }
         let place = unsafe UnsafeMutableRawPointer(output.reserve(size.count))
-        commitToLastBlock(line, output)
+        commitToLastBlock(connection, output)
         return unsafe place
     }
 

@@ -20,33 +20,33 @@ extension Shard {
     private static let bodyBytesFirst = 16 * 1024
 
     mutating func beginBody(
-        _ line: Line, _ bytes: RawSpan
+        _ connection: Connection, _ bytes: RawSpan
     ) {
-        if isUpload(line, bytes) { return answerUpload(line, bytes) }
+        if isUpload(connection, bytes) { return answerUpload(connection, bytes) }
         let headCount = Int(http.head.headByteCount)
         let takesBody =
-            !line.flags.contains(.refused)
+            !connection.flags.contains(.refused)
             && takesBody(http.head, bytes)
         if http.head.expectsContinue {
             // The client decides whether it still sends a refused body, so the node could not tell
             // that body from the next request. This reply is final and closes the connection.
             guard takesBody else {
-                line.flags.insert(.closeAfterReply)
+                connection.flags.insert(.closeAfterReply)
 
-                return unsafe answer(line, http.request(bytes))
+                return unsafe answer(connection, http.request(bytes))
             }
         }
         var payer = Payer.backend
         if Self.countedBytes(ofHead: headCount) > 0 {
             payer = unsafe findPayer(
                 of: http.request(bytes),
-                on: line)
-            guard reserveBody(headCount, for: payer) else { return refuseBody(line, bytes) }
+                on: connection)
+            guard reserveBody(headCount, for: payer) else { return refuseBody(connection, bytes) }
         }
         if http.head.expectsContinue, bytes.count == headCount {
-            var writer = unsafe writer(line)
+            var writer = unsafe writer(connection)
             writer.write(HTTPReplyHead.continueLine)
-            commit(line, writer)
+            commit(connection, writer)
         }
 
         var chunks: HTTPChunkedDecoder? = nil
@@ -71,20 +71,20 @@ extension Shard {
         request.remaining = remaining
         request.discards = !takesBody
         request.payer = payer
-        line.arriving = http.arriving.insertWithinLimit(request)
-        line.phase = .body
+        connection.arriving = http.arriving.insertWithinLimit(request)
+        connection.phase = .body
     }
 
     /// Takes bytes of the body and returns how many. The request is answered with its last byte.
-    mutating func takeBody(_ line: Line, _ bytes: RawSpan) -> Int {
-        guard let id = line.arriving else { return takeUploadBody(line, bytes) }
+    mutating func takeBody(_ connection: Connection, _ bytes: RawSpan) -> Int {
+        guard let id = connection.arriving else { return takeUploadBody(connection, bytes) }
         let count = bytes.count
         if http.arriving[id].chunks == nil {
             let here = Int(min(UInt64(count), http.arriving[id].remaining))
             http.arriving[id].remaining -= UInt64(here)
             http.arriving[id].receivedCount += here
-            guard storeBody(line, id, bytes.extracting(first: here)) else { return count }
-            if http.arriving[id].remaining == 0 { complete(line, id) }
+            guard storeBody(connection, id, bytes.extracting(first: here)) else { return count }
+            if http.arriving[id].remaining == 0 { complete(connection, id) }
             return here
         }
         var used = 0
@@ -96,33 +96,36 @@ extension Shard {
                 http.arriving[id].receivedCount += count
                 return count
             case .data(let start, let size):
-                guard storeBody(line, id, rest.extracting(start..<start + size)) else {
+                guard storeBody(connection, id, rest.extracting(start..<start + size)) else {
                     return count
                 }
                 used += start + size
             case .end(let consumed):
-                complete(line, id)
+                complete(connection, id)
                 return used + consumed
             case .violation(let violation):
-                refuseRequest(line, violation.status, ErrorText(violation.message))
+                refuseRequest(connection, violation.status, ErrorText(violation.message))
                 return count
             }
         }
     }
 
     /// False: the request was refused, and the rest of the input is ignored.
-    private mutating func storeBody(_ line: Line, _ id: ArrivingRequestID, _ bytes: RawSpan) -> Bool
-    {
+    private mutating func storeBody(
+        _ connection: Connection, _ id: ArrivingRequestID, _ bytes: RawSpan
+    ) -> Bool {
         if http.arriving[id].discards || bytes.isEmpty { return true }
         let needed = http.arriving[id].bodyCount + bytes.count
         if needed > http.arriving[id].bodyCapacity {
-            guard growBody(line, id, to: needed) else { return false }
+            guard growBody(connection, id, to: needed) else { return false }
         }
         http.arriving[id].append(bytes)
         return true
     }
 
-    private mutating func growBody(_ line: Line, _ id: ArrivingRequestID, to needed: Int) -> Bool {
+    private mutating func growBody(
+        _ connection: Connection, _ id: ArrivingRequestID, to needed: Int
+    ) -> Bool {
         let before = http.arriving[id].bodyCapacity
         var capacity = max(needed, 2 * before, Self.bodyBytesFirst)
         if case .length(let length) = http.arriving[id].head.body {
@@ -133,20 +136,21 @@ extension Shard {
             // A copy, because the shard can't change while one of its requests is lent.
             let bytes = http.arriving[id].copyHeadBytes()
             let copy = ArrivingRequest(http.arriving[id].head, bytes.bytes)
-            let payer = copy.withRequest { findPayer(of: $0, on: line) }
+            let payer = copy.withRequest { findPayer(of: $0, on: connection) }
             http.arriving[id].payer = payer
         }
         if !reserveBody(capacity - before, for: http.arriving[id].payer) {
-            refuseBody(line, nil)
+            refuseBody(connection, nil)
             return false
         }
         http.arriving[id].growBody(to: capacity)
         return true
     }
 
-    private mutating func refuseBody(_ line: Line, _ raw: RawSpan?) {
+    private mutating func refuseBody(_ connection: Connection, _ raw: RawSpan?) {
         refuseRequest(
-            line, .serviceUnavailable, "Too many request bodies are arriving at once: try again",
+            connection, .serviceUnavailable,
+            "Too many request bodies are arriving at once: try again",
             toHead: false, raw: raw)
     }
 
@@ -155,21 +159,21 @@ extension Shard {
     private static func countedBytes(ofHead count: Int) -> Int { count > 1024 ? count : 0 }
 
     /// The body is complete: answers the request.
-    private mutating func complete(_ line: Line, _ id: ArrivingRequestID) {
+    private mutating func complete(_ connection: Connection, _ id: ArrivingRequestID) {
         // A route that refuses the request calls `dropArriving`, and the request is read after that.
         let request = http.arriving.remove(id)
-        line.arriving = nil
-        line.phase = .head
-        line.deadlineMeaning = .idle
+        connection.arriving = nil
+        connection.phase = .head
+        connection.deadlineMeaning = .idle
         http.heads.forgetSection()
-        request.withRequest { answer(line, $0) }
+        request.withRequest { answer(connection, $0) }
         releaseMemory(of: request)
     }
 
-    mutating func dropArriving(_ line: Line) {
-        guard let id = line.arriving else { return }
-        line.arriving = nil
-        if line.phase == .body { line.phase = .head }
+    mutating func dropArriving(_ connection: Connection) {
+        guard let id = connection.arriving else { return }
+        connection.arriving = nil
+        if connection.phase == .body { connection.phase = .head }
         let request = http.arriving.remove(id)
         releaseMemory(of: request)
     }

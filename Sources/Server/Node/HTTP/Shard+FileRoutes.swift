@@ -15,25 +15,30 @@ extension Shard {
     private static var entriesMax: Int { 1000 }
 
     @inline(never)
-    mutating func routeFile(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        guard !isLoading else { return replyLoading(line, shape) }
+    mutating func routeFile(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        guard !isLoading else { return replyLoading(connection, shape) }
         let scratch = http.scratch
         guard let target = FileTarget(request, scratch: scratch), let path = FilePath(target.path)
         else {
-            return replyError(line, shape, .badRequest, ErrorText(FileFailure.badPath.message))
+            return replyError(
+                connection, shape, .badRequest, ErrorText(FileFailure.badPath.message))
         }
-        if let refusal = target.refusal { return replyError(line, shape, .badRequest, refusal) }
+        if let refusal = target.refusal {
+            return replyError(connection, shape, .badRequest, refusal)
+        }
         let token = request.parameter("access_token", scratch: scratch).map { Array($0.utf8) }
-        let who = credential(line, request, accessToken: token)
+        let who = credential(connection, request, accessToken: token)
         let writes = request.method == .put || request.method == .delete
         let exchange = FileExchange(
-            line, store.isInCluster && writes ? shape.union(.withToken) : shape)
+            connection, store.isInCluster && writes ? shape.union(.withToken) : shape)
         if !who.hasSignedIn { exchange.tokenRefusal = tokenRefusal(request, token) }
-        exchange.request = describe(line, request)
-        beginExchange(exchange, on: line)
+        exchange.request = describe(connection, request)
+        beginExchange(exchange, on: connection)
         var address = IPAddress(high: 0, low: 0)
         if !who.hasSignedIn {
-            address = self.client(of: request, on: line)
+            address = self.client(of: request, on: connection)
         }
         let client = TransferClient(
             who, Payer(who.caller(atMs: turn.wallMs), network: address.network), on: &self)
@@ -55,8 +60,8 @@ extension Shard {
     private static func answering(_ exchange: FileExchange, _ status: HTTPStatus, _ json: String)
         -> FileReply<Void>
     {
-        replying(exchange) { shard, line, _ in
-            shard.endExchange(exchange, line, status, Array(json.utf8))
+        replying(exchange) { shard, connection, _ in
+            shard.endExchange(exchange, connection, status, Array(json.utf8))
         }
     }
 
@@ -72,7 +77,7 @@ extension Shard {
     }
 
     private mutating func replyPage(
-        _ page: FolderPage, limit: Int, _ memory: TransferMemory, _ line: Line,
+        _ page: FolderPage, limit: Int, _ memory: TransferMemory, _ connection: Connection,
         _ exchange: FileExchange
     ) {
         var json =
@@ -89,13 +94,14 @@ extension Shard {
         }
         json.append(0x7D)
         fields.append(("Content-Type", "application/json"))
-        beginHead(exchange, line, .ok, fields, length: json.count)
+        beginHead(exchange, connection, .ok, fields, length: json.count)
         let text = memory.makePiece(json.count)
         unsafe UnsafeMutableRawBufferPointer(mutating: text.bytes).copyBytes(from: json)
-        if !exchange.shape.contains(.headOnly), !append(line, LongPart(text, 0..<json.count)) {
-            close(line)
+        if !exchange.shape.contains(.headOnly), !append(connection, LongPart(text, 0..<json.count))
+        {
+            close(connection)
         }
-        endExchange(exchange, line)
+        endExchange(exchange, connection)
     }
 
     // MARK: Reading
@@ -122,7 +128,7 @@ extension Shard {
 
     private mutating func replyFile(
         _ file: FileRecord, at path: FilePath, _ target: FileTarget, for client: TransferClient,
-        _ line: Line, _ exchange: FileExchange
+        _ connection: Connection, _ exchange: FileExchange
     ) {
         let entry = file.entry
         let tag = String(decoding: file.tag, as: UTF8.self)
@@ -136,13 +142,13 @@ extension Shard {
             ("Content-Security-Policy", "sandbox; default-src 'none'"), ("Accept-Ranges", "bytes"),
         ]
         switch verdict {
-        case .failed: return refuse(exchange, line, .changed)
+        case .failed: return refuse(exchange, connection, .changed)
         case .notModified:
-            beginHead(exchange, line, .notModified, fields, length: nil)
-            return endExchange(exchange, line)
+            beginHead(exchange, connection, .notModified, fields, length: nil)
+            return endExchange(exchange, connection)
         case .beyondEnd:
             exchange.fields.append(("Content-Range", "bytes */\(entry.size)"))
-            return refuse(exchange, line, .badOffset)
+            return refuse(exchange, connection, .badOffset)
         case .whole:
             status = .ok
             range = 0..<entry.size
@@ -154,13 +160,13 @@ extension Shard {
         }
         fields.append(("Content-Type", entry.type))
         guard !exchange.shape.contains(.headOnly) else {
-            beginHead(exchange, line, status, fields, length: range.count)
-            return endExchange(exchange, line)
+            beginHead(exchange, connection, status, fields, length: range.count)
+            return endExchange(exchange, connection)
         }
         beginDownload(
             entry, range, at: path, for: client,
-            then: Self.replying(exchange) { shard, line, download in
-                shard.beginHead(exchange, line, status, fields, length: range.count)
+            then: Self.replying(exchange) { shard, connection, download in
+                shard.beginHead(exchange, connection, status, fields, length: range.count)
                 download.onReady = { $0.resume(exchange) }
                 exchange.download = download
             })
@@ -183,12 +189,12 @@ extension Shard {
         exchange.remaining = (target.length ?? 0) - exchange.early.count
         if target.length == nil { exchange.chunks = HTTPChunkedDecoder() }
         let asks = http.head.expectsContinue && !exchange.hasWholeBody
-        let proceed: FileReply<Upload> = Self.replying(exchange) { shard, line, upload in
+        let proceed: FileReply<Upload> = Self.replying(exchange) { shard, connection, upload in
             upload.onReady = { $0.resume(exchange) }
             guard asks else { return }
-            var writer = unsafe shard.writer(line)
+            var writer = unsafe shard.writer(connection)
             writer.write(HTTPReplyHead.continueLine)
-            shard.commit(line, writer)
+            shard.commit(connection, writer)
         }
         beginUpload(path, options, for: client) { shard, result in
             if case .success(let upload) = result {
@@ -205,7 +211,9 @@ extension Shard {
 
     /// `POST /cluster/file`: another member asks for a piece.
     @inline(never)
-    mutating func routePiece(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+    mutating func routePiece(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
         let port = filePort
         let files = fileStore
         let memory = clientMemory
@@ -213,20 +221,23 @@ extension Shard {
             case let words = question.text.split(separator: " "),
             words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
         else {
-            return replyError(line, shape, .forbidden, "Only nodes of the cluster may request this")
+            return replyError(
+                connection, shape, .forbidden, "Only nodes of the cluster may request this")
         }
-        endPacing(line)
+        endPacing(connection)
         guard files.hasStarted, !files.hasFailed else {
-            return replyError(line, shape, .notFound, "This node has no files")
+            return replyError(connection, shape, .notFound, "This node has no files")
         }
         guard memory.take(FileStore.pieceBytes, for: .backend) else {
-            return replyError(line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+            return replyError(
+                connection, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
-        let exchange = FileExchange(line, shape)
-        beginExchange(exchange, on: line)
+        let exchange = FileExchange(connection, shape)
+        beginExchange(exchange, on: connection)
         let reply = fileInbox.later(
-            Self.replying(exchange) { (shard, line, sealed: [UInt8]) in
-                shard.endExchange(exchange, line, .ok, sealed, type: "application/octet-stream")
+            Self.replying(exchange) { (shard, connection, sealed: [UInt8]) in
+                shard.endExchange(
+                    exchange, connection, .ok, sealed, type: "application/octet-stream")
             })
         files.onWorker {
             let piece = files.piece(of: id, at: offset)

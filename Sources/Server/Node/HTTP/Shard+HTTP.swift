@@ -13,75 +13,76 @@ extension Shard {
     /// Returns how many bytes were used, or 0 if more are needed.
     @inline(__always)
     mutating func takeRequest(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
-        let plain = unsafe answerPlainReads(line, bytes, count: count)
+        let plain = unsafe answerPlainReads(connection, bytes, count: count)
         if plain > 0 { return plain }
         if unsafe Self.isOwnRead(bytes, count: count) {
-            let own = unsafe answerPlainOwnReads(line, bytes, count: count)
+            let own = unsafe answerPlainOwnReads(connection, bytes, count: count)
             if own > 0 { return own }
         }
         let raw = unsafe RawSpan(unsafeBuffer: .init(start: bytes, count: count))
 
-        if http.recallHead(raw, connection: line.number, limits: settings.limits) {
-            return takeHead(line, raw)
+        if http.recallHead(raw, connection: connection.number, limits: settings.limits) {
+            return takeHead(connection, raw)
         }
         switch HTTPRequestParser.parse(
             raw, limits: settings.limits, into: &http.head)
         {
         case .needMore: return 0
         case .violation(let violation):
-            if violation == .bodyTooLarge, parsesAsUpload(line, raw) {
-                return takeLongUpload(line, raw)
+            if violation == .bodyTooLarge, parsesAsUpload(connection, raw) {
+                return takeLongUpload(connection, raw)
             }
             let isToHead = raw.begins(with: "HEAD ")
             refuseRequest(
-                line, violation.status, ErrorText(violation.message), toHead: isToHead, raw: raw)
+                connection, violation.status, ErrorText(violation.message), toHead: isToHead,
+                raw: raw)
             return count
         case .head:
-            http.rememberHead(raw, connection: line.number)
-            return takeHead(line, raw)
+            http.rememberHead(raw, connection: connection.number)
+            return takeHead(connection, raw)
         }
     }
 
     /// Continues with a request whose head is parsed.
-    private mutating func takeHead(_ line: Line, _ raw: RawSpan) -> Int {
+    private mutating func takeHead(_ connection: Connection, _ raw: RawSpan) -> Int {
 
-        if mustWait(line, raw) || awaitsSignature(line, raw) { return 0 }
-        if turn.isRestricted, mustWaitAfterSlowTurn(line, raw) { return 0 }
-        if store.isInCluster, awaitsWrite(line, raw) { return 0 }
-        line.turnRequests &-= 1
+        if mustWait(connection, raw) || awaitsSignature(connection, raw) { return 0 }
+        if turn.isRestricted, mustWaitAfterSlowTurn(connection, raw) { return 0 }
+        if store.isInCluster, awaitsWrite(connection, raw) { return 0 }
+        connection.turnRequests &-= 1
         // The head is complete, so its deadline ends. The next head gets its own.
-        if line.deadlineMeaning == .head {
-            line.deadlineMeaning = .idle
+        if connection.deadlineMeaning == .head {
+            connection.deadlineMeaning = .idle
         }
         if accounts.rates.countsAll || isOwnPath(raw),
-            let refused = refuseOverRate(line, raw)
+            let refused = refuseOverRate(connection, raw)
         {
             return refused
         }
         let headCount = Int(http.head.headByteCount)
         switch http.head.body {
         case .none:
-            unsafe answer(line, http.request(raw))
-            let left = line.turnRequests
-            if left & (Self.clockedRequests / 4 - 1) == 0 { watchShare(line) }
+            unsafe answer(connection, http.request(raw))
+            let left = connection.turnRequests
+            if left & (Self.clockedRequests / 4 - 1) == 0 { watchShare(connection) }
             return headCount
         case .length(let length) where length <= UInt64(raw.count - headCount):
             let body = raw.extracting(headCount..<headCount + Int(length))
-            unsafe answer(line, http.request(raw, body: body))
-            watchShare(line)
+            unsafe answer(connection, http.request(raw, body: body))
+            watchShare(connection)
             return headCount + Int(length)
         case .length, .chunked:
-            beginBody(line, raw)
+            beginBody(connection, raw)
             return headCount
         }
     }
 
     /// Kept apart, so that `takeRequest` stays small.
     @inline(never)
-    private mutating func takeLongUpload(_ line: Line, _ raw: RawSpan) -> Int {
-        takeHead(line, raw)
+    private mutating func takeLongUpload(_ connection: Connection, _ raw: RawSpan) -> Int {
+        takeHead(connection, raw)
     }
 
     /// Whether the request must wait until all earlier requests of the connection are answered. A
@@ -89,8 +90,8 @@ extension Shard {
     /// reply.
     ///
     /// Mutating so that the shard is passed by address: see docs/internals/compiler-workarounds.md.
-    private mutating func mustWait(_ line: Line, _ bytes: RawSpan) -> Bool {
-        let defersReplies = line.flags.contains(.defersReplies)
+    private mutating func mustWait(_ connection: Connection, _ bytes: RawSpan) -> Bool {
+        let defersReplies = connection.flags.contains(.defersReplies)
         guard defersReplies || isLoading else { return false }
         // A switch to another protocol has to wait, too.
         if defersReplies, http.head.isUpgrade { return true }
@@ -107,7 +108,7 @@ extension Shard {
             // While the node loads, other requests are refused. Browsers would not reconnect after
             // a refusal, so a request for a stream waits.
             if isLoading, !defersReplies, !acceptsNoMoreRequests {
-                line.flags.insert(.awaitsLoading)
+                connection.flags.insert(.awaitsLoading)
             }
             return true
         }
@@ -117,32 +118,32 @@ extension Shard {
     }
 
     /// Answers one complete request.
-    mutating func answer(_ line: Line, _ request: borrowing Request) {
-        let shape = shape(line, request)
-        guard line.flags.isDisjoint(with: [.refused, .needsTLS, .logsRefusals]) else {
-            return answerUnusual(line, request, shape)
+    mutating func answer(_ connection: Connection, _ request: borrowing Request) {
+        let shape = shape(connection, request)
+        guard connection.flags.isDisjoint(with: [.refused, .needsTLS, .logsRefusals]) else {
+            return answerUnusual(connection, request, shape)
         }
-        route(line, request, shape)
+        route(connection, request, shape)
     }
 
     @inline(never)
     private mutating func answerUnusual(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        beginNote(line, request)
-        defer { endNote(line) }
-        if line.flags.isDisjoint(with: [.refused, .needsTLS]) {
-            return route(line, request, shape)
+        beginNote(connection, request)
+        defer { endNote(connection) }
+        if connection.flags.isDisjoint(with: [.refused, .needsTLS]) {
+            return route(connection, request, shape)
         }
-        beginServing(line)
-        if !line.flags.contains(.refused) {
-            refuseInsecure(line, request, shape)
+        beginServing(connection)
+        if !connection.flags.contains(.refused) {
+            refuseInsecure(connection, request, shape)
         } else if asksForStream(request) {
-            postponeStream(line, shape, .serviceUnavailable, Self.noRoomForConnection)
+            postponeStream(connection, shape, .serviceUnavailable, Self.noRoomForConnection)
         } else {
-            replyFull(line, shape)
+            replyFull(connection, shape)
         }
-        endServing(line, request)
+        endServing(connection, request)
     }
 
     private static var noRoomForConnection: ErrorText {
@@ -150,40 +151,43 @@ extension Shard {
     }
 
     /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
-    mutating func replyFull(_ line: Line, _ shape: ReplyShape) {
-        line.flags.insert(.closeAfterReply)
-        var reply = unsafe beginReply(line, shape.union(.closes), .serviceUnavailable)
+    mutating func replyFull(_ connection: Connection, _ shape: ReplyShape) {
+        connection.flags.insert(.closeAfterReply)
+        var reply = unsafe beginReply(connection, shape.union(.closes), .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &reply)
-        finishError(line, shape, .serviceUnavailable, Self.noRoomForConnection, reply)
+        finishError(connection, shape, .serviceUnavailable, Self.noRoomForConnection, reply)
     }
 
     /// Answers with 503 if there is no memory for a copy of a body. Once the head of a reply is
     /// written, only closing the connection is left. True: the request is answered.
-    mutating func refuseBody(_ line: Line, _ shape: ReplyShape, bytes: Int) -> Bool {
+    mutating func refuseBody(_ connection: Connection, _ shape: ReplyShape, bytes: Int) -> Bool {
         if shape.contains(.headOnly) || hasRoom(forCopyOf: bytes) { return false }
-        var reply = unsafe beginReply(line, shape, .serviceUnavailable)
+        var reply = unsafe beginReply(connection, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &reply)
-        finishError(line, shape, .serviceUnavailable, "Clients have filled --client-memory", reply)
+        finishError(
+            connection, shape, .serviceUnavailable, "Clients have filled --client-memory", reply)
         return true
     }
 
     /// What the reply needs to know about the request, and whether it is the connection's last one.
     @inline(__always)
-    mutating func shape(_ line: Line, _ request: borrowing Request) -> ReplyShape {
-        var shape = request.shape { pageShape(line, request) }
+    mutating func shape(_ connection: Connection, _ request: borrowing Request) -> ReplyShape {
+        var shape = request.shape { pageShape(connection, request) }
         if !request.keepAlive || acceptsNoMoreRequests
-            || line.flags.contains(.refused)
+            || connection.flags.contains(.refused)
         {
-            line.flags.insert(.closeAfterReply)
+            connection.flags.insert(.closeAfterReply)
             shape.insert(.closes)
         }
         return shape
     }
 
     @inline(never)
-    private mutating func pageShape(_ line: Line, _ request: borrowing Request) -> ReplyShape {
+    private mutating func pageShape(_ connection: Connection, _ request: borrowing Request)
+        -> ReplyShape
+    {
         let origin = settings.origins.number(of: request.value(of: .origin))
-        if origin == 0, !settings.origins.allowsAny { recordForeignOrigin(line, request) }
+        if origin == 0, !settings.origins.allowsAny { recordForeignOrigin(connection, request) }
         return ReplyShape(origin: origin)
     }
 
@@ -200,46 +204,46 @@ extension Shard {
 
     /// Sends a complete JSON reply with status 200. Head and body must fit `replyRoomBytes`.
     mutating func replyJSON(
-        _ line: Line, _ shape: ReplyShape, _ body: RawSpan
+        _ connection: Connection, _ shape: ReplyShape, _ body: RawSpan
     ) {
         guard shape.isDisjoint(with: [.closes, .version10, .crossOrigin]) else {
-            return reply(line, shape, .ok, contentType: "application/json", body)
+            return reply(connection, shape, .ok, contentType: "application/json", body)
         }
-        var writer = unsafe writer(line)
+        var writer = unsafe writer(connection)
         metrics.counters.answers2xx &+= 1
         http.okHead.write(contentLength: body.count, into: &writer)
         HTTPReplyHead.finish(into: &writer)
         if !shape.contains(.headOnly) { writer.write(body) }
-        commit(line, writer)
+        commit(connection, writer)
     }
 
     /// Sends a complete reply. Head and body must fit `replyRoomBytes`.
     mutating func reply(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus,
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus,
         contentType: StaticString, _ body: RawSpan
     ) {
-        var writer = unsafe beginReply(line, shape, status)
+        var writer = unsafe beginReply(connection, shape, status)
         HTTPReplyHead.field("Content-Type", contentType, into: &writer)
         HTTPReplyHead.framing(.length(UInt64(body.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
         if !shape.contains(.headOnly) { writer.write(body) }
-        commit(line, writer)
+        commit(connection, writer)
     }
 
     mutating func replyError(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText
     ) {
-        let writer = unsafe beginReply(line, shape, status)
-        finishError(line, shape, status, message, writer)
+        let writer = unsafe beginReply(connection, shape, status)
+        finishError(connection, shape, status, message, writer)
     }
 
     /// Writes the status line and the fields that every reply has. The caller adds its own.
     @unsafe @_lifetime(immortal)
     mutating func beginReply(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus
     ) -> ByteWriter {
         metrics.counters.countAnswer(status)
-        var writer = unsafe writer(line)
+        var writer = unsafe writer(connection)
         HTTPReplyHead.start(
             status, keepAlive: !shape.contains(.closes),
             minorVersion: shape.contains(.version10) ? 0 : 1, date: turn.date, into: &writer)
@@ -251,64 +255,64 @@ extension Shard {
     }
 
     mutating func finishError(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText,
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText,
         _ begun: ByteWriter
     ) {
-        if status.isRefusal { reportRefusal(line, status, message) }
+        if status.isRefusal { reportRefusal(connection, status, message) }
         var writer = begun
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         HTTPReplyHead.framing(.length(UInt64(message.bodyCount)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
         if !shape.contains(.headOnly) { message.write(into: &writer) }
-        commit(line, writer)
+        commit(connection, writer)
     }
 
     /// Replies to a request that can't be served, and closes the connection. A reply to HEAD never
     /// has a body, even if the request was malformed.
     mutating func refuseRequest(
-        _ line: Line, _ status: HTTPStatus, _ message: ErrorText, toHead: Bool = false
+        _ connection: Connection, _ status: HTTPStatus, _ message: ErrorText, toHead: Bool = false
     ) {
-        refuseRequest(line, status, message, toHead: toHead, raw: nil)
+        refuseRequest(connection, status, message, toHead: toHead, raw: nil)
     }
 
     /// `raw` begins with the request, for the log.
     mutating func refuseRequest(
-        _ line: Line, _ status: HTTPStatus, _ message: ErrorText, toHead: Bool,
+        _ connection: Connection, _ status: HTTPStatus, _ message: ErrorText, toHead: Bool,
         raw: RawSpan?
     ) {
-        let isNoted = beginNote(line, unserved: raw)
-        defer { if isNoted { endNote(line) } }
-        let head = unserved(line, raw)
+        let isNoted = beginNote(connection, unserved: raw)
+        defer { if isNoted { endNote(connection) } }
+        let head = unserved(connection, raw)
         var shape = ReplyShape(origin: settings.origins.number(inHead: head.bytes))
         shape.insert(.closes)
-        let method = line.arriving.map { http.arriving[$0].head.method }
+        let method = connection.arriving.map { http.arriving[$0].head.method }
         if toHead || method == .head {
             shape.insert(.headOnly)
         }
-        var event = describe(line)
+        var event = describe(connection)
         let note = RequestNote(requestLine: head.bytes)
         if note.path != "-" { event.request = "\(note.method) \(note.path)" }
-        expectRefusal(of: event, on: line)
-        dropArriving(line)
-        line.flags.insert(.closeAfterReply)
-        guard hasReplyRoom(line) else { return close(line) }
-        replyError(line, shape, status, message)
+        expectRefusal(of: event, on: connection)
+        dropArriving(connection)
+        connection.flags.insert(.closeAfterReply)
+        guard hasReplyRoom(connection) else { return close(connection) }
+        replyError(connection, shape, status, message)
     }
 
     /// The bytes that begin with a request which is refused before it is routed.
-    func unserved(_ line: Line, _ raw: RawSpan?) -> [UInt8] {
-        if let id = line.arriving { return http.arriving[id].copyHeadBytes() }
+    func unserved(_ connection: Connection, _ raw: RawSpan?) -> [UInt8] {
+        if let id = connection.arriving { return http.arriving[id].copyHeadBytes() }
         if let raw { return Array(raw) }
-        let input = line.input
+        let input = connection.input
         let start = unsafe input.base?.advanced(by: Int(input.start))
         return unsafe Array(UnsafeRawBufferPointer(start: start, count: input.count))
     }
 
     /// Notes a request that is refused before it is routed. False: no note was needed.
-    mutating func beginNote(_ line: Line, unserved raw: RawSpan?) -> Bool {
+    mutating func beginNote(_ connection: Connection, unserved raw: RawSpan?) -> Bool {
         guard logsRefusals, !metrics.notes.isOpen else { return false }
-        let head = unserved(line, raw)
-        beginNote(RequestNote(requestLine: head.bytes), line)
+        let head = unserved(connection, raw)
+        beginNote(RequestNote(requestLine: head.bytes), connection)
         return true
     }
 
@@ -325,12 +329,14 @@ extension Shard {
     }
 
     /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
-    mutating func produce(_ line: Line) {
-        replyMemory.payer = payer(of: line)
-        if let listing = http.listing(of: line) { return continueListing(line, listing) }
-        if case .filler = line.stream { produceFiller(line) }
-        if case .backup = line.stream { continueBackup(line) }
-        if case .file = line.stream { continueFile(line) }
-        if case .passed = line.stream { continuePassedLog(line) }
+    mutating func produce(_ connection: Connection) {
+        replyMemory.payer = payer(of: connection)
+        if let listing = http.listing(of: connection) {
+            return continueListing(connection, listing)
+        }
+        if case .filler = connection.stream { produceFiller(connection) }
+        if case .backup = connection.stream { continueBackup(connection) }
+        if case .file = connection.stream { continueFile(connection) }
+        if case .passed = connection.stream { continuePassedLog(connection) }
     }
 }

@@ -18,19 +18,21 @@ extension Shard {
 
     @inline(never)
     mutating func routeHooks(
-        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        if isLoading { return replyLoading(line, shape) }
+        if isLoading { return replyLoading(connection, shape) }
         let order: HookOrder
         do throws(RequestRefusal) {
-            guard let read = try hookOrder(route, line, request, shape) else { return }
+            guard let read = try hookOrder(route, connection, request, shape) else { return }
             order = read
         } catch {
-            return replyError(line, shape, error.status, error.message)
+            return replyError(connection, shape, error.status, error.message)
         }
-        if order.writes, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
+        if order.writes, let refusal = writeRefusal {
+            return replyOutcome(connection, shape, refusal)
+        }
         // Later requests of the connection must see the result.
-        let ticket = awaitAnswer(line, shape, pauses: true)
+        let ticket = awaitAnswer(connection, shape, pauses: true)
         let home = number
         run(on: 0) { shard in
             shard.carryOut(order) { shard, answer in
@@ -41,7 +43,7 @@ extension Shard {
 
     /// nil: the request has been answered.
     private mutating func hookOrder(
-        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) throws(RequestRefusal) -> HookOrder? {
         let pushIsOff = RequestRefusal(
             status: .notImplemented, message: "Web Push is off: start the node with --push-contact"
@@ -71,7 +73,7 @@ extension Shard {
         if isList { order.verb = try hookListing(request) }
         if request.method == .delete { order.verb = .delete }
         guard request.method == .put || request.method == .post else { return order }
-        guard let body = accountBody(line, request, shape, bytesMax: HookBody.bytesMax) else {
+        guard let body = accountBody(connection, request, shape, bytesMax: HookBody.bytesMax) else {
             return nil
         }
         // For an API key, the login's identifier is the key's own.
@@ -136,14 +138,14 @@ extension Shard {
     }
 
     private mutating func replyHooks(_ answer: HookOrder.HTTPReply, ticket: UInt64) {
-        deliverInOrder(ticket) { shard, line, shape in
+        deliverInOrder(ticket) { shard, connection, shape in
             guard answer.status == .noContent else {
                 let extras = AnswerExtras(noStore: true)
-                return shard.replyBody(line, shape, answer.status, extras, answer.body)
+                return shard.replyBody(connection, shape, answer.status, extras, answer.body)
             }
-            var writer = unsafe shard.beginReply(line, shape, .noContent)
+            var writer = unsafe shard.beginReply(connection, shape, .noContent)
             HTTPReplyHead.finish(into: &writer)
-            shard.commit(line, writer)
+            shard.commit(connection, writer)
         }
     }
 

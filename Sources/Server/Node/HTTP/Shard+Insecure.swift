@@ -7,14 +7,14 @@ extension Shard {
     /// Redirects a plain read to `https://`, and refuses other requests. A read with a credential
     /// is refused too, so that its sender notices the leak.
     mutating func refuseInsecure(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         // Members speak plain HTTP to each other's ports, and seal the bodies themselves.
         if request.method == .post, request.rawTarget.equals("/cluster/join") {
-            return routeJoin(line, request, shape)
+            return routeJoin(connection, request, shape)
         }
         if request.method == .post, request.rawTarget.equals("/cluster/file") {
-            return routePiece(line, request, shape)
+            return routePiece(connection, request, shape)
         }
         let reads = request.method == .get || request.method == .head
         var hasSecret =
@@ -27,13 +27,13 @@ extension Shard {
             request.target == .origin
         else {
             return replyError(
-                line, shape, .forbidden, "This node answers over TLS only: use https://")
+                connection, shape, .forbidden, "This node answers over TLS only: use https://")
         }
-        var reply = unsafe beginReply(line, shape, .permanentRedirect)
+        var reply = unsafe beginReply(connection, shape, .permanentRedirect)
         HTTPReplyHead.begin("Location", into: &reply)
         reply.write("https://")
         reply.write(host)
         reply.write(request.rawTarget)
-        finishError(line, shape, .permanentRedirect, "This node answers over TLS only", reply)
+        finishError(connection, shape, .permanentRedirect, "This node answers over TLS only", reply)
     }
 }

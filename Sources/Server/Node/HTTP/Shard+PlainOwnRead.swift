@@ -26,14 +26,15 @@ extension Shard {
     /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
     @inline(never)
     mutating func answerPlainOwnReads(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
-        guard line.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
+        guard
+            connection.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
             !acceptsNoMoreRequests, !seemsUnfit, !isLoading, !hasLocks,
             !(store.isInCluster && (store.limits.isStrongByDefault || store.mapView != nil))
         else { return 0 }
         let reads = http.aheadReads
-        let asked = unsafe parseOwnReads(line, bytes, count: count)
+        let asked = unsafe parseOwnReads(connection, bytes, count: count)
         guard asked > 0,
             let caller = http.callers.caller(
                 reads[0].section, nowMs: turn.wallMs, ends: accounts.authenticator.ends),
@@ -46,7 +47,7 @@ extension Shard {
         var allowed = asked
         var served = 0
         var bytesOut = 0
-        while served < allowed, hasBlockRoom(line) {
+        while served < allowed, hasBlockRoom(connection) {
             let name = unsafe UnsafeRawBufferPointer(
                 start: bytes + reads[served].key, count: reads[served].keyCount)
             let key = unsafe Key(table, name, hash: store.keyspace.hashing.hash(table, name.bytes))
@@ -60,7 +61,7 @@ extension Shard {
                 allowed = accounts.rates.buckets.take(upTo: asked, .user(user), nowNs: turn.startNs)
                 if allowed == 0 { break }
             }
-            replyPlainValue(line, record)
+            replyPlainValue(connection, record)
             served &+= 1
             bytesOut &+= record.valueCount
         }
@@ -71,25 +72,25 @@ extension Shard {
         countUse(
             UsageCounts(reads: UInt64(served), bytesOut: UInt64(bytesOut)),
             of: caller.principal.rawValue)
-        line.turnRequests &-= Int32(served)
-        if line.deadlineMeaning == .head { line.deadlineMeaning = .idle }
+        connection.turnRequests &-= Int32(served)
+        if connection.deadlineMeaning == .head { connection.deadlineMeaning = .idle }
         return reads[served - 1].end
     }
 
     /// Fills `aheadReads` with the first requests that have the same header fields. Returns their
     /// number.
     private mutating func parseOwnReads(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
         let reads = http.aheadReads
-        let askedMax = min(PlainRead.aheadMax, Int(line.turnRequests))
+        let askedMax = min(PlainRead.aheadMax, Int(connection.turnRequests))
         var asked = 0
         var at = 0
         while asked < askedMax, unsafe Self.isOwnRead(bytes + at, count: count &- at) {
             let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
             guard
                 let (keyEnd, headEnd, section) = unsafe http.heads.recallPlainRead(
-                    raw.bytes, keyPlace: Self.ownKeyPlace, connection: line.number,
+                    raw.bytes, keyPlace: Self.ownKeyPlace, connection: connection.number,
                     limits: settings.limits),
                 keyEnd > Self.ownKeyPlace, keyEnd &- Self.ownKeyPlace <= Key.bytesMax,
                 asked == 0 || section == reads[0].section
@@ -110,13 +111,13 @@ extension Shard {
     private static var plainValueBytesMax: Int { ShardSettings.replyRoomBytes - valueHeadBytesMax }
 
     @inline(__always)
-    private mutating func replyPlainValue(_ line: Line, _ record: Record) {
+    private mutating func replyPlainValue(_ connection: Connection, _ record: Record) {
         var writer = unsafe beginValue(
-            line, [], .ok, type: record.contentType, count: record.valueCount)
+            connection, [], .ok, type: record.contentType, count: record.valueCount)
         let tagBytes = EntityTag.fieldBytes &+ ByteWriter.decimalDigits(of: record.version)
         _ = unsafe EntityTag.writeField(
             version: record.version, stamp: record.stamp, to: writer.reserve(tagBytes))
         unsafe writer.write(record.value)
-        commit(line, writer)
+        commit(connection, writer)
     }
 }

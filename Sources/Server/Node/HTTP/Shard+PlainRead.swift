@@ -41,12 +41,12 @@ extension Shard {
 
     /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
     mutating func answerPlainReads(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
         var keyAt = unsafe http.plainTable.keyPlace(in: bytes, count: count)
         let isAlone = nodeState.shardCount == 1
         guard keyAt > 0, !acceptsNoMoreRequests, !seemsUnfit,
-            line.flags.isDisjoint(
+            connection.flags.isDisjoint(
                 with: isAlone
                     ? [.defersReplies, .refused, .needsTLS, .logsRefusals]
                     : [.refused, .needsTLS, .logsRefusals, .writesStrongLog])
@@ -60,9 +60,9 @@ extension Shard {
         let isPublic = store.tables[table].rules.read == .open
         guard isAlone else {
             guard isPublic else { return 0 }
-            return unsafe answerAcrossShards(line, bytes, count: count, keyAt: keyAt)
+            return unsafe answerAcrossShards(connection, bytes, count: count, keyAt: keyAt)
         }
-        let requestsMax = line.turnRequests
+        let requestsMax = connection.turnRequests
         var shown = ShownOwner()
 
         var writer = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
@@ -72,7 +72,8 @@ extension Shard {
         answering: while keyAt > 0, served < requestsMax {
             // Prefetch the records of the whole pipeline before the first one is needed.
             let asked = unsafe parseAhead(
-                line, bytes, from: used, count: count, keyAt: &keyAt, into: reads, table: table,
+                connection, bytes, from: used, count: count, keyAt: &keyAt, into: reads,
+                table: table,
                 served: served, requestsMax: requestsMax, isAlone: true)
             guard asked > 0 else { break }
             for place in 0..<asked {
@@ -92,7 +93,7 @@ extension Shard {
                 else { break answering }
                 // Take the writer only now, and only for a reply that fits. Otherwise an empty
                 // block would be sent.
-                if served == 0 { writer = unsafe self.writer(line) }
+                if served == 0 { writer = unsafe self.writer(connection) }
                 guard writer.hasRoom(size.total) else { break answering }
                 unsafe writePlainReply(
                     record, size, to: UnsafeMutableRawPointer(writer.reserve(size.count)))
@@ -101,9 +102,9 @@ extension Shard {
             }
         }
         guard served > 0 else { return 0 }
-        noteServed(line, served)
+        noteServed(connection, served)
         metrics.counters.answers2xx &+= UInt64(served)
-        commit(line, writer)
+        commit(connection, writer)
         return used
     }
 
@@ -111,26 +112,26 @@ extension Shard {
     /// at most, so that `serve` checks the room in the mailboxes again.
     @inline(never)
     private mutating func answerAcrossShards(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, keyAt: Int
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, keyAt: Int
     ) -> Int {
         var keyAt = keyAt
         let table = http.plainTable.number
         let reads = http.aheadReads
         let asked = unsafe parseAhead(
-            line, bytes, from: 0, count: count, keyAt: &keyAt, into: reads, table: table,
-            served: 0, requestsMax: line.turnRequests, isAlone: false)
-        let served = unsafe answerOrAsk(line, bytes, count: asked, table: table)
+            connection, bytes, from: 0, count: count, keyAt: &keyAt, into: reads, table: table,
+            served: 0, requestsMax: connection.turnRequests, isAlone: false)
+        let served = unsafe answerOrAsk(connection, bytes, count: asked, table: table)
         guard served > 0 else { return 0 }
-        noteServed(line, Int32(truncatingIfNeeded: served))
+        noteServed(connection, Int32(truncatingIfNeeded: served))
         return reads[served &- 1].end
     }
 
     @inline(always)
-    private func noteServed(_ line: Line, _ count: Int32) {
-        line.turnRequests &-= count
+    private func noteServed(_ connection: Connection, _ count: Int32) {
+        connection.turnRequests &-= count
         // The head is complete, so its deadline ends. The next head gets its own.
-        if line.deadlineMeaning == .head {
-            line.deadlineMeaning = .idle
+        if connection.deadlineMeaning == .head {
+            connection.deadlineMeaning = .idle
         }
     }
 
@@ -139,7 +140,8 @@ extension Shard {
     /// no plain read.
     @inline(always)
     private mutating func parseAhead(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, from start: Int, count: Int, keyAt: inout Int,
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, from start: Int, count: Int,
+        keyAt: inout Int,
         into reads: ImmortalArray<PlainRead>, table: TableNumber, served: Int32,
         requestsMax: Int32, isAlone: Bool
     ) -> Int {
@@ -149,7 +151,8 @@ extension Shard {
             let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
             guard
                 let (keyEnd, headEnd, section) = unsafe http.heads.recallPlainRead(
-                    raw.bytes, keyPlace: keyAt, connection: line.number, limits: settings.limits
+                    raw.bytes, keyPlace: keyAt, connection: connection.number,
+                    limits: settings.limits
                 ),
                 keyEnd > keyAt, keyEnd &- keyAt <= Key.bytesMax,
                 // Reads that travel together have one sender.

@@ -13,22 +13,25 @@ import Wire
 extension Shard {
     /// The counterpart of `beginServing`.
     @inline(__always)
-    mutating func endServing(_ line: Line, _ request: borrowing Request) {
-        if wasRefused(line) { recordPendingRefusal(line, request) }
+    mutating func endServing(_ connection: Connection, _ request: borrowing Request) {
+        if wasRefused(connection) { recordPendingRefusal(connection, request) }
     }
 
     @inline(never)
-    private mutating func recordPendingRefusal(_ line: Line, _ request: borrowing Request) {
-        guard request.fitsHead else { return recordPendingRefusal(of: describe(line)) }
+    private mutating func recordPendingRefusal(
+        _ connection: Connection, _ request: borrowing Request
+    ) {
+        guard request.fitsHead else { return recordPendingRefusal(of: describe(connection)) }
         // A load balancer asks whether the node is ready, and the console whether it is in local mode.
         let isProbe =
             request.path.equals("/ready")
             || request.path.equals("/auth/admin") && request.bodySpan.equals("{}")
-        recordPendingRefusal(of: isProbe ? nil : describe(line, request))
+        recordPendingRefusal(of: isProbe ? nil : describe(connection, request))
     }
 
-    mutating func describe(_ line: Line, _ request: borrowing Request) -> ActivityEvent {
-        var event = ActivityEvent(from: client(of: request, on: line))
+    mutating func describe(_ connection: Connection, _ request: borrowing Request) -> ActivityEvent
+    {
+        var event = ActivityEvent(from: client(of: request, on: connection))
         event.request = "\(request.method.name) " + RequestNote.shown(Array(request.path))
         event.topics = topics(of: request)
         guard !isLoading, let place = request.tokenPlace else { return event }
@@ -79,11 +82,11 @@ extension Shard {
 
     /// The node answers such a request, but the browser keeps the reply from the page.
     @inline(never)
-    mutating func recordForeignOrigin(_ line: Line, _ request: borrowing Request) {
+    mutating func recordForeignOrigin(_ connection: Connection, _ request: borrowing Request) {
         guard request.opening == .none, hasForeignOrigin(request), !request.isSameOrigin else {
             return
         }
-        record(.refused, describe(line, request), because: refuseOrigin(of: request))
+        record(.refused, describe(connection, request), because: refuseOrigin(of: request))
     }
 
     /// Returns the reason. Browsers show it to no script, so the log gets it once a minute.

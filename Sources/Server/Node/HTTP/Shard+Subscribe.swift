@@ -17,48 +17,49 @@ extension Shard {
 
     /// `path` is nil for `/subscribe`, whose topics name their tables.
     mutating func routeSubscribe(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath?
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath?
     ) {
         var listener = Listener()
         let wanted: [Wanted]?
         do throws(RequestRefusal) {
             let query = try SubscribeQuery(request, path)
-            let network = client(of: request, on: line).network
+            let network = client(of: request, on: connection).network
             let isOwn = path?.kind == .ownStream
-            (wanted, listener) = try admit(line, request, query, from: network, isOwn: isOwn)
+            (wanted, listener) = try admit(connection, request, query, from: network, isOwn: isOwn)
             listener.form = query.form
             try admitPresences(request, query, &listener)
         } catch {
-            return replyError(line, shape, error.status, error.message)
+            return replyError(connection, shape, error.status, error.message)
         }
         switch request.opening {
         case .none: break
-        case .refused(let refusal): return refuseOpening(line, shape, refusal)
+        case .refused(let refusal): return refuseOpening(connection, shape, refusal)
         case .open(let key):
-            return openEvents(line, request, shape, key: key, wanted, listener)
+            return openEvents(connection, request, shape, key: key, wanted, listener)
         }
-        guard !takesNoStreams else { return replyFarewell(line, shape) }
+        guard !takesNoStreams else { return replyFarewell(connection, shape) }
         guard let wanted else {
-            return postponeStream(line, shape, .serviceUnavailable, .tooManyTables)
+            return postponeStream(connection, shape, .serviceUnavailable, .tooManyTables)
         }
-        if shape.contains(.headOnly) { return writeStreamHead(line, shape) }
+        if shape.contains(.headOnly) { return writeStreamHead(connection, shape) }
         let format: Subscriber.Format = shape.contains(.version10) ? .bare : .chunked
-        guard openStream(line, format: format, wanted, listener) else {
+        guard openStream(connection, format: format, wanted, listener) else {
             return postponeStream(
-                line, shape, .serviceUnavailable,
+                connection, shape, .serviceUnavailable,
                 .noRoomForStream)
         }
         if listener.mustAsk {
             if shape.contains(.crossOrigin),
-                case .events(let stream) = line.stream
+                case .events(let stream) = connection.stream
             {
                 subscribers[stream].flags.insert(.crossOrigin)
                 subscribers[stream].origin = shape.origin
             }
         } else {
-            writeStreamHead(line, shape)
+            writeStreamHead(connection, shape)
         }
-        startStream(line, listener)
+        startStream(connection, listener)
     }
 
     // MARK: Access
@@ -67,14 +68,15 @@ extension Shard {
     /// topics are nil if the client subscribes to too many tables that do not exist yet. `isOwn`:
     /// the topics are in the user's private space.
     private mutating func admit(
-        _ line: Line, _ request: borrowing Request, _ query: SubscribeQuery, from network: UInt64,
+        _ connection: Connection, _ request: borrowing Request, _ query: SubscribeQuery,
+        from network: UInt64,
         isOwn: Bool
     ) throws(RequestRefusal) -> ([Wanted]?, Listener) {
         var listener = Listener()
         listener.network = network
         listener.skipsInitial = query.skipsInitial
         listener.credential =
-            credential(line, request, accessToken: query.accessToken)
+            credential(connection, request, accessToken: query.accessToken)
         var own: TableNumber?
         if isOwn {
             let caller = listener.credential.caller(atMs: turn.wallMs)
@@ -89,7 +91,7 @@ extension Shard {
         for topic in query.topics {
             let number =
                 own
-                ?? awaitedTable(topic.table.bytes, for: payer(of: line))
+                ?? awaitedTable(topic.table.bytes, for: payer(of: connection))
             guard let table = number else { return (nil, listener) }
             if store.rules(of: table).read != .open {
                 let access = store.reading(table, listener.credential.caller(atMs: turn.wallMs))
@@ -155,9 +157,9 @@ extension Shard {
     // MARK: Heads
 
     /// Writes the head of a stream's reply, and how long to wait before reconnecting if it breaks.
-    mutating func writeStreamHead(_ line: Line, _ shape: ReplyShape) {
+    mutating func writeStreamHead(_ connection: Connection, _ shape: ReplyShape) {
         let isFramed = !shape.contains(.version10)
-        var writer = unsafe beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        var writer = unsafe beginReply(connection, isFramed ? shape : shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
@@ -171,23 +173,23 @@ extension Shard {
                 Self.retryMs - Self.retrySpreadMs + subscribers.roll(2 * Self.retrySpreadMs)
             writeRetry(milliseconds, isFramed: isFramed, into: &writer)
         }
-        commit(line, writer)
+        commit(connection, writer)
     }
 
     /// Refuses a stream for now. Only the operator learns the status and the reason.
     mutating func postponeStream(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ reason: ErrorText
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ reason: ErrorText
     ) {
-        reportRefusal(line, status, reason)
-        replyFarewell(line, shape)
+        reportRefusal(connection, status, reason)
+        replyFarewell(connection, shape)
     }
 
     /// Replies to a request for a stream that can't be opened now. The status is 200, so that
     /// browsers reconnect, and the reply says when.
-    private mutating func replyFarewell(_ line: Line, _ shape: ReplyShape) {
+    private mutating func replyFarewell(_ connection: Connection, _ shape: ReplyShape) {
         let isFramed = !shape.contains(.version10)
-        line.flags.insert(.closeAfterReply)
-        var writer = unsafe beginReply(line, shape.union(.closes), .ok)
+        connection.flags.insert(.closeAfterReply)
+        var writer = unsafe beginReply(connection, shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
@@ -200,7 +202,7 @@ extension Shard {
             writeRetry(retryOfAll(), isFramed: isFramed, into: &writer)
             if isFramed { HTTPChunkWriter.last(into: &writer) }
         }
-        commit(line, writer)
+        commit(connection, writer)
     }
 
     private mutating func writeRetry(
@@ -219,27 +221,28 @@ extension Shard {
     mutating func refuseStream(_ stream: SubscriberID, _ refusal: RequestRefusal) {
         let index = subscribers[stream].connection
         var shape = subscribers[stream].shape
-        let line = transport.line(index)
-        expectRefusal(of: describeStream(line), on: line)
-        dropStream(line)
+        let connection = transport.connection(index)
+        expectRefusal(of: describeStream(connection), on: connection)
+        dropStream(connection)
         if shape.contains(.version10) {
-            line.flags.insert(.closeAfterReply)
+            connection.flags.insert(.closeAfterReply)
             shape.insert(.closes)
         }
-        guard hasReplyRoom(line) else { return close(line) }
+        guard hasReplyRoom(connection) else { return close(connection) }
         if refusal.status == .serviceUnavailable {
-            postponeStream(line, shape, refusal.status, refusal.message)
+            postponeStream(connection, shape, refusal.status, refusal.message)
         } else {
-            replyError(line, shape, refusal.status, refusal.message)
+            replyError(connection, shape, refusal.status, refusal.message)
         }
-        settle(line)
+        settle(connection)
     }
 
     // MARK: Counting
 
     /// `GET /{t}/subscribers/{k}`: answered by the key's shard, which knows all subscribers.
     mutating func routeSubscribers(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath
     ) {
         var work = unsafe TableWork(kind: .listeners, key: path.key.unsafeBuffer)
         work.caller = identify(request) ?? .nobody
@@ -247,22 +250,22 @@ extension Shard {
             let table = store.registry.number(
                 listenedTo: path.table, updating: &store.tables)
         else {
-            if store.isInCluster { return countInCluster(line, shape, path, work.caller) }
-            return replyOutcome(line, shape, Outcome(status: .ok, body: .count(0)))
+            if store.isInCluster { return countInCluster(connection, shape, path, work.caller) }
+            return replyOutcome(connection, shape, Outcome(status: .ok, body: .count(0)))
         }
-        address(&work, to: table, line, request)
-        if store.isInCluster { return countInCluster(line, shape, path, work.caller) }
-        let submitted = submit(work, ticket: { $0.awaitAnswer(line, shape) })
-        replyUnlessPending(line, shape, submitted)
+        address(&work, to: table, connection, request)
+        if store.isInCluster { return countInCluster(connection, shape, path, work.caller) }
+        let submitted = submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+        replyUnlessPending(connection, shape, submitted)
     }
 
     /// Asks the other nodes first. The key's shard then checks the client's rights and adds its own count.
     private mutating func countInCluster(
-        _ line: Line, _ shape: ReplyShape, _ path: TablePath, _ caller: Caller
+        _ connection: Connection, _ shape: ReplyShape, _ path: TablePath, _ caller: Caller
     ) {
         let name = Array(path.table)
         let key = Array(path.key)
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         askPeers(.subscribers(table: name, key: key)) { shard, count in
             let submitted = count.map { shard.count(name, key, caller, adding: $0, ticket: ticket) }
             switch submitted ?? .busy {

@@ -7,7 +7,7 @@ extension Shard {
     /// True: the request is answered.
     @inline(never)
     mutating func refuseAsUnfit(
-        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
         guard let why = unfitness else { return false }
         switch route {
@@ -17,22 +17,22 @@ extension Shard {
         case .home where request.method != .post: return false
         case .subscribe, .subscribeKey, .subscribeTable, .ownStream, .ownStreams:
             guard request.opening == .none else { return false }
-            dismissCarrier(of: line)
-            postponeStream(line, shape, .serviceUnavailable, ErrorText(why.message))
+            dismissCarrier(of: connection)
+            postponeStream(connection, shape, .serviceUnavailable, ErrorText(why.message))
             return true
         default: if why != .wrongData || route.isForOperators { return false }
         }
-        replyUnfit(why, line, shape)
+        replyUnfit(why, connection, shape)
         return true
     }
 
     /// Ends the connection, so that a load balancer gives the client's next attempt to another node.
-    mutating func replyUnfit(_ why: Unfitness, _ line: Line, _ shape: ReplyShape) {
-        dismissCarrier(of: line)
-        line.flags.insert(.closeAfterReply)
+    mutating func replyUnfit(_ why: Unfitness, _ connection: Connection, _ shape: ReplyShape) {
+        dismissCarrier(of: connection)
+        connection.flags.insert(.closeAfterReply)
         let shape = shape.union(.closes)
-        var writer = unsafe beginReply(line, shape, .serviceUnavailable)
+        var writer = unsafe beginReply(connection, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &writer)
-        finishError(line, shape, .serviceUnavailable, ErrorText(why.message), writer)
+        finishError(connection, shape, .serviceUnavailable, ErrorText(why.message), writer)
     }
 }

@@ -16,66 +16,68 @@ extension Shard {
     /// Memory that no account counts.
     private static let leaked = Guarded([[UInt8]]())
 
-    mutating func routeTest(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+    mutating func routeTest(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
         if request.path.equals("/_test/bytes") {
-            return replyFiller(line, shape, count: number(request, "n"))
+            return replyFiller(connection, shape, count: number(request, "n"))
         }
         if request.path.equals("/_test/stream") {
-            return replyStream(line, shape, count: number(request, "n"))
+            return replyStream(connection, shape, count: number(request, "n"))
         }
-        if request.path.equals("/_test/echo") { return replyEcho(line, request, shape) }
-        if request.path.equals("/_test/ws") { return openSocket(line, request, shape, .echo) }
+        if request.path.equals("/_test/echo") { return replyEcho(connection, request, shape) }
+        if request.path.equals("/_test/ws") { return openSocket(connection, request, shape, .echo) }
         if request.path.equals("/_test/shard") {
             let body = Array("{\"shard\":\(number)}".utf8)
-            return reply(line, shape, .ok, contentType: "application/json", body.bytes)
+            return reply(connection, shape, .ok, contentType: "application/json", body.bytes)
         }
-        if request.path.equals("/_test/damage") { return damage(line, request, shape) }
+        if request.path.equals("/_test/damage") { return damage(connection, request, shape) }
         if request.path.equals("/_test/compute") {
             let endNs = Clock.processorNs() + number(request, "ms") * 1_000_000
             while Clock.processorNs() < endNs {}
-            return replyFiller(line, shape, count: 0)
+            return replyFiller(connection, shape, count: 0)
         }
         if request.path.equals("/_test/leak") {
             let count = Int(number(request, "n")) / 1024
             Self.leaked.withLock { $0 = (0..<count).map { _ in Array(repeating: 1, count: 1024) } }
-            return replyFiller(line, shape, count: 0)
+            return replyFiller(connection, shape, count: 0)
         }
         if request.path.equals("/_test/unbalance") {
             clientMemory.hold(max(1, Int(number(request, "n"))), for: .backend)
-            return replyFiller(line, shape, count: 0)
+            return replyFiller(connection, shape, count: 0)
         }
         if request.path.equals("/_test/clock") {
-            return advanceClock(line, shape, ms: number(request, "ms"))
+            return advanceClock(connection, shape, ms: number(request, "ms"))
         }
-        if request.path.equals("/_test/counts") { return replyCounts(line, shape) }
+        if request.path.equals("/_test/counts") { return replyCounts(connection, shape) }
         if request.path.equals("/_test/overrun") {
             let beyond = unsafe request.bytes[request.bytes.count]
-            return replyFiller(line, shape, count: UInt64(beyond))
+            return replyFiller(connection, shape, count: UInt64(beyond))
         }
         if request.path.equals("/_test/crash") { Glibc.abort() }
-        replyError(line, shape, .notFound, "There is no such test route")
+        replyError(connection, shape, .notFound, "There is no such test route")
     }
 
-    private mutating func advanceClock(_ line: Line, _ shape: ReplyShape, ms: UInt64) {
+    private mutating func advanceClock(_ connection: Connection, _ shape: ReplyShape, ms: UInt64) {
         guard !store.isInCluster else {
-            return replyError(line, shape, .conflict, "A cluster keeps the real time")
+            return replyError(connection, shape, .conflict, "A cluster keeps the real time")
         }
         guard Clock.aheadNs / 1_000_000 + ms <= Configuration.testClockMsMax else {
-            return replyError(line, shape, .badRequest, "The clock cannot move that far")
+            return replyError(connection, shape, .badRequest, "The clock cannot move that far")
         }
         Clock.advance(ms: ms)
         nodeState.wakeAll()
         nodeState.hooks.interruptSender()
         Signals.alarm()
         replyNumbers(
-            line, shape, ["ahead_ms": Clock.aheadNs / 1_000_000, "now_ms": Clock.wallMs()])
+            connection, shape, ["ahead_ms": Clock.aheadNs / 1_000_000, "now_ms": Clock.wallMs()])
     }
 
-    private mutating func replyCounts(_ line: Line, _ shape: ReplyShape) {
+    private mutating func replyCounts(_ connection: Connection, _ shape: ReplyShape) {
         let neverMs = UInt64(Int32.max)
         let shardSleepMs = min(takeLongestSleepMs(), neverMs)
         replyNumbers(
-            line, shape,
+            connection, shape,
             [
                 "heap_bytes": UInt64(Memory.heapInUse()),
                 "rendered_bytes": UInt64(RecordText.renderedBytes),
@@ -85,96 +87,100 @@ extension Shard {
     }
 
     private mutating func replyNumbers(
-        _ line: Line, _ shape: ReplyShape, _ numbers: KeyValuePairs<String, UInt64>
+        _ connection: Connection, _ shape: ReplyShape, _ numbers: KeyValuePairs<String, UInt64>
     ) {
         let fields = numbers.map { "\"\($0.key)\":\($0.value)" }
         let body = Array("{\(fields.joined(separator: ","))}".utf8)
-        replyJSON(line, shape, body.bytes)
+        replyJSON(connection, shape, body.bytes)
     }
 
     /// Damages the key `n` of the table `audited` on this node alone.
-    private mutating func damage(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+    private mutating func damage(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
         let key = Array("\(number(request, "n"))".utf8)
         let drops = number(request, "drop") == 1
         let table = "audited".withBytes { store.table($0, adding: false) }
-        guard let table else { return replyError(line, shape, .notFound, "There is no such table") }
+        guard let table else {
+            return replyError(connection, shape, .notFound, "There is no such table")
+        }
         let target = store.shard(of: key.bytes, in: table)
         run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
-        replyFiller(line, shape, count: 0)
+        replyFiller(connection, shape, count: 0)
     }
 
     private mutating func replyFiller(
-        _ line: Line, _ shape: ReplyShape, count asked: UInt64
+        _ connection: Connection, _ shape: ReplyShape, count asked: UInt64
     ) {
         let count = min(asked, 8 << 20)
-        var writer = unsafe beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(connection, shape, .ok)
         HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
         HTTPReplyHead.framing(.length(count), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
+        commit(connection, writer)
         if shape.contains(.headOnly) { return }
         var left = Int(count)
         while left > 0 {
             let size = min(left, Self.filler.utf8CodeUnitCount)
             let bytes = Self.filler.bytes.extracting(first: size)
-            guard append(line, bytes) else { return close(line) }
+            guard append(connection, bytes) else { return close(connection) }
             left -= size
         }
     }
 
     private mutating func replyStream(
-        _ line: Line, _ shape: ReplyShape, count: UInt64
+        _ connection: Connection, _ shape: ReplyShape, count: UInt64
     ) {
         let isFramed = !shape.contains(.version10)
-        if !isFramed { line.flags.formUnion([.unframed, .closeAfterReply]) }
-        var writer = unsafe beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
+        var writer = unsafe beginReply(connection, isFramed ? shape : shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
         if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
+        commit(connection, writer)
         if shape.contains(.headOnly) { return }
-        line.phase = .streaming
-        line.stream = .filler(count)
-        produce(line)
+        connection.phase = .streaming
+        connection.stream = .filler(count)
+        produce(connection)
     }
 
     private mutating func replyEcho(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        var writer = unsafe beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(connection, shape, .ok)
         HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
         HTTPReplyHead.framing(.length(UInt64(request.bodySpan.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
-        guard append(line, request.bodySpan) else { return close(line) }
+        commit(connection, writer)
+        guard append(connection, request.bodySpan) else { return close(connection) }
     }
 
-    mutating func produceFiller(_ line: Line) {
-        guard case .filler(var left) = line.stream else { return }
-        while line.blockCount < ShardSettings.streamBlocksMax {
-            guard hasReplyRoom(line) else {
-                line.stream = .filler(left)
-                return makeRunnable(line)
+    mutating func produceFiller(_ connection: Connection) {
+        guard case .filler(var left) = connection.stream else { return }
+        while connection.blockCount < ShardSettings.streamBlocksMax {
+            guard hasReplyRoom(connection) else {
+                connection.stream = .filler(left)
+                return makeRunnable(connection)
             }
-            let isFramed = !line.flags.contains(.unframed)
+            let isFramed = !connection.flags.contains(.unframed)
             if left == 0 {
-                line.stream = .none
-                line.phase = .head
+                connection.stream = .none
+                connection.phase = .head
                 guard isFramed else { return }
-                var writer = unsafe writer(line)
+                var writer = unsafe writer(connection)
                 HTTPChunkWriter.last(into: &writer)
-                return commit(line, writer)
+                return commit(connection, writer)
             }
-            var writer = unsafe writer(line)
+            var writer = unsafe writer(connection)
             let room = writer.remaining - HTTPChunkWriter.overheadMax
             let size = min(Int(min(left, UInt64(room))), Self.filler.utf8CodeUnitCount)
             if isFramed { HTTPChunkWriter.head(size, into: &writer) }
             writer.write(Self.filler.bytes.extracting(first: size))
             if isFramed { HTTPChunkWriter.tail(into: &writer) }
-            commit(line, writer)
+            commit(connection, writer)
             left -= UInt64(size)
         }
-        line.stream = .filler(left)
+        connection.stream = .filler(left)
     }
 
     /// The number that the query gives for a name, or 0.

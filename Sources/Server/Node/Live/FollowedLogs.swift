@@ -47,7 +47,7 @@ final class FollowedLogs {
     /// The cursor that a reader of Durable Streams was given first. Later ones are not smaller.
     var cursor: UInt64 = 0
     /// Called when a poll ends.
-    var then: ((inout Shard, Line) -> Void)?
+    var then: ((inout Shard, Connection) -> Void)?
 
     init(heldBy held: HeldBytes) { self.held = held }
 

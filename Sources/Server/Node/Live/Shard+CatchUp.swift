@@ -23,7 +23,7 @@ extension Shard {
     /// Requests a stream's catch-up data, as far as its buffer has room for the answers.
     mutating func askNext(_ stream: SubscriberID) {
         guard !subscribers[stream].flags.contains(.ended),
-            transport.line(subscribers[stream].connection).state == .open
+            transport.connection(subscribers[stream].connection).state == .open
         else { return }
         if subscribers[stream].flags.contains(.lagging) || subscribers[stream].skipped > 0 {
             // Send `lagged` only after the client has read all earlier output.
@@ -110,7 +110,7 @@ extension Shard {
             isKey: topic.isKey, isOfKey: isOfKey, table: topic.table,
             byteCount: UInt32(topic.key.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
-            payer: payer(of: transport.line(subscribers[stream].connection)),
+            payer: payer(of: transport.connection(subscribers[stream].connection)),
             log: wish(topic, missing, isOfKey: isOfKey, stream), place: place,
             endsAtMs: subscribers[stream].credential.endsAtMs)
         guard shard != number else {
@@ -138,8 +138,8 @@ extension Shard {
     mutating func applyCatchUpPage(_ page: EventPage) {
         let head = page.head
         guard Int(head.connection) < transport.slotCount,
-            case .events(let stream) = transport.line(head.connection).stream,
-            transport.line(head.connection).state == .open
+            case .events(let stream) = transport.connection(head.connection).stream,
+            transport.connection(head.connection).state == .open
         else { return }
         guard subscribers[stream].serial == head.stream,
             !subscribers[stream].flags.contains(.ended)
@@ -150,7 +150,7 @@ extension Shard {
             subscribers.topics[subscription].stream == stream
         else { return }
         let state = subscribers.topics[subscription].state
-        let line = transport.line(head.connection)
+        let connection = transport.connection(head.connection)
         invariant(
             subscribers[stream].pending <= subscribers[stream].subscriptionCount,
             "more subscriptions catch up than there are")
@@ -159,7 +159,7 @@ extension Shard {
         if let catchUp = subscribers.catchUps[subscription] {
             guard isAwaited(catchUp, head) else { return }
             subscribers[stream].asked -= 1
-            if head.isUnavailable { return endUnavailableStream(line) }
+            if head.isUnavailable { return endUnavailableStream(connection) }
             if head.isForgotten {
                 restart(stream)
                 return askNext(stream)
@@ -176,7 +176,7 @@ extension Shard {
         } else {
             guard state.isAsked, state.serial == head.serial else { return }
             subscribers[stream].asked -= 1
-            if head.isUnavailable { return endUnavailableStream(line) }
+            if head.isUnavailable { return endUnavailableStream(connection) }
             if subscribers[stream].flags.contains(.headWaits), !head.wantsEntries {
                 if head.isRefused { return refuseStream(stream, forOwnerOf: head.subscription) }
                 subscribers.topics[subscription].state = state.checked
@@ -187,12 +187,12 @@ extension Shard {
             subscribers.topics[subscription].state = next
             if head.isLast { subscribers[stream].pending -= 1 }
         }
-        if head.isRefused, case .webSocket(let session) = line.session,
+        if head.isRefused, case .webSocket(let session) = connection.session,
             http.sockets[session].purpose == .events
         {
             let reason: StaticString = "Only its owner may read this"
-            recordEnding(line, because: "\(reason)")
-            return end(line, session, .policyViolation, reason)
+            recordEnding(connection, because: "\(reason)")
+            return end(connection, session, .policyViolation, reason)
         }
         sendHeadIfChecked(stream)
         if !page.entries.isEmpty { subscribers[stream].lastEventMs = turn.wallMs }
@@ -246,9 +246,9 @@ extension Shard {
         refuseStream(stream, RequestRefusal(status: .forbidden, message: reason.naming(topic)))
     }
 
-    private mutating func endUnavailableStream(_ line: Line) {
-        recordEnding(line, because: "The node could not get the present state of a topic")
-        endStream(line, goesAway: true)
+    private mutating func endUnavailableStream(_ connection: Connection) {
+        recordEnding(connection, because: "The node could not get the present state of a topic")
+        endStream(connection, goesAway: true)
     }
 
     private mutating func isAwaited(

@@ -108,7 +108,8 @@ extension Shard {
                         freePages -= 1
                         cost = 0
                     }
-                    if case .events(let stream) = transport.line(page.head.connection).stream {
+                    if case .events(let stream) = transport.connection(page.head.connection).stream
+                    {
                         cost += deliverAll(to: stream, through: subscribers.order) / 64
                     }
                     applyCatchUpPage(page)
@@ -145,8 +146,8 @@ extension Shard {
     /// Keeps the place of an idle stream from wrapping around into the future.
     private mutating func renewOrders() {
         let oldest = EventOrder(number: subscribers.order.number &- 1 << 29)
-        for index in transport.lineNumbers {
-            guard case .events(let stream) = transport.line(index).stream else { continue }
+        for index in transport.connectionNumbers {
+            guard case .events(let stream) = transport.connection(index).stream else { continue }
             if oldest.isAfter(subscribers[stream].served) {
                 subscribers[stream].served = oldest
             }
@@ -322,7 +323,7 @@ extension Shard {
         let pushed = metrics.counters.eventsPushed
         for place in events { deliverEvent(queue.events[place], to: subscription) }
         guard metrics.counters.eventsPushed &- pushed == events.count,
-            transport.line(subscribers[stream].connection).state == .open,
+            transport.connection(subscribers[stream].connection).state == .open,
             reader.log == nil || queue.events[events].allSatisfy({ $0.keepsLog }),
             let after = BatchReader(
                 subscribers[stream], of: queue),
@@ -376,8 +377,8 @@ extension Shard {
     }
 
     /// Before a drain ends a stream: its messages were accepted, and no node replays them.
-    mutating func deliverWaiting(to line: Line) {
-        guard !subscribers.queues.isEmpty, case .events(let stream) = line.stream else {
+    mutating func deliverWaiting(to connection: Connection) {
+        guard !subscribers.queues.isEmpty, case .events(let stream) = connection.stream else {
             return
         }
         guard !transport.isPaced || reserveLinkForWaiting(of: stream) else { return }
@@ -450,7 +451,7 @@ extension Shard {
         _ stream: SubscriberID, _ frame: EventFrame
     ) -> Bool {
         guard !subscribers[stream].flags.contains(.ended),
-            transport.line(subscribers[stream].connection).state == .open
+            transport.connection(subscribers[stream].connection).state == .open
         else { return false }
         let key = frame.topic.key
         let everybody = store.reading(frame.change.table, .nobody)
@@ -554,11 +555,11 @@ extension Shard {
 
     /// Events from `shard` were lost, so the affected streams restart from the current state.
     private mutating func restartStreams(of shard: Int) {
-        for index in transport.lineNumbers {
-            guard case .events(let stream) = transport.line(index).stream else {
+        for index in transport.connectionNumbers {
+            guard case .events(let stream) = transport.connection(index).stream else {
                 continue
             }
-            guard transport.line(index).state == .open,
+            guard transport.connection(index).state == .open,
                 !subscribers[stream].flags.contains(.ended),
                 subscribers[stream].spansShards
                     || Int(subscribers[stream].shard) == shard

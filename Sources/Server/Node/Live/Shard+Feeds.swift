@@ -15,7 +15,7 @@ extension Shard {
     /// A stream ends when no replica has answered one of its requests for this long.
     private static var sourceWaitMs: UInt64 { 5000 }
     /// How many connections one turn examines after a change of the source.
-    private static var linesPerTurn: UInt32 { 1024 }
+    private static var connectionsPerTurn: UInt32 { 1024 }
 
     mutating func makeFeeds() -> Feeds {
         if let feeds = live.feeds { return feeds }
@@ -302,11 +302,11 @@ extension Shard {
         guard let change = page.sourceChange else { return true }
         let shard = Int(page.from)
         let first = page.connection
-        for index in transport.lineNumbers.dropFirst(Int(first)) {
+        for index in transport.connectionNumbers.dropFirst(Int(first)) {
             page.connection = index
-            guard budget > 0, index - first < Self.linesPerTurn else { return false }
-            guard case .events(let stream) = transport.line(index).stream,
-                transport.line(index).state == .open
+            guard budget > 0, index - first < Self.connectionsPerTurn else { return false }
+            guard case .events(let stream) = transport.connection(index).stream,
+                transport.connection(index).state == .open
             else { continue }
             let isConcerned = subscribers.subscriptions(of: stream).contains {
                 concerns(change, of: shard, $0)

@@ -71,8 +71,8 @@ extension Shard {
     /// the time is over, or the node drains. Then the connection has room for a reply, and `then`
     /// is called, unless the client has left. False: there are too many streams.
     mutating func awaitEntries(
-        _ line: Line, _ log: Wanted, after offset: LogOffset, _ listener: Listener,
-        timeoutMs: UInt64, then: @escaping (inout Shard, Line) -> Void
+        _ connection: Connection, _ log: Wanted, after offset: LogOffset, _ listener: Listener,
+        timeoutMs: UInt64, then: @escaping (inout Shard, Connection) -> Void
     ) -> Bool {
         var log = log
         var listener = listener
@@ -80,29 +80,29 @@ extension Shard {
         listener.dialect = .poll
         // A stream whose head waits sends nothing.
         listener.mustAsk = true
-        guard openStream(line, format: .bare, [log], listener),
-            case .events(let stream) = line.stream
+        guard openStream(connection, format: .bare, [log], listener),
+            case .events(let stream) = connection.stream
         else { return false }
         subscribers[stream].logs?.then = then
         subscribers[stream].flags.insert(.isExpiring)
         subscribers[stream].scheduleBeat(atMs: turn.nowMs + timeoutMs)
-        startStream(line, listener)
+        startStream(connection, listener)
         return true
     }
 
     /// False: the stream is no poll.
-    mutating func endPoll(_ line: Line, _ stream: SubscriberID) -> Bool {
+    mutating func endPoll(_ connection: Connection, _ stream: SubscriberID) -> Bool {
         guard let then = subscribers[stream].logs?.then else {
             return false
         }
-        dropStream(line)
-        guard hasReplyRoom(line) else {
-            close(line)
+        dropStream(connection)
+        guard hasReplyRoom(connection) else {
+            close(connection)
             return true
         }
-        then(&self, line)
-        if line.state == .open, line.input.count > 0 { makeRunnable(line) }
-        settle(line)
+        then(&self, connection)
+        if connection.state == .open, connection.input.count > 0 { makeRunnable(connection) }
+        settle(connection)
         return true
     }
 
@@ -219,7 +219,7 @@ extension Shard {
                 store.keyspace.hashing
             )
         }
-        let line = transport.line(subscribers[stream].connection)
+        let connection = transport.connection(subscribers[stream].connection)
         if let logs = subscribers[stream].logs, logs.dialect != .events {
             for entry in page.entries {
                 sendEvent(stream, capacity: entry.text.count) {
@@ -227,11 +227,11 @@ extension Shard {
                 }
             }
             if let end = head.logEnd { follow(topic, from: .after(end), stream) }
-            if head.endsStream { endStream(line) }
+            if head.endsStream { endStream(connection) }
             return true
         }
         if head.endsStream {
-            endStream(line, goesAway: true)
+            endStream(connection, goesAway: true)
             return true
         }
         // The client has named the log meanwhile, and that subscription reads it now.

@@ -12,7 +12,7 @@ extension Shard {
     // MARK: A node that is not fit to serve
 
     mutating func dismissListeners() {
-        visit(transport.lineNumbers) {
+        visit(transport.connectionNumbers) {
             $0.dismissListener($1)
         } then: { _ in
         }
@@ -20,18 +20,18 @@ extension Shard {
 
     /// A load balancer chooses another node only for a new connection. So an HTTP/2 connection has
     /// to end with its stream.
-    mutating func dismissCarrier(of line: Line) {
-        if let carrier = transport.carrier(of: line) { drainSession(carrier) }
+    mutating func dismissCarrier(of connection: Connection) {
+        if let carrier = transport.carrier(of: connection) { drainSession(carrier) }
     }
 
-    private mutating func dismissListener(_ line: Line) {
+    private mutating func dismissListener(_ connection: Connection) {
         guard let why = unfitness?.message else { return }
-        switch (line.session, line.stream) {
-        case (.resp, _): closeIfSubscribed(line, because: why)
+        switch (connection.session, connection.stream) {
+        case (.resp, _): closeIfSubscribed(connection, because: why)
         case (.webSocket, _), (.http, .events), (.http, .passed):
-            recordEnding(line, because: "\(why)")
-            dismissCarrier(of: line)
-            drainSession(line)
+            recordEnding(connection, because: "\(why)")
+            dismissCarrier(of: connection)
+            drainSession(connection)
         default: break
         }
     }
@@ -45,11 +45,11 @@ extension Shard {
             return
         }
         live.laterMissed = .zero
-        visit(transport.lineNumbers) { shard, line in
-            if case .events(let stream) = line.stream, counts.topics > 0 {
+        visit(transport.connectionNumbers) { shard, connection in
+            if case .events(let stream) = connection.stream, counts.topics > 0 {
                 shard.reportMissed(UInt32(clamping: counts.topics), to: stream)
             }
-            shard.closeIfSubscribed(line, because: Self.messagesWereLost)
+            shard.closeIfSubscribed(connection, because: Self.messagesWereLost)
         } then: { shard in
             if let later = shard.live.laterMissed.take(), later != .zero {
                 shard.reportMissed(later)
@@ -73,22 +73,23 @@ extension Shard {
     // MARK: All connections
 
     /// The Redis protocol has no other way to tell a subscriber.
-    private mutating func closeIfSubscribed(_ line: Line, because reason: StaticString) {
-        guard let session = line.resp, sessions[session].isSubscribed else { return }
-        recordEnding(line, because: "\(reason)")
-        close(line)
+    private mutating func closeIfSubscribed(_ connection: Connection, because reason: StaticString)
+    {
+        guard let session = connection.resp, sessions[session].isSubscribed else { return }
+        recordEnding(connection, because: "\(reason)")
+        close(connection)
     }
 
-    /// Visits the open lines, over several turns if they are many.
+    /// Visits the open connections, over several turns if they are many.
     private mutating func visit(
-        _ lines: Range<UInt32>, _ step: @escaping (inout Shard, Line) -> Void,
+        _ connections: Range<UInt32>, _ step: @escaping (inout Shard, Connection) -> Void,
         then finish: @escaping (inout Shard) -> Void
     ) {
-        for index in lines.prefix(Self.visitedPerTurnMax) {
-            let line = transport.line(index)
-            if line.state == .open { step(&self, line) }
+        for index in connections.prefix(Self.visitedPerTurnMax) {
+            let connection = transport.connection(index)
+            if connection.state == .open { step(&self, connection) }
         }
-        let rest = lines.dropFirst(Self.visitedPerTurnMax)
+        let rest = connections.dropFirst(Self.visitedPerTurnMax)
         guard !rest.isEmpty else { return finish(&self) }
         runLater(on: number) { $0.visit(rest, step, then: finish) }
     }

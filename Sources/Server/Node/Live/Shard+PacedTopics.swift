@@ -111,18 +111,18 @@ extension Shard {
     /// topic does not wait for a client that leaves its credit unused.
     private mutating func payLastVisit(of queue: TopicQueue) {
         guard let unpaid = queue.pacing.unpaid.take(), !queue.isAbandoned else { return }
-        let line = transport.line(unpaid.line)
-        guard line.state == .open, line.flags.contains(.paced),
-            case .events(let stream) = line.stream
+        let connection = transport.connection(unpaid.connection)
+        guard connection.state == .open, connection.flags.contains(.paced),
+            case .events(let stream) = connection.stream
         else { return }
         let subscriber = subscribers[stream]
-        var unsent = Int(subscriber.heldBytes) - transport.pacer.credit(of: line.number)
-        if subscriber.flags.contains(.sendingPiece) { unsent -= Int(line.sendCount) }
+        var unsent = Int(subscriber.heldBytes) - transport.pacer.credit(of: connection.number)
+        if subscriber.flags.contains(.sendingPiece) { unsent -= Int(connection.sendCount) }
         let owed = min(unpaid.bytes, unsent)
         let left = max(queue.turnBytes, Bandwidth.shortBytesMax)
-        let paid = transport.pacer.grant(min(owed, left), to: line.number)
+        let paid = transport.pacer.grant(min(owed, left), to: connection.number)
         queue.spend(Bandwidth.wireBytes(paid))
-        if line.flags.contains(.awaitsBandwidth) { makeDirty(line) }
-        if paid == left, owed > paid { queue.pacing.unpaid = (unpaid.line, owed - paid) }
+        if connection.flags.contains(.awaitsBandwidth) { makeDirty(connection) }
+        if paid == left, owed > paid { queue.pacing.unpaid = (unpaid.connection, owed - paid) }
     }
 }

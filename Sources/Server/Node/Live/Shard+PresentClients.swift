@@ -53,14 +53,15 @@ extension Shard {
     }
 
     private mutating func refusePresence(_ stream: SubscriberID, _ refusal: RequestRefusal) {
-        let line = transport.line(subscribers[stream].connection)
-        guard case .webSocket(let session) = line.session else {
+        let connection = transport.connection(subscribers[stream].connection)
+        guard case .webSocket(let session) = connection.session else {
             return refuseStream(stream, refusal)
         }
-        recordEnding(line, because: refusal.message.string)
+        recordEnding(connection, because: refusal.message.string)
         let isPassing = refusal.status == .serviceUnavailable
         end(
-            line, session, isPassing ? .tryAgainLater : .policyViolation, "The key can't be held")
+            connection, session, isPassing ? .tryAgainLater : .policyViolation,
+            "The key can't be held")
     }
 
     /// `then` gets the refusal, if any, and whether the stream still wants the presence.
@@ -74,8 +75,8 @@ extension Shard {
         let name = wanted.name
         let terms = wanted.terms
         let caller = subscribers[stream].credential.caller(atMs: turn.wallMs)
-        let line = transport.line(subscribers[stream].connection)
-        noticeSilence(of: line)
+        let connection = transport.connection(subscribers[stream].connection)
+        noticeSilence(of: connection)
         let held = memory(for: stream)
         let bytes = StreamPresence.ownBytes + name.key.count + terms.value.count
         replyMemory.dropUnusedTexts(for: bytes)
@@ -89,7 +90,7 @@ extension Shard {
                 shard.run(on: home) { shard in
                     let isWanted = shard.confirmPresence(
                         stream, name, request, isPresent: refusal == nil)
-                    then(&shard, refusal, isWanted && line.state == .open)
+                    then(&shard, refusal, isWanted && connection.state == .open)
                 }
             }
             guard hasMemory else { return answer(&shard, Self.tooManyPresences) }
@@ -99,8 +100,8 @@ extension Shard {
 
     /// A client of Server-Sent Events sends nothing, so only an unacknowledged heartbeat shows that
     /// its network is gone. By default the kernel would try for a quarter of an hour.
-    private mutating func noticeSilence(of line: Line) {
-        KernelBuffers.limitStall(of: transport.fd(of: line), toMs: ShardSettings.sendStallMs)
+    private mutating func noticeSilence(of connection: Connection) {
+        KernelBuffers.limitStall(of: transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
     }
 
     /// False: the stream has ended meanwhile, or has released the key.
@@ -142,7 +143,7 @@ extension Shard {
 
     /// Ends a stream whose presences its new token, or a table's new rule, does not allow. True: it
     /// has ended.
-    mutating func endIfPresenceIsLost(_ line: Line, _ stream: SubscriberID) -> Bool {
+    mutating func endIfPresenceIsLost(_ connection: Connection, _ stream: SubscriberID) -> Bool {
         let caller = subscribers[stream].credential.caller(
             atMs: turn.wallMs)
         for presence in presences(of: stream) {
@@ -152,8 +153,9 @@ extension Shard {
             if caller.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue
             }
-            recordEnding(line, because: "The stream holds a key that its token may no longer write")
-            endStream(line)
+            recordEnding(
+                connection, because: "The stream holds a key that its token may no longer write")
+            endStream(connection)
             return true
         }
         return false

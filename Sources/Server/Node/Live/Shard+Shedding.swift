@@ -11,8 +11,8 @@ struct Shedding {
     var lastMs: UInt64
     /// Streams that are due to end. The fraction carries over to the next step.
     var due = 0.0
-    /// The lines that were not visited yet.
-    var lines: Range<UInt32>
+    /// The connections that were not visited yet.
+    var connections: Range<UInt32>
     var isDone = false
 }
 
@@ -28,7 +28,8 @@ extension Shard {
 
     @inline(never)
     mutating func shedStreams() {
-        var shedding = live.shedding ?? Shedding(lastMs: turn.nowMs, lines: transport.lineNumbers)
+        var shedding =
+            live.shedding ?? Shedding(lastMs: turn.nowMs, connections: transport.connectionNumbers)
         defer { live.shedding = shedding }
         guard !shedding.isDone, turn.nowMs >= shedding.lastMs + Shedding.stepMs else { return }
         let untilMs = max(
@@ -36,21 +37,23 @@ extension Shard {
         let part = Double(turn.nowMs - shedding.lastMs) / Double(untilMs - shedding.lastMs)
         shedding.lastMs = turn.nowMs
         shedding.due += part * Double(subscribers.count)
-        while let number = shedding.lines.first {
-            if isListening(transport.line(number)) {
+        while let number = shedding.connections.first {
+            if isListening(transport.connection(number)) {
                 guard shedding.due >= 1 else { return }
                 shedding.due -= 1
-                drainSession(transport.line(number))
+                drainSession(transport.connection(number))
             }
-            shedding.lines.removeFirst()
+            shedding.connections.removeFirst()
         }
         shedding.isDone = true
         nodeState.shardsShed.add(1, ordering: .relaxed)
     }
 
-    private mutating func isListening(_ line: Line) -> Bool {
-        guard line.state == .open, !line.flags.contains(.closeAfterReply) else { return false }
-        if case .events = line.stream { return true }
+    private mutating func isListening(_ connection: Connection) -> Bool {
+        guard connection.state == .open, !connection.flags.contains(.closeAfterReply) else {
+            return false
+        }
+        if case .events = connection.stream { return true }
         return false
     }
 }

@@ -48,7 +48,7 @@ extension Shard {
         // Stale keys are requested when a send completes. An empty stream has no send in flight,
         // so schedule a flush.
         if subscribers[stream].heldBytes == 0 {
-            makeDirty(transport.line(subscribers[stream].connection))
+            makeDirty(transport.connection(subscribers[stream].connection))
         }
         // A message that is not stored is lost, and leaves the record as the client knows it.
         if frame.change.isMessage { return }

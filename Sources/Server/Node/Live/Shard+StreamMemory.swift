@@ -27,7 +27,7 @@ extension Shard {
     mutating func memory(for stream: SubscriberID) -> HeldBytes {
         let subscriber = subscribers[stream]
         return HeldBytes(
-            countedIn: clientMemory, keptBy: payer(of: transport.line(subscriber.connection)))
+            countedIn: clientMemory, keptBy: payer(of: transport.connection(subscriber.connection)))
     }
 
     /// Whether a payer pays for the topics of a stream.

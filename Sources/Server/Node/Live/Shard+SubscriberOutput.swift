@@ -68,9 +68,9 @@ extension Shard {
     private mutating func mayUseReserve(_ stream: SubscriberID, _ count: Int)
         -> Bool
     {
-        let line = transport.line(subscribers[stream].connection)
+        let connection = transport.connection(subscribers[stream].connection)
         let bytes = Int(subscribers[stream].heldBytes) + count
-        return !hasStopped(line) && bytes <= 2 * Self.batchBytesMax
+        return !hasStopped(connection) && bytes <= 2 * Self.batchBytesMax
             && clientMemory.hasRoom(Self.reservePart * bytes)
             && subscribers.pieces.count < Subscribers.piecesMax / 4 * 3
     }
@@ -90,13 +90,14 @@ extension Shard {
             subscribers.pieces.count < Subscribers.piecesMax / 4
         else { return false }
         if clientMemory.hasRoom(clientMemory.bytesMax / 2) { return true }
-        let line = transport.line(subscribers[stream].connection)
-        return !hasStopped(line) && clientMemory.admitsBacklog(count, for: payer(of: line))
+        let connection = transport.connection(subscribers[stream].connection)
+        return !hasStopped(connection)
+            && clientMemory.admitsBacklog(count, for: payer(of: connection))
     }
 
-    private mutating func hasStopped(_ line: Line) -> Bool {
-        line.flags.contains(.sendInFlight)
-            && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - Self.stoppedMs
+    private mutating func hasStopped(_ connection: Connection) -> Bool {
+        connection.flags.contains(.sendInFlight)
+            && connection.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - Self.stoppedMs
     }
 
     // MARK: Adding
@@ -120,15 +121,15 @@ extension Shard {
         subscribers.pieces[subscribers[stream].firstPiece].last = piece
         subscribers[stream].heldBytes += UInt32(range.count)
         if !subscribers[stream].flags.contains(.headWaits) {
-            makeDirty(transport.line(subscribers[stream].connection))
+            makeDirty(transport.connection(subscribers[stream].connection))
         }
     }
 
     @inline(never)
     private mutating func closeWithoutRoom(_ stream: SubscriberID) {
-        let line = transport.line(subscribers[stream].connection)
-        recordEnding(line, because: "The node has no room for more unsent events")
-        close(line)
+        let connection = transport.connection(subscribers[stream].connection)
+        recordEnding(connection, because: "The node has no room for more unsent events")
+        close(connection)
     }
 
     /// The piece that follows `before`, or the first one.
@@ -430,52 +431,52 @@ extension Shard {
     // MARK: Sending
 
     /// Starts the next send of a stream's connection, unless one is in flight.
-    mutating func flushStream(_ line: Line, _ stream: SubscriberID) {
+    mutating func flushStream(_ connection: Connection, _ stream: SubscriberID) {
         var share = settings.turnBytesMax
-        while line.state == .open,
-            !line.flags.contains(.sendInFlight)
+        while connection.state == .open,
+            !connection.flags.contains(.sendInFlight)
         {
             let hasLeft: Bool
-            if line.firstBlock != Connection.noBlock,
+            if connection.firstBlock != ConnectionSlot.noBlock,
                 !subscribers[stream].flags.contains(.midPiece)
             {
-                hasLeft = sendBlock(line)
+                hasLeft = sendBlock(connection)
             } else if subscribers[stream].firstPiece != .null,
                 !subscribers[stream].flags.contains(.headWaits)
             {
-                hasLeft = sendPiece(line, stream)
+                hasLeft = sendPiece(connection, stream)
             } else {
-                return streamDrained(line, stream)
+                return streamDrained(connection, stream)
             }
-            share &-= Int32(truncatingIfNeeded: line.sendCount)
+            share &-= Int32(truncatingIfNeeded: connection.sendCount)
             guard hasLeft else { return }
-            if share <= 0 { return makeDirty(line) }
+            if share <= 0 { return makeDirty(connection) }
         }
     }
 
     /// Sends the first queued part of a frame. True: the send completed at once.
-    private mutating func sendPiece(_ line: Line, _ stream: SubscriberID) -> Bool {
+    private mutating func sendPiece(_ connection: Connection, _ stream: SubscriberID) -> Bool {
         gatherPieces(stream, after: nil)
         let piece = subscribers.pieces[subscribers[stream].firstPiece]
         let count = min(piece.end - piece.start, Self.sendBytesMax)
-        guard admitSend(line, count: count) else { return false }
+        guard admitSend(connection, count: count) else { return false }
         subscribers[stream].flags.insert(.sendingPiece)
         // The piece keeps its frame until `pieceSent`, or until the driver has closed the socket.
         let start = unsafe piece.frame.address(at: Int(piece.start))
-        if unsafe transport.sendBytes(line, start, count: Int(line.sendCount)) {
-            pieceSent(line, stream)
+        if unsafe transport.sendBytes(connection, start, count: Int(connection.sendCount)) {
+            pieceSent(connection, stream)
             return true
         }
-        line.flags.insert(.sendInFlight)
+        connection.flags.insert(.sendInFlight)
         let isEnding = subscribers[stream].flags.contains(.ended)
         setDeadline(
-            line, .send, after: isEnding ? ShardSettings.lingerMs : ShardSettings.sendStallMs)
+            connection, .send, after: isEnding ? ShardSettings.lingerMs : ShardSettings.sendStallMs)
         return false
     }
 
     /// Removes the sent bytes from the first queued part.
-    private mutating func pieceSent(_ line: Line, _ stream: SubscriberID) {
-        let count = line.sendCount
+    private mutating func pieceSent(_ connection: Connection, _ stream: SubscriberID) {
+        let count = connection.sendCount
         invariant(count <= subscribers[stream].heldBytes, "a stream has sent more than it held")
         subscribers[stream].flags.remove(.sendingPiece)
         let piece = subscribers[stream].firstPiece
@@ -536,18 +537,18 @@ extension Shard {
     }
 
     /// Called when the driver has completed a send of the stream.
-    mutating func streamSent(_ line: Line, _ stream: SubscriberID) {
+    mutating func streamSent(_ connection: Connection, _ stream: SubscriberID) {
         if subscribers[stream].flags.contains(.sendingPiece) {
-            pieceSent(line, stream)
+            pieceSent(connection, stream)
         } else {
-            dropSent(line)
+            dropSent(connection)
         }
         if hasExpired(stream), !subscribers[stream].flags.contains(.ended) {
-            expireStream(line, stream)
+            expireStream(connection, stream)
             // A long poll is over now.
-            guard case .events(stream) = line.stream else { return }
+            guard case .events(stream) = connection.stream else { return }
         }
-        flushStream(line, stream)
+        flushStream(connection, stream)
     }
 
     mutating func releasePieces(_ stream: SubscriberID) {
@@ -556,13 +557,13 @@ extension Shard {
     }
 
     /// Called when all output of the stream has been sent.
-    private mutating func streamDrained(_ line: Line, _ stream: SubscriberID) {
-        if subscribers[stream].flags.contains(.ended) { return finishStream(line) }
+    private mutating func streamDrained(_ connection: Connection, _ stream: SubscriberID) {
+        if subscribers[stream].flags.contains(.ended) { return finishStream(connection) }
         if subscribers[stream].pending > 0 || subscribers[stream].skipped > 0 { askNext(stream) }
         // The client of a WebSocket may send further requests.
-        guard case .http = line.session else { return outputLeft(line) }
-        if line.deadlineMeaning != .beat {
-            setStreamDeadline(line, stream)
+        guard case .http = connection.session else { return outputLeft(connection) }
+        if connection.deadlineMeaning != .beat {
+            setStreamDeadline(connection, stream)
         }
     }
 }

@@ -53,11 +53,14 @@ extension Shard {
 
     /// Opens a stream on a connection. False: there are too many.
     mutating func openStream(
-        _ line: Line, format: Subscriber.Format, _ wanted: [Wanted], _ listener: Listener,
+        _ connection: Connection, format: Subscriber.Format, _ wanted: [Wanted],
+        _ listener: Listener,
         mayGrow: Bool = false
     ) -> Bool {
         let caller = listener.credential.caller(atMs: turn.wallMs)
-        guard mayListen(line, as: Payer(caller, network: listener.network)) else { return false }
+        guard mayListen(connection, as: Payer(caller, network: listener.network)) else {
+            return false
+        }
         var flags: Subscriber.Flags = []
         if listener.needsToken { flags.insert(.needsToken) }
         if listener.mustAsk { flags.insert(.headWaits) }
@@ -66,17 +69,18 @@ extension Shard {
         let isOne = !mayGrow || nodeState.shardCount == 1
         let shard = isOne ? shardOfAll(wanted) : Subscriber.spansShards
         var subscriber = Subscriber(
-            connection: line.number, serial: subscribers.nextStreamSerial(), format: format,
-            flags: flags, shard: shard, credential: listener.credential, payer: payer(of: line))
+            connection: connection.number, serial: subscribers.nextStreamSerial(), format: format,
+            flags: flags, shard: shard, credential: listener.credential,
+            payer: payer(of: connection))
         subscriber.served = subscribers.order
         subscriber.network = listener.network
         subscriber.openedS = UInt32(truncatingIfNeeded: turn.nowMs / 1000)
         guard let stream = subscribers.insert(subscriber) else { return false }
-        if format != .webSocket { line.phase = .streaming }
-        line.stream = .events(stream)
+        if format != .webSocket { connection.phase = .streaming }
+        connection.stream = .events(stream)
         metrics.counters.streamsOpened &+= 1
         metrics.counters.streamsOpen &+= 1
-        if listener.dialect != .poll { limitSendBuffer(line) }
+        if listener.dialect != .poll { limitSendBuffer(connection) }
         if listener.dialect != .events {
             logs(of: stream).dialect = listener.dialect
             subscribers[stream].logs?.cursor = listener.cursor
@@ -89,13 +93,14 @@ extension Shard {
         let skipsInitial = listener.skipsInitial && listener.lastID == nil && !listener.hasForeignID
         for topic in wanted {
             guard listen(stream, topic, resume, skipsInitial: skipsInitial) else {
-                dropStream(line)
+                dropStream(connection)
                 return false
             }
         }
         let beatMs = turn.nowMs + subscribers.roll(settings.heartbeatMs) + 1
         if format != .webSocket, listener.dialect != .poll,
-            let carrier = transport.carrier(of: line), case .http2(let session) = carrier.session
+            let carrier = transport.carrier(of: connection),
+            case .http2(let session) = carrier.session
         {
             if unsafe session.heartbeatDueMs == .max { unsafe session.heartbeatDueMs = beatMs }
             subscribers[stream].flags.insert(.sharesBeat)
@@ -105,8 +110,8 @@ extension Shard {
     }
 
     /// Starts a stream once its head is written, or while the head waits for the keys' shards.
-    mutating func startStream(_ line: Line, _ listener: Listener) {
-        guard case .events(let stream) = line.stream else {
+    mutating func startStream(_ connection: Connection, _ listener: Listener) {
+        guard case .events(let stream) = connection.stream else {
             return
         }
         let isResumed = resumption(stream, listener) != nil
@@ -115,7 +120,7 @@ extension Shard {
             metrics.counters.streamsReset &+= 1
         }
         beginPresences(stream, listener.presences)
-        setStreamDeadline(line, stream)
+        setStreamDeadline(connection, stream)
         askNext(stream)
     }
 
@@ -230,24 +235,26 @@ extension Shard {
     }
 
     /// A client that does not read must not make the kernel keep megabytes for it.
-    private mutating func limitSendBuffer(_ line: Line) {
-        if transport.hasSocket(line) {
-            KernelBuffers.limitAll(of: transport.fd(of: line), to: Subscribers.sendBufferBytes)
-        } else if let carrier = transport.carrier(of: line),
+    private mutating func limitSendBuffer(_ connection: Connection) {
+        if transport.hasSocket(connection) {
+            KernelBuffers.limitAll(
+                of: transport.fd(of: connection), to: Subscribers.sendBufferBytes)
+        } else if let carrier = transport.carrier(of: connection),
             case .http2(let session) = carrier.session, unsafe session.heartbeatDueMs == .max
         {
             // This is the first listener on a socket that may carry downloads too.
-            KernelBuffers.limitUnsent(of: transport.fd(of: line), to: Subscribers.unsentBytesMax)
+            KernelBuffers.limitUnsent(
+                of: transport.fd(of: connection), to: Subscribers.unsentBytesMax)
         }
     }
 
     /// The node has loaded: serves the requests for streams that waited for that.
     mutating func resumeAwaitingStreams() {
-        for number in transport.lineNumbers {
-            let line = transport.line(number)
-            guard line.flags.contains(.awaitsLoading) else { continue }
-            line.flags.remove(.awaitsLoading)
-            if line.state == .open { makeRunnable(line) }
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            guard connection.flags.contains(.awaitsLoading) else { continue }
+            connection.flags.remove(.awaitsLoading)
+            if connection.state == .open { makeRunnable(connection) }
         }
     }
 
@@ -274,8 +281,8 @@ extension Shard {
     }
 
     /// Whether events are waiting to be sent to the client.
-    mutating func holdsEvents(_ line: Line) -> Bool {
-        guard case .events(let stream) = line.stream else {
+    mutating func holdsEvents(_ connection: Connection) -> Bool {
+        guard case .events(let stream) = connection.stream else {
             return false
         }
         return subscribers[stream].firstPiece != .null
@@ -310,35 +317,35 @@ extension Shard {
 
     private mutating func sendWaitingHead(_ stream: SubscriberID) {
         subscribers[stream].flags.remove(.headWaits)
-        let line = transport.line(subscribers[stream].connection)
-        guard hasReplyRoom(line) else { return close(line) }
-        writeStreamHead(line, subscribers[stream].shape)
+        let connection = transport.connection(subscribers[stream].connection)
+        guard hasReplyRoom(connection) else { return close(connection) }
+        writeStreamHead(connection, subscribers[stream].shape)
     }
 
     // MARK: Time
 
-    mutating func setStreamDeadline(_ line: Line, _ stream: SubscriberID) {
-        guard case .http = line.session else { return settle(line) }
+    mutating func setStreamDeadline(_ connection: Connection, _ stream: SubscriberID) {
+        guard case .http = connection.session else { return settle(connection) }
         var dueMs = subscribers[stream].beatDueMs(nowMs: turn.nowMs)
-        if let tokenDueMs = tokenIsDueMs(line) {
+        if let tokenDueMs = tokenIsDueMs(connection) {
             dueMs = min(dueMs, turn.nowMs &+ UInt64(max(0, tokenDueMs - turn.wallMs)))
         }
-        guard dueMs != .max else { return clearDeadline(line, .beat) }
-        setDeadline(line, .beat, after: dueMs > turn.nowMs ? dueMs - turn.nowMs : 0)
+        guard dueMs != .max else { return clearDeadline(connection, .beat) }
+        setDeadline(connection, .beat, after: dueMs > turn.nowMs ? dueMs - turn.nowMs : 0)
     }
 
     /// Handles the stream's deadline: sends a heartbeat, or ends the stream if its token has
     /// expired.
-    mutating func beat(_ line: Line) {
-        guard case .events(let stream) = line.stream else {
-            return close(line)
+    mutating func beat(_ connection: Connection) {
+        guard case .events(let stream) = connection.stream else {
+            return close(connection)
         }
-        if subscribers[stream].flags.contains(.ended) { return close(line) }
+        if subscribers[stream].flags.contains(.ended) { return close(connection) }
         let isDue = subscribers[stream].beatDueMs(nowMs: turn.nowMs) == turn.nowMs
-        if isDue, endPoll(line, stream) { return }
+        if isDue, endPoll(connection, stream) { return }
         if subscribers[stream].flags.contains(.needsToken) {
             let endsAtMs = subscribers[stream].credential.endsAtMs
-            if endsAtMs <= turn.wallMs { return expireStream(line, stream) }
+            if endsAtMs <= turn.wallMs { return expireStream(connection, stream) }
             if endsAtMs - Credential.noticeMs <= turn.wallMs,
                 !subscribers[stream].flags.contains(.isExpiring)
             {
@@ -354,7 +361,7 @@ extension Shard {
                 sendHeartbeat(stream)
             }
         }
-        setStreamDeadline(line, stream)
+        setStreamDeadline(connection, stream)
     }
 
     /// The streams of an HTTP/2 connection get their heartbeats together. So they need no timers,
@@ -363,13 +370,15 @@ extension Shard {
         guard unsafe session.heartbeatDueMs <= turn.nowMs else { return }
         var hasListeners = false
         unsafe session.forEachStream { carried, index in
-            let line = transport.line(index)
-            guard line.state == .open, case .events(let stream) = line.stream else { return }
+            let connection = transport.connection(index)
+            guard connection.state == .open, case .events(let stream) = connection.stream else {
+                return
+            }
             let subscriber = subscribers[stream]
             guard subscriber.flags.contains(.sharesBeat) else { return }
             hasListeners = true
             guard subscriber.heldBytes == 0, subscriber.pending == 0,
-                line.firstBlock == Connection.noBlock,
+                connection.firstBlock == ConnectionSlot.noBlock,
                 subscriber.flags.isDisjoint(with: [.ended, .headWaits])
             else { return }
             if subscriber.flags.contains(.isUnended) { return sendHeartbeat(stream) }
@@ -382,20 +391,21 @@ extension Shard {
 
     /// Ends a stream with a message. `goesAway`: the node shuts down, so its clients should try
     /// another one.
-    mutating func endStream(_ line: Line, goesAway: Bool = false) {
-        guard case .events(let stream) = line.stream else {
+    mutating func endStream(_ connection: Connection, goesAway: Bool = false) {
+        guard case .events(let stream) = connection.stream else {
             return
         }
-        if endPoll(line, stream) { return }
-        if case .webSocket(let session) = line.session {
+        if endPoll(connection, stream) { return }
+        if case .webSocket(let session) = connection.session {
             return goesAway
-                ? sendGoodbye(to: line, session)
+                ? sendGoodbye(to: connection, session)
                 : end(
-                    line, session, .policyViolation, "A valid token is needed to continue reading")
+                    connection, session, .policyViolation,
+                    "A valid token is needed to continue reading")
         }
         guard !subscribers[stream].flags.contains(.ended) else { return }
         if subscribers[stream].flags.contains(.headWaits) { sendWaitingHead(stream) }
-        guard line.state == .open else { return }
+        guard connection.state == .open else { return }
         if goesAway {
             let milliseconds = retryOfAll()
             sendEvent(stream, capacity: 32) { EventStream.retry(milliseconds, into: &$1) }
@@ -407,32 +417,33 @@ extension Shard {
         }
         subscribers[stream].flags.insert(.ended)
         stopListening(stream)
-        makeDirty(line)
+        makeDirty(connection)
         // A client that does not even read the goodbye must not hold up a drain.
-        setDeadline(line, .send, after: ShardSettings.lingerMs)
+        setDeadline(connection, .send, after: ShardSettings.lingerMs)
     }
 
     /// All output of an ended stream is sent.
-    mutating func finishStream(_ line: Line) {
-        dropStream(line)
+    mutating func finishStream(_ connection: Connection) {
+        dropStream(connection)
         // A WebSocket ends with Close frames from both sides.
-        if case .http = line.session {
-            line.flags.insert(.closeAfterReply)
+        if case .http = connection.session {
+            connection.flags.insert(.closeAfterReply)
         }
-        settle(line)
+        settle(connection)
     }
 
     /// Releases what a stream holds. The driver must be done with the stream's bytes.
-    mutating func dropStream(_ line: Line) {
-        guard case .events(let stream) = line.stream else { return }
+    mutating func dropStream(_ connection: Connection) {
+        guard case .events(let stream) = connection.stream else { return }
         invariant(
-            subscribers[stream].connection == line.number, "a stream is of another connection")
+            subscribers[stream].connection == connection.number, "a stream is of another connection"
+        )
         stopListening(stream)
         releasePieces(stream)
         if subscribers[stream].flags.contains(.hasForm) { setForm(nil, of: stream) }
         subscribers.remove(stream)
-        line.stream = .none
-        if line.phase == .streaming { line.phase = .head }
+        connection.stream = .none
+        if connection.phase == .streaming { connection.phase = .head }
         metrics.counters.streamsOpen &-= 1
         metrics.counters.streamsClosed &+= 1
     }
@@ -467,18 +478,18 @@ extension Shard {
     }
 
     /// Called when something has happened to a stream's connection.
-    mutating func settleStream(_ line: Line) {
-        if line.flags.contains(.peerEnded) { close(line) }
+    mutating func settleStream(_ connection: Connection) {
+        if connection.flags.contains(.peerEnded) { close(connection) }
     }
 
     /// A table is no longer public: ends the streams without a token that have subscribed to it.
     mutating func recheckStreams() {
         guard subscribers.count > 0 else { return }
-        for index in transport.lineNumbers {
-            guard case .events(let stream) = transport.line(index).stream,
-                transport.line(index).state == .open
+        for index in transport.connectionNumbers {
+            guard case .events(let stream) = transport.connection(index).stream,
+                transport.connection(index).state == .open
             else { continue }
-            if endIfPresenceIsLost(transport.line(index), stream) { continue }
+            if endIfPresenceIsLost(transport.connection(index), stream) { continue }
             var isClosed = false
             for subscription in subscribers.subscriptions(of: stream) {
                 let table = subscribers.topics.table(of: subscription)
@@ -487,12 +498,12 @@ extension Shard {
             guard isClosed else { continue }
             if !subscribers[stream].credential.hasSignedIn {
                 recordEnding(
-                    transport.line(index),
+                    transport.connection(index),
                     because: "The table is no longer public, and the stream has no token")
-                endStream(transport.line(index))
+                endStream(transport.connection(index))
             } else {
                 subscribers[stream].flags.insert(.needsToken)
-                setStreamDeadline(transport.line(index), stream)
+                setStreamDeadline(transport.connection(index), stream)
             }
         }
     }

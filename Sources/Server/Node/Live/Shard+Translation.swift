@@ -30,9 +30,9 @@ extension Subscriber {
 
 extension Shard {
     /// Opens a stream without topics for a WebSocket that has a translator.
-    mutating func openTranslatedStream(_ line: Line, _ listener: Listener) -> Bool {
-        guard openStream(line, format: .webSocket, [], listener, mayGrow: true),
-            case .events(let stream) = line.stream
+    mutating func openTranslatedStream(_ connection: Connection, _ listener: Listener) -> Bool {
+        guard openStream(connection, format: .webSocket, [], listener, mayGrow: true),
+            case .events(let stream) = connection.stream
         else { return false }
         subscribers[stream].flags.insert(.hasForm)
         return true
@@ -40,7 +40,7 @@ extension Shard {
 
     mutating func translator(of stream: SubscriberID) -> (any StreamTranslator)? {
         guard subscribers[stream].isTranslated else { return nil }
-        guard let socket = transport.line(subscribers[stream].connection).webSocket else {
+        guard let socket = transport.connection(subscribers[stream].connection).webSocket else {
             return nil
         }
         return http.sockets[socket].translator

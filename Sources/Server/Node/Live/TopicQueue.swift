@@ -55,7 +55,7 @@ final class TopicQueue {
         var sentBytes = 0
         var listenerCount = 0
         /// The last visit has left bytes that have no credit yet.
-        var unpaid: (line: UInt32, bytes: Int)? = nil
+        var unpaid: (connection: UInt32, bytes: Int)? = nil
         var isFirstRound = true
 
         mutating func endRound(isIdle: Bool) {

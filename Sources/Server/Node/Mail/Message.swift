@@ -32,7 +32,7 @@ enum Message {
     /// default: the parts of its head that are sent along, and a value.
     static let requestBytesMax = ReplyMemory.inlineBytesMax + 16 * 1024
 
-    struct Connection: MessageHead {
+    struct AcceptedSocket: MessageHead {
         static var kind: Kind { .connection }
         let kind = Self.kind
         var fd: Int32

@@ -13,7 +13,7 @@ import Wire
 ///
 /// It is safe because it cannot be copied, and only this file can change its buffer.
 @safe struct PendingReply: ~Copyable {
-    /// The connection that gets the reply; `Connection.noBlock` if it is gone.
+    /// The connection that gets the reply; `ConnectionSlot.noBlock` if it is gone.
     var connection: UInt32
     var next: UInt32
     /// Distinguishes this use of the slot from earlier ones. An answer names both.
@@ -23,11 +23,11 @@ import Wire
     /// The slot is reserved for an answer that arrives later, not for replies made directly on this
     /// shard.
     var isRemote: Bool
-    var recipient = Recipient.line
+    var recipient = Recipient.connection
     /// CLIENT REPLY: the reply is dropped.
     var isMuted = false
     /// The connection's later requests wait for this reply.
-    var pausesLine = false
+    var pausesConnection = false
     /// The shard on which the client is blocked (as in BLPOP), plus one; 0: it is not blocked.
     var waitsOn: UInt8 = 0
     /// The complete reply, while it waits for its turn. In a slot that is not ready: replies of this
@@ -61,8 +61,8 @@ import Wire
 /// The receiver of an answer.
 enum Recipient {
     /// The connection that asked, in the order of its requests.
-    case line
-    /// Like `line`, but for a login, which is cancelled if its client disconnects.
+    case connection
+    /// Like `connection`, but for a login, which is cancelled if its client disconnects.
     case login
     /// An operation on `/ws`, whose answers come in any order.
     case question(SlotID<SocketQuestion>)
@@ -229,7 +229,7 @@ struct PendingReplies: ~Copyable {
 
     /// Takes a slot that is in no connection's reply order, and returns its ticket.
     mutating func ticket(for recipient: Recipient) -> UInt64 {
-        let place = take(for: Connection.noBlock, [])
+        let place = take(for: ConnectionSlot.noBlock, [])
         places[Int(place)].recipient = recipient
         return ticket(place)
     }
@@ -237,7 +237,7 @@ struct PendingReplies: ~Copyable {
     /// A ticket whose answer goes to `then`. For cold paths: it allocates.
     ///
     /// `then` runs once, even if its client has left, and holds what it captures until then. So it
-    /// captures the ticket of its reply, not a `Line` whose slot may be reused. The slots bound how many
+    /// captures the ticket of its reply, not a `Connection` whose slot may be reused. The slots bound how many
     /// closures wait; one that captures a client's bytes must charge them to `ClientMemory`.
     mutating func ticket(then: @escaping (inout Shard, WorkAnswer) -> Void) -> UInt64 {
         let ticket = ticket(for: .closure)

@@ -58,13 +58,13 @@ extension Shard {
     /// Queues a read-modify-write until this node is the write leader (the one node of the cluster
     /// that runs such writes). The connection's later requests wait behind it.
     @inline(never)
-    mutating func waitForLease(_ work: TableWork, _ line: Line, ticket: UInt64) {
+    mutating func waitForLease(_ work: TableWork, _ connection: Connection, ticket: UInt64) {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         let message = keep(work, ticket: ticket)
         let payer = Payer(work.caller)
         clientMemory.hold(message.count, for: payer)
         let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
-        asLeader(group, pausing: line, awaitsRules: awaitsLogRules(work)) { shard, refusal in
+        asLeader(group, pausing: connection, awaitsRules: awaitsLogRules(work)) { shard, refusal in
             shard.clientMemory.give(message.count, from: payer)
             guard let refusal else { return shard.release(message, to: target) }
             shard.refuseWork(message.view, from: shard.number, with: .refused(refusal))
@@ -331,7 +331,7 @@ extension Shard {
         updateTables()
         switch message.kind {
         case .connection:
-            let connection = message.head(as: Message.Connection.self)
+            let connection = message.head(as: Message.AcceptedSocket.self)
             open(connection.fd, listener: connection.listener)
         case .work:
             if hasLocks, case let hash = message.head(as: Message.Work.self).hash,
@@ -443,7 +443,7 @@ extension Shard {
         case .closure:
             let then = mail.pending.takeClosure(place)
             then(&self, answer)
-        case .line, .login, .transaction:
+        case .connection, .login, .transaction:
             deliverInOrder(ticket) { $0.replyAnswer($1, $2, answer, long) }
         }
     }

@@ -14,20 +14,22 @@ enum ClusterWait: Equatable {
 
 extension Shard {
     /// Parses none of the connection's input until `endWait`.
-    mutating func awaitCluster(_ line: Line, _ wait: ClusterWait) {
-        line.flags.insert(.awaitsCluster)
-        peers.waits[line.number] = wait
+    mutating func awaitCluster(_ connection: Connection, _ wait: ClusterWait) {
+        connection.flags.insert(.awaitsCluster)
+        peers.waits[connection.number] = wait
     }
 
     /// Lets a connection go on, and returns it. nil: it has closed, and another connection may have
     /// its slot by now.
     @discardableResult
-    mutating func endWait(of number: UInt32, _ wait: ClusterWait) -> Line? {
+    mutating func endWait(of number: UInt32, _ wait: ClusterWait) -> Connection? {
         guard peers.waits[number] == wait else { return nil }
         peers.waits[number] = nil
-        let line = transport.line(number)
-        guard line.flags.remove(.awaitsCluster) != nil, line.state == .open else { return nil }
-        makeRunnable(line)
-        return line
+        let connection = transport.connection(number)
+        guard connection.flags.remove(.awaitsCluster) != nil, connection.state == .open else {
+            return nil
+        }
+        makeRunnable(connection)
+        return connection
     }
 }

@@ -159,7 +159,7 @@ extension Shard {
     mutating func reviewGroupWaiters() {
         resumeWaiters(of: GroupSet { refusal(of: $0) != nil })
         // A plain write goes on without a slow lease, and a command may belong to another node now.
-        wakeLines { line, _ in line.resp != nil }
+        wakeConnections { connection, _ in connection.resp != nil }
         resp.called += peers.leaseWaiters.woken
         peers.leaseWaiters.woken = []
     }
@@ -173,12 +173,13 @@ extension Shard {
             let refusal = refusal(of: step.group)
             step.run(&self, refusal)
         }
-        wakeLines { _, group in groups.has(group) }
+        wakeConnections { _, group in groups.has(group) }
     }
 
-    private mutating func wakeLines(where mayGoOn: (Line, _ group: Int) -> Bool) {
+    private mutating func wakeConnections(where mayGoOn: (Connection, _ group: Int) -> Bool) {
         for (number, wait) in peers.waits {
-            guard case .lease(let group?) = wait, mayGoOn(transport.line(number), group) else {
+            guard case .lease(let group?) = wait, mayGoOn(transport.connection(number), group)
+            else {
                 continue
             }
             endWait(of: number, wait)

@@ -89,14 +89,16 @@ extension Shard {
     }
 
     /// Pauses a connection during a change. `then` gets it, unless it has closed.
-    mutating func pauseForLogRules(_ line: Line, then: @escaping (inout Shard, Line?) -> Void) {
+    mutating func pauseForLogRules(
+        _ connection: Connection, then: @escaping (inout Shard, Connection?) -> Void
+    ) {
         peers.leaseWaiters.lastWait += 1
-        let index = line.number
+        let index = connection.number
         let wait = ClusterWait.logRules(wait: peers.leaseWaiters.lastWait)
-        awaitCluster(line, wait)
+        awaitCluster(connection, wait)
         afterLogRules { shard in
-            let line = shard.endWait(of: index, wait)
-            then(&shard, line)
+            let connection = shard.endWait(of: index, wait)
+            then(&shard, connection)
         }
     }
 }

@@ -18,9 +18,9 @@ extension Shard {
     }
 
     /// Whether a request that writes no strong log must wait for the connection's earlier ones.
-    func hasPendingLogWrite(_ line: Line) -> Bool {
-        if line.pendingCount == 0 { line.flags.remove(.writesStrongLog) }
-        return line.flags.contains(.writesStrongLog)
+    func hasPendingLogWrite(_ connection: Connection) -> Bool {
+        if connection.pendingCount == 0 { connection.flags.remove(.writesStrongLog) }
+        return connection.flags.contains(.writesStrongLog)
     }
 
     /// Whether an eventual request for a key of this shard has to go through the strong log.

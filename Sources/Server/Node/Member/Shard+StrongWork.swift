@@ -40,14 +40,14 @@ extension Shard {
 
     /// Proposes a connection's work. The outcome is delivered to the ticket.
     @inline(never)
-    mutating func propose(_ work: TableWork, from line: Line, ticket: UInt64) {
+    mutating func propose(_ work: TableWork, from connection: Connection, ticket: UInt64) {
         if writesStrongLog(work) {
-            line.flags.insert(.writesStrongLog)
+            connection.flags.insert(.writesStrongLog)
         } else if let place = mail.pending.place(of: ticket),
-            case .line = mail.pending.recipient(place)
+            case .connection = mail.pending.recipient(place)
         {
             // A later eventual request could overtake this strong one.
-            if !store.isStrong(work.table) { pause(line, until: ticket) }
+            if !store.isStrong(work.table) { pause(connection, until: ticket) }
         }
         propose(work, ticket: ticket)
     }
@@ -56,13 +56,13 @@ extension Shard {
     /// have just created the table. False: too many requests wait.
     @inline(never)
     mutating func propose(
-        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ line: Line,
+        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ connection: Connection,
         _ shape: ReplyShape
     ) -> Bool {
         guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return false }
         let kept = KeptWork(work)
         let name = unsafe Array(table)
-        let ticket = awaitAnswer(line, shape.union(.agreed), pauses: true)
+        let ticket = awaitAnswer(connection, shape.union(.agreed), pauses: true)
         let request = StrongRequest(then: { shard, isAgreed in
             let table = shard.store.table(name.bytes, adding: false)
             guard isAgreed, let table else {

@@ -120,19 +120,19 @@ extension Shard {
 
     /// The same for a connection, whose later requests wait. `awaitsRules`: see `awaitsLogRules`.
     mutating func asLeader(
-        _ group: Int?, pausing line: Line, awaitsRules: Bool,
+        _ group: Int?, pausing connection: Connection, awaitsRules: Bool,
         _ then: @escaping (inout Shard, WriteBlock?) -> Void
     ) {
         guard awaitsRules else {
-            awaitCluster(line, .lease(group: group))
+            awaitCluster(connection, .lease(group: group))
             return asLeader(group, then)
         }
-        pauseForLogRules(line) { shard, line in
+        pauseForLogRules(connection) { shard, connection in
             switch shard.requestLease(group) {
             case .here: then(&shard, nil)
             case .refused(let block): then(&shard, block)
             case .waits:
-                if let line { shard.awaitCluster(line, .lease(group: group)) }
+                if let connection { shard.awaitCluster(connection, .lease(group: group)) }
                 shard.asLeader(group, then)
             }
         }
@@ -161,7 +161,7 @@ extension Shard {
         takeNewRules()
         serveWaiting()
         runSteps(hasMajority: hasMajority)
-        wakeLines()
+        wakeConnections()
     }
 
     mutating func setBlock(_ block: WriteBlock?) {
@@ -172,7 +172,7 @@ extension Shard {
             resp.called += peers.leaseWaiters.woken
             peers.leaseWaiters.woken = []
         }
-        wakeLines()
+        wakeConnections()
         if store.mapView != nil { reviewGroupWaiters() }
     }
 
@@ -184,10 +184,10 @@ extension Shard {
     }
 
     /// Lets the connections that wait for the lease try again.
-    private mutating func wakeLines() {
+    private mutating func wakeConnections() {
         for (number, wait) in peers.waits where wait == .lease(group: nil) {
             // The request of another protocol is a step, which its successors must not overtake.
-            if !peers.leaseWaiters.steps.isEmpty, transport.line(number).resp == nil {
+            if !peers.leaseWaiters.steps.isEmpty, transport.connection(number).resp == nil {
                 continue
             }
             endWait(of: number, wait)
@@ -213,7 +213,7 @@ extension Shard {
 
     /// Delivers a reply once all living members have applied the change that it reports.
     mutating func deliverAfterReceipts(
-        _ ticket: UInt64, _ render: @escaping (inout Shard, Line, ReplyShape) -> Void
+        _ ticket: UInt64, _ render: @escaping (inout Shard, Connection, ReplyShape) -> Void
     ) {
         afterReceipts { shard, _ in shard.deliverInOrder(ticket, render) }
     }

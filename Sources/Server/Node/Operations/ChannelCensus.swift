@@ -12,7 +12,7 @@ private struct ChannelCensus: ShardJob {
 
     let query: Census.Query
     var walks: [PrefixWalk]
-    var nextLine = 0
+    var nextConnection = 0
     var census = Census()
 
     mutating func step(on shard: inout Shard) -> JobStep<Census> {
@@ -27,11 +27,13 @@ private struct ChannelCensus: ShardJob {
             if !walk.isAtEnd { walks.append(walk) }
             return .more
         }
-        let numbers = shard.transport.lineNumbers.dropFirst(nextLine).prefix(Self.stepsMax)
+        let numbers = shard.transport.connectionNumbers.dropFirst(nextConnection).prefix(
+            Self.stepsMax)
         guard query.subscriptions, !numbers.isEmpty else { return .done(census) }
-        nextLine += numbers.count
-        for line in numbers.map({ shard.transport.line($0) }) where line.state == .open {
-            for channel in shard.http.pusherConnection(of: line)?.client.channels ?? []
+        nextConnection += numbers.count
+        for connection in numbers.map({ shard.transport.connection($0) })
+        where connection.state == .open {
+            for channel in shard.http.pusherConnection(of: connection)?.client.channels ?? []
             where query.covers(channel) {
                 census.add(1, to: channel)
             }

@@ -15,13 +15,13 @@ import Wire
 /// Brings a refusal together with its request. The code that writes an error does not have the
 /// request, and an accepted request must not pay for a description.
 struct RefusalContext {
-    static var noLine: UInt32 { .max }
+    static var noConnection: UInt32 { .max }
 
-    /// The line whose request is being served. Its refusal is `pending` until the handler returns.
-    var servedLine = noLine
-    var pending: (line: UInt32, status: HTTPStatus, reason: String)?
+    /// The connection whose request is being served. Its refusal is `pending` until the handler returns.
+    var servedConnection = noConnection
+    var pending: (connection: UInt32, status: HTTPStatus, reason: String)?
     /// A request that is about to be refused, described by code that still knew it.
-    var expected: (line: UInt32, turn: UInt64, event: ActivityEvent)?
+    var expected: (connection: UInt32, turn: UInt64, event: ActivityEvent)?
     /// A flood of refusals has the same token again and again.
     var lastLists: (grants: Grants, lists: TokenLists)?
 }
@@ -33,18 +33,22 @@ extension Shard {
 
     // MARK: Refusals
 
-    /// Recording a refusal takes as long as several requests, so it uses as much of the line's turn.
-    func chargeRefusal(to line: Line) { line.turnRequests = max(0, line.turnRequests - 8) }
+    /// Recording a refusal takes as long as several requests, so it uses as much of the connection's turn.
+    func chargeRefusal(to connection: Connection) {
+        connection.turnRequests = max(0, connection.turnRequests - 8)
+    }
 
     /// Call `wasRefused` after the request's handler.
     @inline(__always)
-    mutating func beginServing(_ line: Line) { metrics.refusal.servedLine = line.number }
+    mutating func beginServing(_ connection: Connection) {
+        metrics.refusal.servedConnection = connection.number
+    }
 
     /// True: the caller describes the request, for `recordPendingRefusal`.
     @inline(__always)
-    mutating func wasRefused(_ line: Line) -> Bool {
-        metrics.refusal.servedLine = RefusalContext.noLine
-        return metrics.refusal.pending?.line == line.number
+    mutating func wasRefused(_ connection: Connection) -> Bool {
+        metrics.refusal.servedConnection = RefusalContext.noConnection
+        return metrics.refusal.pending?.connection == connection.number
     }
 
     /// `event` is nil for a request whose refusal is no news.
@@ -53,44 +57,45 @@ extension Shard {
         recordRefusal(of: event, status, reason)
     }
 
-    mutating func expectRefusal(of event: ActivityEvent, on line: Line) {
-        metrics.refusal.expected = (line.number, UInt64(turn.number), event)
+    mutating func expectRefusal(of event: ActivityEvent, on connection: Connection) {
+        metrics.refusal.expected = (connection.number, UInt64(turn.number), event)
     }
 
     /// The same for work on a key, before its answer is delivered to the ticket.
     mutating func expectRefusal(of caller: Caller, topic: String, ticket: UInt64) {
         guard let place = mail.pending.place(of: ticket) else { return }
-        var line = line(of: ticket)
+        var connection = connection(of: ticket)
         if case .question(let question) = mail.pending.recipient(place) {
-            line = transport.line(http.socketQuestions[question].connection)
+            connection = transport.connection(http.socketQuestions[question].connection)
         }
-        guard let line, line.state == .open else { return }
-        expectRefusal(of: caller, topic: topic, on: line)
+        guard let connection, connection.state == .open else { return }
+        expectRefusal(of: caller, topic: topic, on: connection)
     }
 
-    mutating func expectRefusal(of caller: Caller, topic: String, on line: Line) {
+    mutating func expectRefusal(of caller: Caller, topic: String, on connection: Connection) {
         // A request that is still being served tells more.
-        guard metrics.refusal.servedLine != line.number else { return }
-        var event = describe(line)
+        guard metrics.refusal.servedConnection != connection.number else { return }
+        var event = describe(connection)
         identify(caller, in: &event)
         event.topics = [topic]
-        expectRefusal(of: event, on: line)
+        expectRefusal(of: event, on: connection)
     }
 
     /// Every error of HTTP and `/ws` passes here.
     @inline(never)
-    mutating func recordRefusal(_ line: Line, _ status: HTTPStatus, _ error: ErrorText?) {
+    mutating func recordRefusal(_ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?)
+    {
         guard status.isTrouble else { return }
-        chargeRefusal(to: line)
+        chargeRefusal(to: connection)
         let reason = error?.string ?? (unsafe String(decoding: status.reason, as: UTF8.self))
-        if let expected = metrics.refusal.expected.take(), expected.line == line.number,
+        if let expected = metrics.refusal.expected.take(), expected.connection == connection.number,
             expected.turn == turn.number
         {
             recordRefusal(of: expected.event, status, reason)
-        } else if metrics.refusal.servedLine == line.number {
-            metrics.refusal.pending = (line.number, status, reason)
+        } else if metrics.refusal.servedConnection == connection.number {
+            metrics.refusal.pending = (connection.number, status, reason)
         } else {
-            recordRefusal(of: describe(line), status, reason)
+            recordRefusal(of: describe(connection), status, reason)
         }
     }
 
@@ -107,23 +112,23 @@ extension Shard {
 
     // MARK: Streams
 
-    /// Call before the node ends a line against its client's will. Only listeners are recorded.
+    /// Call before the node ends a connection against its client's will. Only listeners are recorded.
     @inline(never)
-    mutating func recordEnding(_ line: Line, because reason: String) {
-        guard line.state == .open else { return }
-        if case .http2(let session) = line.session {
+    mutating func recordEnding(_ connection: Connection, because reason: String) {
+        guard connection.state == .open else { return }
+        if case .http2(let session) = connection.session {
             return unsafe session.forEachStream {
-                recordEnding(transport.line($1), because: reason)
+                recordEnding(transport.connection($1), because: reason)
             }
         }
-        if let socket = line.webSocket {
+        if let socket = connection.webSocket {
             guard http.sockets[socket].ending.stage == .open else { return }
-        } else if case .events(let stream) = line.stream {
+        } else if case .events(let stream) = connection.stream {
             guard !subscribers[stream].flags.contains(.ended) else { return }
         } else {
-            guard let session = line.resp, sessions[session].isSubscribed else { return }
+            guard let session = connection.resp, sessions[session].isSubscribed else { return }
         }
-        record(.ended, describeStream(line), because: reason)
+        record(.ended, describeStream(connection), because: reason)
     }
 
     /// `subscription` names the topic, if only one is concerned.
@@ -133,7 +138,7 @@ extension Shard {
         let nowS = UInt32(truncatingIfNeeded: turn.wallMs / 1000)
         guard nowS &- subscribers[stream].laggedS >= Self.lagPeriodS else { return }
         subscribers[stream].laggedS = nowS
-        var event = describeStream(transport.line(subscribers[stream].connection))
+        var event = describeStream(transport.connection(subscribers[stream].connection))
         if let subscription {
             event.topics = [store.text(of: subscribers.topics.topic(of: subscription))]
         }
@@ -151,28 +156,30 @@ extension Shard {
 
     // MARK: Describing
 
-    /// The client of a line, as far as it is known without a request. The line's payer does not
+    /// The client of a connection, as far as it is known without a request. The connection's payer does not
     /// count: a proxy or a backend sends the requests of many users on one connection.
-    mutating func describe(_ line: Line) -> ActivityEvent {
+    mutating func describe(_ connection: Connection) -> ActivityEvent {
         var event: ActivityEvent
-        if let socket = line.webSocket {
+        if let socket = connection.webSocket {
             event = ActivityEvent(from: http.sockets[socket].address)
-        } else if case .events(let stream) = line.stream {
+        } else if case .events(let stream) = connection.stream {
             event = ActivityEvent(network: subscribers[stream].network)
         } else {
-            event = ActivityEvent(from: PeerAddress.of(transport.fd(of: line)))
+            event = ActivityEvent(from: PeerAddress.of(transport.fd(of: connection)))
         }
-        if let credential = credential(of: line) {
-            event.user = userName(of: line)
+        if let credential = credential(of: connection) {
+            event.user = userName(of: connection)
             event.lists = lists(of: credential.caller(atMs: turn.wallMs))
         }
         return event
     }
 
-    /// The same with the topics of the line's stream.
-    mutating func describeStream(_ line: Line) -> ActivityEvent {
-        var event = describe(line)
-        event.topics = topics(of: line, most: ActivityEvent.topicsMax).map { store.text(of: $0) }
+    /// The same with the topics of the connection's stream.
+    mutating func describeStream(_ connection: Connection) -> ActivityEvent {
+        var event = describe(connection)
+        event.topics = topics(of: connection, most: ActivityEvent.topicsMax).map {
+            store.text(of: $0)
+        }
         return event
     }
 
@@ -188,22 +195,24 @@ extension Shard {
         event.lists = subject.lists.map { TokenLists(read: $0.read, write: $0.write) }
     }
 
-    /// nil: each request on the line brings its own.
-    mutating func credential(of line: Line) -> Credential? {
-        if let socket = line.webSocket { return http.sockets[socket].credential }
-        if case .events(let stream) = line.stream { return subscribers[stream].credential }
-        if let session = line.resp {
+    /// nil: each request on the connection brings its own.
+    mutating func credential(of connection: Connection) -> Credential? {
+        if let socket = connection.webSocket { return http.sockets[socket].credential }
+        if case .events(let stream) = connection.stream { return subscribers[stream].credential }
+        if let session = connection.resp {
             return Credential(caller: sessions[session].context.caller)
         }
-        return line.ftp?.credential
+        return connection.ftp?.credential
     }
 
-    /// Who has signed in on the line, even if the token has expired since.
-    mutating func userName(of line: Line) -> String? {
-        if let id = http.pusherConnection(of: line)?.client.userID {
+    /// Who has signed in on the connection, even if the token has expired since.
+    mutating func userName(of connection: Connection) -> String? {
+        if let id = http.pusherConnection(of: connection)?.client.userID {
             return "pusher:" + String(decoding: id, as: UTF8.self)
         }
-        guard let credential = credential(of: line), credential.hasSignedIn else { return nil }
+        guard let credential = credential(of: connection), credential.hasSignedIn else {
+            return nil
+        }
         return userName(credential.principal)
     }
 
@@ -222,8 +231,8 @@ extension Shard {
         return lists
     }
 
-    mutating func topics(of line: Line, most: Int) -> [Topic] {
-        guard case .events(let number) = line.stream else { return [] }
+    mutating func topics(of connection: Connection, most: Int) -> [Topic] {
+        guard case .events(let number) = connection.stream else { return [] }
         var topics: [Topic] = []
         subscribers.forEachTopic(of: number, most: most) { topics.append($0) }
         return topics

@@ -46,58 +46,64 @@ extension Shard {
         }
     }
 
-    private mutating func isClient(_ line: Line) -> Bool {
-        line.state == .open && line.ftp?.passive != line.number && transport.flow(of: line) == nil
+    private mutating func isClient(_ connection: Connection) -> Bool {
+        connection.state == .open && connection.ftp?.passive != connection.number
+            && transport.flow(of: connection) == nil
     }
 
-    private mutating func address(of line: Line) -> String {
-        SocketAddress.peer(of: transport.fd(of: line))?.text ?? ""
+    private mutating func address(of connection: Connection) -> String {
+        SocketAddress.peer(of: transport.fd(of: connection))?.text ?? ""
     }
 
     private mutating func closeConnections(from wanted: String) -> Int {
         var count = 0
-        for index in transport.lineNumbers {
-            let line = transport.line(index)
-            guard isClient(line), address(of: line) == wanted else { continue }
-            if transport.hasSocket(line) {
-                recordEnding(line, because: "The admin closed the connection")
+        for index in transport.connectionNumbers {
+            let connection = transport.connection(index)
+            guard isClient(connection), address(of: connection) == wanted else { continue }
+            if transport.hasSocket(connection) {
+                recordEnding(connection, because: "The admin closed the connection")
             }
-            close(line)
+            close(connection)
             count += 1
         }
         return count
     }
 
     fileprivate mutating func addConnections(
-        _ lines: Range<UInt32>, _ search: ClientSearch, to rows: inout ConnectionRows
+        _ connections: Range<UInt32>, _ search: ClientSearch, to rows: inout ConnectionRows
     ) {
         let node = ownAddress
-        for index in lines {
-            let line = transport.line(index)
-            guard isClient(line), search.names.isEmpty || search.finds(user: userName(of: line)),
-                search.topic.isEmpty || !topics(of: line, foundBy: search).isEmpty
+        for index in connections {
+            let connection = transport.connection(index)
+            guard isClient(connection),
+                search.names.isEmpty || search.finds(user: userName(of: connection)),
+                search.topic.isEmpty || !topics(of: connection, foundBy: search).isEmpty
             else { continue }
             rows.count += 1
             if rows.text.count < Self.rowBytesMax / store.shardCount {
-                rows.text += row(line, search, node: node)
+                rows.text += row(connection, search, node: node)
             }
         }
     }
 
-    private mutating func topics(of line: Line, foundBy search: ClientSearch) -> [[UInt8]] {
-        topics(of: line, most: search.topic.isEmpty ? Self.shownTopicsMax : .max)
+    private mutating func topics(of connection: Connection, foundBy search: ClientSearch)
+        -> [[UInt8]]
+    {
+        topics(of: connection, most: search.topic.isEmpty ? Self.shownTopicsMax : .max)
             .map { store.name(of: $0) }
             .filter { search.finds(topic: String(decoding: $0, as: UTF8.self)) }
     }
 
     /// One connection as JSON, with a comma behind it.
-    private mutating func row(_ line: Line, _ search: ClientSearch, node: String) -> [UInt8] {
+    private mutating func row(_ connection: Connection, _ search: ClientSearch, node: String)
+        -> [UInt8]
+    {
         var text =
-            "{\"address\":\"\(address(of: line))\",\"protocol\":\"\(line.protocolName(in: http))\""
-        text += ",\"user\":\(userName(of: line).map(Logger.quoted) ?? "null")"
+            "{\"address\":\"\(address(of: connection))\",\"protocol\":\"\(connection.protocolName(in: http))\""
+        text += ",\"user\":\(userName(of: connection).map(Logger.quoted) ?? "null")"
         text += ",\"node\":\(Logger.quoted(node))"
         var topicCount: UInt16 = 0
-        if case .events(let stream) = line.stream {
+        if case .events(let stream) = connection.stream {
             let subscriber = subscribers[stream]
             let expiresMs = subscriber.credential.endsAtMs
             topicCount = subscriber.subscriptionCount
@@ -110,7 +116,7 @@ extension Shard {
             }
         }
         var row = Array("\(text),\"topic_count\":\(topicCount),\"topics\":[".utf8)
-        let topics = topics(of: line, foundBy: search).prefix(Self.shownTopicsMax)
+        let topics = topics(of: connection, foundBy: search).prefix(Self.shownTopicsMax)
         row += topics.map { LooseText.quoted($0) }.joined(separator: ",".utf8)
         return row + "]},".utf8
     }
@@ -118,23 +124,23 @@ extension Shard {
 
 /// Lists one shard's connections in steps, so that a search among many delays no event.
 private struct ConnectionListJob: ShardJob {
-    private static let linesPerStep = 64
+    private static let connectionsPerStep = 64
 
     let search: ClientSearch
     var next: UInt32 = 0
     var rows = ConnectionRows()
 
     mutating func step(on shard: inout Shard) -> JobStep<ConnectionRows> {
-        let lines = shard.transport.lineNumbers.clamped(to: next..<UInt32.max)
-            .prefix(Self.linesPerStep)
-        if lines.isEmpty { return .done(rows) }
-        shard.addConnections(lines, search, to: &rows)
-        next = lines.upperBound
+        let connections = shard.transport.connectionNumbers.clamped(to: next..<UInt32.max)
+            .prefix(Self.connectionsPerStep)
+        if connections.isEmpty { return .done(rows) }
+        shard.addConnections(connections, search, to: &rows)
+        next = connections.upperBound
         return .more
     }
 }
 
-extension Line {
+extension Connection {
     fileprivate func protocolName(in http: borrowing HTTPState) -> String {
         switch session {
         case .unknown, .http: "http"

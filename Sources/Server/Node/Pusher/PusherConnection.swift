@@ -11,7 +11,7 @@ final class PusherConnection: StreamTranslator {
     /// The frames of 64 short answers.
     static let unsentBytesMax = 16 << 10
 
-    let line: Line
+    let connection: Connection
     var client: PusherClient
     /// Nothing more is sent or read. The Close follows when the present delivery is over.
     var isClosing = false
@@ -19,8 +19,8 @@ final class PusherConnection: StreamTranslator {
     var unsentBytes = 0
     private var held: HeldBytes?
 
-    init(_ line: Line, _ client: PusherClient) {
-        self.line = line
+    init(_ connection: Connection, _ client: PusherClient) {
+        self.connection = connection
         self.client = client
     }
 
@@ -65,8 +65,8 @@ final class PusherConnection: StreamTranslator {
 }
 
 extension HTTPState {
-    func pusherConnection(of line: Line) -> PusherConnection? {
-        guard let session = line.webSocket else { return nil }
+    func pusherConnection(of connection: Connection) -> PusherConnection? {
+        guard let session = connection.webSocket else { return nil }
         return sockets[session].translator as? PusherConnection
     }
 }

@@ -26,33 +26,40 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func routePusherAPI(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        guard !isLoading, let app = pusherApp else { return replyLoading(line, shape) }
+    mutating func routePusherAPI(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        guard !isLoading, let app = pusherApp else { return replyLoading(connection, shape) }
         let target = Array(request.rawTarget)
         do throws(APIRefusal) {
             let head = try APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)
             beginPusherCall(
-                try APICall(head, body: Array(request.bodySpan), for: app), line, shape)
+                try APICall(head, body: Array(request.bodySpan), for: app), connection, shape)
         } catch {
-            replyError(line, shape, error.status, ErrorText(error.message))
+            replyError(connection, shape, error.status, ErrorText(error.message))
         }
     }
 
     /// `GET /admin/channels`
     @inline(never)
-    mutating func routeChannels(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        if isLoading { return replyLoading(line, shape) }
+    mutating func routeChannels(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if isLoading { return replyLoading(connection, shape) }
         let scratch = http.scratch
         let prefix = request.parameter("prefix", scratch: scratch) ?? ""
-        beginPusherCall(APICall(overviewOf: pusherApp, prefix: Array(prefix.utf8)), line, shape)
+        beginPusherCall(
+            APICall(overviewOf: pusherApp, prefix: Array(prefix.utf8)), connection, shape)
     }
 
-    private mutating func beginPusherCall(_ call: APICall, _ line: Line, _ shape: ReplyShape) {
+    private mutating func beginPusherCall(
+        _ call: APICall, _ connection: Connection, _ shape: ReplyShape
+    ) {
         if let why = unfitness, why == .wrongData || !call.messages.isEmpty {
-            return replyUnfit(why, line, shape)
+            return replyUnfit(why, connection, shape)
         }
         // The pause keeps a connection's events in order, and bounds what it holds to one request.
-        let ticket = awaitAnswer(line, shape, pauses: true)
+        let ticket = awaitAnswer(connection, shape, pauses: true)
         guard let query = call.query else { return finish(call, Census(), ticket) }
         takeCensus(query) { shard, census in
             if let census { return shard.finish(call, census, ticket) }

@@ -18,31 +18,31 @@ extension Shard {
 
     /// Serves `/app/KEY`. False: the request is not Pusher's.
     mutating func routePusherSocket(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
         guard let app = pusherApp, request.path.begins(with: "/app/"),
-            !line.flags.contains(.operations)
+            !connection.flags.contains(.operations)
         else { return false }
         let isKnown = Array(request.path).dropFirst("/app/".utf8.count).elementsEqual(app.key)
         guard case .open(let key) = request.opening else {
-            if isKnown { openSocket(line, request, shape, .pusher) }
+            if isKnown { openSocket(connection, request, shape, .pusher) }
             return isKnown
         }
-        guard upgrade(line, request, shape, key: key, .pusher, Credential()),
-            let session = line.webSocket, http.sockets[session].ending.stage == .open
+        guard upgrade(connection, request, shape, key: key, .pusher, Credential()),
+            let session = connection.webSocket, http.sockets[session].ending.stage == .open
         else { return true }
         // 0 stands for no socket.
         let client = PusherClient(
             app, socket: SocketID(rawValue: max(1, Randomness.word())),
             network: http.sockets[session].address.network, rosters: http.rosters)
-        let connection = PusherConnection(line, client)
-        http.sockets[session].translator = connection
+        let pusher = PusherConnection(connection, client)
+        http.sockets[session].translator = pusher
         var listener = Listener()
         listener.credential = Credential(caller: .node(.pusher))
         listener.network = http.sockets[session].address.network
-        guard !isLoading, openTranslatedStream(line, listener) else {
-            if !isLoading { recordRefusal(line, .serviceUnavailable, .noRoomForStream) }
-            end(line, session, .tryAgainLater, PusherClose.overCapacity.reason)
+        guard !isLoading, openTranslatedStream(connection, listener) else {
+            if !isLoading { recordRefusal(connection, .serviceUnavailable, .noRoomForStream) }
+            end(connection, session, .tryAgainLater, PusherClose.overCapacity.reason)
             return true
         }
         var refusal: PusherClose?
@@ -51,7 +51,7 @@ extension Shard {
         } else if !speaksVersion(of: request) {
             refusal = .unknownProtocol
         }
-        stepClient(connection) { [refusal.map(PusherClient.Action.close) ?? $0.greeting] }
+        stepClient(pusher) { [refusal.map(PusherClient.Action.close) ?? $0.greeting] }
         return true
     }
 
@@ -68,21 +68,22 @@ extension Shard {
 
     /// Whether the client must read its answers before the node reads on. `outputLeft` resumes it.
     @inline(never)
-    mutating func hasUnreadAnswers(_ line: Line) -> Bool {
-        holdsEvents(line)
-            && http.pusherConnection(of: line)?.unsentBytes ?? 0 >= PusherConnection.unsentBytesMax
+    mutating func hasUnreadAnswers(_ connection: Connection) -> Bool {
+        holdsEvents(connection)
+            && http.pusherConnection(of: connection)?.unsentBytes ?? 0
+                >= PusherConnection.unsentBytesMax
     }
 
     mutating func receivePusherMessage(
-        _ line: Line, _ message: RawSpan, from address: IPAddress
+        _ connection: Connection, _ message: RawSpan, from address: IPAddress
     ) {
-        guard let connection = http.pusherConnection(of: line) else { return }
+        guard let pusher = http.pusherConnection(of: connection) else { return }
         let start = Clock.ticks()
         let nowMs = turn.nowMs
-        stepClient(connection) { $0.receive(Array(message), at: nowMs) }
+        stepClient(pusher) { $0.receive(Array(message), at: nowMs) }
         if tookLong(since: start) {
             charge(.nobody, since: start, for: "pusher", at: address)
-            watchShare(line)
+            watchShare(connection)
         }
     }
 
@@ -90,52 +91,52 @@ extension Shard {
 
     /// Gives the client an input, unless its connection has ended meanwhile.
     mutating func stepClient(
-        _ connection: PusherConnection, _ input: (inout PusherClient) -> [PusherClient.Action]
+        _ pusher: PusherConnection, _ input: (inout PusherClient) -> [PusherClient.Action]
     ) {
-        guard let stream = stream(of: connection) else { return }
-        let payer = connection.client.payer
-        let actions = input(&connection.client)
-        if connection.client.payer != payer { changePayer(of: connection, stream) }
-        guard connection.countMemory({ memory(for: stream) }) else {
-            return close(connection, .overCapacity, stream)
+        guard let stream = stream(of: pusher) else { return }
+        let payer = pusher.client.payer
+        let actions = input(&pusher.client)
+        if pusher.client.payer != payer { changePayer(of: pusher, stream) }
+        guard pusher.countMemory({ memory(for: stream) }) else {
+            return close(pusher, .overCapacity, stream)
         }
-        for action in actions where self.stream(of: connection) != nil {
-            carryOut(action, connection, stream)
+        for action in actions where self.stream(of: pusher) != nil {
+            carryOut(action, pusher, stream)
         }
     }
 
     /// The client has shown a signature.
-    private mutating func changePayer(of connection: PusherConnection, _ stream: SubscriberID) {
-        setPayer(connection.client.payer, of: connection.line)
-        connection.releaseMemory()
+    private mutating func changePayer(of pusher: PusherConnection, _ stream: SubscriberID) {
+        setPayer(pusher.client.payer, of: pusher.connection)
+        pusher.releaseMemory()
         moveTopicMemory(of: stream)
     }
 
-    private func stream(of connection: PusherConnection) -> SubscriberID? {
-        let line = connection.line
-        guard !connection.isClosing, line.state == .open, let session = line.webSocket,
-            http.sockets[session].translator === connection,
+    private func stream(of pusher: PusherConnection) -> SubscriberID? {
+        let connection = pusher.connection
+        guard !pusher.isClosing, connection.state == .open, let session = connection.webSocket,
+            http.sockets[session].translator === pusher,
             http.sockets[session].ending.stage == .open,
-            case .events(let number) = line.stream
+            case .events(let number) = connection.stream
         else { return nil }
         return number
     }
 
     private mutating func carryOut(
-        _ action: PusherClient.Action, _ connection: PusherConnection, _ stream: SubscriberID
+        _ action: PusherClient.Action, _ pusher: PusherConnection, _ stream: SubscriberID
     ) {
-        guard let table = pusherTable() else { return close(connection, .overCapacity, stream) }
+        guard let table = pusherTable() else { return close(pusher, .overCapacity, stream) }
         switch action {
         case .send(let text):
-            if !holdsEvents(connection.line) { connection.unsentBytes = 0 }
+            if !holdsEvents(pusher.connection) { pusher.unsentBytes = 0 }
             guard let bytes = sendTranslated(text, to: stream) else {
-                return close(connection, .missedEvents, stream)
+                return close(pusher, .missedEvents, stream)
             }
-            connection.unsentBytes += bytes
+            pusher.unsentBytes += bytes
         case .listen(let topic):
             let wanted = Wanted(topic, in: table)
             guard listen(stream, wanted, nil, skipsInitial: wanted.isKey) else {
-                return close(connection, .overCapacity, stream)
+                return close(pusher, .overCapacity, stream)
             }
             askNext(stream)
         case .stopListening(let topic):
@@ -147,14 +148,14 @@ extension Shard {
                 terms: .init(principal: .pusher, reach: .all, lingerMs: lingerMs, value: value))
             beginPresence(stream, presence) { shard, refusal, isWanted in
                 guard isWanted else { return }
-                shard.stepClient(connection) { $0.isHolding(key, isRefused: refusal != nil) }
+                shard.stepClient(pusher) { $0.isHolding(key, isRefused: refusal != nil) }
             }
         case .release(let key):
             let name = RecordName(table: table, key: key.bytes)
             releasePresences(of: stream) { $0.name == name }
         case .readCache(let channel):
             submitToPusher(.get, .cache(channel)) { shard, answer in
-                shard.stepClient(connection) { client in
+                shard.stepClient(pusher) { client in
                     guard let answer, answer.status == .ok || answer.status == .notFound else {
                         return [.close(.overCapacity)]
                     }
@@ -166,33 +167,33 @@ extension Shard {
             submitToPusher(.publish, .events(channel), value: event.value, as: .pusherClient) {
                 shard, answer in
                 guard answer?.status == .accepted else {
-                    return shard.stepClient(connection) { [$0.refusalOfEvent] }
+                    return shard.stepClient(pusher) { [$0.refusalOfEvent] }
                 }
-                shard.hooks.post(.clientEvent(channel, event), for: connection.client.payer)
+                shard.hooks.post(.clientEvent(channel, event), for: pusher.client.payer)
             }
-        case .notify(let event): hooks.post(event, for: connection.client.payer)
+        case .notify(let event): hooks.post(event, for: pusher.client.payer)
         case .recordRefusal(let channel, let reason, let status):
-            chargeRefusal(to: connection.line)
-            var event = describe(connection.line)
+            chargeRefusal(to: pusher.connection)
+            var event = describe(pusher.connection)
             event.status = status
             if let channel { event.topics = [store.text(in: table, key: channel, isKey: true)] }
             record(.refused, event, because: reason)
-        case .close(let why): close(connection, why, stream)
+        case .close(let why): close(pusher, why, stream)
         }
     }
 
     private mutating func close(
-        _ connection: PusherConnection, _ why: PusherClose, _ stream: SubscriberID
+        _ pusher: PusherConnection, _ why: PusherClose, _ stream: SubscriberID
     ) {
-        recordEnding(connection.line, because: "\(why.reason)")
-        connection.isClosing = true
+        recordEnding(pusher.connection, because: "\(why.reason)")
+        pusher.isClosing = true
         if let frame = why.frame { _ = sendTranslated(frame, to: stream) }
         runLater(on: number) { shard in
-            let line = connection.line
-            guard line.state == .open, shard.http.pusherConnection(of: line) === connection,
-                let session = line.webSocket
+            let connection = pusher.connection
+            guard connection.state == .open, shard.http.pusherConnection(of: connection) === pusher,
+                let session = connection.webSocket
             else { return }
-            shard.end(line, session, WebSocketCode(rawValue: why.code), why.reason)
+            shard.end(connection, session, WebSocketCode(rawValue: why.code), why.reason)
         }
     }
 }

@@ -3,29 +3,31 @@ import Safety
 enum RESPConversation: Conversation {
     @inline(__always)
     static func receive(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int {
-        guard let session = line.resp else { return 0 }
+        guard let session = connection.resp else { return 0 }
         return unsafe shard.takeCommands(
-            line, session, UnsafeRawBufferPointer(start: bytes, count: count).bytes)
+            connection, session, UnsafeRawBufferPointer(start: bytes, count: count).bytes)
     }
 
-    static func rest(_ line: Line, in shard: inout Shard) {
-        guard let session = line.resp else { return }
-        shard.settleSession(line, session)
+    static func rest(_ connection: Connection, in shard: inout Shard) {
+        guard let session = connection.resp else { return }
+        shard.settleSession(connection, session)
     }
 
-    static func expire(_ line: Line, in shard: inout Shard) {
-        guard let session = line.resp else { return }
-        shard.sessionIsDue(line, session)
+    static func expire(_ connection: Connection, in shard: inout Shard) {
+        guard let session = connection.resp else { return }
+        shard.sessionIsDue(connection, session)
     }
 
-    static func drain(_ line: Line, in shard: inout Shard) {
-        if let session = line.resp, shard.sessions[session].isGuest {
-            return shard.dismissGuest(line)
+    static func drain(_ connection: Connection, in shard: inout Shard) {
+        if let session = connection.resp, shard.sessions[session].isGuest {
+            return shard.dismissGuest(connection)
         }
-        shard.closeIfIdle(line)
+        shard.closeIfIdle(connection)
     }
 
-    static func close(_ line: Line, in shard: inout Shard) { shard.endSession(line) }
+    static func close(_ connection: Connection, in shard: inout Shard) {
+        shard.endSession(connection)
+    }
 }

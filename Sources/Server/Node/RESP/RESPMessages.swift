@@ -50,11 +50,11 @@ extension Shard {
     /// Like `awaitAnswer`. A command whose reply is discarded takes a slot too, which limits how
     /// many commands are in flight.
     @inline(__always)
-    mutating func awaitCommandReply(_ line: Line, pauses: Bool = false) -> UInt64 {
-        let ticket = awaitAnswer(line, [], pauses: pauses)
-        mail.pending[line.lastPending].command = lastCommand(of: line)
+    mutating func awaitCommandReply(_ connection: Connection, pauses: Bool = false) -> UInt64 {
+        let ticket = awaitAnswer(connection, [], pauses: pauses)
+        mail.pending[connection.lastPending].command = lastCommand(of: connection)
         if resp.mutes {
-            mail.pending[line.lastPending].isMuted = true
+            mail.pending[connection.lastPending].isMuted = true
         }
         return ticket
     }
@@ -63,7 +63,7 @@ extension Shard {
     /// connection's order of replies. False: there is no room now, so the command must be tried
     /// again next turn.
     mutating func sendCommand(
-        _ line: Line, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ connection: Connection, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         to target: Int
     ) -> Bool {
         let packed = words.packedBytes
@@ -82,13 +82,13 @@ extension Shard {
             resp.out.error(RedisError.outOfRoom)
             return true
         }
-        flushReplies(line)
-        guard line.state == .open else { return true }
+        flushReplies(connection)
+        guard connection.state == .open else { return true }
         let blocks = facts.flags.contains(.blocking)
-        let ticket = awaitCommandReply(line, pauses: blocks)
+        let ticket = awaitCommandReply(connection, pauses: blocks)
         if blocks {
-            mail.pending[line.lastPending].waitsOn = UInt8(target + 1)
-            line.flags.insert(.waiting)
+            mail.pending[connection.lastPending].waitsOn = UInt8(target + 1)
+            connection.flags.insert(.waiting)
         }
         post(facts, words, context, to: target, ticket: ticket)
         return true
@@ -318,20 +318,20 @@ extension Shard {
         // Replies that have only waited for the disk name no command, and are counted already.
         if bytes.first == UInt8(ascii: "-"),
             let command = mail.pending[place].command,
-            let line = line(of: ticket)
+            let connection = connection(of: ticket)
         {
-            countError(Array(bytes), of: command, line)
+            countError(Array(bytes), of: command, connection)
         }
         let isMuted = mail.pending[place].isMuted
-        if parts.isEmpty, !isMuted, line(of: ticket)?.flags.contains(.logsRefusals) == false {
+        if parts.isEmpty, !isMuted, connection(of: ticket)?.flags.contains(.logsRefusals) == false {
             return deliverInOrder(ticket, whole: bytes)
         }
-        deliverInOrder(ticket) { shard, line, _ in
-            if line.flags.contains(.logsRefusals) {
-                shard.logRefusal(line, ticket, reply: bytes)
+        deliverInOrder(ticket) { shard, connection, _ in
+            if connection.flags.contains(.logsRefusals) {
+                shard.logRefusal(connection, ticket, reply: bytes)
             }
             if isMuted { return }
-            if !shard.append(line, bytes, parts) { shard.close(line) }
+            if !shard.append(connection, bytes, parts) { shard.close(connection) }
         }
     }
 

@@ -31,7 +31,7 @@ import Wire
     /// How many commands this shard had executed when their rate was last computed.
     var ratedCommands: UInt64 = 0
     /// Connections of this shard that have a session, for CLIENT LIST.
-    var sessionLines: [UInt32] = []
+    var sessionConnections: [UInt32] = []
     /// The slots of `Shard.sessions` that were used, and are free again.
     var spareSessionCount = 0
     var nextID: UInt64

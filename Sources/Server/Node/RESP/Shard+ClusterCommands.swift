@@ -40,11 +40,11 @@ extension Shard {
 
     /// Called for each command of a node in a cluster, before it is queued or carried out.
     mutating func takeInCluster(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict {
         if store.mapView != nil || sessions[session].isGuest,
-            let verdict = takeSpread(line, session, facts, words)
+            let verdict = takeSpread(connection, session, facts, words)
         {
             return verdict
         }
@@ -58,12 +58,12 @@ extension Shard {
             return refuseWrite(session, block)
         }
         if readsFirst, awaitsLogRules(in: sessions[session].context.table) {
-            pauseForLogRules(line) { _, _ in }
+            pauseForLogRules(connection) { _, _ in }
             return .waits
         }
-        if let hooks = takeStrong(line, session, facts, words) { return hooks }
+        if let hooks = takeStrong(connection, session, facts, words) { return hooks }
         if facts.command == .wait, !isQueued, !sessions[session].isSubscribed {
-            return waitForReceipts(line, session, facts, words)
+            return waitForReceipts(connection, session, facts, words)
         }
         // After WATCH the client reads, and a stale value would only make its EXEC fail.
         guard writes || (facts.command == .watch && !isQueued) else { return .proceed }
@@ -83,7 +83,7 @@ extension Shard {
             return .proceed
         case (.refused(let block), _): return writes ? refuseWrite(session, block) : .proceed
         case (.waits, let group):
-            awaitCluster(line, .lease(group: group))
+            awaitCluster(connection, .lease(group: group))
             return .waits
         }
     }
@@ -117,8 +117,8 @@ extension Shard {
 
     /// See `WriteLease.Output.overtaken`. nil stands for the common lease.
     mutating func withholdConfirmations(of groups: GroupSet?) {
-        for number in resp.sessionLines {
-            guard let session = transport.line(number).resp,
+        for number in resp.sessionConnections {
+            guard let session = transport.connection(number).resp,
                 sessions[session].leaderWrites == .unconfirmed,
                 groups?.intersection(sessions[session].writtenGroups).isEmpty != true
             else { continue }
@@ -148,7 +148,7 @@ extension Shard {
     private static var waitsMax: Int { 4096 }
 
     private mutating func waitForReceipts(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict {
         // The command itself reports bad arguments.
@@ -156,33 +156,34 @@ extension Shard {
             let timeoutMs = RESPNumber.integer(words[2]), timeoutMs >= 0,
             !resp.mutes, !resp.mustSend
         else { return .proceed }
-        flushReplies(line)
-        guard line.state == .open else { return .isAnswered }
+        flushReplies(connection)
+        guard connection.state == .open else { return .isAnswered }
         // The connection's earlier writes may still be on their way to other shards.
-        guard line.pendingCount == 0, mail.pending.hasFreeForRequest else { return .waits }
+        guard connection.pendingCount == 0, mail.pending.hasFreeForRequest else { return .waits }
         guard mayWaitForCluster, receiptWaitCount < Self.waitsMax else {
             return refuseCommand(Self.busy)
         }
         countCommand(facts)
-        let ticket = awaitAnswer(line, [], pauses: true)
-        let index = line.number
+        let ticket = awaitAnswer(connection, [], pauses: true)
+        let index = connection.number
         let id = sessions[session].id
         afterReceipts(
             count: Int(count), of: sessions[session].writtenGroups,
             timeoutMs: timeoutMs == 0 ? Self.waitMsMax : min(timeoutMs, Self.waitMsMax)
         ) { shard, receipts in
-            let confirmed = shard.confirmedCount(receipts, of: Int(count), line: index, session: id)
+            let confirmed = shard.confirmedCount(
+                receipts, of: Int(count), connection: index, session: id)
             shard.answerWaiting(ticket, ":\(confirmed)\r\n")
         }
         return .isAnswered
     }
 
     private mutating func confirmedCount(
-        _ receipts: Receipts, of wanted: Int, line: UInt32, session id: UInt64
+        _ receipts: Receipts, of wanted: Int, connection: UInt32, session id: UInt64
     )
         -> Int
     {
-        guard let session = session(of: transport.line(line), withClientID: id)
+        guard let session = session(of: transport.connection(connection), withClientID: id)
         else { return 0 }
         sessions[session].hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
         let countMax = sessions[session].passing?.receiptsMax.take() ?? .max

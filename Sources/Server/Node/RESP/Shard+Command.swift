@@ -12,14 +12,14 @@ import Wire
 extension Shard {
     /// False: the target shard is too busy now, and the command must be tried again.
     mutating func command(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
         if sessions[session].isUnusual {
             if sessions[session].replies != .on, !resp.mutes {
-                return commandWithoutReply(line, session, words)
+                return commandWithoutReply(connection, session, words)
             }
             if sessions[session].logsRefusals, !metrics.notes.isOpen {
-                return notedCommand(line, session, words)
+                return notedCommand(connection, session, words)
             }
         }
         // Reads that stand together share one check of the session's ID.
@@ -30,20 +30,20 @@ extension Shard {
         sessions[session].lastMs = turn.nowMs
         if hasExpired {
             resp.out.error("NOAUTH the API key has expired")
-            countWrittenError(line, of: nil)
-            line.flags.insert(.closeAfterReply)
+            countWrittenError(connection, of: nil)
+            connection.flags.insert(.closeAfterReply)
             return true
         }
         guard let facts = resp.lookup.find(words[0]) else {
             if words[0].isOption("post") || words[0].isOption("host:") {
                 // Browsers let a web page send a form to this port, with Redis commands in the
                 // body. Close the connection before the body is parsed.
-                line.flags.insert(.closeAfterReply)
+                connection.flags.insert(.closeAfterReply)
                 return true
             }
             breakQueue(session)
             resp.out.unknownCommand(words)
-            countWrittenError(line, of: nil)
+            countWrittenError(connection, of: nil)
             return true
         }
         sessions[session].lastCommand = facts.command
@@ -64,7 +64,7 @@ extension Shard {
             resp.out.error("LOADING Redis is loading the dataset in memory")
             return true
         }
-        if turn.isRestricted, isRefusedNow(line, session, facts) { return true }
+        if turn.isRestricted, isRefusedNow(connection, session, facts) { return true }
         if words.count > 1024, sessions[session].context.caller.isOrdinaryUser,
             let refusal = Call.wordsRefusal(facts, words)
         {
@@ -93,7 +93,7 @@ extension Shard {
         }
         let hooks = nodeState.redisAdmin.hooks
         if !hooks.isEmpty {
-            switch take(hooks, line, session, facts, words) {
+            switch take(hooks, connection, session, facts, words) {
             case .proceed: break
             case .isAnswered: return true
             case .waits: return false
@@ -105,9 +105,9 @@ extension Shard {
             countCommand(facts)
             return true
         }
-        resp.served = line.number
+        resp.served = connection.number
         defer { resp.served = nil }
-        return runCommand(line, session, facts, words)
+        return runCommand(connection, session, facts, words)
     }
 
     /// True: the command was queued after MULTI, or answered as a subscriber's.
@@ -123,7 +123,7 @@ extension Shard {
 
     @inline(__always)
     private mutating func runCommand(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         if facts.hasOneKey {
@@ -141,27 +141,27 @@ extension Shard {
                 serveWaiting()
                 return true
             }
-            return sendCommand(line, facts, words, context, to: target)
+            return sendCommand(connection, facts, words, context, to: target)
         }
         let caller = sessions[session].context.caller
         let start = Clock.ticks()
         defer { charge(caller, since: start, for: facts.command) }
-        return runAnywhere(line, session, facts, words)
+        return runAnywhere(connection, session, facts, words)
     }
 
     /// Runs a command under CLIENT REPLY OFF or SKIP. Its reply is discarded, even if it is an
     /// error. SUBSCRIBE and similar commands are still confirmed, because a confirmation is not a
     /// reply. Earlier replies are flushed first, so that only this command's output is discarded.
     private mutating func commandWithoutReply(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
-        flushReplies(line)
+        flushReplies(connection)
         resp.mutes = true
         resp.confirms = false
-        let isTaken = command(line, session, words)
+        let isTaken = command(connection, session, words)
         resp.mutes = false
         guard isTaken else { return false }
-        countWrittenError(line, of: lastCommand(of: line))
+        countWrittenError(connection, of: lastCommand(of: connection))
         if sessions[session].replies != .on, !resp.confirms {
             resp.out.removeAll()
             store.revealedWrite = 0
@@ -346,7 +346,7 @@ extension Shard {
     /// Refuses a command because the node is not fit to serve, or for memory. True: it is answered.
     @inline(never)
     private mutating func isRefusedNow(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts
     ) -> Bool {
         guard let why = unfitness, Self.isRefused(facts, for: why) else {
             return refuseForMemory(session, facts)
@@ -354,7 +354,7 @@ extension Shard {
         breakQueue(session)
         resp.out.error("CLUSTERDOWN ", "\(why.message)", "")
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
-            line.flags.insert(.closeAfterReply)
+            connection.flags.insert(.closeAfterReply)
         }
         return true
     }
@@ -372,7 +372,7 @@ extension Shard {
 
     /// Runs commands without a key, commands with several keys, and session commands.
     mutating func runAnywhere(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         let state = respState
@@ -380,58 +380,60 @@ extension Shard {
         switch facts.command {
         case .multi, .exec, .discard, .watch, .unwatch:
             countCommand(facts)
-            defer { watchShare(line) }
-            return transaction(line, session, facts, words)
+            defer { watchShare(connection) }
+            return transaction(connection, session, facts, words)
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe:
             countCommand(facts)
-            subscription(line, session, facts, words)
+            subscription(connection, session, facts, words)
         case .client where asksForClients(words) && nodeState.shardCount > 1:
-            return coordinate(line, session, facts, words)
+            return coordinate(connection, session, facts, words)
         case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl, .readonly, .readwrite:
             countCommand(facts)
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
-            sessionCommand(line, session, facts, words)
+            sessionCommand(connection, session, facts, words)
             if startNs != 0 { noteDuration(facts, words, since: startNs) }
         case .config where !sessions[session].isSubscribed && optionChange(words) != nil:
-            return changeOption(line, facts, words)
+            return changeOption(connection, facts, words)
         case .function where changesLibraries(words):
             // The connection's next command may call a function, so it has to wait for this one.
-            return coordinate(line, session, facts, words)
+            return coordinate(connection, session, facts, words)
         case .ping where hasOverdueScript && mayAdminister(session):
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
             resp.out.error(Self.busyScript)
         case .publish
         where !sessions[session].context.hasWaited
             && Self.isTopicChannel(words[1]):
-            return publishInTurn(line, session, facts, words)
+            return publishInTurn(connection, session, facts, words)
         case .save:
             // The connection's earlier writes may still be on their way to other shards.
-            if !resp.mustSend, pauseForEarlier(line) { return false }
+            if !resp.mustSend, pauseForEarlier(connection) { return false }
             countCommand(facts)
-            save(line, session)
+            save(connection, session)
         case .xread where facts.flags.contains(.blocking) && !facts.blocks(words),
             .xreadgroup where facts.flags.contains(.blocking) && !facts.blocks(words):
-            return runAnywhere(line, session, facts.unblocking, words)
+            return runAnywhere(connection, session, facts.unblocking, words)
         case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
             countCommand(facts)
             guard hasScript(facts, words, into: &state.value.out) else { return true }
-            if runDirectly(line, session, facts, words) { return true }
-            return coordinate(line, session, facts, words)
+            if runDirectly(connection, session, facts, words) { return true }
+            return coordinate(connection, session, facts, words)
         default:
             let context = sessions[session].context
-            if isDivided(facts, words) { return coordinate(line, session, facts, words) }
+            if isDivided(facts, words) { return coordinate(connection, session, facts, words) }
             let mayWait = facts.flags.contains(.blocking)
             switch reach(of: facts, words, context) {
             case .here where !hasLocks && !mayWait && !isLong(facts, words, context):
                 execute(facts, words, context, into: &state.value.out)
                 serveWaiting()
                 if words.count > 2 || !facts.flags.contains(.fast) { turn.isClockDue = true }
-            case .here: return sendCommand(line, facts, words, context, to: number)
+            case .here: return sendCommand(connection, facts, words, context, to: number)
             case .shard(let target):
-                return sendCommand(line, facts, words, context, to: target)
+                return sendCommand(connection, facts, words, context, to: target)
             case .many:
-                guard coordinate(line, session, facts, words) else { return false }
-                if mayWait, line.flags.contains(.awaitsReply) { line.flags.insert(.waiting) }
+                guard coordinate(connection, session, facts, words) else { return false }
+                if mayWait, connection.flags.contains(.awaitsReply) {
+                    connection.flags.insert(.waiting)
+                }
             }
         }
         return true

@@ -34,7 +34,7 @@ extension Shard {
 
     /// Appends the reply to EXEC, piece by piece. Each command's reply is freed on the way, so that
     /// the node never holds two copies of all replies.
-    mutating func append(_ line: Line, replies: inout TransactionReplies) -> Bool {
+    mutating func append(_ connection: Connection, replies: inout TransactionReplies) -> Bool {
         var piece = LongText(RESPText.array(replies.short.count))
         for number in replies.short.indices {
             if let long = replies.long[number] {
@@ -46,10 +46,10 @@ extension Shard {
             }
             guard piece.text.count >= TransactionReplies.pieceBytes else { continue }
             replies.held.shrink(by: piece.text.count)
-            guard append(line, piece) else { return false }
+            guard append(connection, piece) else { return false }
             piece = LongText()
         }
-        return append(line, piece)
+        return append(connection, piece)
     }
 
     /// Moves the output from `start` on to counted client memory, so that the writer can go on.

@@ -28,9 +28,9 @@ extension Shard {
     // MARK: The session
 
     mutating func makeSession(
-        _ line: Line, allowsInline: Bool
+        _ connection: Connection, allowsInline: Bool
     ) -> RESPSessionID {
-        let fd = transport.fd(of: line)
+        let fd = transport.fd(of: connection)
         let peer = SocketAddress.peer(of: fd)
         let name: StaticString = "default"
         let table = store.table(
@@ -38,7 +38,7 @@ extension Shard {
             adding: true)
         let id = resp.nextID
         resp.nextID += UInt64(nodeState.shardCount)
-        let isTrusted = (peer?.isLoopback ?? false) && hasLoopbackListener(line)
+        let isTrusted = (peer?.isLoopback ?? false) && hasLoopbackListener(connection)
         let inserted = sessions.insert(
             RESPSession(
                 id: id,
@@ -51,21 +51,22 @@ extension Shard {
         if resp.spareSessionCount > 0 { countSpareSessions(-1) }
         sessions[session].limits.allowsInline = allowsInline
         sessions[session].logsRefusals = logsRefusals
-        applyLogin(line, session)
-        resp.sessionLines.append(line.number)
+        applyLogin(connection, session)
+        resp.sessionConnections.append(connection.number)
         return session
     }
 
     /// Sets a client's request limits, and which clients may redirect notifications to it. Both
     /// depend on the user that has logged in.
-    mutating func applyLogin(_ line: Line, _ session: RESPSessionID) {
+    mutating func applyLogin(_ connection: Connection, _ session: RESPSessionID) {
         let caller = sessions[session].context.caller
         let isServed = sessions[session].isServed
-        let fd = transport.fd(of: line)
-        setPayer(Payer(caller, network: PeerAddress.of(fd).network), of: line)
-        replyMemory.payer = payer(of: line)
+        let fd = transport.fd(of: connection)
+        setPayer(Payer(caller, network: PeerAddress.of(fd).network), of: connection)
+        replyMemory.payer = payer(of: connection)
         let id = sessions[session].id
-        let place = ClientPlace(shard: number, line: line.number, user: caller.principal)
+        let place = ClientPlace(
+            shard: number, connection: connection.number, user: caller.principal)
         nodeState.redisAdmin.clients.withLock { $0[id] = isServed ? place : nil }
         var limits = isServed ? RESPLimits() : RESPLimits.stranger
         limits.allowsInline = sessions[session].limits.allowsInline
@@ -74,29 +75,29 @@ extension Shard {
     }
 
     /// nil: that client has left, and another may have its connection's slot.
-    func session(of line: Line, withClientID id: UInt64) -> RESPSessionID? {
-        guard let session = line.resp, sessions[session].id == id else { return nil }
+    func session(of connection: Connection, withClientID id: UInt64) -> RESPSessionID? {
+        guard let session = connection.resp, sessions[session].id == id else { return nil }
         return session
     }
 
-    mutating func endSession(_ line: Line) {
-        guard let session = line.resp else { return }
-        dropArrivingCommand(line)
+    mutating func endSession(_ connection: Connection) {
+        guard let session = connection.resp else { return }
+        dropArrivingCommand(connection)
         let id = sessions[session].id
         self.nodeState.redisAdmin.clients.withLock { $0[id] = nil }
-        stopTracking(line, session)
-        stopMonitoring(line, session)
+        stopTracking(connection, session)
+        stopMonitoring(connection, session)
         dropSubscriptions(session)
         if let passing = sessions[session].passing { endPassing(passing) }
-        line.session = .unknown
+        connection.session = .unknown
         sessions.remove(session)
         // A slab never shrinks, so this returns the memory of a burst of connections.
         if sessions.count == 0 { sessions = Slab(countMax: sessions.countMax) }
         countSpareSessions(sessions.count == 0 ? -resp.spareSessionCount : 1)
-        if let place = resp.sessionLines.firstIndex(of: line.number) {
-            let last = resp.sessionLines.count - 1
-            resp.sessionLines.swapAt(place, last)
-            resp.sessionLines.removeLast()
+        if let place = resp.sessionConnections.firstIndex(of: connection.number) {
+            let last = resp.sessionConnections.count - 1
+            resp.sessionConnections.swapAt(place, last)
+            resp.sessionConnections.removeLast()
         }
     }
 
@@ -112,12 +113,12 @@ extension Shard {
     /// Executes the commands in the input. Returns how many bytes were used; 0 if the first command
     /// is incomplete.
     mutating func takeCommands(
-        _ line: Line, _ session: RESPSessionID,
+        _ connection: Connection, _ session: RESPSessionID,
         _ bytes: RawSpan
     ) -> Int {
         let count = bytes.count
         if sessions[session].arriving != nil {
-            return continueArriving(line, session, bytes)
+            return continueArriving(connection, session, bytes)
         }
         var used = 0
         working: while used < count {
@@ -129,12 +130,12 @@ extension Shard {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
                 sessions[session].arriving = ArrivingCommand(capacity: Self.gatherFrom * 4)
-                used += continueArriving(line, session, rest)
+                used += continueArriving(connection, session, rest)
                 break working
             case .violation(let violation):
                 violation.write(into: &resp.out)
-                countWrittenError(line, of: nil)
-                line.flags.insert(.closeAfterReply)
+                countWrittenError(connection, of: nil)
+                connection.flags.insert(.closeAfterReply)
                 used = count
                 break working
             case .command(let size):
@@ -143,21 +144,21 @@ extension Shard {
                 if used == 0, size < count, nodeState.shardCount == 1 {
                     prefetchRecords(rest, sessions[session].context.table)
                 }
-                if words.count > 0, !command(line, session, words) {
-                    if !sessions[session].isPaused { makeRunnable(line) }
+                if words.count > 0, !command(connection, session, words) {
+                    if !sessions[session].isPaused { makeRunnable(connection) }
                     break working
                 }
                 used += size
             }
-            let left = line.turnRequests &- 1
-            line.turnRequests = left
-            if left & (Self.clockedRequests - 1) == 0 || turn.isClockDue { watchShare(line) }
-            guard line.turnRequests > 0, mayContinue(line) else {
+            let left = connection.turnRequests &- 1
+            connection.turnRequests = left
+            if left & (Self.clockedRequests - 1) == 0 || turn.isClockDue { watchShare(connection) }
+            guard connection.turnRequests > 0, mayContinue(connection) else {
                 break
             }
         }
-        if used > 0 { beginNextCommand(line) }
-        flushReplies(line)
+        if used > 0 { beginNextCommand(connection) }
+        flushReplies(connection)
         return used
     }
 
@@ -182,119 +183,119 @@ extension Shard {
 
     /// Whether the pipeline's next command may be processed in this pass.
     @inline(__always)
-    private mutating func mayContinue(_ line: Line) -> Bool {
+    private mutating func mayContinue(_ connection: Connection) -> Bool {
         if resp.out.count > Self.gatheredBytesMax { return false }
         if !resp.out.isPlain {
-            countWrittenError(line, of: lastCommand(of: line))
+            countWrittenError(connection, of: lastCommand(of: connection))
             if !resp.out.inserts.isEmpty { return false }
         }
-        if line.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
-            return !line.flags.contains(.closeAfterReply)
+        if connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
+            return !connection.flags.contains(.closeAfterReply)
         }
-        return mayServe(line) && hasReplyRoom(line) && mail.pending.hasFreeForRequest
+        return mayServe(connection) && hasReplyRoom(connection) && mail.pending.hasFreeForRequest
     }
 
     /// Collects a command that arrives in several pieces. Its bytes count towards the memory limit
     /// of all request bodies.
     @inline(never)
     private mutating func continueArriving(
-        _ line: Line, _ session: RESPSessionID,
+        _ connection: Connection, _ session: RESPSessionID,
         _ bytes: RawSpan
     ) -> Int {
         let count = bytes.count
         guard let arriving = sessions[session].arriving else {
             invariantBroken("no command is arriving")
         }
-        if arriving.skipper != nil { return skipArriving(line, session, bytes) }
+        if arriving.skipper != nil { return skipArriving(connection, session, bytes) }
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
-            if arriving.capacity == Self.gatherFrom * 4 { arriving.payer = payer(of: line) }
+            if arriving.capacity == Self.gatherFrom * 4 { arriving.payer = payer(of: connection) }
             guard reserveBody(more, for: arriving.payer) else {
-                refuseArriving(line, session, arriving)
-                return skipArriving(line, session, bytes)
+                refuseArriving(connection, session, arriving)
+                return skipArriving(connection, session, bytes)
             }
             arriving.grow(to: capacity)
         }
         arriving.append(bytes)
         switch arriving.parse(sessions[session].limits) {
         case .needMore(let missing):
-            exemptFromShare(line, bytes: count, missing: missing)
+            exemptFromShare(connection, bytes: count, missing: missing)
             return count
         case .violation(let violation):
             violation.write(into: &resp.out)
-            countWrittenError(line, of: nil)
-            line.flags.insert(.closeAfterReply)
-            flushReplies(line)
+            countWrittenError(connection, of: nil)
+            connection.flags.insert(.closeAfterReply)
+            flushReplies(connection)
             return count
         case .command(let size):
-            line.turnRequests &-= 1
+            connection.turnRequests &-= 1
             let words = unsafe arriving.words
             resp.mustSend = true
-            let isDone = words.count == 0 || command(line, session, words)
+            let isDone = words.count == 0 || command(connection, session, words)
             resp.mustSend = false
-            beginNextCommand(line)
-            flushReplies(line)
+            beginNextCommand(connection)
+            flushReplies(connection)
             let left = arriving.count - size
             let awaitsTopic = !isDone && sessions[session].publishWaitsSinceMs != nil
-            let awaitsLog = !isDone && line.flags.contains(.writesStrongLog)
-            if line.flags.contains(.awaitsCluster) || awaitsTopic || awaitsLog {
+            let awaitsLog = !isDone && connection.flags.contains(.writesStrongLog)
+            if connection.flags.contains(.awaitsCluster) || awaitsTopic || awaitsLog {
                 // The command's last byte stays in the input, so that the retry completes it again.
                 arriving.rewind(to: size - 1)
                 return count - left - 1
             }
-            dropArrivingCommand(line)
+            dropArrivingCommand(connection)
             return count - left
         }
     }
 
     /// An empty reservation in the share of the connection's user or address.
-    mutating func memory(forRedis line: Line) -> HeldBytes {
-        HeldBytes(countedIn: clientMemory, keptBy: payer(of: line))
+    mutating func memory(forRedis connection: Connection) -> HeldBytes {
+        HeldBytes(countedIn: clientMemory, keptBy: payer(of: connection))
     }
 
     /// Refuses a command for lack of memory, and frees the bytes received so far.
     private mutating func refuseArriving(
-        _ line: Line, _ session: RESPSessionID, _ arriving: ArrivingCommand
+        _ connection: Connection, _ session: RESPSessionID, _ arriving: ArrivingCommand
     ) {
         let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
         if sessions[session].replies == .on { resp.out.error(refusal) }
-        if logsRefusals { logRefusal(line, session, ofUnparsed: refusal) }
+        if logsRefusals { logRefusal(connection, session, ofUnparsed: refusal) }
         if sessions[session].replies == .skip { sessions[session].replies = .on }
         breakQueue(session)
-        countWrittenError(line, of: nil)
+        countWrittenError(connection, of: nil)
         var skipper = RESPSkipper()
         let step = arriving.skipStored(with: &skipper)
-        if step != .needMore { line.flags.insert(.closeAfterReply) }
-        dropArrivingCommand(line)
+        if step != .needMore { connection.flags.insert(.closeAfterReply) }
+        dropArrivingCommand(connection)
         sessions[session].arriving = ArrivingCommand(
             capacity: Self.gatherFrom * 4, skipper: skipper)
-        flushReplies(line)
+        flushReplies(connection)
     }
 
     /// Discards the rest of a refused command. Returns how many bytes belonged to it.
     private mutating func skipArriving(
-        _ line: Line, _ session: RESPSessionID,
+        _ connection: Connection, _ session: RESPSessionID,
         _ bytes: RawSpan
     ) -> Int {
         let count = bytes.count
-        guard line.state == .open, let arriving = sessions[session].arriving else {
+        guard connection.state == .open, let arriving = sessions[session].arriving else {
             return count
         }
         switch arriving.skip(bytes) {
         case .needMore:
-            exemptFromShare(line, bytes: count, missing: arriving.skipper?.missingBytes ?? 0)
-        case .malformed, nil: line.flags.insert(.closeAfterReply)
+            exemptFromShare(connection, bytes: count, missing: arriving.skipper?.missingBytes ?? 0)
+        case .malformed, nil: connection.flags.insert(.closeAfterReply)
         case .end(let used):
-            dropArrivingCommand(line)
-            beginNextCommand(line)
+            dropArrivingCommand(connection)
+            beginNextCommand(connection)
             return used
         }
         return count
     }
 
-    private mutating func dropArrivingCommand(_ line: Line) {
-        guard let session = line.resp,
+    private mutating func dropArrivingCommand(_ connection: Connection) {
+        guard let session = connection.resp,
             let arriving = sessions[session].arriving
         else { return }
         let counted = arriving.capacity - Self.gatherFrom * 4
@@ -307,61 +308,61 @@ extension Shard {
     /// Ends the deadline of the command that has arrived. The next command gets a deadline of its
     /// own.
     @inline(__always)
-    private mutating func beginNextCommand(_ line: Line) {
-        let meaning = line.deadlineMeaning
+    private mutating func beginNextCommand(_ connection: Connection) {
+        let meaning = connection.deadlineMeaning
         if meaning == .head || meaning == .body {
-            line.deadlineMeaning = .idle
+            connection.deadlineMeaning = .idle
         }
     }
 
     /// Sets the connection's deadline. An incomplete command gets as much time as an HTTP request:
     /// it occupies a connection, and perhaps a part of the memory for request bodies.
-    mutating func settleSession(_ line: Line, _ session: RESPSessionID) {
+    mutating func settleSession(_ connection: Connection, _ session: RESPSessionID) {
         if sessions[session].arriving != nil {
-            if line.deadlineMeaning != .body {
-                setDeadline(line, .body, after: settings.bodyTimeoutMs)
+            if connection.deadlineMeaning != .body {
+                setDeadline(connection, .body, after: settings.bodyTimeoutMs)
             }
-        } else if line.input.count > 0,
-            !line.flags.contains(.runnable), !sessions[session].isPaused
+        } else if connection.input.count > 0,
+            !connection.flags.contains(.runnable), !sessions[session].isPaused
         {
-            if line.deadlineMeaning != .head {
-                setDeadline(line, .head, after: settings.headerTimeoutMs)
+            if connection.deadlineMeaning != .head {
+                setDeadline(connection, .head, after: settings.headerTimeoutMs)
             }
         } else {
-            setDeadline(line, .idle, after: settings.idleTimeoutMs)
+            setDeadline(connection, .idle, after: settings.idleTimeoutMs)
         }
     }
 
-    mutating func sessionIsDue(_ line: Line, _ session: RESPSessionID) {
-        if line.deadlineMeaning == .idle {
+    mutating func sessionIsDue(_ connection: Connection, _ session: RESPSessionID) {
+        if connection.deadlineMeaning == .idle {
             // Clients keep idle connections for later use, as Redis allows. A client that is not
             // authenticated has no use for one.
-            guard sessions[session].isServed else { return close(line) }
-            return setDeadline(line, .idle, after: settings.idleTimeoutMs)
+            guard sessions[session].isServed else { return close(connection) }
+            return setDeadline(connection, .idle, after: settings.idleTimeoutMs)
         }
         if let arriving = sessions[session].arriving {
             let arrived = arriving.count - arriving.countBefore
             if arrived >= settings.bodyBytesDue {
                 arriving.countBefore = arriving.count
-                return setDeadline(line, .body, after: settings.bodyTimeoutMs)
+                return setDeadline(connection, .body, after: settings.bodyTimeoutMs)
             }
         }
         resp.out.error("ERR The command took too long to arrive")
-        countWrittenError(line, of: nil)
-        line.flags.insert(.closeAfterReply)
-        flushReplies(line)
-        settle(line)
+        countWrittenError(connection, of: nil)
+        connection.flags.insert(.closeAfterReply)
+        flushReplies(connection)
+        settle(connection)
     }
 
-    mutating func refuseCommands(_ line: Line, _ count: Int) -> Int {
-        line.flags.insert(.closeAfterReply)
-        if line.flags.contains(.needsTLS) {
+    mutating func refuseCommands(_ connection: Connection, _ count: Int) -> Int {
+        connection.flags.insert(.closeAfterReply)
+        if connection.flags.contains(.needsTLS) {
             resp.out.error("ERR this node answers over TLS only")
         } else {
             resp.out.error("ERR max number of clients reached")
         }
-        countWrittenError(line, of: nil)
-        flushReplies(line)
+        countWrittenError(connection, of: nil)
+        flushReplies(connection)
         return count
     }
 
@@ -369,10 +370,10 @@ extension Shard {
 
     /// Hands the collected replies to the connection. Replies that reveal a write are held back
     /// until the write is durable.
-    mutating func flushReplies(_ line: Line) {
+    mutating func flushReplies(_ connection: Connection) {
         let state = respState
         guard resp.out.count > 0 else { return }
-        if !resp.out.isPlain { countWrittenError(line, of: lastCommand(of: line)) }
+        if !resp.out.isPlain { countWrittenError(connection, of: lastCommand(of: connection)) }
         if resp.out.count > RESPWriter.keptBytesMax {
             moveToClientMemory(&state.value.out, from: 0, isNeeded: true)
         }
@@ -381,26 +382,26 @@ extension Shard {
             guard mail.pending.hasFree else {
                 store.revealedWrite = 0
                 resp.out.removeAll()
-                return close(line)
+                return close(connection)
             }
-            let ticket = awaitAnswer(line, [])
+            let ticket = awaitAnswer(connection, [])
             unsafe delayReply(
                 resp.out.written.bytes, Self.parts(resp.out), telling: revealed,
                 to: number, ticket: ticket)
-        } else if line.flags.contains(.defersReplies),
+        } else if connection.flags.contains(.defersReplies),
             !mail.pending.hasFree
         {
             // The replies would have to wait behind pending ones, and no slot is free for that.
-            close(line)
+            close(connection)
         } else {
             if revealed > 0 {
-                line.revealedTurn = turn.number
+                connection.revealedTurn = turn.number
             }
             let isSent =
                 unsafe resp.out.isPlain
-                ? append(line, resp.out.written.bytes, isNeeded: true)
-                : append(line, resp.out.written.bytes, Self.parts(resp.out))
-            if !isSent { close(line) }
+                ? append(connection, resp.out.written.bytes, isNeeded: true)
+                : append(connection, resp.out.written.bytes, Self.parts(resp.out))
+            if !isSent { close(connection) }
         }
         store.revealedWrite = 0
         resp.out.removeAll()

@@ -11,10 +11,10 @@ extension Shard {
     /// holds only this command's.
     @inline(never)
     mutating func notedCommand(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
-        flushReplies(line)
-        guard line.state == .open else { return true }
+        flushReplies(connection)
+        guard connection.state == .open else { return true }
         var note = RequestNote(principal: principalName(sessions[session].context.caller))
         if let facts = resp.lookup.find(words[0]), facts.takes(words.count) {
             note.method = RequestNote.shown(Array(words[0])).uppercased()
@@ -23,35 +23,35 @@ extension Shard {
                 note.path = RequestNote.shown(Array(words[key]))
             }
         }
-        beginNote(note, line)
-        let isTaken = command(line, session, words)
-        unsafe write(note, line, reply: resp.out.written.bytes)
-        endNote(line)
+        beginNote(note, connection)
+        let isTaken = command(connection, session, words)
+        unsafe write(note, connection, reply: resp.out.written.bytes)
+        endNote(connection)
         return isTaken
     }
 
     /// A ticket without a note belongs to replies that only waited for the disk.
     @inline(never)
-    mutating func logRefusal(_ line: Line, _ ticket: UInt64, reply: RawSpan) {
-        guard let all = metrics.notes.byLine[line.number],
+    mutating func logRefusal(_ connection: Connection, _ ticket: UInt64, reply: RawSpan) {
+        guard let all = metrics.notes.byConnection[connection.number],
             let note = all.first(where: { $0.ticket == ticket })
                 ?? (metrics.notes.isOpen ? all.last : nil)
         else { return }
-        write(note, line, reply: reply)
+        write(note, connection, reply: reply)
     }
 
     mutating func logRefusal(
-        _ line: Line, _ session: RESPSessionID, ofUnparsed error: StaticString
+        _ connection: Connection, _ session: RESPSessionID, ofUnparsed error: StaticString
     ) {
         let note = RequestNote(principal: principalName(sessions[session].context.caller))
-        "-\(error)".withBytes { write(note, line, reply: $0) }
+        "-\(error)".withBytes { write(note, connection, reply: $0) }
     }
 
-    private mutating func write(_ note: RequestNote, _ line: Line, reply: RawSpan) {
+    private mutating func write(_ note: RequestNote, _ connection: Connection, reply: RawSpan) {
         guard reply.first == UInt8(ascii: "-"),
             let (code, reason) = RESPText.refusal(Array(reply.extracting(first: 1024))),
             ["NOPERM", "DENIED", "OOM"].contains(code)
         else { return }
-        logRefusal(note, line, status: code, reason: RequestNote.shown(reason))
+        logRefusal(note, connection, status: code, reason: RequestNote.shown(reason))
     }
 }

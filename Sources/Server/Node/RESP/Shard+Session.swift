@@ -11,7 +11,7 @@ import Wire
 /// Commands about the connection itself: its user, its database, its protocol version.
 extension Shard {
     mutating func sessionCommand(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) {
         let state = respState
@@ -26,12 +26,12 @@ extension Shard {
             let id = sessions[session].id
             nodeState.redisAdmin.clients.withLock { $0[id] = nil }
             resp.out.ok()
-            line.flags.insert(.closeAfterReply)
-        case .reset: reset(line, session, into: &state.value.out)
-        case .auth: auth(line, session, words)
-        case .hello: hello(line, session, words)
-        case .client: client(line, session, words)
-        case .monitor: monitor(line, session, into: &state.value.out)
+            connection.flags.insert(.closeAfterReply)
+        case .reset: reset(connection, session, into: &state.value.out)
+        case .auth: auth(connection, session, words)
+        case .hello: hello(connection, session, words)
+        case .client: client(connection, session, words)
+        case .monitor: monitor(connection, session, into: &state.value.out)
         case .acl:
             ACLCommand.run(
                 words, user: sessions[session].user, mayAdminister: mayAdminister(session),
@@ -53,10 +53,10 @@ extension Shard {
     }
 
     private mutating func reset(
-        _ line: Line, _ session: RESPSessionID, into out: inout RESPWriter
+        _ connection: Connection, _ session: RESPSessionID, into out: inout RESPWriter
     ) {
-        stopTracking(line, session)
-        stopMonitoring(line, session)
+        stopTracking(connection, session)
+        stopMonitoring(connection, session)
         dropSubscriptions(session)
         sessions[session].discardTransaction()
         sessions[session].name = []
@@ -69,7 +69,7 @@ extension Shard {
         sessions[session].context.caller =
             sessions[session].isTrusted ? .defaultUser : .nobody
         if let table = store.databaseTable(0) { sessions[session].context.table = table }
-        applyLogin(line, session)
+        applyLogin(connection, session)
         out.version = 2
         out.simple("RESET")
     }
@@ -77,21 +77,21 @@ extension Shard {
     // MARK: Logging in
 
     private mutating func auth(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) {
         let state = respState
         switch words.count {
         case 2 where APIKey.digest(of: words[1]) != nil:
-            logIn(line, session, apiKey: words[1], into: &state.value.out)
+            logIn(connection, session, apiKey: words[1], into: &state.value.out)
         // A client with the URL `redis://:PASSWORD@HOST` sends only a password.
         case 2 where settings.hasAdmin:
-            logIn(line, session, name: Self.adminName.bytes, secret: words[1])
+            logIn(connection, session, name: Self.adminName.bytes, secret: words[1])
         case 2:
             resp.out.error(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
             )
         case 3:
-            logIn(line, session, name: words[1], secret: words[2])
+            logIn(connection, session, name: words[1], secret: words[2])
         default: resp.out.error(RedisError.syntax)
         }
     }
@@ -99,7 +99,7 @@ extension Shard {
     /// Logs in with an API key. The client then sees its user's private space: the same keys as
     /// `/v1/kv`.
     private mutating func logIn(
-        _ line: Line, _ session: RESPSessionID,
+        _ connection: Connection, _ session: RESPSessionID,
         apiKey: RawSpan, into out: inout RESPWriter
     ) {
         let authentication = authenticate(token: apiKey)
@@ -113,7 +113,7 @@ extension Shard {
         sessions[session].apiKey = principal.credential.low
         sessions[session].apiKeyEndsAtMs = credential(of: authentication).endsAtMs
         sessions[session].context.table = table
-        applyLogin(line, session)
+        applyLogin(connection, session)
         out.ok()
     }
 
@@ -127,12 +127,12 @@ extension Shard {
     /// Sends a name and a secret to shard 0, which handles logins. Later commands on the connection
     /// wait for the answer, because they may depend on who the client is.
     private mutating func logIn(
-        _ line: Line, _ session: RESPSessionID,
+        _ connection: Connection, _ session: RESPSessionID,
         name: RawSpan, secret: RawSpan
     ) {
         // Clients that have only a password send Redis' user name `default`.
         if settings.hasAdmin, name.equals("default") {
-            return logIn(line, session, name: Self.adminName.bytes, secret: secret)
+            return logIn(connection, session, name: Self.adminName.bytes, secret: secret)
         }
         // No account has such a long name or secret, and it would not fit in the login message to
         // shard 0.
@@ -140,33 +140,34 @@ extension Shard {
             sessions[session].helloAsked = nil
             return resp.out.error(Self.wrongPassword)
         }
-        flushReplies(line)
+        flushReplies(connection)
         sessions[session].userAsked = Array(name)
-        let address = PeerAddress.of(transport.fd(of: line))
-        let ticket = awaitAnswer(line, [], pauses: true)
+        let address = PeerAddress.of(transport.fd(of: connection))
+        let ticket = awaitAnswer(connection, [], pauses: true)
         if !sendLogin(
             name, secret, from: address, ticket: ticket, onlyKnown: true)
         {
-            deliverInOrder(ticket) { shard, line, _ in shard.logInEnded(line, .busy) }
+            deliverInOrder(ticket) { shard, connection, _ in shard.logInEnded(connection, .busy) }
         }
     }
 
     /// The result of a RESP client's login.
     enum LoginVerdict { case accepted, refused, busy, throttled }
 
-    mutating func logInAnswered(_ line: Line, _ reply: LoginReply) {
+    mutating func logInAnswered(_ connection: Connection, _ reply: LoginReply) {
         switch reply.status {
-        case .ok: logInEnded(line, .accepted, authenticate(of: reply))
-        case .serviceUnavailable: logInEnded(line, .busy)
-        case .tooManyRequests: logInEnded(line, .throttled)
-        default: logInEnded(line, .refused)
+        case .ok: logInEnded(connection, .accepted, authenticate(of: reply))
+        case .serviceUnavailable: logInEnded(connection, .busy)
+        case .tooManyRequests: logInEnded(connection, .throttled)
+        default: logInEnded(connection, .refused)
         }
     }
 
     mutating func logInEnded(
-        _ line: Line, _ verdict: LoginVerdict, _ authentication: Authentication = .invalid
+        _ connection: Connection, _ verdict: LoginVerdict,
+        _ authentication: Authentication = .invalid
     ) {
-        guard let session = line.resp else { return }
+        guard let session = connection.resp else { return }
         let hello = sessions[session].helloAsked
         sessions[session].helloAsked = nil
         resp.out.version = sessions[session].context.version
@@ -191,7 +192,7 @@ extension Shard {
             // The admin's password stands for `requirepass`, whose records no web page may show.
             if authentication.caller.isAdmin { rights.insert(.writesAsNobody) }
             sessions[session].context.caller = authentication.caller.adding(rights)
-            applyLogin(line, session)
+            applyLogin(connection, session)
             if let hello {
                 greet(session, version: hello.version, name: hello.name)
             } else {
@@ -202,14 +203,14 @@ extension Shard {
         case .throttled:
             resp.out.error("ERR Too many logins have failed, try later")
         }
-        flushReplies(line)
-        makeRunnable(line)
+        flushReplies(connection)
+        makeRunnable(connection)
     }
 
     // MARK: Protocol version
 
     private mutating func hello(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) {
         var version = sessions[session].context.version
         if words.count > 1 {
@@ -244,7 +245,7 @@ extension Shard {
         if let login {
             sessions[session].helloAsked = (version, name)
             return logIn(
-                line, session, name: words[login],
+                connection, session, name: words[login],
                 secret: words[login + 1])
         }
         guard sessions[session].isServed else {

@@ -65,7 +65,7 @@ extension Shard {
     /// Handles a command that may use a strong table. nil: the command runs as usual, without
     /// waiting for the cluster's agreement.
     mutating func takeStrong(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict? {
         let context = sessions[session].context
@@ -73,9 +73,10 @@ extension Shard {
         if sessions[session].isSubscribed, context.version == 2 { return nil }
         if sessions[session].queue != nil {
             guard facts.command == .exec else { return nil }
-            return takeStrongExec(line, session, facts) ?? awaitLogWrites(line)
+            return takeStrongExec(connection, session, facts) ?? awaitLogWrites(connection)
         }
-        if let verdict = takeForStrongLogs(line, facts, words, context, isChecked: agreement) {
+        if let verdict = takeForStrongLogs(connection, facts, words, context, isChecked: agreement)
+        {
             return verdict
         }
         if sessions[session].readsLocally, !Self.writes(facts), !facts.command.runsScript {
@@ -85,16 +86,16 @@ extension Shard {
         case .none: return nil
         case .unsupported: return refuseCommand(Self.notOnStrongTables)
         case .look:
-            guard let agreement else { return awaitAgreement(line, session) }
+            guard let agreement else { return awaitAgreement(connection, session) }
             return agreement ? .proceed : refuseCommand(.noMajority)
         case .keys:
             if facts.blocks(words) { return refuseCommand(Self.notOnStrongTables) }
-            return propose(facts, words, line, context)
+            return propose(facts, words, connection, context)
         }
     }
 
     mutating func propose(
-        _ facts: CommandFacts, _ words: RESPWords, _ line: Line, _ context: RESPContext
+        _ facts: CommandFacts, _ words: RESPWords, _ connection: Connection, _ context: RESPContext
     ) -> HookVerdict {
         guard mail.pending.hasFreeForRequest else { return waitForSlot() }
         let state = respState
@@ -103,11 +104,11 @@ extension Shard {
         }
         var queue = CommandQueue()
         queue.append(facts, context, words)
-        return propose(queue, watched: nil, line, context)
+        return propose(queue, watched: nil, connection, context)
     }
 
     private mutating func takeStrongExec(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts
     ) -> HookVerdict? {
         guard var queue = sessions[session].queue, !queue.isBroken else { return nil }
         assignContexts(&queue, session)
@@ -130,31 +131,34 @@ extension Shard {
                 "EXECABORT A transaction on a strong table takes only commands on keys of that table"
             )
         }
-        return propose(queue, watched: watched, line, sessions[session].context)
+        return propose(queue, watched: watched, connection, sessions[session].context)
     }
 
     /// Waits until this node has caught up with the strong log. The command stays in the input, and
     /// is parsed again when the result is known.
     private mutating func awaitAgreement(
-        _ line: Line, _ session: RESPSessionID
+        _ connection: Connection, _ session: RESPSessionID
     ) -> HookVerdict {
-        let index = line.number
+        let index = connection.number
         let wait = ClusterWait.agreement(session: sessions[session].id)
         let isWaiting = afterAgreement { shard, isAgreed in
-            guard let line = shard.endWait(of: index, wait), let session = line.resp
+            guard let connection = shard.endWait(of: index, wait), let session = connection.resp
             else { return }
             // If the connection's earlier writes are still in flight, leave the result unset. The
             // command then waits for another round.
-            if !isAgreed || line.pendingCount == 0 { shard.sessions[session].agreement = isAgreed }
+            if !isAgreed || connection.pendingCount == 0 {
+                shard.sessions[session].agreement = isAgreed
+            }
         }
         guard isWaiting else { return refuseCommand(Self.busy) }
-        awaitCluster(line, wait)
+        awaitCluster(connection, wait)
         return .waits
     }
 
     /// Proposes a command or a transaction to the cluster. `watched` is nil for a single command.
     private mutating func propose(
-        _ queue: CommandQueue, watched: [WatchedKey]?, _ line: Line, _ context: RESPContext
+        _ queue: CommandQueue, watched: [WatchedKey]?, _ connection: Connection,
+        _ context: RESPContext
     ) -> HookVerdict {
         guard mayWaitForCluster else { return refuseCommand(Self.busy) }
         guard mayPropose(bytes: queue.bytes) else { return refuseCommand(RedisError.outOfRoom) }
@@ -176,19 +180,19 @@ extension Shard {
         guard slots.allSatisfy({ $0 == slots[0] }) else {
             return refuseCommand(isOfLogs ? Self.logsCrossSlots : Self.crossSlot)
         }
-        flushReplies(line)
-        guard line.state == .open else { return .isAnswered }
+        flushReplies(connection)
+        guard connection.state == .open else { return .isAnswered }
         for entry in queue.entries { countCommand(entry.facts) }
-        let ticket = awaitCommandReply(line)
+        let ticket = awaitCommandReply(connection)
         let request = strongRequest(queue, watched, names, context, for: number, ticket: ticket)
         if isOfLogs {
             request.role = .logWrite
-            line.flags.insert(.writesStrongLog)
+            connection.flags.insert(.writesStrongLog)
         }
         let target = Slot.shard(
             ofGroup: Slot.group(slots.first ?? 0), shards: nodeState.shardCount)
         // A diverted command has this payer too, so the two keep their order.
-        let payer = isOfLogs ? Payer(context.caller) : payer(of: line)
+        let payer = isOfLogs ? Payer(context.caller) : payer(of: connection)
         propose(request, bytes: queue.bytes, for: payer, on: target)
         return .isAnswered
     }

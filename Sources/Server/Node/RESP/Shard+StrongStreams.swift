@@ -70,38 +70,39 @@ extension Shard {
     /// Handles a command outside a transaction. nil: strong logs don't concern it. `isChecked` is the
     /// result of `checkFlush`.
     mutating func takeForStrongLogs(
-        _ line: Line, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        _ connection: Connection, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         isChecked: Bool?
     ) -> HookVerdict? {
         let use = strongLogUse(facts, words, context)
-        if use == .keys, !facts.blocks(words) { return propose(facts, words, line, context) }
-        if let verdict = awaitLogWrites(line) { return verdict }
+        if use == .keys, !facts.blocks(words) { return propose(facts, words, connection, context) }
+        if let verdict = awaitLogWrites(connection) { return verdict }
         guard use != .none else {
             guard mustDivert(facts, words, context) else { return nil }
             if let why = refusalToDivert(facts, words, context) { return refuseCommand(why) }
-            return propose(facts, words, line, context)
+            return propose(facts, words, connection, context)
         }
         guard facts.command == .flushdb, isChecked != false else {
             return refuseCommand(RedisError.strongLog)
         }
-        return isChecked == nil ? checkFlush(of: context.table, line) : nil
+        return isChecked == nil ? checkFlush(of: context.table, connection) : nil
     }
 
     /// Keeps a command behind the connection's writes to strong logs.
-    mutating func awaitLogWrites(_ line: Line) -> HookVerdict? {
-        guard hasPendingLogWrite(line) else { return nil }
-        if pauseForEarlier(line) { return .waits }
-        line.flags.remove(.writesStrongLog)
+    mutating func awaitLogWrites(_ connection: Connection) -> HookVerdict? {
+        guard hasPendingLogWrite(connection) else { return nil }
+        if pauseForEarlier(connection) { return .waits }
+        connection.flags.remove(.writesStrongLog)
         return nil
     }
 
     /// FLUSHDB needs no majority, so it may run only if the table has no log. The command stays in
     /// the input meanwhile.
-    private mutating func checkFlush(of table: TableNumber, _ line: Line) -> HookVerdict {
-        guard let session = line.resp else { return .isAnswered }
-        let index = line.number
+    private mutating func checkFlush(of table: TableNumber, _ connection: Connection) -> HookVerdict
+    {
+        guard let session = connection.resp else { return .isAnswered }
+        let index = connection.number
         let wait = ClusterWait.agreement(session: sessions[session].id)
-        awaitCluster(line, wait)
+        awaitCluster(connection, wait)
         runLater(on: number) { shard in
             shard.runOnAllShards(LogSearch(walk: PrefixWalk(table))) { shard, found in
                 guard let session = shard.endWait(of: index, wait)?.resp else { return }

@@ -1,6 +1,6 @@
 /// The interface between a shard and the protocol of a connection.
 ///
-/// To add a protocol: a folder with a type that conforms to this, a case in `Connection.Session`,
+/// To add a protocol: a folder with a type that conforms to this, a case in `ConnectionSlot.Session`,
 /// and a row in each switch of `Shard+Sessions`, where `beginSession` chooses the protocol by the
 /// first bytes or by the listener. The switches call the type directly, so this costs
 /// nothing.
@@ -8,19 +8,19 @@ protocol Conversation {
     /// Consumes the first request, command or frame, and returns how many bytes it was; 0 when more
     /// bytes are needed.
     static func receive(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int
 
     /// Called when nothing is being sent. Sets the deadline for the client's next input.
-    static func rest(_ line: Line, in shard: inout Shard)
+    static func rest(_ connection: Connection, in shard: inout Shard)
 
     /// The deadline that `rest` set has passed.
-    static func expire(_ line: Line, in shard: inout Shard)
+    static func expire(_ connection: Connection, in shard: inout Shard)
 
     /// The node is shutting down: ends the conversation as the protocol prescribes, or closes the
     /// connection if nothing is in progress.
-    static func drain(_ line: Line, in shard: inout Shard)
+    static func drain(_ connection: Connection, in shard: inout Shard)
 
     /// The connection is closed: frees what its session holds.
-    static func close(_ line: Line, in shard: inout Shard)
+    static func close(_ connection: Connection, in shard: inout Shard)
 }

@@ -26,7 +26,7 @@ extension Shard {
             let completion = batch[place]
             guard completion.kind == .received,
                 let hash = unsafe hashOfFirstKey(
-                    transport.line(completion.index),
+                    transport.connection(completion.index),
                     transport.driver.bytes(ofBuffer: completion.buffer),
                     Int(completion.result))
             else { continue }
@@ -41,9 +41,9 @@ extension Shard {
     /// completely.
     @inline(__always)
     private mutating func hashOfFirstKey(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, _ count: Int
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, _ count: Int
     ) -> UInt64? {
-        if let session = line.resp {
+        if let session = connection.resp {
             let all = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
             guard let (key, _) = unsafe RESPLookahead.firstArgument(all.bytes, at: 0) else {
                 return nil

@@ -11,58 +11,62 @@ extension Shard {
     ///
     /// A request is parsed only when there is room for its reply and the connection has not used up
     /// its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
-    mutating func serve(_ line: Line, _ input: RawSpan) -> Int {
+    mutating func serve(_ connection: Connection, _ input: RawSpan) -> Int {
         let count = input.count
-        if line.turn != UInt16(truncatingIfNeeded: turn.number) {
+        if connection.turn != UInt16(truncatingIfNeeded: turn.number) {
             // A connection that used its whole share last turn gets a smaller one now. Short turns
             // for everyone matter more than throughput for one greedy client.
-            let isGreedy = line.isGreedy
+            let isGreedy = connection.isGreedy
             let part = isGreedy ? ShardSettings.greedyPart : 1
-            line.turn = UInt16(truncatingIfNeeded: turn.number)
-            line.turnRequests = max(1, settings.turnRequestsMax / part)
-            line.turnBytes = max(1, settings.turnBytesMax / part)
+            connection.turn = UInt16(truncatingIfNeeded: turn.number)
+            connection.turnRequests = max(1, settings.turnRequestsMax / part)
+            connection.turnBytes = max(1, settings.turnBytesMax / part)
         }
-        if case .unknown = line.session, count > 0 {
-            if let used = beginSession(line, input) { return used }
+        if case .unknown = connection.session, count > 0 {
+            if let used = beginSession(connection, input) { return used }
         }
-        if turn.isRestricted, mustWaitAfterSlowTurn(line) { return 0 }
-        replyMemory.payer = payer(of: line)
+        if turn.isRestricted, mustWaitAfterSlowTurn(connection) { return 0 }
+        replyMemory.payer = payer(of: connection)
         var used = 0
-        while used < count, mayServe(line) {
-            if line.turnRequests <= 0 || line.turnBytes <= 0 {
-                makeRunnable(line)
+        while used < count, mayServe(connection) {
+            if connection.turnRequests <= 0 || connection.turnBytes <= 0 {
+                makeRunnable(connection)
                 break
             }
             // Check both the output and the pending slots: the reply may come from another shard,
             // and earlier replies may wait for the disk.
-            if !hasReplyRoom(line) || !mail.pending.hasFreeForRequest {
-                makeRunnable(line)
+            if !hasReplyRoom(connection) || !mail.pending.hasFreeForRequest {
+                makeRunnable(connection)
                 break
             }
             if !hasMailRoom() {
                 mail.awaitsMailRoom = true
-                makeRunnable(line)
+                makeRunnable(connection)
                 break
             }
             let rest =
                 unsafe input.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self) + used
             let step: Int
-            switch line.session {
+            switch connection.session {
             case .http, .unknown:
-                step = unsafe HTTPConversation.receive(line, rest, count: count - used, in: &self)
+                step = unsafe HTTPConversation.receive(
+                    connection, rest, count: count - used, in: &self)
             case .resp:
-                step = unsafe RESPConversation.receive(line, rest, count: count - used, in: &self)
+                step = unsafe RESPConversation.receive(
+                    connection, rest, count: count - used, in: &self)
             case .webSocket:
                 step = unsafe WebSocketConversation.receive(
-                    line, rest, count: count - used, in: &self)
+                    connection, rest, count: count - used, in: &self)
             case .http2:
-                step = unsafe HTTP2Conversation.receive(line, rest, count: count - used, in: &self)
+                step = unsafe HTTP2Conversation.receive(
+                    connection, rest, count: count - used, in: &self)
             case .ftp:
-                step = unsafe FTPConversation.receive(line, rest, count: count - used, in: &self)
+                step = unsafe FTPConversation.receive(
+                    connection, rest, count: count - used, in: &self)
             }
             // Once a turn has worked on a long value, the clock is read after every request.
-            if replyMemory.bytesMade > 0 { watchShare(line) }
-            line.turnBytes &-= Int32(truncatingIfNeeded: step)
+            if replyMemory.bytesMade > 0 { watchShare(connection) }
+            connection.turnBytes &-= Int32(truncatingIfNeeded: step)
             used += step
             if step == 0 { break }
         }
@@ -72,100 +76,103 @@ extension Shard {
     /// The first bytes choose the protocol. Returns nil when it is chosen. Otherwise more bytes are
     /// needed or the client is refused, and the result is how many bytes were used.
     @inline(never)
-    private mutating func beginSession(_ line: Line, _ bytes: RawSpan) -> Int? {
+    private mutating func beginSession(_ connection: Connection, _ bytes: RawSpan) -> Int? {
         // 0x16 is the first byte of a TLS handshake, and of nothing else.
-        if bytes[0] == 0x16, line.layer == nil, transport.hasTLS {
-            if !beginTLS(line, bytes) { close(line) }
+        if bytes[0] == 0x16, connection.layer == nil, transport.hasTLS {
+            if !beginTLS(connection, bytes) { close(connection) }
             return bytes.count
         }
-        if line.layer == nil, transport.certificates?.isRequired == true {
-            line.flags.insert(.needsTLS)
+        if connection.layer == nil, transport.certificates?.isRequired == true {
+            connection.flags.insert(.needsTLS)
         }
-        let speaksRESP = line.flags.contains(.respListener)
+        let speaksRESP = connection.flags.contains(.respListener)
         let text = speaksRESP ? .inlineRESP : FirstLine(bytes, resp.lookup)
         switch text {
         case .undecided: return 0
-        case .http: line.session = .http
+        case .http: connection.session = .http
         case .http2:
-            guard beginHTTP2(line) else {
-                close(line)
+            guard beginHTTP2(connection) else {
+                close(connection)
                 return bytes.count
             }
         case .resp, .inlineRESP:
-            if !line.flags.isDisjoint(with: [.refused, .needsTLS]) {
-                return refuseCommands(line, bytes.count)
+            if !connection.flags.isDisjoint(with: [.refused, .needsTLS]) {
+                return refuseCommands(connection, bytes.count)
             }
-            line.session = .resp(makeSession(line, allowsInline: text == .inlineRESP))
+            connection.session = .resp(makeSession(connection, allowsInline: text == .inlineRESP))
         }
         return nil
     }
 
-    mutating func rest(_ line: Line) {
-        switch line.session {
-        case .http: HTTPConversation.rest(line, in: &self)
-        case .resp: RESPConversation.rest(line, in: &self)
-        case .webSocket: WebSocketConversation.rest(line, in: &self)
-        case .http2: HTTP2Conversation.rest(line, in: &self)
-        case .ftp: FTPConversation.rest(line, in: &self)
+    mutating func rest(_ connection: Connection) {
+        switch connection.session {
+        case .http: HTTPConversation.rest(connection, in: &self)
+        case .resp: RESPConversation.rest(connection, in: &self)
+        case .webSocket: WebSocketConversation.rest(connection, in: &self)
+        case .http2: HTTP2Conversation.rest(connection, in: &self)
+        case .ftp: FTPConversation.rest(connection, in: &self)
         case .unknown:
             // A TLS handshake has the same timeout as a request's head.
-            guard isInHandshake(line) else { return HTTPConversation.rest(line, in: &self) }
-            if line.deadlineMeaning != .head {
-                setDeadline(line, .head, after: settings.headerTimeoutMs)
+            guard isInHandshake(connection) else {
+                return HTTPConversation.rest(connection, in: &self)
+            }
+            if connection.deadlineMeaning != .head {
+                setDeadline(connection, .head, after: settings.headerTimeoutMs)
             }
         }
     }
 
     /// The driver or TLS receives no more from a socket.
-    mutating func socketEnded(_ line: Line, result: Int32) {
-        if case .ftp = line.session, takeFTPEnd(line, result: result) { return }
-        peerEnded(line, result: result)
+    mutating func socketEnded(_ connection: Connection, result: Int32) {
+        if case .ftp = connection.session, takeFTPEnd(connection, result: result) { return }
+        peerEnded(connection, result: result)
     }
 
-    mutating func loginAnswered(_ line: Line, _ shape: ReplyShape, _ reply: LoginReply) {
-        switch line.session {
-        case .resp: logInAnswered(line, reply)
-        case .ftp: ftpLoginAnswered(line, reply)
-        default: replyBody(line, shape, reply.status, reply.extras, reply.body)
+    mutating func loginAnswered(_ connection: Connection, _ shape: ReplyShape, _ reply: LoginReply)
+    {
+        switch connection.session {
+        case .resp: logInAnswered(connection, reply)
+        case .ftp: ftpLoginAnswered(connection, reply)
+        default: replyBody(connection, shape, reply.status, reply.extras, reply.body)
         }
     }
 
-    mutating func expireSession(_ line: Line) {
-        switch line.session {
-        case .http, .unknown: HTTPConversation.expire(line, in: &self)
-        case .resp: RESPConversation.expire(line, in: &self)
-        case .webSocket: WebSocketConversation.expire(line, in: &self)
-        case .http2: HTTP2Conversation.expire(line, in: &self)
-        case .ftp: FTPConversation.expire(line, in: &self)
+    mutating func expireSession(_ connection: Connection) {
+        switch connection.session {
+        case .http, .unknown: HTTPConversation.expire(connection, in: &self)
+        case .resp: RESPConversation.expire(connection, in: &self)
+        case .webSocket: WebSocketConversation.expire(connection, in: &self)
+        case .http2: HTTP2Conversation.expire(connection, in: &self)
+        case .ftp: FTPConversation.expire(connection, in: &self)
         }
     }
 
-    mutating func drainSession(_ line: Line) {
-        deliverWaiting(to: line)
-        switch line.session {
-        case .http, .unknown: HTTPConversation.drain(line, in: &self)
-        case .resp: RESPConversation.drain(line, in: &self)
-        case .webSocket: WebSocketConversation.drain(line, in: &self)
-        case .http2: HTTP2Conversation.drain(line, in: &self)
-        case .ftp: FTPConversation.drain(line, in: &self)
+    mutating func drainSession(_ connection: Connection) {
+        deliverWaiting(to: connection)
+        switch connection.session {
+        case .http, .unknown: HTTPConversation.drain(connection, in: &self)
+        case .resp: RESPConversation.drain(connection, in: &self)
+        case .webSocket: WebSocketConversation.drain(connection, in: &self)
+        case .http2: HTTP2Conversation.drain(connection, in: &self)
+        case .ftp: FTPConversation.drain(connection, in: &self)
         }
     }
 
-    mutating func closeSession(_ line: Line) {
-        switch line.session {
-        case .http, .unknown: HTTPConversation.close(line, in: &self)
-        case .resp: RESPConversation.close(line, in: &self)
-        case .webSocket: WebSocketConversation.close(line, in: &self)
-        case .http2: HTTP2Conversation.close(line, in: &self)
-        case .ftp: FTPConversation.close(line, in: &self)
+    mutating func closeSession(_ connection: Connection) {
+        switch connection.session {
+        case .http, .unknown: HTTPConversation.close(connection, in: &self)
+        case .resp: RESPConversation.close(connection, in: &self)
+        case .webSocket: WebSocketConversation.close(connection, in: &self)
+        case .http2: HTTP2Conversation.close(connection, in: &self)
+        case .ftp: FTPConversation.close(connection, in: &self)
         }
     }
 
     /// Closes a connection on which nothing is in progress. One that is busy ends after its reply.
-    mutating func closeIfIdle(_ line: Line) {
+    mutating func closeIfIdle(_ connection: Connection) {
         let isIdle =
-            line.phase == .head && line.input.count == 0 && line.blockCount == 0
-            && line.pendingCount == 0
-        if isIdle || line.flags.contains(.awaitsLoading) { close(line) }
+            connection.phase == .head && connection.input.count == 0 && connection.blockCount == 0
+            && connection.pendingCount == 0
+        if isIdle || connection.flags.contains(.awaitsLoading) { close(connection) }
     }
 }

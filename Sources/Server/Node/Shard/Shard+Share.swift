@@ -23,10 +23,10 @@ extension Shard {
 
     /// Ends the connection's share if its time is over.
     @inline(never)
-    mutating func watchShare(_ line: Line) {
+    mutating func watchShare(_ connection: Connection) {
         turn.isClockDue = false
         guard isShareOver() else { return }
-        line.turnRequests = min(line.turnRequests, 0)
+        connection.turnRequests = min(connection.turnRequests, 0)
     }
 
     /// Whether a loop over queued messages must leave the rest for the next turn. Call it after
@@ -43,8 +43,8 @@ extension Shard {
 
     /// Bytes in the middle of a long argument do not count towards the share. They need no parsing,
     /// and setting them aside for the next turn would take longer than using them now.
-    func exemptFromShare(_ line: Line, bytes: Int, missing: Int) {
-        if missing > bytes { line.turnBytes &+= Int32(truncatingIfNeeded: bytes) }
+    func exemptFromShare(_ connection: Connection, bytes: Int, missing: Int) {
+        if missing > bytes { connection.turnBytes &+= Int32(truncatingIfNeeded: bytes) }
     }
 
     /// Resumes the connections that had input left when their share ended. If there is no time for
@@ -56,10 +56,10 @@ extension Shard {
         turn.shareStartNs = startNs
         while turns > 0, !isTurnOver(since: startNs), let index = transport.runnable.popFirst() {
             turns -= 1
-            let line = transport.line(index)
-            line.flags.remove(.runnable)
-            guard line.state == .open else { continue }
-            outputLeft(line)
+            let connection = transport.connection(index)
+            connection.flags.remove(.runnable)
+            guard connection.state == .open else { continue }
+            outputLeft(connection)
             turn.shareStartNs = Clock.monotonicNs()
         }
     }

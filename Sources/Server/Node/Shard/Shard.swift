@@ -79,7 +79,7 @@ struct Shard: ~Copyable {
     private static let giveBackAfterMs: UInt64 = 1000
     /// Buffers and blocks released to the kernel in one turn: a system call and a few pages each.
     private static let releasedPerTurnMax = 64
-    /// Lines that a drain visits in one turn. Each goodbye holds memory until it is sent.
+    /// Connections that a drain visits in one turn. Each goodbye holds memory until it is sent.
     private static let drainedPerTurnMax = 1024
     /// How soon a shard tries again when its block pool is exhausted.
     static let exhaustedRetryMs: UInt64 = 10
@@ -301,19 +301,19 @@ struct Shard: ~Copyable {
         case .received:
             metrics.counters.receivedBytes &+= UInt64(truncatingIfNeeded: completion.result)
             received(
-                transport.line(completion.index), buffer: completion.buffer,
+                transport.connection(completion.index), buffer: completion.buffer,
                 count: Int(completion.result))
         case .sent:
-            let line = transport.line(completion.index)
-            if let layer = line.layer {
-                completeSecureSend(line, layer, result: completion.result)
+            let connection = transport.connection(completion.index)
+            if let layer = connection.layer {
+                completeSecureSend(connection, layer, result: completion.result)
             } else {
-                sent(line, result: completion.result)
+                sent(connection, result: completion.result)
             }
         case .accepted: accepted(completion.result, listener: completion.index)
         case .acceptStopped: acceptStopped(completion.index, completion.result)
-        case .ended: socketEnded(transport.line(completion.index), result: completion.result)
-        case .closed: closed(transport.line(completion.index))
+        case .ended: socketEnded(transport.connection(completion.index), result: completion.result)
+        case .closed: closed(transport.connection(completion.index))
         case .woken:
             if !transport.restart.held.isEmpty { releaseHeldSockets() }
             readLogins()
@@ -386,7 +386,7 @@ struct Shard: ~Copyable {
             return false
         case .draining:
             if !transport.isDraining { beginDraining() }
-            if !transport.undrained.isEmpty { drainLines() }
+            if !transport.undrained.isEmpty { drainConnections() }
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
             // has any.
@@ -404,7 +404,7 @@ struct Shard: ~Copyable {
         closeUsage()
         snapshotBeforeEnd()
         stopAccepting()
-        transport.undrained = transport.lineNumbers
+        transport.undrained = transport.connectionNumbers
     }
 
     mutating func stopAccepting() {
@@ -422,11 +422,11 @@ struct Shard: ~Copyable {
         }
     }
 
-    private mutating func drainLines() {
+    private mutating func drainConnections() {
         for number in transport.undrained.prefix(Self.drainedPerTurnMax) {
             transport.undrained.removeFirst()
-            let line = transport.line(number)
-            if line.state == .open { drainSession(line) }
+            let connection = transport.connection(number)
+            if connection.state == .open { drainSession(connection) }
         }
         if !transport.undrained.isEmpty { nodeState.wakers[number].wake() }
     }

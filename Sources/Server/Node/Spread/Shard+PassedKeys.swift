@@ -9,7 +9,7 @@ private final class PassedKey {
     let name: KeyName
     let flow: Flow
     /// It stands for the client's connection, and keeps a stopping node from ending.
-    let guest: Line
+    let guest: Connection
     var queue: ArraySlice<PassedWork> = []
     var startedCount: UInt32 = 0
     var runningCount = 0
@@ -20,7 +20,7 @@ private final class PassedKey {
     /// No more requests start. The flow is refused when the running ones are answered.
     var isRefusing = false
 
-    init(_ name: KeyName, _ flow: Flow, _ guest: Line) {
+    init(_ name: KeyName, _ flow: Flow, _ guest: Connection) {
         self.name = name
         self.flow = flow
         self.guest = guest
@@ -47,7 +47,7 @@ extension Shard {
         guard from.isWhole, serves(name), let guest = admitGuest(on: flow) else {
             return refuse(flow)
         }
-        // A drain closes an idle line.
+        // A drain closes an idle connection.
         guest.phase = .streaming
         let key = PassedKey(name, flow, guest)
         flow.handler = { shard, flow, event in
@@ -143,11 +143,11 @@ extension Shard {
 
     private mutating func start(_ work: TableWork, _ key: PassedKey, number: UInt32) {
         // The cluster has nothing to agree on for these, and they wait for no lease.
-        let line = work.kind == .publish || work.kind == .listeners ? nil : key.guest
-        let isAgreed = line != nil && needsAgreement(work)
+        let connection = work.kind == .publish || work.kind == .listeners ? nil : key.guest
+        let isAgreed = connection != nil && needsAgreement(work)
         key.isAppending = writesStrongLog(work)
         let isRead = work.kind == .get
-        let submitted = submit(work, from: line, mayPass: false) { shard in
+        let submitted = submit(work, from: connection, mayPass: false) { shard in
             key.runningCount += 1
             return shard.mail.pending.ticket { shard, result in
                 let answer = PassedAnswer(

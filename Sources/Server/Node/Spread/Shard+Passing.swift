@@ -28,14 +28,14 @@ final class Passing {
     }
 
     var keys: [KeyName: Key] = [:]
-    /// The requests of the Durable Streams protocol, by their lines.
+    /// The requests of the Durable Streams protocol, by their connections.
     var logRequests: [UInt32: PassedLogRequest] = [:]
     /// For each group, the newest write that each of its replicas has made for this shard's
     /// clients.
     var lastWrites: [Int: [Origin: Stamp]] = [:]
     /// This node is known to have each origin's writes up to this stamp.
     var confirmed: [Origin: Stamp] = [:]
-    /// The `X-Needletail-Token` of the present request of each line that sent one.
+    /// The `X-Needletail-Token` of the present request of each connection that sent one.
     var tokens: [UInt32: Stamp] = [:]
     /// The token for the reply that is being written, if it is not this node's.
     var replyToken: Stamp?
@@ -74,13 +74,15 @@ extension Shard {
 
     @inline(never)
     mutating func pass(
-        _ work: TableWork, inUnknown table: [UInt8]? = nil, from line: Line?,
+        _ work: TableWork, inUnknown table: [UInt8]? = nil, from connection: Connection?,
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
         if work.kind == .publish, let refusal = publishRefusal { return .done(refusal) }
-        if work.kind != .get, line != nil, let refusal = writeRefusal { return .done(refusal) }
+        if work.kind != .get, connection != nil, let refusal = writeRefusal {
+            return .done(refusal)
+        }
         guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return .busy }
-        let token = line.flatMap { clientToken(of: $0) }
+        let token = connection.flatMap { clientToken(of: $0) }
         pass(work, inUnknown: table, token: token, ticket: ticket(&self))
         return .pending
     }
@@ -107,7 +109,9 @@ extension Shard {
         }
     }
 
-    func clientToken(of line: Line) -> Stamp? { peers.passing.tokens[line.number] }
+    func clientToken(of connection: Connection) -> Stamp? {
+        peers.passing.tokens[connection.number]
+    }
 
     private mutating func name(of work: TableWork) -> KeyName {
         unsafe KeyName(

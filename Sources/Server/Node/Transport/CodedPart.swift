@@ -79,18 +79,19 @@ extension Shard {
 
     /// Adds a text and the long values in it as a compressed body, or as the next part of one.
     mutating func append(
-        _ line: Line, _ text: LongText, of reply: CodedReply, endsReply: Bool
+        _ connection: Connection, _ text: LongText, of reply: CodedReply, endsReply: Bool
     ) -> Bool {
         let plain = text.text
         let copy = SharedBytes(plain.count, countedIn: clientMemory) { $0.write(plain.bytes) }
         var from = 0
         for one in text.parts {
-            guard append(line, LongPart(copy, from..<one.at, of: reply)),
-                append(line, LongPart(one.part.bytes, one.part.range, of: reply))
+            guard append(connection, LongPart(copy, from..<one.at, of: reply)),
+                append(connection, LongPart(one.part.bytes, one.part.range, of: reply))
             else { return false }
             from = one.at
         }
         // The last part contains the closing bracket, so it is never empty.
-        return append(line, LongPart(copy, from..<copy.count, of: reply, endsReply: endsReply))
+        return append(
+            connection, LongPart(copy, from..<copy.count, of: reply, endsReply: endsReply))
     }
 }

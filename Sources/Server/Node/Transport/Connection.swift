@@ -1,206 +1,162 @@
-internal import HTTP2
-import Pools
-import Safety
-internal import Wire
-
-/// One client of a shard: a slot of plain data in a slab, named by its index.
+/// A connection to a client, as the rest of the node sees it: the number of its slot, and the slot
+/// itself.
 ///
-/// An idle connection is this slot and nothing else: input, output and body memory are borrowed
-/// while something is in flight and given back after.
-struct Connection {
-    enum State: UInt8 {
-        case free
-        case open
-        /// All replies are sent and the sending direction is closed. What the peer still sends is
-        /// discarded. Otherwise the kernel would answer it with a reset, which could destroy our
-        /// last reply.
-        case lingering
-        /// The driver was asked to close.
-        case closing
+/// It is valid while the slot is taken. Code that needs a connection after the call keeps its
+/// `number` and calls `Transport.connection` again.
+struct Connection: BitwiseCopyable {
+    let number: UInt32
+    private let slot: ZeroedTable<ConnectionSlot>.Entry
+
+    @inline(__always)
+    init(_ slots: ZeroedTable<ConnectionSlot>, _ number: UInt32) {
+        self.number = number
+        slot = slots.entry(Int(number))
     }
 
-    /// How far the connection is with its current request.
-    enum Phase: UInt8 {
-        case head
-        case body
-        /// The reply is produced while the peer reads it; the next request waits.
-        case streaming
-    }
-
-    /// The connection's protocol, and the state of a protocol other than HTTP.
-    ///
-    /// It is safe because only code marked `unsafe` can use the sessions of HTTP/2 and FTP.
-    @safe enum Session {
-        /// Nothing has arrived yet.
-        case unknown
-        case http
-        case resp(RESPSessionID)
-        case webSocket(WebSocketID)
-        /// An HTTP/2 connection. Each of its streams has a `Line` of its own.
-        case http2(HTTP2Session)
-        /// One of the sockets of an FTP session. Each holds a reference.
-        case ftp(Unmanaged<FTPSession>)
-    }
-
-    /// What the deadline is for.
-    enum Deadline: UInt8 {
-        case idle, head, body, send, linger
-        /// For a stream or a WebSocket: its next heartbeat, or the end of its token.
-        case beat
-    }
-
-    struct Flags: OptionSet {
-        let rawValue: UInt32
-        /// Serve no more requests, and close once everything is sent.
-        static let closeAfterReply = Flags(rawValue: 1 << 0)
-        /// The peer has closed its sending direction.
-        static let peerEnded = Flags(rawValue: 1 << 1)
-        static let sendInFlight = Flags(rawValue: 1 << 2)
-        /// The connection is in the shard's list of those that continue in the next turn.
-        static let runnable = Flags(rawValue: 1 << 3)
-        /// The connection is in the shard's list of those with output to send.
-        static let dirty = Flags(rawValue: 1 << 4)
-        static let receivePaused = Flags(rawValue: 1 << 5)
-        /// Over its `ConnectionLimit`: its first request gets a 503.
-        static let refused = Flags(rawValue: 1 << 6)
-        /// A request for a stream waits until the node has loaded.
-        static let awaitsLoading = Flags(rawValue: 1 << 7)
-        /// The streamed reply has no chunks: for HTTP/1.0 it ends when the connection closes.
-        static let unframed = Flags(rawValue: 1 << 8)
-        /// Accepted by the listener that speaks only RESP.
-        static let respListener = Flags(rawValue: 1 << 10)
-        /// Earlier requests wait for answers from other threads, so later replies are buffered
-        /// until those arrive.
-        static let defersReplies = Flags(rawValue: 1 << 9)
-        /// The connection is in the shard's list of those that delay short replies, to send them
-        /// together with the next ones.
-        static let corked = Flags(rawValue: 1 << 11)
-        /// The reply of `awaitsReply` is that of a blocked Redis command, such as BLPOP.
-        static let waiting = Flags(rawValue: 1 << 12)
-        /// The connection is in the shard's list of HTTP/2 connections with frames to send.
-        static let awaitsFrames = Flags(rawValue: 1 << 13)
-        /// A plain connection under `--tls-only`. Replies direct the client to TLS.
-        static let needsTLS = Flags(rawValue: 1 << 14)
-        /// `awaitsSignature`: a worker is checking the signature of the request's token.
-        /// `signatureChecked`: the check is done, and the request is served next.
-        static let awaitsSignature = Flags(rawValue: 1 << 18)
-        static let signatureChecked = Flags(rawValue: 1 << 19)
-        /// Whether the client's process runs as the node's OS user or as another. Neither is set
-        /// until this has been checked.
-        static let ownUser = Flags(rawValue: 1 << 16)
-        static let otherUser = Flags(rawValue: 1 << 17)
-        /// Later requests wait for a pending reply: see `pause(_:until:)`.
-        static let awaitsReply = Flags(rawValue: 1 << 15)
-        /// The connection's input waits for other nodes: see `ClusterWait`.
-        static let awaitsCluster = Flags(rawValue: 1 << 24)
-        /// The write that the next request's `X-Needletail-Token` names has arrived.
-        static let hasWrite = Flags(rawValue: 1 << 26)
-        /// A pending reply may be that of a write to a strong log. More such writes can follow at
-        /// once, but any other request would overtake it.
-        static let writesStrongLog = Flags(rawValue: 1 << 21)
-        /// Input waits, and the connection stays open, until work on a file goes on.
-        static let awaitsFile = Flags(rawValue: 1 << 27)
-        /// The next request may say who pays for the connection.
-        static let needsPayer = Flags(rawValue: 1 << 28)
-        /// Accepted by the listener of `--operations`.
-        static let operations = Flags(rawValue: 1 << 29)
-        /// `--log-level` is `debug`: each request is noted, so that its refusal can be logged.
-        static let logsRefusals = Flags(rawValue: 1 << 30)
-        /// `paced`: its sends count for `--bandwidth`. `awaitsBandwidth`: the next one waits for its turn.
-        static let paced = Flags(rawValue: 1 << 22)
-        static let awaitsBandwidth = Flags(rawValue: 1 << 23)
-    }
-
-    static let noBlock = UInt32.max
-
-    // The order of the fields leaves no gaps: a slot takes 128 bytes.
-
-    var session = Session.unknown
-    var state = State.free
-    var phase = Phase.head
-    var deadlineMeaning = Deadline.idle
-    var flags: Flags = []
-
-    /// The kind of reply that is being produced, and how much of it is left.
-    var stream = AnswerStream.none
-
-    /// The lower half of the last turn's number in which it was served. Where two turns have the
-    /// same, the connection gets its new share one turn later.
-    var turn: UInt16 = 0
-    /// The requests and bytes that the connection may still use in this turn. Bytes that are
-    /// discarded, while it lingers or on an event stream, count too.
-    var turnRequests: Int32 = 1
-    var turnBytes: Int32 = 1
-    /// The last turn in which a reply revealed a write.
-    var revealedTurn: UInt32 = 0
-
-    var deadlineMs: UInt64 = 0
-    /// When the timer wheel will check the connection; never later than the deadline.
-    var timerMs: UInt64 = 0
-
-    /// The TLS session or HTTP/2 stream under the connection; nil for a plain socket.
-    var layer: LayerID? = nil
-
-    /// Bytes that were received and not yet parsed.
-    var input = Input()
-    /// A request whose body is still arriving.
-    var arriving: ArrivingRequestID? = nil
-    /// The session of a connection that speaks RESP.
+    /// The session, if the connection speaks RESP.
     var resp: RESPSessionID? {
-        guard case .resp(let session) = session else { return nil }
+        @inline(__always) get { slot.value.resp }
+    }
+
+    /// The session, if the connection is a WebSocket.
+    var webSocket: WebSocketID? {
+        guard case .webSocket(let session) = session else { return nil }
         return session
     }
 
-    /// A chain of blocks. Sending continues at the first one, and replies are added to the last
-    /// one.
-    var firstBlock = Connection.noBlock
-    var lastBlock = Connection.noBlock
-    var blockCount: UInt32 = 0
-    /// How many bytes the send in flight covers.
-    var sendCount: UInt32 = 0
+    /// The session, if the socket belongs to one of FTP.
+    var ftp: FTPSession? {
+        guard case .ftp(let session) = session else { return nil }
+        return unsafe session.takeUnretainedValue()
+    }
 
-    /// Slots of replies that can't be sent yet, because they or earlier ones have not arrived.
-    var firstPending = PendingReplies.none
-    var lastPending = PendingReplies.none
-    var pendingCount: UInt32 = 0
-    var deferredBytes: UInt32 = 0
+    /// Whether the connection is an HTTP event stream. Further input from its client is ignored.
+    var isEventStream: Bool {
+        @inline(__always) get {
+            guard case .events = stream else { return false }
+            if case .http = session { return true }
+            return false
+        }
+    }
+
+    /// False for a WebSocket, where either side may send at any time. Other connections can be closed
+    /// between a reply and the next request.
+    var isRequestReply: Bool {
+        @inline(__always) get {
+            switch session {
+            case .webSocket, .http2, .ftp: false
+            case .unknown, .http, .resp: true
+            }
+        }
+    }
 
     /// The connection has used up its share of a turn, and will probably do so again.
-    @inline(__always) var isGreedy: Bool { turnRequests <= 0 || turnBytes <= 0 }
-}
+    var isGreedy: Bool { @inline(__always) get { slot.value.isGreedy } }
 
-/// A reply that is produced piece by piece while the peer reads it.
-///
-/// It is safe because only code marked `unsafe` can follow the reference to a file.
-@safe enum AnswerStream {
-    case none
-    /// Test only: this many bytes of filler, in chunks.
-    case filler(UInt64)
-    case listing(ListingID)
-    case backup
-    case file(SlotID<FileExchange>)
-    /// Another node makes the reply: see `PassedLogRequest`.
-    case passed
-    /// Live updates: the number of the stream.
-    case events(SubscriberID)
-}
+    /// A send waits for the client, or for the link.
+    var isSending: Bool { !flags.isDisjoint(with: [.sendInFlight, .awaitsBandwidth]) }
 
-/// The unread bytes of a connection: none, one block of the pool, or memory of its own if the peer
-/// sent more than a block before it could be parsed.
-///
-/// It is safe because only code marked `unsafe` can reach the bytes.
-@safe struct Input {
-    var base: UnsafeMutablePointer<UInt8>? = nil
-    var start: UInt32 = 0
-    var end: UInt32 = 0
-    var capacity: UInt32 = 0
-    /// The pool block of `base`, or `Connection.noBlock` if the memory is the connection's own.
-    var block = Connection.noBlock
-
-    var count: Int { Int(end &- start) }
-
-    /// Valid until the connection's input changes.
-    @inline(__always) var unread: UnsafeRawBufferPointer {
-        unsafe UnsafeRawBufferPointer(start: base?.advanced(by: Int(start)), count: count)
+    /// Resets the slot for a new connection with these flags.
+    func open(_ flags: ConnectionSlot.Flags) {
+        slot.value = ConnectionSlot()
+        self.flags = flags
     }
+
+    var state: ConnectionSlot.State {
+        @inline(__always) get { slot.value.state }
+        @inline(__always) nonmutating set { slot.value.state = newValue }
+    }
+    var phase: ConnectionSlot.Phase {
+        @inline(__always) get { slot.value.phase }
+        @inline(__always) nonmutating set { slot.value.phase = newValue }
+    }
+    var session: ConnectionSlot.Session {
+        @inline(__always) get { slot.value.session }
+        @inline(__always) nonmutating set { slot.value.session = newValue }
+    }
+    var deadlineMeaning: ConnectionSlot.Deadline {
+        @inline(__always) get { slot.value.deadlineMeaning }
+        @inline(__always) nonmutating set { slot.value.deadlineMeaning = newValue }
+    }
+    var layer: LayerID? {
+        @inline(__always) get { slot.value.layer }
+        @inline(__always) nonmutating set { slot.value.layer = newValue }
+    }
+    var flags: ConnectionSlot.Flags {
+        @inline(__always) get { slot.value.flags }
+        @inline(__always) nonmutating set { slot.value.flags = newValue }
+    }
+    var deadlineMs: UInt64 {
+        @inline(__always) get { slot.value.deadlineMs }
+        @inline(__always) nonmutating set { slot.value.deadlineMs = newValue }
+    }
+    var timerMs: UInt64 {
+        @inline(__always) get { slot.value.timerMs }
+        @inline(__always) nonmutating set { slot.value.timerMs = newValue }
+    }
+    var input: Input {
+        @inline(__always) get { slot.value.input }
+        @inline(__always) nonmutating set { slot.value.input = newValue }
+    }
+    var arriving: ArrivingRequestID? {
+        @inline(__always) get { slot.value.arriving }
+        @inline(__always) nonmutating set { slot.value.arriving = newValue }
+    }
+    var firstBlock: UInt32 {
+        @inline(__always) get { slot.value.firstBlock }
+        @inline(__always) nonmutating set { slot.value.firstBlock = newValue }
+    }
+    var lastBlock: UInt32 {
+        @inline(__always) get { slot.value.lastBlock }
+        @inline(__always) nonmutating set { slot.value.lastBlock = newValue }
+    }
+    var blockCount: UInt32 {
+        @inline(__always) get { slot.value.blockCount }
+        @inline(__always) nonmutating set { slot.value.blockCount = newValue }
+    }
+    var sendCount: UInt32 {
+        @inline(__always) get { slot.value.sendCount }
+        @inline(__always) nonmutating set { slot.value.sendCount = newValue }
+    }
+    var firstPending: UInt32 {
+        @inline(__always) get { slot.value.firstPending }
+        @inline(__always) nonmutating set { slot.value.firstPending = newValue }
+    }
+    var lastPending: UInt32 {
+        @inline(__always) get { slot.value.lastPending }
+        @inline(__always) nonmutating set { slot.value.lastPending = newValue }
+    }
+    var pendingCount: UInt32 {
+        @inline(__always) get { slot.value.pendingCount }
+        @inline(__always) nonmutating set { slot.value.pendingCount = newValue }
+    }
+    var deferredBytes: UInt32 {
+        @inline(__always) get { slot.value.deferredBytes }
+        @inline(__always) nonmutating set { slot.value.deferredBytes = newValue }
+    }
+    var stream: AnswerStream {
+        @inline(__always) get { slot.value.stream }
+        @inline(__always) nonmutating set { slot.value.stream = newValue }
+    }
+    var turnRequests: Int32 {
+        @inline(__always) get { slot.value.turnRequests }
+        @inline(__always) nonmutating set { slot.value.turnRequests = newValue }
+    }
+    var turnBytes: Int32 {
+        @inline(__always) get { slot.value.turnBytes }
+        @inline(__always) nonmutating set { slot.value.turnBytes = newValue }
+    }
+    var turn: UInt16 {
+        @inline(__always) get { slot.value.turn }
+        @inline(__always) nonmutating set { slot.value.turn = newValue }
+    }
+    var revealedTurn: UInt32 {
+        @inline(__always) get { slot.value.revealedTurn }
+        @inline(__always) nonmutating set { slot.value.revealedTurn = newValue }
+    }
+}
+
+extension Transport {
+    @inline(__always)
+    func connection(_ number: UInt32) -> Connection { Connection(connections, number) }
 }

@@ -53,7 +53,7 @@ struct ConnectionLimit {
     }
 }
 
-/// Who pays for a line, and for what.
+/// Who pays for a connection, and for what.
 struct Bill {
     /// The peer's address, until the client has said who it is.
     var payer = Payer.backend

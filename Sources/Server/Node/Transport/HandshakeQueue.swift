@@ -3,7 +3,7 @@ struct HandshakeQueue {
     /// Time for handshakes in one turn. The first one is always carried out.
     private static let turnNsMax: UInt64 = 1_000_000
 
-    /// The numbers of the lines. Some may have closed since.
+    /// The numbers of the connections. Some may have closed since.
     var waiting: ArraySlice<UInt32> = []
     private var turn: UInt32 = 0
     private var usedNs: UInt64 = 0

@@ -3,14 +3,14 @@ import Machine
 import Safety
 import TLS
 
-/// The layer between a line and its socket: a TLS session, an HTTP/2 stream or a flow.
+/// The layer between a connection and its socket: a TLS session, an HTTP/2 stream or a flow.
 ///
-/// The rest of the node sends, pauses and closes every line in the same way, and gets the same
-/// results. Plain lines have no layer, and pay one test for it.
+/// The rest of the node sends, pauses and closes every connection in the same way, and gets the same
+/// results. Plain connections have no layer, and pay one test for it.
 struct Layer {
     enum Kind {
         case secure(TLSSession)
-        /// One stream of the HTTP/2 connection on another line. All streams of a shard share one
+        /// One stream of the HTTP/2 connection on another connection. All streams of a shard share one
         /// layer, and `Transport.streams` tells them apart.
         case stream
         /// The client is connected to another node.
@@ -19,7 +19,7 @@ struct Layer {
 
     let kind: Kind
 
-    // For TLS only. Not every send on the socket comes from the line: the handshake sends too.
+    // For TLS only. Not every send on the socket comes from the connection: the handshake sends too.
 
     /// A send of encrypted bytes is in flight.
     var isSending = false
@@ -39,20 +39,22 @@ struct Layer {
 
 typealias LayerID = SlotID<Layer>
 
-/// The driver's operations, for lines with or without a layer.
+/// The driver's operations, for connections with or without a layer.
 extension Transport {
     /// Sends bytes, which must stay valid until the send completes. True: it completed at once.
     @inline(__always)
-    mutating func sendBytes(_ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
-        guard let layer = line.layer else {
-            return unsafe driver.send(line.number, bytes, count: count)
+    mutating func sendBytes(_ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int)
+        -> Bool
+    {
+        guard let layer = connection.layer else {
+            return unsafe driver.send(connection.number, bytes, count: count)
         }
-        return unsafe sendBytes(line, bytes, count: count, through: layer)
+        return unsafe sendBytes(connection, bytes, count: count, through: layer)
     }
 
     @inline(never)
     private mutating func sendBytes(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int,
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int,
         through layer: LayerID
     ) -> Bool {
         switch layers[layer].kind {
@@ -62,102 +64,104 @@ extension Transport {
                 return true
             }
             layers[layer].sendWaits = true
-            return flushEncrypted(line, layer)
+            return flushEncrypted(connection, layer)
         case .stream:
-            let stream = unsafe streams[Int(line.number)]!
+            let stream = unsafe streams[Int(connection.number)]!
             unsafe stream.send(bytes, count: count)
             unsafe awaitFrames(of: stream.carrier)
             return false
         case .guest(let flow):
             flow.post(
                 message: unsafe Array(UnsafeBufferPointer(start: bytes, count: count)), tag: 0)
-            awaitFrames(of: line.number)
+            awaitFrames(of: connection.number)
             return flow.hasRoom
         }
     }
 
     /// Ends the sending direction, after everything that was sent.
-    mutating func finishSending(_ line: Line) {
-        guard let layer = line.layer else { return driver.finishSending(line.number) }
+    mutating func finishSending(_ connection: Connection) {
+        guard let layer = connection.layer else { return driver.finishSending(connection.number) }
         switch layers[layer].kind {
         case .secure(let session):
             // TLS `close_notify` must be sent before the socket's sending direction is shut down.
             session.finish()
             layers[layer].finishes = true
-            _ = flushEncrypted(line, layer)
+            _ = flushEncrypted(connection, layer)
         case .stream:
-            let stream = unsafe streams[Int(line.number)]!
+            let stream = unsafe streams[Int(connection.number)]!
             unsafe stream.finishSending()
             unsafe awaitFrames(of: stream.carrier)
-        case .guest: awaitFrames(of: line.number)
+        case .guest: awaitFrames(of: connection.number)
         }
     }
 
-    mutating func pause(_ line: Line) {
-        if let stream = unsafe stream(of: line) {
+    mutating func pause(_ connection: Connection) {
+        if let stream = unsafe stream(of: connection) {
             return unsafe stream.pause()
         }
-        if let flow = flow(of: line) { return flow.isPaused = true }
-        driver.pause(line.number)
+        if let flow = flow(of: connection) { return flow.isPaused = true }
+        driver.pause(connection.number)
     }
 
-    mutating func receive(_ line: Line) {
-        if let stream = unsafe stream(of: line) {
+    mutating func receive(_ connection: Connection) {
+        if let stream = unsafe stream(of: connection) {
             unsafe stream.receive()
             return unsafe awaitFrames(of: stream.carrier)
         }
-        if let flow = flow(of: line) {
+        if let flow = flow(of: connection) {
             flow.isPaused = false
-            return awaitFrames(of: line.number)
+            return awaitFrames(of: connection.number)
         }
-        driver.receive(line.number)
+        driver.receive(connection.number)
     }
 
-    /// For the line of a listening socket; see `Driver.awaitClient`.
-    func awaitClient(_ line: Line) { driver.awaitClient(line.number) }
+    /// For the connection of a listening socket; see `Driver.awaitClient`.
+    func awaitClient(_ connection: Connection) { driver.awaitClient(connection.number) }
 
-    mutating func close(_ line: Line) {
-        if let stream = unsafe stream(of: line) {
+    mutating func close(_ connection: Connection) {
+        if let stream = unsafe stream(of: connection) {
             unsafe stream.close()
             return unsafe awaitFrames(of: stream.carrier)
         }
-        if flow(of: line) != nil { return awaitFrames(of: line.number) }
-        driver.close(line.number)
+        if flow(of: connection) != nil { return awaitFrames(of: connection.number) }
+        driver.close(connection.number)
     }
 
-    mutating func addLayer(_ kind: Layer.Kind, to line: Line) {
+    mutating func addLayer(_ kind: Layer.Kind, to connection: Connection) {
         guard let layer = layers.insert(Layer(kind)) else {
             invariantBroken("more layers than connections")
         }
-        line.layer = layer
+        connection.layer = layer
     }
 
-    /// Frees the layer of a closed line.
-    mutating func dropLayer(_ line: Line) {
-        guard let layer = line.layer else { return }
-        line.layer = nil
-        if layer == streamLayer { return unsafe streams[Int(line.number)] = nil }
+    /// Frees the layer of a closed connection.
+    mutating func dropLayer(_ connection: Connection) {
+        guard let layer = connection.layer else { return }
+        connection.layer = nil
+        if layer == streamLayer { return unsafe streams[Int(connection.number)] = nil }
         layers.remove(layer)
     }
 
-    /// The socket of a line, for asking the kernel about addresses and buffers. For an HTTP/2
+    /// The socket of a connection, for asking the kernel about addresses and buffers. For an HTTP/2
     /// stream this is its carrier's socket, and for a guest -1.
-    func fd(of line: Line) -> Int32 {
-        if let stream = unsafe stream(of: line) { return unsafe driver.fd(of: stream.carrier) }
-        return flow(of: line) == nil ? driver.fd(of: line.number) : -1
+    func fd(of connection: Connection) -> Int32 {
+        if let stream = unsafe stream(of: connection) {
+            return unsafe driver.fd(of: stream.carrier)
+        }
+        return flow(of: connection) == nil ? driver.fd(of: connection.number) : -1
     }
 
-    /// Whether a line has a socket to itself.
-    func hasSocket(_ line: Line) -> Bool {
-        guard let layer = line.layer else { return true }
+    /// Whether a connection has a socket to itself.
+    func hasSocket(_ connection: Connection) -> Bool {
+        guard let layer = connection.layer else { return true }
         if case .secure = layers[layer].kind { return true }
         return false
     }
 
-    /// The flow of a guest; nil for other lines.
+    /// The flow of a guest; nil for other connections.
     @inline(__always)
-    func flow(of line: Line) -> Flow? {
-        guard let layer = line.layer, case .guest(let flow) = layers[layer].kind
+    func flow(of connection: Connection) -> Flow? {
+        guard let layer = connection.layer, case .guest(let flow) = layers[layer].kind
         else { return nil }
         return flow
     }
@@ -168,8 +172,8 @@ extension Transport {
     var requiresTLS: Bool { certificates?.isRequired == true }
 
     /// Sends the buffered encrypted bytes, unless a send is in flight. True: this completed the
-    /// line's own send.
-    mutating func flushEncrypted(_ line: Line, _ layer: LayerID) -> Bool {
+    /// connection's own send.
+    mutating func flushEncrypted(_ connection: Connection, _ layer: LayerID) -> Bool {
         guard case .secure(let session) = layers[layer].kind else { return false }
         var hasLeft = false
         while !layers[layer].isSending, let bytes = unsafe session.takeOutput() {
@@ -177,8 +181,8 @@ extension Transport {
             layers[layer].sendWaits = false
             let start = unsafe bytes.baseAddress.unsafelyUnwrapped.assumingMemoryBound(
                 to: UInt8.self)
-            if line.flags.contains(.paced) { pacer.countSend(bytes.count) }
-            if unsafe driver.send(line.number, start, count: bytes.count) {
+            if connection.flags.contains(.paced) { pacer.countSend(bytes.count) }
+            if unsafe driver.send(connection.number, start, count: bytes.count) {
                 session.outputSent()
                 if isLast { hasLeft = true }
             } else {
@@ -188,64 +192,64 @@ extension Transport {
         }
         if layers[layer].finishes, !layers[layer].isSending {
             layers[layer].finishes = false
-            driver.finishSending(line.number)
+            driver.finishSending(connection.number)
         }
         return hasLeft
     }
 
-    /// Called when the driver has sent encrypted bytes. True: this completed the line's own send.
-    mutating func releaseEncrypted(_ line: Line, _ layer: LayerID) -> Bool {
+    /// Called when the driver has sent encrypted bytes. True: this completed the connection's own send.
+    mutating func releaseEncrypted(_ connection: Connection, _ layer: LayerID) -> Bool {
         guard case .secure(let session) = layers[layer].kind else { return false }
         session.outputSent()
         layers[layer].isSending = false
         let hasLeft = layers[layer].coversSend
         layers[layer].coversSend = false
-        return flushEncrypted(line, layer) || hasLeft
+        return flushEncrypted(connection, layer) || hasLeft
     }
 
     // MARK: HTTP/2
 
-    mutating func attach(_ stream: HTTP2Stream, to line: Line) {
-        while unsafe streams.count <= line.number { unsafe streams.append(nil) }
-        unsafe streams[Int(line.number)] = unsafe stream
-        line.layer = streamLayer
-        unsafe stream.line = line.number
+    mutating func attach(_ stream: HTTP2Stream, to connection: Connection) {
+        while unsafe streams.count <= connection.number { unsafe streams.append(nil) }
+        unsafe streams[Int(connection.number)] = unsafe stream
+        connection.layer = streamLayer
+        unsafe stream.connection = connection.number
     }
 
-    /// The HTTP/2 stream of a line; nil for other lines.
+    /// The HTTP/2 stream of a connection; nil for other connections.
     @inline(__always)
-    func stream(of line: Line) -> HTTP2Stream? {
-        guard line.layer == streamLayer else { return nil }
-        return unsafe streams[Int(line.number)]
+    func stream(of connection: Connection) -> HTTP2Stream? {
+        guard connection.layer == streamLayer else { return nil }
+        return unsafe streams[Int(connection.number)]
     }
 
     func isStream(_ number: UInt32) -> Bool {
         unsafe number < streams.count && streams[Int(number)] != nil
     }
 
-    /// The HTTP/2 connection that carries a line; nil if the line is no stream.
-    func carrier(of line: Line) -> Line? {
-        unsafe stream(of: line).map { unsafe self.line($0.carrier) }
+    /// The HTTP/2 connection that carries a connection; nil if the connection is no stream.
+    func carrier(of connection: Connection) -> Connection? {
+        unsafe stream(of: connection).map { unsafe self.connection($0.carrier) }
     }
 
     /// Queues an HTTP/2 connection that has frames to send or stream events, or a guest. It is
     /// handled before the turn ends.
     mutating func awaitFrames(of carrier: UInt32) {
-        let line = line(carrier)
-        guard !line.flags.contains(.awaitsFrames) else { return }
-        line.flags.insert(.awaitsFrames)
+        let connection = connection(carrier)
+        guard !connection.flags.contains(.awaitsFrames) else { return }
+        connection.flags.insert(.awaitsFrames)
         carriers.append(carrier)
     }
 
-    /// The state of the line's own TLS session; nil if it has none.
-    func tlsPhase(of line: Line) -> TLSSession.Phase? {
-        guard let layer = line.layer, case .secure(let session) = layers[layer].kind
+    /// The state of the connection's own TLS session; nil if it has none.
+    func tlsPhase(of connection: Connection) -> TLSSession.Phase? {
+        guard let layer = connection.layer, case .secure(let session) = layers[layer].kind
         else { return nil }
         return session.phase
     }
 
-    /// Whether the line's bytes travel in TLS.
-    func isSecure(_ line: Line) -> Bool {
-        (carrier(of: line) ?? line).layer != nil
+    /// Whether the connection's bytes travel in TLS.
+    func isSecure(_ connection: Connection) -> Bool {
+        (carrier(of: connection) ?? connection).layer != nil
     }
 }

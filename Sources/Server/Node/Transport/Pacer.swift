@@ -2,12 +2,12 @@ import Pools
 
 /// Decides whose bytes a shard sends next, with `--bandwidth`.
 ///
-/// A line needs *credit* for each send. It gets that at once for a short send, from a topic
-/// for that topic's events, or else in its own turn. Lines and topics wait in lanes. The lanes get
+/// A connection needs *credit* for each send. It gets that at once for a short send, from a topic
+/// for that topic's events, or else in its own turn. Connections and topics wait in lanes. The lanes get
 /// equal numbers of bytes, and within a lane the payers take turns.
 final class Pacer {
     enum Sender {
-        case line(UInt32)
+        case connection(UInt32)
         case topic(TopicQueue)
     }
 
@@ -38,7 +38,7 @@ final class Pacer {
 
     private struct Waiter {
         let sender: Sender
-        /// Of a line's account.
+        /// Of a connection's account.
         var generation: UInt32 = 0
         let sinceNs: UInt64
         /// It is a backend's, or waits behind nothing of its own payer.
@@ -51,7 +51,7 @@ final class Pacer {
         var creditTurn: UInt32 = 0
         /// The length of the send that waits, or 0.
         var wanted: Int32 = 0
-        /// Counts the lines that have had this slot.
+        /// Counts the connections that have had this slot.
         var generation: UInt32 = 0
         var isInShortLane = false
         var isInLongLane = false
@@ -85,18 +85,18 @@ final class Pacer {
         creditMax = max(64 * 1024, 4 * bandwidth.quantumBytes)
     }
 
-    // MARK: Lines
+    // MARK: Connections
 
-    /// Call when a line opens, and when it closes.
-    func reset(_ line: UInt32) {
-        while accounts.count <= line { accounts.append(Account()) }
-        accounts[Int(line)] = Account(generation: accounts[Int(line)].generation &+ 1)
+    /// Call when a connection opens, and when it closes.
+    func reset(_ connection: UInt32) {
+        while accounts.count <= connection { accounts.append(Account()) }
+        accounts[Int(connection)] = Account(generation: accounts[Int(connection)].generation &+ 1)
     }
 
-    /// How many of `count` bytes a line may send now. nil: it waits for its turn.
-    func admit(_ count: Int, of line: UInt32, for payer: Payer, atNs nowNs: UInt64) -> Int? {
-        var account = accounts[Int(line)]
-        defer { accounts[Int(line)] = account }
+    /// How many of `count` bytes a connection may send now. nil: it waits for its turn.
+    func admit(_ count: Int, of connection: UInt32, for payer: Payer, atNs nowNs: UInt64) -> Int? {
+        var account = accounts[Int(connection)]
+        defer { accounts[Int(connection)] = account }
         account.wanted = 0
         // Many clients that have paused may read again at the same moment.
         if account.credit > 0, account.creditTurn != turn, isOverdrawn(atNs: nowNs) {
@@ -115,7 +115,7 @@ final class Pacer {
         account.wanted = Int32(count)
         if isShort ? account.isInShortLane : account.isInLongLane { return nil }
         if isShort { account.isInShortLane = true } else { account.isInLongLane = true }
-        add(.line(line), as: isShort ? .short : .long, for: payer, atNs: nowNs)
+        add(.connection(connection), as: isShort ? .short : .long, for: payer, atNs: nowNs)
         return nil
     }
 
@@ -126,14 +126,14 @@ final class Pacer {
             * bandwidth.quantumBytes
     }
 
-    func credit(of line: UInt32) -> Int { Int(accounts[Int(line)].credit) }
+    func credit(of connection: UInt32) -> Int { Int(accounts[Int(connection)].credit) }
 
-    /// Adds `bytes` to a line's credit, up to its limit. Returns the bytes that it added.
+    /// Adds `bytes` to a connection's credit, up to its limit. Returns the bytes that it added.
     @discardableResult
-    func grant(_ bytes: Int, to line: UInt32) -> Int {
-        let added = max(0, min(bytes, creditMax - credit(of: line)))
-        if credit(of: line) == 0 { accounts[Int(line)].creditTurn = turn }
-        accounts[Int(line)].credit += Int32(added)
+    func grant(_ bytes: Int, to connection: UInt32) -> Int {
+        let added = max(0, min(bytes, creditMax - credit(of: connection)))
+        if credit(of: connection) == 0 { accounts[Int(connection)].creditTurn = turn }
+        accounts[Int(connection)].credit += Int32(added)
         return added
     }
 
@@ -144,7 +144,9 @@ final class Pacer {
         var waiter = Waiter(
             sender: sender, sinceNs: nowNs,
             isWithinShare: payer == .backend || !lanes[lane.index].contains(payer))
-        if case .line(let line) = sender { waiter.generation = accounts[Int(line)].generation }
+        if case .connection(let connection) = sender {
+            waiter.generation = accounts[Int(connection)].generation
+        }
         served[lane.index] = max(served[lane.index], lastServed)
         lanes[lane.index].add(paid: waiter, for: payer)
     }
@@ -166,10 +168,10 @@ final class Pacer {
             }
             lastLane = lane
             lastServed = served[lane.index]
-            // A line waits again only in the next turn. Parts of a quantum would favour many lines.
+            // A connection waits again only in the next turn. Parts of a quantum would favour many connections.
             var bytes = max(Bandwidth.shortBytesMax, lane.isShort ? 0 : budget)
-            if case .line(let line) = waiter.sender {
-                bytes = min(bytes, Int(accounts[Int(line)].wanted))
+            if case .connection(let connection) = waiter.sender {
+                bytes = min(bytes, Int(accounts[Int(connection)].wanted))
             }
             return (waiter.sender, bytes)
         }
@@ -187,18 +189,18 @@ final class Pacer {
             .map(Lane.init(index:))
     }
 
-    /// False: the waiter is a line that has closed, or has sent in another way.
+    /// False: the waiter is a connection that has closed, or has sent in another way.
     private func leave(_ lane: Lane, _ waiter: Waiter) -> Bool {
-        guard case .line(let number) = waiter.sender, case let line = Int(number) else {
+        guard case .connection(let number) = waiter.sender, case let connection = Int(number) else {
             return true
         }
-        guard accounts[line].generation == waiter.generation else { return false }
+        guard accounts[connection].generation == waiter.generation else { return false }
         if lane.isShort {
-            accounts[line].isInShortLane = false
+            accounts[connection].isInShortLane = false
         } else {
-            accounts[line].isInLongLane = false
+            accounts[connection].isInLongLane = false
         }
-        return accounts[line].wanted > 0
+        return accounts[connection].wanted > 0
     }
 
     private func hasBudget(atNs nowNs: UInt64) -> Bool {

@@ -24,84 +24,85 @@ extension Shard {
     }
 
     private mutating func post(_ fd: Int32, listener: UInt32, to target: Int) -> Bool {
-        mailbox(to: target).post(Message.Connection(fd: fd, listener: listener))
+        mailbox(to: target).post(Message.AcceptedSocket(fd: fd, listener: listener))
     }
 
     /// Begins to serve a socket.
     mutating func open(_ fd: Int32, listener: UInt32) {
-        guard let line = admit(on: fd) else {
+        guard let connection = admit(on: fd) else {
             Glibc.close(fd)
             return
         }
         if listener == Self.respListener {
-            line.flags.insert(.respListener)
+            connection.flags.insert(.respListener)
         }
-        if listener == Self.operationsListener { line.flags.insert(.operations) }
-        if logsRefusals { line.flags.insert(.logsRefusals) }
-        transport.driver.open(line.number, fd: fd)
-        transport.driver.receive(line.number)
-        if listener == Self.ftpListener { beginFTP(line) }
+        if listener == Self.operationsListener { connection.flags.insert(.operations) }
+        if logsRefusals { connection.flags.insert(.logsRefusals) }
+        transport.driver.open(connection.number, fd: fd)
+        transport.driver.receive(connection.number)
+        if listener == Self.ftpListener { beginFTP(connection) }
     }
 
-    /// A line for a socket that this shard has made itself. nil: the node has no room for it, and
+    /// A connection for a socket that this shard has made itself. nil: the node has no room for it, and
     /// the socket is closed.
-    mutating func adopt(_ fd: Int32) -> Line? {
+    mutating func adopt(_ fd: Int32) -> Connection? {
         nodeState.shardConnections[number].add(1, ordering: .relaxed)
-        guard let line = admit(on: fd) else {
+        guard let connection = admit(on: fd) else {
             Glibc.close(fd)
             return nil
         }
-        transport.driver.open(line.number, fd: fd)
-        guard !line.flags.contains(.refused) else {
-            close(line)
+        transport.driver.open(connection.number, fd: fd)
+        guard !connection.flags.contains(.refused) else {
+            close(connection)
             return nil
         }
-        return line
+        return connection
     }
 
     /// Whether only this machine can reach the listener that accepted the connection.
-    mutating func hasLoopbackListener(_ line: Line) -> Bool {
-        if line.flags.contains(.respListener) { return settings.respListenerIsLoopback }
-        if line.flags.contains(.operations) { return settings.operationsListenerIsLoopback }
+    mutating func hasLoopbackListener(_ connection: Connection) -> Bool {
+        if connection.flags.contains(.respListener) { return settings.respListenerIsLoopback }
+        if connection.flags.contains(.operations) { return settings.operationsListenerIsLoopback }
         return settings.listenerIsLoopback
     }
 
     /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`, and
     /// a guest has the `fd` -1. A connection over the node's limit is still accepted while there are slots for such
     /// connections, so that it gets an error message.
-    mutating func admit(on fd: Int32, carrier: Line? = nil) -> Line? {
-        guard !acceptsNoMoreRequests, let line = transport.takeSlot(isStream: carrier != nil) else {
+    mutating func admit(on fd: Int32, carrier: Connection? = nil) -> Connection? {
+        guard !acceptsNoMoreRequests, let connection = transport.takeSlot(isStream: carrier != nil)
+        else {
             return turnAway()
         }
         // A refused connection does not count. Otherwise clients that reconnect again and again
         // would keep everybody out, even once there is room.
         let hasSocket = carrier == nil && fd >= 0
-        let isOver = !countConnection(line, on: fd, carrier: carrier)
+        let isOver = !countConnection(connection, on: fd, carrier: carrier)
         if isOver, transport.refusedCount >= settings.refusalsMax {
-            transport.giveSlot(line)
+            transport.giveSlot(connection)
             return turnAway()
         }
         if hasSocket { transport.openCount += 1 }
         // The slot may still be in a queue from its previous connection, so those flags are kept.
-        let listed = line.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
-        line.open(fd < 0 ? listed : listed.union(.needsPayer))
-        line.state = .open
-        if transport.isPaced, fd >= 0 { beginPacing(line, socket: hasSocket ? fd : nil) }
-        line.deadlineMs = turn.nowMs + settings.idleTimeoutMs
+        let listed = connection.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
+        connection.open(fd < 0 ? listed : listed.union(.needsPayer))
+        connection.state = .open
+        if transport.isPaced, fd >= 0 { beginPacing(connection, socket: hasSocket ? fd : nil) }
+        connection.deadlineMs = turn.nowMs + settings.idleTimeoutMs
         if isOver {
             transport.refusedCount += 1
             metrics.counters.connectionsRefused &+= 1
-            line.flags.insert(.refused)
-            line.deadlineMs = turn.nowMs + ShardSettings.refusedMs
+            connection.flags.insert(.refused)
+            connection.deadlineMs = turn.nowMs + ShardSettings.refusedMs
         } else if hasSocket {
             metrics.counters.connectionsAccepted &+= 1
         }
-        line.timerMs = line.deadlineMs
-        transport.timers.schedule(line.number, at: line.deadlineMs)
-        return line
+        connection.timerMs = connection.deadlineMs
+        transport.timers.schedule(connection.number, at: connection.deadlineMs)
+        return connection
     }
 
-    private mutating func turnAway() -> Line? {
+    private mutating func turnAway() -> Connection? {
         metrics.counters.connectionsRefused &+= 1
         connectionEnded()
         return nil
@@ -132,133 +133,139 @@ extension Shard {
 
     /// Called after anything has happened to a connection. Decides whether the connection ends,
     /// whether its peer is read from, and what its timer is for.
-    mutating func settle(_ line: Line) {
-        guard line.state == .open else { return }
-        if line.isEventStream { return settleStream(line) }
-        let flags = line.flags
+    mutating func settle(_ connection: Connection) {
+        guard connection.state == .open else { return }
+        if connection.isEventStream { return settleStream(connection) }
+        let flags = connection.flags
         // A client that is blocked in a command such as BLPOP must not take an element after its end.
         let isBlocked = flags.contains(.waiting)
-        if isBlocked, acceptsNoMoreRequests || flags.contains(.peerEnded) { return close(line) }
+        if isBlocked, acceptsNoMoreRequests || flags.contains(.peerEnded) {
+            return close(connection)
+        }
         let hasOutput =
-            line.firstBlock != Connection.noBlock
-            || line.pendingCount > 0 || holdsEvents(line)
+            connection.firstBlock != ConnectionSlot.noBlock
+            || connection.pendingCount > 0 || holdsEvents(connection)
             || !flags.isDisjoint(with: [.awaitsCluster, .awaitsFile])
 
-        if !hasOutput, line.phase != .streaming, !flags.contains(.runnable) {
-            if flags.contains(.closeAfterReply) { return linger(line) }
-            if flags.contains(.peerEnded) { return close(line) }
+        if !hasOutput, connection.phase != .streaming, !flags.contains(.runnable) {
+            if flags.contains(.closeAfterReply) { return linger(connection) }
+            if flags.contains(.peerEnded) { return close(connection) }
             // A connection that was busy when the drain began closes when it is done.
-            let isIdle = line.phase == .head && line.isRequestReply
-            if acceptsNoMoreRequests, isIdle, line.input.count == 0 {
-                return linger(line)
+            let isIdle = connection.phase == .head && connection.isRequestReply
+            if acceptsNoMoreRequests, isIdle, connection.input.count == 0 {
+                return linger(connection)
             }
         }
 
-        let unread = line.input.count
+        let unread = connection.input.count
         if unread
             >= (isBlocked ? ShardSettings.blockedInputBytesMax : ShardSettings.inputPauseBytes)
         {
             if !flags.contains(.receivePaused) {
-                line.flags.insert(.receivePaused)
-                transport.pause(line)
+                connection.flags.insert(.receivePaused)
+                transport.pause(connection)
             }
         } else if flags.contains(.receivePaused),
             isBlocked || unread < ShardSettings.inputPauseBytes / 2
         {
-            line.flags.remove(.receivePaused)
-            if !flags.contains(.peerEnded) { transport.receive(line) }
+            connection.flags.remove(.receivePaused)
+            if !flags.contains(.peerEnded) { transport.receive(connection) }
         }
 
-        if !line.isRequestReply {
-            rest(line)
+        if !connection.isRequestReply {
+            rest(connection)
         } else if hasOutput {
             // `flush` sets the deadline when a send begins. Replies pending on other shards get the
             // same timeout.
-            if line.firstBlock == Connection.noBlock {
-                let isUnwatched = isBlocked && line.flags.contains(.receivePaused)
+            if connection.firstBlock == ConnectionSlot.noBlock {
+                let isUnwatched = isBlocked && connection.flags.contains(.receivePaused)
                 setDeadline(
-                    line, .send,
+                    connection, .send,
                     after: isUnwatched ? ShardSettings.blockedUnreadMs : ShardSettings.sendStallMs)
             }
         } else if !flags.contains(.refused) {
             // A refused connection keeps its first deadline, whatever it sends.
-            rest(line)
+            rest(connection)
         }
     }
 
     /// Whether the client waits for a reply from the node. The connection does not time out then.
-    mutating func awaitsAnswer(_ line: Line) -> Bool {
-        return line.firstBlock == Connection.noBlock
-            && line.firstPending != PendingReplies.none
+    mutating func awaitsAnswer(_ connection: Connection) -> Bool {
+        return connection.firstBlock == ConnectionSlot.noBlock
+            && connection.firstPending != PendingReplies.none
     }
 
     /// The timer wheel gets a new entry only if the new deadline is earlier than the present entry.
     /// For a later deadline, the entry is moved when it expires. So a busy connection costs the
     /// wheel nothing.
     mutating func setDeadline(
-        _ line: Line, _ meaning: Connection.Deadline, after delayMs: UInt64
+        _ connection: Connection, _ meaning: ConnectionSlot.Deadline, after delayMs: UInt64
     ) {
-        line.deadlineMeaning = meaning
-        line.deadlineMs = turn.nowMs &+ delayMs
-        if line.deadlineMs < line.timerMs {
-            line.timerMs = line.deadlineMs
-            transport.timers.schedule(line.number, at: line.deadlineMs)
+        connection.deadlineMeaning = meaning
+        connection.deadlineMs = turn.nowMs &+ delayMs
+        if connection.deadlineMs < connection.timerMs {
+            connection.timerMs = connection.deadlineMs
+            transport.timers.schedule(connection.number, at: connection.deadlineMs)
         }
     }
 
-    mutating func clearDeadline(_ line: Line, _ meaning: Connection.Deadline) {
-        line.deadlineMeaning = meaning
-        line.deadlineMs = .max
-        line.timerMs = .max
-        transport.timers.cancel(line.number)
+    mutating func clearDeadline(_ connection: Connection, _ meaning: ConnectionSlot.Deadline) {
+        connection.deadlineMeaning = meaning
+        connection.deadlineMs = .max
+        connection.timerMs = .max
+        transport.timers.cancel(connection.number)
     }
 
     mutating func expireTimers() {
         transport.timers.advance(to: turn.nowMs)
         while let index = transport.timers.nextExpired() {
-            let line = transport.line(index)
-            guard line.state == .open || line.state == .lingering
+            let connection = transport.connection(index)
+            guard connection.state == .open || connection.state == .lingering
             else { continue }
-            if line.deadlineMs > turn.nowMs {
-                line.timerMs = line.deadlineMs
-                transport.timers.schedule(index, at: line.deadlineMs)
+            if connection.deadlineMs > turn.nowMs {
+                connection.timerMs = connection.deadlineMs
+                transport.timers.schedule(index, at: connection.deadlineMs)
                 continue
             }
-            expired(line)
+            expired(connection)
         }
     }
 
-    private mutating func expired(_ line: Line) {
+    private mutating func expired(_ connection: Connection) {
         // The next step sets a deadline of its own, which must not find an old timer entry.
-        line.timerMs = UInt64.max
-        switch line.deadlineMeaning {
-        case .send where awaitsAnswer(line):
-            setDeadline(line, .send, after: ShardSettings.sendStallMs)
-            if line.flags.contains(.receivePaused) { _ = unblock(line, error: Self.sentTooMuch) }
+        connection.timerMs = UInt64.max
+        switch connection.deadlineMeaning {
+        case .send where awaitsAnswer(connection):
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs)
+            if connection.flags.contains(.receivePaused) {
+                _ = unblock(connection, error: Self.sentTooMuch)
+            }
         case .send
-        where line.firstBlock != Connection.noBlock && !line.flags.contains(.sendInFlight):
+        where connection.firstBlock != ConnectionSlot.noBlock
+            && !connection.flags.contains(.sendInFlight):
             // The awaited reply has just arrived, so the client has had no chance to read it.
-            setDeadline(line, .send, after: ShardSettings.sendStallMs)
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs)
         case .send
-        where line.flags.intersection([.paced, .sendInFlight]) == .paced && holdsEvents(line):
+        where connection.flags.intersection([.paced, .sendInFlight]) == .paced
+            && holdsEvents(connection):
             // The events wait for the link, and not for the client.
-            setDeadline(line, .send, after: ShardSettings.sendStallMs)
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs)
         case .send:
             recordEnding(
-                line,
+                connection,
                 because:
                     "The client was too slow: it read nothing for \(ShardSettings.sendStallMs / 1000) s"
             )
-            abort(line)
-        case .linger: close(line)
-        case .beat: expireSession(line)
+            abort(connection)
+        case .linger: close(connection)
+        case .beat: expireSession(connection)
         case .idle, .head, .body:
-            if line.isRequestReply, line.firstBlock != Connection.noBlock {
+            if connection.isRequestReply, connection.firstBlock != ConnectionSlot.noBlock {
                 // A long reply takes several turns. Until a send has to wait, the deadline is still
                 // that of its request, which has arrived in time.
-                setDeadline(line, .send, after: ShardSettings.sendStallMs)
+                setDeadline(connection, .send, after: ShardSettings.sendStallMs)
             } else {
-                expireSession(line)
+                expireSession(connection)
             }
         }
     }
@@ -266,83 +273,86 @@ extension Shard {
     // MARK: Closing
 
     /// The peer sends no more, or is gone.
-    mutating func peerEnded(_ line: Line, result: Int32) {
-        switch line.state {
+    mutating func peerEnded(_ connection: Connection, result: Int32) {
+        switch connection.state {
         case .free, .closing: return
-        case .lingering: return close(line)
+        case .lingering: return close(connection)
         case .open: break
         }
-        guard result == 0 else { return close(line) }
-        line.flags.insert(.peerEnded)
-        settle(line)
+        guard result == 0 else { return close(connection) }
+        connection.flags.insert(.peerEnded)
+        settle(connection)
     }
 
     /// Everything has been sent: closes the sending direction and waits a while for the peer to
     /// close.
-    mutating func linger(_ line: Line, forMs waitMs: UInt64 = ShardSettings.lingerMs) {
-        if line.flags.contains(.peerEnded) { return close(line) }
-        releaseInput(line)
-        line.state = .lingering
-        line.turnBytes = 0
-        transport.finishSending(line)
-        if line.flags.contains(.receivePaused) {
-            line.flags.remove(.receivePaused)
-            transport.receive(line)
+    mutating func linger(_ connection: Connection, forMs waitMs: UInt64 = ShardSettings.lingerMs) {
+        if connection.flags.contains(.peerEnded) { return close(connection) }
+        releaseInput(connection)
+        connection.state = .lingering
+        connection.turnBytes = 0
+        transport.finishSending(connection)
+        if connection.flags.contains(.receivePaused) {
+            connection.flags.remove(.receivePaused)
+            transport.receive(connection)
         }
-        let isHurried = acceptsNoMoreRequests && transport.bills[Int(line.number)].isListener
-        setDeadline(line, .linger, after: isHurried ? ShardSettings.hurriedLingerMs : waitMs)
+        let isHurried = acceptsNoMoreRequests && transport.bills[Int(connection.number)].isListener
+        setDeadline(connection, .linger, after: isHurried ? ShardSettings.hurriedLingerMs : waitMs)
     }
 
     /// Closes, and discards what the kernel has not sent. Use it for a client that does not read.
     /// An HTTP/2 stream ends alone: its socket belongs to its carrier.
-    mutating func abort(_ line: Line) {
-        guard line.state == .open || line.state == .lingering else { return }
-        if transport.hasSocket(line) { KernelBuffers.discardAtClose(of: transport.fd(of: line)) }
-        close(line)
+    mutating func abort(_ connection: Connection) {
+        guard connection.state == .open || connection.state == .lingering else { return }
+        if transport.hasSocket(connection) {
+            KernelBuffers.discardAtClose(of: transport.fd(of: connection))
+        }
+        close(connection)
     }
 
     /// The kernel still sends what it holds, for as long as the client reads.
-    mutating func close(_ line: Line) {
-        guard line.state == .open || line.state == .lingering
+    mutating func close(_ connection: Connection) {
+        guard connection.state == .open || connection.state == .lingering
         else { return }
-        if transport.hasSocket(line) {
-            KernelBuffers.limitStall(of: transport.fd(of: line), toMs: ShardSettings.sendStallMs)
+        if transport.hasSocket(connection) {
+            KernelBuffers.limitStall(
+                of: transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
         }
-        line.state = .closing
+        connection.state = .closing
         // The connection's remaining input is not served.
-        line.flags.insert(.closeAfterReply)
-        transport.timers.cancel(line.number)
-        transport.close(line)
+        connection.flags.insert(.closeAfterReply)
+        transport.timers.cancel(connection.number)
+        transport.close(connection)
     }
 
     /// The driver has finished with the socket, so the connection's memory and slot can be
     /// released.
-    mutating func closed(_ line: Line) {
-        invariant(line.state == .closing, "slot \(line) closed by itself")
-        releaseInput(line)
-        releaseOutput(line)
-        endPacing(line)
-        abandonPending(line)
-        dropStream(line)
-        if line.flags.contains(.runnable) { endWaitAfterSlowTurn(line) }
-        if case .http2 = line.session {
+    mutating func closed(_ connection: Connection) {
+        invariant(connection.state == .closing, "slot \(connection) closed by itself")
+        releaseInput(connection)
+        releaseOutput(connection)
+        endPacing(connection)
+        abandonPending(connection)
+        dropStream(connection)
+        if connection.flags.contains(.runnable) { endWaitAfterSlowTurn(connection) }
+        if case .http2 = connection.session {
             metrics.counters.sessionBytes &-= UInt64(MemoryCheck.Allowance.http2Session)
         }
-        closeSession(line)
-        if line.flags.contains(.refused) {
+        closeSession(connection)
+        if connection.flags.contains(.refused) {
             transport.refusedCount -= 1
         } else {
-            uncountConnection(line)
+            uncountConnection(connection)
         }
-        if transport.hasSocket(line) {
+        if transport.hasSocket(connection) {
             transport.openCount -= 1
-            if transport.isSecure(line) {
+            if transport.isSecure(connection) {
                 metrics.counters.sessionBytes &-= UInt64(MemoryCheck.Allowance.tlsSession)
             }
         }
-        transport.dropLayer(line)
-        line.state = .free
-        transport.giveSlot(line)
+        transport.dropLayer(connection)
+        connection.state = .free
+        transport.giveSlot(connection)
         connectionEnded()
     }
 

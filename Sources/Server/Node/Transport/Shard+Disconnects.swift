@@ -15,7 +15,7 @@ struct PoolClaims {
     /// `PoolCounters.allClaims`, and each pool's own count, when the shard last looked.
     var seenInAll: UInt64 = 0
     var seen: [PoolName: UInt64] = [:]
-    /// A look visits every line, so the next one waits until this time.
+    /// A look visits every connection, so the next one waits until this time.
     var nextMs: UInt64 = 0
     /// What client memory still charges to users and addresses for this shard's buffers.
     var countedBytes = 0
@@ -55,12 +55,12 @@ extension Shard {
         transport.claims.nextMs = turn.nowMs + 1 + Self.pauseMs(afterLookSince: startNs)
     }
 
-    /// How long to wait after a look at all lines, which began at this processor time.
+    /// How long to wait after a look at all connections, which began at this processor time.
     static func pauseMs(afterLookSince startNs: UInt64) -> UInt64 {
         claimsTimePart * (Clock.processorNs() - startNs) / 1_000_000
     }
 
-    /// Says for each pool who holds too much, and how much of that each line holds.
+    /// Says for each pool who holds too much, and how much of that each connection holds.
     private mutating func makeRoom(in name: PoolName) {
         switch name {
         case .connections, .http2Streams, .sessions:
@@ -68,13 +68,15 @@ extension Shard {
             freePlaces(withLimit(name) { $0.all.excess }, in: name, ofListeners: false)
         case .clientMemory:
             let bytes = countBuffers()
-            // Any line may keep memory that is no buffer.
-            disconnect(clientMemory.excess, in: name) { _, line in 1 + (bytes[line.number] ?? 0) }
+            // Any connection may keep memory that is no buffer.
+            disconnect(clientMemory.excess, in: name) { _, connection in
+                1 + (bytes[connection.number] ?? 0)
+            }
         case .requestBodies:
-            disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { shard, line in
-                if let id = line.arriving { return 1 + shard.http.arriving[id].bodyCapacity }
-                if let id = line.webSocket { return shard.http.sockets[id].messageCapacity }
-                guard let session = line.resp else { return 0 }
+            disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { shard, connection in
+                if let id = connection.arriving { return 1 + shard.http.arriving[id].bodyCapacity }
+                if let id = connection.webSocket { return shard.http.sockets[id].messageCapacity }
+                guard let session = connection.resp else { return 0 }
                 return shard.sessions[session].arriving?.capacity ?? 0
             }
         case .subscriptions:
@@ -82,12 +84,12 @@ extension Shard {
         case .awaitedTables:
             disconnect(store.registry.excessOfAwaited, in: name) { $0.topicCount($1) }
         case .patterns:
-            disconnect(resp.channels.excessOfPatterns, in: name) { shard, line in
-                line.resp.map { shard.sessions[$0].subscriptionCount } ?? 0
+            disconnect(resp.channels.excessOfPatterns, in: name) { shard, connection in
+                connection.resp.map { shard.sessions[$0].subscriptionCount } ?? 0
             }
         case .ftpPorts:
-            disconnect(settings.ftp.ports.withLock { $0.excess }, in: name) { _, line in
-                line.ftp?.passive == line.number ? 1 : 0
+            disconnect(settings.ftp.ports.withLock { $0.excess }, in: name) { _, connection in
+                connection.ftp?.passive == connection.number ? 1 : 0
             }
         // The shard counts these when they run short: see `makeRoomForReplies`.
         case .replyBlocks, .pendingReplies: break
@@ -102,81 +104,91 @@ extension Shard {
     mutating func freePlaces(
         _ excess: Pool.Excess?, in name: PoolName, ofListeners: Bool, isAlone: Bool = false
     ) {
-        disconnect(excess, in: name, isAlone: isAlone) { shard, line in
-            let bill = shard.transport.bills[Int(line.number)]
+        disconnect(excess, in: name, isAlone: isAlone) { shard, connection in
+            let bill = shard.transport.bills[Int(connection.number)]
             guard bill.isCounted, bill.isListener || !ofListeners else { return 0 }
             if name == .sessions { return Int(bill.sessionBytes) }
-            return shard.transport.hasSocket(line) == (name == .connections) ? 1 : 0
+            return shard.transport.hasSocket(connection) == (name == .connections) ? 1 : 0
         }
     }
 
-    private mutating func topicCount(_ line: Line) -> Int {
-        guard case .events(let stream) = line.stream else { return 0 }
+    private mutating func topicCount(_ connection: Connection) -> Int {
+        guard case .events(let stream) = connection.stream else { return 0 }
         return Int(subscribers[stream].subscriptionCount)
     }
 
     /// What a client took before its last login is still charged to the payer of that time.
-    private mutating func isCharged(_ line: Line, to payer: Payer, in name: PoolName) -> Bool {
-        if self.payer(of: line) == payer { return true }
+    private mutating func isCharged(_ connection: Connection, to payer: Payer, in name: PoolName)
+        -> Bool
+    {
+        if self.payer(of: connection) == payer { return true }
         if name == .connections || name == .http2Streams || name == .sessions { return false }
-        if case .events(let number) = line.stream { return isStreamCharged(number, to: payer) }
-        if let session = line.resp {
+        if case .events(let number) = connection.stream {
+            return isStreamCharged(number, to: payer)
+        }
+        if let session = connection.resp {
             return sessions[session].subscriptionMemory?.payer == payer
                 || sessions[session].watchedBytes?.payer == payer
         }
-        return transport.carrierMemory[line.number]?.payer == payer
+        return transport.carrierMemory[connection.number]?.payer == payer
     }
 
-    /// Closes as large a part of the payer's lines as it must give back. Each shard does that for its own,
+    /// Closes as large a part of the payer's connections as it must give back. Each shard does that for its own,
     /// but one that `isAlone` frees the whole amount.
     private mutating func disconnect(
         _ excess: Pool.Excess?, in name: PoolName, isAlone: Bool = false,
-        weight: (inout Shard, Line) -> Int
+        weight: (inout Shard, Connection) -> Int
     ) {
         guard let excess else { return }
-        var lines: [(line: Line, weight: Int)] = []
+        var connections: [(connection: Connection, weight: Int)] = []
         var total = 0
         var freed = 0
         // Neighbours in the slots are neighbours in the heap, so whole pages become free.
-        for number in transport.lineNumbers.reversed() {
-            let line = transport.line(number)
-            guard line.state != .free, isCharged(line, to: excess.payer, in: name),
-                case let own = weight(&self, line), own > 0
+        for number in transport.connectionNumbers.reversed() {
+            let connection = transport.connection(number)
+            guard connection.state != .free, isCharged(connection, to: excess.payer, in: name),
+                case let own = weight(&self, connection), own > 0
             else { continue }
             total += own
-            if line.state == .closing { freed += own } else { lines.append((line, own)) }
+            if connection.state == .closing {
+                freed += own
+            } else {
+                connections.append((connection, own))
+            }
         }
         let wanted = Double(excess.amount) * (isAlone ? 1 : Double(total) / Double(excess.held))
         // The heaviest go first, and among equals those that don't listen.
-        let ranked = lines.map { ($0, transport.bills[Int($0.line.number)].isListener ? 0 : 1) }
-            .sorted { ($0.0.weight, $0.1) > ($1.0.weight, $1.1) }
-        for ((line, weight), _) in ranked.prefix(Self.closedAtOnceMax) where Double(freed) < wanted
-        {
-            disconnect(line, in: name, isUnfair: false)
+        let ranked = connections.map {
+            ($0, transport.bills[Int($0.connection.number)].isListener ? 0 : 1)
+        }
+        .sorted { ($0.0.weight, $0.1) > ($1.0.weight, $1.1) }
+        for ((connection, weight), _) in ranked.prefix(Self.closedAtOnceMax)
+        where Double(freed) < wanted {
+            disconnect(connection, in: name, isUnfair: false)
             freed += weight
         }
     }
 
-    private mutating func disconnect(_ line: Line, in name: PoolName, isUnfair: Bool) {
+    private mutating func disconnect(_ connection: Connection, in name: PoolName, isUnfair: Bool) {
         name.counters.countRefusal(isUnfair: isUnfair)
         if name == .sessions { transport.claims.hasClosedSessions = true }
-        reportDisconnection(of: line, in: name)
-        abort(line)
+        reportDisconnection(of: connection, in: name)
+        abort(connection)
         // Its places are free before the driver has closed it.
-        uncountConnection(line)
+        uncountConnection(connection)
     }
 
-    /// Call before a line is closed because a pool is full.
+    /// Call before a connection is closed because a pool is full.
     @inline(never)
-    mutating func reportDisconnection(of line: Line, in name: PoolName) {
+    mutating func reportDisconnection(of connection: Connection, in name: PoolName) {
         if name.counters.isWarningDue(atMs: turn.nowMs) {
             log.warn(
                 "clients disconnected", ("pool", name.rawValue),
-                ("client", self.name(of: payer(of: line))),
-                ("peer", PeerAddress.of(transport.fd(of: line)).text),
+                ("client", self.name(of: payer(of: connection))),
+                ("peer", PeerAddress.of(transport.fd(of: connection)).text),
                 ("hint", "the pool is full, and the client that holds most of it loses first"))
         }
-        recordEnding(line, because: "The node has no room: its pool \(name.rawValue) is full")
+        recordEnding(connection, because: "The node has no room: its pool \(name.rawValue) is full")
     }
 
     /// For the log.
@@ -203,14 +215,14 @@ extension Shard {
         let sparesBackends = limit.all.count - limit.all.held(by: .backend) >= limit.overdraft
         var wanted = limit.overdraft / store.shardCount
         var closed = 0
-        for number in transport.lineNumbers.reversed() {
+        for number in transport.connectionNumbers.reversed() {
             guard wanted > 0, closed < Self.closedAtOnceMax else { break }
-            let line = transport.line(number)
-            guard line.state == .open, case let bill = transport.bills[Int(number)],
+            let connection = transport.connection(number)
+            guard connection.state == .open, case let bill = transport.bills[Int(number)],
                 bill.sessionBytes > 0, bill.payer == largest ?? bill.payer,
                 bill.payer != .backend || !sparesBackends
             else { continue }
-            disconnect(line, in: .sessions, isUnfair: largest == nil)
+            disconnect(connection, in: .sessions, isUnfair: largest == nil)
             wanted -= Int(bill.sessionBytes)
             closed += 1
         }
@@ -222,20 +234,20 @@ extension Shard {
 
     // MARK: Buffers
 
-    /// Charges each payer for the buffers that its lines refer to, and returns the bytes of each line.
+    /// Charges each payer for the buffers that its connections refer to, and returns the bytes of each connection.
     ///
-    /// Buffers come and go with every request, and many lines may share one. So they are counted
+    /// Buffers come and go with every request, and many connections may share one. So they are counted
     /// only while memory is short.
     @discardableResult
     mutating func countBuffers() -> [UInt32: Int] {
         var count = BufferCount()
-        for number in transport.lineNumbers {
-            let line = transport.line(number)
-            if line.state != .free { addBuffers(of: line, to: &count) }
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            if connection.state != .free { addBuffers(of: connection, to: &count) }
         }
-        let ofLines = count.bytes(frameBytes: subscribers.frames.value.bytesInUse)
+        let ofConnections = count.bytes(frameBytes: subscribers.frames.value.bytesInUse)
         var ofPayers: [Payer: Int] = [:]
-        for (number, bytes) in ofLines {
+        for (number, bytes) in ofConnections {
             ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
         }
         clientMemory.setBuffers(ofPayers, ofShard: number)
@@ -250,7 +262,7 @@ extension Shard {
                 shard.recountBuffers()
             }
         }
-        return ofLines
+        return ofConnections
     }
 
     /// Nobody may lose for buffers that are long gone.
@@ -264,27 +276,31 @@ extension Shard {
         }
     }
 
-    private mutating func addBuffers(of line: Line, to count: inout BufferCount) {
-        var own = transport.hasSocket(line) ? 0 : ConnectionLimit.streamBytes
-        if line.input.block == Connection.noBlock { own += Int(line.input.capacity) }
-        if let listing = http.listing(of: line) { own += listing.bufferBytes }
-        var block = line.firstBlock
-        while block != Connection.noBlock {
+    private mutating func addBuffers(of connection: Connection, to count: inout BufferCount) {
+        var own = transport.hasSocket(connection) ? 0 : ConnectionLimit.streamBytes
+        if connection.input.block == ConnectionSlot.noBlock {
+            own += Int(connection.input.capacity)
+        }
+        if let listing = http.listing(of: connection) { own += listing.bufferBytes }
+        var block = connection.firstBlock
+        while block != ConnectionSlot.noBlock {
             if Int(block) >= transport.pool.capacity {
                 let long = transport.longLinks[transport.longLinkID(block)]
-                count.add(long.bytes, to: line.number)
+                count.add(long.bytes, to: connection.number)
                 own += long.piece?.count ?? 0
             }
             block = transport.pool[link: block].next
         }
-        var place = line.firstPending
+        var place = connection.firstPending
         while place != PendingReplies.none {
             if mail.pending[place].isCounted { own += ReplyMemory.inlineBytesMax }
-            for part in mail.pending.parts(of: place) { count.add(part.bytes, to: line.number) }
+            for part in mail.pending.parts(of: place) {
+                count.add(part.bytes, to: connection.number)
+            }
             place = mail.pending[place].next
         }
-        count.add(ownBytes: own, to: line.number)
-        if case .events(let stream) = line.stream {
+        count.add(ownBytes: own, to: connection.number)
+        if case .events(let stream) = connection.stream {
             let subscriber = subscribers[stream]
             var unsent = Int(subscriber.heldBytes)
             var next = subscriber.firstPiece
@@ -292,17 +308,17 @@ extension Shard {
             for _ in 0..<Self.countedPiecesMax where next != .null {
                 let piece = subscribers.pieces[next]
                 if let long = piece.frame.shared {
-                    count.add(long, to: line.number)
+                    count.add(long, to: connection.number)
                     unsent -= Int(piece.end - piece.start)
                 }
                 next = piece.next
             }
-            count.add(eventBytes: unsent, to: line.number)
+            count.add(eventBytes: unsent, to: connection.number)
         }
     }
 
     /// Blocks and slots for replies are taken too often to be charged one by one. When they run short,
-    /// the lines that keep them for long are counted.
+    /// the connections that keep them for long are counted.
     mutating func makeRoomForReplies() {
         if transport.pool.isExhausted {
             makeRoom(in: .replyBlocks, transport.pool.used, of: transport.pool.capacity) {
@@ -317,13 +333,13 @@ extension Shard {
     }
 
     private mutating func makeRoom(
-        in name: PoolName, _ used: Int, of capacity: Int, weight: (inout Shard, Line) -> Int
+        in name: PoolName, _ used: Int, of capacity: Int, weight: (inout Shard, Connection) -> Int
     ) {
         var pool = Pool(name, capacity: capacity)
-        for number in transport.lineNumbers {
-            let line = transport.line(number)
-            guard line.state != .free else { continue }
-            pool.hold(weight(&self, line), for: payer(of: line))
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            guard connection.state != .free else { continue }
+            pool.hold(weight(&self, connection), for: payer(of: connection))
         }
         let isStuck = min(pool.count, used) >= capacity - capacity / 8
         // The rest is in brief use.
@@ -334,21 +350,23 @@ extension Shard {
 
     /// Whether a send has waited so long for the client or the link. A wait for the node's own reply
     /// does not count.
-    mutating func isBackedUp(_ line: Line, forMs waitMs: UInt64 = Self.backedUpMs) -> Bool {
-        line.isSending && line.deadlineMeaning == .send
-            && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - waitMs
+    mutating func isBackedUp(_ connection: Connection, forMs waitMs: UInt64 = Self.backedUpMs)
+        -> Bool
+    {
+        connection.isSending && connection.deadlineMeaning == .send
+            && connection.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - waitMs
     }
 
     /// The sends of a turn begin at its end, but their deadlines count from its start. A long turn
     /// must not make their clients look slow.
     @inline(never)
     mutating func extendSendDeadlines(byMs turnMs: UInt64) {
-        for number in transport.lineNumbers {
-            let line = transport.line(number)
-            guard line.state == .open, line.deadlineMeaning == .send,
-                line.deadlineMs == turn.nowMs + ShardSettings.sendStallMs
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            guard connection.state == .open, connection.deadlineMeaning == .send,
+                connection.deadlineMs == turn.nowMs + ShardSettings.sendStallMs
             else { continue }
-            setDeadline(line, .send, after: ShardSettings.sendStallMs + turnMs)
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs + turnMs)
         }
     }
 }

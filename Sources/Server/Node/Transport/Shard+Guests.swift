@@ -2,35 +2,35 @@ import Machine
 import Safety
 import Synchronization
 
-/// A guest is a line without a socket. It serves a client of another node, and a flow carries its
+/// A guest is a connection without a socket. It serves a client of another node, and a flow carries its
 /// input and output.
 extension Shard {
-    /// The caller sets the line's session. nil: the node has no room, or is stopping.
-    mutating func admitGuest(on flow: Flow) -> Line? {
+    /// The caller sets the connection's session. nil: the node has no room, or is stopping.
+    mutating func admitGuest(on flow: Flow) -> Connection? {
         guard !acceptsNoMoreRequests else { return nil }
         nodeState.shardConnections[number].add(1, ordering: .relaxed)
-        guard let line = admit(on: -1) else { return nil }
-        transport.addLayer(.guest(flow), to: line)
-        guard !line.flags.contains(.refused) else {
-            close(line)
+        guard let connection = admit(on: -1) else { return nil }
+        transport.addLayer(.guest(flow), to: connection)
+        guard !connection.flags.contains(.refused) else {
+            close(connection)
             return nil
         }
-        line.flags.insert(.otherUser)
-        flow.handler = { shard, _, event in shard.guest(line, takes: event) }
-        return line
+        connection.flags.insert(.otherUser)
+        flow.handler = { shard, _, event in shard.guest(connection, takes: event) }
+        return connection
     }
 
-    /// The flow ends before the line's slot is freed, so its handler may keep the line.
-    mutating func guest(_ line: Line, takes event: FlowEvent) {
+    /// The flow ends before the connection's slot is freed, so its handler may keep the connection.
+    mutating func guest(_ connection: Connection, takes event: FlowEvent) {
         switch event {
-        case .message(let bytes, _): feed(guest: line, bytes)
-        case .room: if line.flags.contains(.sendInFlight) { sent(line, result: 0) }
-        case .ended: close(line)
+        case .message(let bytes, _): feed(guest: connection, bytes)
+        case .room: if connection.flags.contains(.sendInFlight) { sent(connection, result: 0) }
+        case .ended: close(connection)
         }
     }
 
-    mutating func feed(guest line: Line, _ bytes: [UInt8]) {
-        if !bytes.isEmpty { received(line, bytes.bytes) }
+    mutating func feed(guest connection: Connection, _ bytes: [UInt8]) {
+        if !bytes.isEmpty { received(connection, bytes.bytes) }
     }
 
     /// Keeps a stopping node from ending, as an open connection does.
@@ -40,11 +40,11 @@ extension Shard {
     }
 
     /// Does for a guest what the driver does for a socket, at the end of a turn.
-    mutating func flushGuest(_ line: Line, _ flow: Flow) {
+    mutating func flushGuest(_ connection: Connection, _ flow: Flow) {
         flushFlowsLater()
-        guard line.state != .open else { return }
-        if line.state == .lingering, case .http = line.session { endReply(on: flow) }
+        guard connection.state != .open else { return }
+        if connection.state == .lingering, case .http = connection.session { endReply(on: flow) }
         close(flow)
-        if line.state == .closing { closed(line) } else { close(line) }
+        if connection.state == .closing { closed(connection) } else { close(connection) }
     }
 }

@@ -42,10 +42,10 @@ extension Shard {
     // MARK: Adding
 
     /// Adds a part to the output by reference. False: there are too many parts.
-    mutating func append(_ line: Line, _ part: LongPart) -> Bool {
+    mutating func append(_ connection: Connection, _ part: LongPart) -> Bool {
         if part.range.isEmpty { return true }
-        if line.flags.contains(.defersReplies) {
-            deferReply(line, part)
+        if connection.flags.contains(.defersReplies) {
+            deferReply(connection, part)
             return true
         }
         let size = part.range.count
@@ -70,23 +70,23 @@ extension Shard {
         // The part ends beyond the size of a block, so no text is ever added behind it.
         let number = UInt32(transport.pool.capacity) + id.rawValue
         transport.pool[link: number] = BlockPool.Link(
-            next: Connection.noBlock, start: UInt32(start), end: UInt32(end))
-        chain(line, number, weight: weight)
-        makeDirty(line)
+            next: ConnectionSlot.noBlock, start: UInt32(start), end: UInt32(end))
+        chain(connection, number, weight: weight)
+        makeDirty(connection)
         return true
     }
 
     /// Adds text and the long values in it. Memory for the text was reserved while it was put
     /// together.
-    mutating func append(_ line: Line, _ text: LongText) -> Bool {
+    mutating func append(_ connection: Connection, _ text: LongText) -> Bool {
         let plain = text.text
-        return append(line, plain.bytes, text.parts)
+        return append(connection, plain.bytes, text.parts)
     }
 
     mutating func append(
-        _ line: Line, _ text: RawSpan, _ parts: [LongText.Part]
+        _ connection: Connection, _ text: RawSpan, _ parts: [LongText.Part]
     ) -> Bool {
-        if parts.isEmpty { return append(line, text, isNeeded: true) }
+        if parts.isEmpty { return append(connection, text, isNeeded: true) }
         // Text behind a long part begins a new block. If there are many parts, all text is copied
         // into one piece instead.
         let copy =
@@ -94,19 +94,19 @@ extension Shard {
             ? SharedBytes(text.count, countedIn: clientMemory) { $0.write(text) } : nil
         var from = 0
         for one in parts {
-            guard append(line, text, from..<one.at, copy), append(line, one.part) else {
+            guard append(connection, text, from..<one.at, copy), append(connection, one.part) else {
                 return false
             }
             from = one.at
         }
-        return append(line, text, from..<text.count, copy)
+        return append(connection, text, from..<text.count, copy)
     }
 
     private mutating func append(
-        _ line: Line, _ text: RawSpan, _ range: Range<Int>, _ copy: SharedBytes?
+        _ connection: Connection, _ text: RawSpan, _ range: Range<Int>, _ copy: SharedBytes?
     ) -> Bool {
-        if let copy { return append(line, LongPart(copy, range)) }
-        return append(line, text.extracting(range), isNeeded: true)
+        if let copy { return append(connection, LongPart(copy, range)) }
+        return append(connection, text.extracting(range), isNeeded: true)
     }
 
     /// Whether free blocks or client memory can take a copy of some output.
@@ -119,15 +119,15 @@ extension Shard {
     /// Copies bytes into memory of their own, because they are too long for blocks or no block is
     /// free. False: there is no memory for that either.
     mutating func appendCopy(
-        _ line: Line, _ bytes: RawSpan, _ isNeeded: Bool
+        _ connection: Connection, _ bytes: RawSpan, _ isNeeded: Bool
     ) -> Bool {
-        replyMemory.payer = payer(of: line)
+        replyMemory.payer = payer(of: connection)
         let isHeld = replyMemory.reserve(bytes.count)
         guard isHeld || isNeeded else { return false }
         let copy = SharedBytes(bytes.count, countedIn: clientMemory, isCounted: isHeld) {
             $0.write(bytes)
         }
-        return append(line, LongPart(copy))
+        return append(connection, LongPart(copy))
     }
 
     // MARK: Sending

@@ -13,58 +13,58 @@ import Wire
 /// it begins. The block returns to the pool when all of it has been sent.
 extension Shard {
     /// Whether a reply of `ShardSettings.replyRoomBytes` can be written now.
-    mutating func hasReplyRoom(_ line: Line) -> Bool {
-        if line.flags.contains(.defersReplies) {
+    mutating func hasReplyRoom(_ connection: Connection) -> Bool {
+        if connection.flags.contains(.defersReplies) {
             return mail.pending.hasFree
         }
-        return hasBlockRoom(line)
+        return hasBlockRoom(connection)
     }
 
     /// Whether the output blocks have room for a reply that is written at once.
-    mutating func hasBlockRoom(_ line: Line) -> Bool {
-        lastBlockHasRoom(line) || mayTakeBlock(line)
+    mutating func hasBlockRoom(_ connection: Connection) -> Bool {
+        lastBlockHasRoom(connection) || mayTakeBlock(connection)
     }
 
-    /// The pool's reserve is for lines that have no block yet. One HTTP/2 client can open a thousand
+    /// The pool's reserve is for connections that have no block yet. One HTTP/2 client can open a thousand
     /// streams, so streams may use only half of the reserve.
     @inline(__always)
-    private func mayTakeBlock(_ line: Line) -> Bool {
+    private func mayTakeBlock(_ connection: Connection) -> Bool {
         if !transport.pool.isExhausted { return true }
-        guard line.blockCount == 0 else { return false }
-        return transport.hasSocket(line)
+        guard connection.blockCount == 0 else { return false }
+        return transport.hasSocket(connection)
             ? transport.pool.canTake(mayUseReserve: true) : transport.pool.hasHalfItsReserve
     }
 
     @inline(__always)
     private mutating func lastBlockHasRoom(
-        _ line: Line, for bytes: Int = ShardSettings.replyRoomBytes
+        _ connection: Connection, for bytes: Int = ShardSettings.replyRoomBytes
     ) -> Bool {
-        let last = line.lastBlock
-        return last != Connection.noBlock
+        let last = connection.lastBlock
+        return last != ConnectionSlot.noBlock
             && BlockPool.blockBytes - Int(transport.pool[link: last].end) >= bytes
     }
 
-    private mutating func addBlock(_ line: Line) -> Bool {
-        guard mayTakeBlock(line), let block = transport.pool.take(mayUseReserve: true) else {
+    private mutating func addBlock(_ connection: Connection) -> Bool {
+        guard mayTakeBlock(connection), let block = transport.pool.take(mayUseReserve: true) else {
             return false
         }
         let start = BlockPool.firstByte(of: block)
         transport.pool[link: block] = BlockPool.Link(
-            next: Connection.noBlock, start: start, end: start)
-        chain(line, block, weight: 1)
+            next: ConnectionSlot.noBlock, start: start, end: start)
+        chain(connection, block, weight: 1)
         return true
     }
 
     /// Puts a link at the end of a connection's output.
     @inline(__always)
-    mutating func chain(_ line: Line, _ link: UInt32, weight: UInt32) {
-        if line.lastBlock == Connection.noBlock {
-            line.firstBlock = link
+    mutating func chain(_ connection: Connection, _ link: UInt32, weight: UInt32) {
+        if connection.lastBlock == ConnectionSlot.noBlock {
+            connection.firstBlock = link
         } else {
-            transport.pool[link: line.lastBlock].next = link
+            transport.pool[link: connection.lastBlock].next = link
         }
-        line.lastBlock = link
-        line.blockCount &+= weight
+        connection.lastBlock = link
+        connection.blockCount &+= weight
     }
 
     /// A writer with room for a reply: the rest of the last block, or a new block. The caller must
@@ -73,21 +73,21 @@ extension Shard {
     /// If earlier requests of the connection still wait for their answers, the writer uses a buffer
     /// of the shard, and `commit` keeps the reply until its turn comes.
     @unsafe @_lifetime(immortal)
-    mutating func writer(_ line: Line) -> ByteWriter {
-        if line.flags.contains(.defersReplies) {
+    mutating func writer(_ connection: Connection) -> ByteWriter {
+        if connection.flags.contains(.defersReplies) {
             return unsafe ByteWriter(mail.deferBuffer, capacity: BlockPool.blockBytes)
         }
-        if !lastBlockHasRoom(line) {
-            let added = addBlock(line)
+        if !lastBlockHasRoom(connection) {
+            let added = addBlock(connection)
             invariant(added, "a reply was begun without room for it")
         }
-        return unsafe restOfLastBlock(line)
+        return unsafe restOfLastBlock(connection)
     }
 
     @inline(always)
     @unsafe @_lifetime(immortal)
-    mutating func restOfLastBlock(_ line: Line) -> ByteWriter {
-        let last = line.lastBlock
+    mutating func restOfLastBlock(_ connection: Connection) -> ByteWriter {
+        let last = connection.lastBlock
         let end = Int(transport.pool[link: last].end)
         return unsafe ByteWriter(
             transport.pool.bytes(of: last) + end, capacity: BlockPool.blockBytes - end)
@@ -95,41 +95,42 @@ extension Shard {
 
     /// Adds what was written to the reply.
     @inline(__always)
-    mutating func commit(_ line: Line, _ writer: ByteWriter) {
-        if line.flags.contains(.defersReplies) {
-            return deferReply(line, writer.bytes())
+    mutating func commit(_ connection: Connection, _ writer: ByteWriter) {
+        if connection.flags.contains(.defersReplies) {
+            return deferReply(connection, writer.bytes())
         }
-        commitToLastBlock(line, writer)
+        commitToLastBlock(connection, writer)
     }
 
     /// Copies replies that are next in order to the output. False: they need `append`, or must wait.
     @inline(always)
-    mutating func copyToLastBlock(_ line: Line, _ bytes: RawSpan) -> Bool {
-        guard bytes.count > 0, line.blockCount < ShardSettings.outputBlocksMax,
-            lastBlockHasRoom(line, for: bytes.count) || addFirstBlock(line, for: bytes.count)
+    mutating func copyToLastBlock(_ connection: Connection, _ bytes: RawSpan) -> Bool {
+        guard bytes.count > 0, connection.blockCount < ShardSettings.outputBlocksMax,
+            lastBlockHasRoom(connection, for: bytes.count)
+                || addFirstBlock(connection, for: bytes.count)
         else { return false }
-        var writer = unsafe restOfLastBlock(line)
+        var writer = unsafe restOfLastBlock(connection)
         writer.write(bytes)
-        commitToLastBlock(line, writer)
+        commitToLastBlock(connection, writer)
         return true
     }
 
     /// Begins the output of a connection that has none, if a reply of this size is sure to fit.
-    private mutating func addFirstBlock(_ line: Line, for bytes: Int) -> Bool {
-        line.lastBlock == Connection.noBlock && bytes <= ShardSettings.replyRoomBytes
-            && addBlock(line)
+    private mutating func addFirstBlock(_ connection: Connection, for bytes: Int) -> Bool {
+        connection.lastBlock == ConnectionSlot.noBlock && bytes <= ShardSettings.replyRoomBytes
+            && addBlock(connection)
     }
 
     @inline(always)
-    mutating func commitToLastBlock(_ line: Line, _ writer: ByteWriter) {
-        transport.pool[link: line.lastBlock].end &+= UInt32(truncatingIfNeeded: writer.count)
-        makeDirty(line)
+    mutating func commitToLastBlock(_ connection: Connection, _ writer: ByteWriter) {
+        transport.pool[link: connection.lastBlock].end &+= UInt32(truncatingIfNeeded: writer.count)
+        makeDirty(connection)
     }
 
-    mutating func makeDirty(_ line: Line) {
-        guard !line.flags.contains(.dirty) else { return }
-        line.flags.insert(.dirty)
-        transport.dirty.append(line.number)
+    mutating func makeDirty(_ connection: Connection) {
+        guard !connection.flags.contains(.dirty) else { return }
+        connection.flags.insert(.dirty)
+        transport.dirty.append(connection.number)
     }
 
     /// Copies bytes to the output, into as many blocks as necessary. Long output gets a separate
@@ -138,25 +139,25 @@ extension Shard {
     /// `isNeeded`: allocate even beyond the limit, because memory was checked before the reply
     /// began.
     mutating func append(
-        _ line: Line, _ bytes: RawSpan, isNeeded: Bool = false
+        _ connection: Connection, _ bytes: RawSpan, isNeeded: Bool = false
     ) -> Bool {
-        if line.flags.contains(.defersReplies) {
-            deferReply(line, bytes)
+        if connection.flags.contains(.defersReplies) {
+            deferReply(connection, bytes)
             return true
         }
         if bytes.count > ReplyMemory.copiedBytesMax {
-            return appendCopy(line, bytes, isNeeded)
+            return appendCopy(connection, bytes, isNeeded)
         }
         var at = 0
         while at < bytes.count {
-            guard lastBlockHasRoom(line, for: 1) || addBlock(line) else {
+            guard lastBlockHasRoom(connection, for: 1) || addBlock(connection) else {
                 return appendCopy(
-                    line, bytes.extracting(droppingFirst: at), isNeeded)
+                    connection, bytes.extracting(droppingFirst: at), isNeeded)
             }
-            var writer = unsafe restOfLastBlock(line)
+            var writer = unsafe restOfLastBlock(connection)
             let count = min(writer.remaining, bytes.count - at)
             writer.write(bytes.extracting(at..<at + count))
-            commit(line, writer)
+            commit(connection, writer)
             at += count
         }
         return true
@@ -170,12 +171,12 @@ extension Shard {
         while turns > 0, let index = transport.dirty.popFirst() {
             turns -= 1
             store.continueSync()
-            let line = transport.line(index)
-            line.flags.remove(.dirty)
-            if !isDue, mayWaitForOthers(line) {
-                cork(line)
+            let connection = transport.connection(index)
+            connection.flags.remove(.dirty)
+            if !isDue, mayWaitForOthers(connection) {
+                cork(connection)
             } else {
-                flush(line)
+                flush(connection)
             }
         }
     }
@@ -185,132 +186,133 @@ extension Shard {
     /// When everything is sent, further output follows only in the next turn, so that a fast reader
     /// can't starve other clients. For the same reason a long reply is sent in slices: writing a
     /// megabyte to each of a thousand sockets would make a turn last seconds.
-    mutating func flush(_ line: Line) {
-        if case .events(let number) = line.stream {
-            return flushStream(line, number)
+    mutating func flush(_ connection: Connection) {
+        if case .events(let number) = connection.stream {
+            return flushStream(connection, number)
         }
         var share = settings.turnBytesMax
-        if line.isGreedy { share /= ShardSettings.greedyPart }
-        while line.state == .open,
-            !line.flags.contains(.sendInFlight),
-            line.firstBlock != Connection.noBlock
+        if connection.isGreedy { share /= ShardSettings.greedyPart }
+        while connection.state == .open,
+            !connection.flags.contains(.sendInFlight),
+            connection.firstBlock != ConnectionSlot.noBlock
         {
-            if mustWaitToCompress(line.firstBlock) { return makeDirty(line) }
-            guard sendBlock(line) else { return }
-            if line.firstBlock == Connection.noBlock {
-                return outputLeft(line)
+            if mustWaitToCompress(connection.firstBlock) { return makeDirty(connection) }
+            guard sendBlock(connection) else { return }
+            if connection.firstBlock == ConnectionSlot.noBlock {
+                return outputLeft(connection)
             }
-            share &-= Int32(truncatingIfNeeded: line.sendCount)
-            if share <= 0 { return makeDirty(line) }
+            share &-= Int32(truncatingIfNeeded: connection.sendCount)
+            if share <= 0 { return makeDirty(connection) }
         }
     }
 
     /// Sends the first block. True: the send completed at once. False: it is in flight, or waits
     /// for the link.
-    mutating func sendBlock(_ line: Line) -> Bool {
-        let block = line.firstBlock
+    mutating func sendBlock(_ connection: Connection) -> Bool {
+        let block = connection.firstBlock
         let hasLeft: Bool
         if Int(block) < transport.pool.capacity {
             let link = transport.pool[link: block]
             let count = link.end &- link.start
-            guard admitSend(line, count: count) else { return false }
+            guard admitSend(connection, count: count) else { return false }
             hasLeft = unsafe transport.sendBytes(
-                line, UnsafePointer(transport.pool.bytes(of: block) + Int(link.start)),
-                count: Int(line.sendCount))
+                connection, UnsafePointer(transport.pool.bytes(of: block) + Int(link.start)),
+                count: Int(connection.sendCount))
         } else {
             let (bytes, count) = unsafe nextBytes(ofLong: block)
-            guard admitSend(line, count: count) else { return false }
-            hasLeft = unsafe transport.sendBytes(line, bytes, count: Int(line.sendCount))
+            guard admitSend(connection, count: count) else { return false }
+            hasLeft = unsafe transport.sendBytes(
+                connection, bytes, count: Int(connection.sendCount))
         }
         if hasLeft {
-            dropSent(line)
+            dropSent(connection)
         } else {
-            line.flags.insert(.sendInFlight)
-            setDeadline(line, .send, after: ShardSettings.sendStallMs)
+            connection.flags.insert(.sendInFlight)
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs)
         }
         return hasLeft
     }
 
-    mutating func sent(_ line: Line, result: Int32) {
-        line.flags.remove(.sendInFlight)
-        guard line.state == .open else { return }
-        if result < 0 { return close(line) }
-        if case .events(let number) = line.stream {
-            return streamSent(line, number)
+    mutating func sent(_ connection: Connection, result: Int32) {
+        connection.flags.remove(.sendInFlight)
+        guard connection.state == .open else { return }
+        if result < 0 { return close(connection) }
+        if case .events(let number) = connection.stream {
+            return streamSent(connection, number)
         }
-        dropSent(line)
-        if line.firstBlock != Connection.noBlock {
+        dropSent(connection)
+        if connection.firstBlock != ConnectionSlot.noBlock {
             // Do not send at once: the next output may be the reply to a write of this turn, which
             // must wait for the commit point.
-            makeDirty(line)
+            makeDirty(connection)
             // A part of the chain is sent, so the next requests may be answered.
-            if line.input.count > 0 || line.phase == .streaming
-                || line.flags.contains(.defersReplies)
+            if connection.input.count > 0 || connection.phase == .streaming
+                || connection.flags.contains(.defersReplies)
             {
-                outputLeft(line)
+                outputLeft(connection)
             }
         } else {
-            outputLeft(line)
+            outputLeft(connection)
         }
     }
 
     /// There is room for more output: produces it, or serves the requests that waited for room.
-    mutating func outputLeft(_ line: Line) {
-        if line.flags.contains(.defersReplies) { sendReady(line) }
-        if case .http2 = line.session { transport.awaitFrames(of: line.number) }
-        if line.phase == .streaming || http.listingID(of: line) != nil {
-            produce(line)
+    mutating func outputLeft(_ connection: Connection) {
+        if connection.flags.contains(.defersReplies) { sendReady(connection) }
+        if case .http2 = connection.session { transport.awaitFrames(of: connection.number) }
+        if connection.phase == .streaming || http.listingID(of: connection) != nil {
+            produce(connection)
         }
-        if line.input.count > 0 {
-            advance(line)
+        if connection.input.count > 0 {
+            advance(connection)
         } else {
-            settle(line)
+            settle(connection)
         }
     }
 
-    mutating func dropSent(_ line: Line) {
-        let block = line.firstBlock
-        transport.pool[link: block].start &+= line.sendCount
+    mutating func dropSent(_ connection: Connection) {
+        let block = connection.firstBlock
+        transport.pool[link: block].start &+= connection.sendCount
         let link = transport.pool[link: block]
-        metrics.counters.sentBytes &+= UInt64(line.sendCount)
+        metrics.counters.sentBytes &+= UInt64(connection.sendCount)
         if link.start < link.end { return }
         if Int(block) >= transport.pool.capacity, continues(block) { return }
-        line.firstBlock = link.next
-        if link.next == Connection.noBlock {
-            line.lastBlock = Connection.noBlock
+        connection.firstBlock = link.next
+        if link.next == ConnectionSlot.noBlock {
+            connection.lastBlock = ConnectionSlot.noBlock
         }
-        line.blockCount &-= drop(block)
+        connection.blockCount &-= drop(block)
     }
 
-    mutating func releaseOutput(_ line: Line) {
-        var block = line.firstBlock
-        while block != Connection.noBlock {
+    mutating func releaseOutput(_ connection: Connection) {
+        var block = connection.firstBlock
+        while block != ConnectionSlot.noBlock {
             let next = transport.pool[link: block].next
             _ = drop(block)
             block = next
         }
-        line.firstBlock = Connection.noBlock
-        line.lastBlock = Connection.noBlock
-        line.blockCount = 0
+        connection.firstBlock = ConnectionSlot.noBlock
+        connection.lastBlock = ConnectionSlot.noBlock
+        connection.blockCount = 0
     }
 
     // MARK: Short replies that wait for the next ones
 
     /// Whether to delay a short output because later replies of the pipeline are still on other
     /// shards. Then one send carries them all. The delay is a millisecond or two at most.
-    private mutating func mayWaitForOthers(_ line: Line) -> Bool {
-        guard line.flags.contains(.defersReplies),
-            !line.flags.contains(.sendInFlight),
-            line.blockCount == 1
+    private mutating func mayWaitForOthers(_ connection: Connection) -> Bool {
+        guard connection.flags.contains(.defersReplies),
+            !connection.flags.contains(.sendInFlight),
+            connection.blockCount == 1
         else { return false }
-        let link = transport.pool[link: line.firstBlock]
+        let link = transport.pool[link: connection.firstBlock]
         return link.end &- link.start <= ShardSettings.corkedBytesMax
     }
 
-    private mutating func cork(_ line: Line) {
-        guard !line.flags.contains(.corked) else { return }
-        line.flags.insert(.corked)
-        transport.corked.append(line.number)
+    private mutating func cork(_ connection: Connection) {
+        guard !connection.flags.contains(.corked) else { return }
+        connection.flags.insert(.corked)
+        transport.corked.append(connection.number)
         if transport.corkDueMs == nil { transport.corkDueMs = turn.nowMs + ShardSettings.corkedMs }
     }
 
@@ -319,12 +321,12 @@ extension Shard {
         guard let due = transport.corkDueMs, turn.nowMs >= due else { return false }
         transport.corkDueMs = nil
         while let index = transport.corked.popFirst() {
-            let line = transport.line(index)
-            line.flags.remove(.corked)
-            if line.state == .open,
-                line.firstBlock != Connection.noBlock
+            let connection = transport.connection(index)
+            connection.flags.remove(.corked)
+            if connection.state == .open,
+                connection.firstBlock != ConnectionSlot.noBlock
             {
-                makeDirty(line)
+                makeDirty(connection)
             }
         }
         return true

@@ -7,64 +7,67 @@ extension Shard {
     /// What waits in a socket leaves unpaced when its client reads again.
     private static var unsentBytesMax: Int32 { 64 * 1024 }
 
-    /// For a new line of a client of this node.
+    /// For a new connection of a client of this node.
     @inline(never)
-    mutating func beginPacing(_ line: Line, socket fd: Int32?) {
-        line.flags.insert(.paced)
-        transport.pacer.reset(line.number)
+    mutating func beginPacing(_ connection: Connection, socket fd: Int32?) {
+        connection.flags.insert(.paced)
+        transport.pacer.reset(connection.number)
         if let fd { KernelBuffers.limitUnsent(of: fd, to: Self.unsentBytesMax) }
     }
 
-    /// For a line that has closed, or whose peer has turned out to be another node.
+    /// For a connection that has closed, or whose peer has turned out to be another node.
     @inline(never)
-    mutating func endPacing(_ line: Line) {
-        guard line.flags.contains(.paced) else { return }
-        if line.state == .open, line.flags.contains(.awaitsBandwidth) { makeDirty(line) }
-        line.flags.subtract([.paced, .awaitsBandwidth])
-        transport.pacer.reset(line.number)
+    mutating func endPacing(_ connection: Connection) {
+        guard connection.flags.contains(.paced) else { return }
+        if connection.state == .open, connection.flags.contains(.awaitsBandwidth) {
+            makeDirty(connection)
+        }
+        connection.flags.subtract([.paced, .awaitsBandwidth])
+        transport.pacer.reset(connection.number)
     }
 
-    /// Sets `sendCount` to as many of `count` bytes as may be sent now. False: none, and the line
+    /// Sets `sendCount` to as many of `count` bytes as may be sent now. False: none, and the connection
     /// is flushed again in its turn.
     @inline(__always)
-    mutating func admitSend(_ line: Line, count: UInt32) -> Bool {
-        line.sendCount = count
-        return !line.flags.contains(.paced) || admitPacedSend(line)
+    mutating func admitSend(_ connection: Connection, count: UInt32) -> Bool {
+        connection.sendCount = count
+        return !connection.flags.contains(.paced) || admitPacedSend(connection)
     }
 
     @inline(never)
-    private mutating func admitPacedSend(_ line: Line) -> Bool {
+    private mutating func admitPacedSend(_ connection: Connection) -> Bool {
         let pacer: Pacer = transport.pacer
         let count = pacer.admit(
-            Int(line.sendCount), of: line.number, for: payer(of: line), atNs: turn.startNs)
+            Int(connection.sendCount), of: connection.number, for: payer(of: connection),
+            atNs: turn.startNs)
         guard let count else {
-            if line.flags.insert(.awaitsBandwidth).inserted {
-                setDeadline(line, .send, after: ShardSettings.sendStallMs)
+            if connection.flags.insert(.awaitsBandwidth).inserted {
+                setDeadline(connection, .send, after: ShardSettings.sendStallMs)
             }
             return false
         }
-        line.flags.remove(.awaitsBandwidth)
-        line.sendCount = UInt32(count)
-        if let carrier = transport.carrier(of: line) {
+        connection.flags.remove(.awaitsBandwidth)
+        connection.sendCount = UInt32(count)
+        if let carrier = transport.carrier(of: connection) {
             // The stream has waited, so its frames need not hold up those of other streams.
             pacer.grant(count + Self.framingBytes, to: carrier.number)
-        } else if !transport.isSecure(line) {
+        } else if !transport.isSecure(connection) {
             // TLS is counted when it is encrypted.
             pacer.countSend(count)
         }
         return true
     }
 
-    /// Lets the lines and topics send whose turn has come.
+    /// Lets the connections and topics send whose turn has come.
     @inline(never)
     mutating func shareBandwidth() {
         let pacer: Pacer = transport.pacer
         var work = fanOutBudget
         while work > 0, let (sender, bytes) = pacer.next(atNs: turn.startNs) {
             switch sender {
-            case .line(let number):
+            case .connection(let number):
                 pacer.spend(Bandwidth.wireBytes(pacer.grant(bytes, to: number)))
-                makeDirty(transport.line(number))
+                makeDirty(transport.connection(number))
             case .topic(let queue):
                 let used = advance(queue, share: work, wireBytes: bytes)
                 pacer.spend(used.wireBytes)

@@ -6,16 +6,22 @@ import Monitoring
 import Pools
 import Storage
 
-/// Charges each line to its payer, in the node's `ConnectionLimit`s.
+/// Charges each connection to its payer, in the node's `ConnectionLimit`s.
 extension Shard {
     @inline(__always)
-    mutating func payer(of line: Line) -> Payer { transport.bills[Int(line.number)].payer }
+    mutating func payer(of connection: Connection) -> Payer {
+        transport.bills[Int(connection.number)].payer
+    }
 
-    mutating func isProxied(_ line: Line) -> Bool { transport.bills[Int(line.number)].isProxied }
+    mutating func isProxied(_ connection: Connection) -> Bool {
+        transport.bills[Int(connection.number)].isProxied
+    }
 
-    /// Counts a new line: a socket, a stream of a `carrier`, or a guest, whose `fd` is -1. False: it is
+    /// Counts a new connection: a socket, a stream of a `carrier`, or a guest, whose `fd` is -1. False: it is
     /// over the limit.
-    mutating func countConnection(_ line: Line, on fd: Int32, carrier: Line?) -> Bool {
+    mutating func countConnection(_ connection: Connection, on fd: Int32, carrier: Connection?)
+        -> Bool
+    {
         var bill = Bill()
         if let carrier {
             bill = Bill(payer: payer(of: carrier), isProxied: isProxied(carrier))
@@ -24,79 +30,82 @@ extension Shard {
             bill.isProxied = isTrustedProxy(peer)
             bill.payer = .address(peer.network)
         }
-        while transport.bills.count <= line.number { transport.bills.append(Bill()) }
-        transport.bills[Int(line.number)] = bill
+        while transport.bills.count <= connection.number { transport.bills.append(Bill()) }
+        transport.bills[Int(connection.number)] = bill
         if carrier?.flags.contains(.refused) == true { return false }
         let isStream = carrier != nil || fd < 0
         if isStream, !admitsInput(ConnectionLimit.streamBytes, for: bill.payer) { return false }
         guard take(1, of: isStream ? .http2Streams : .connections, for: bill.payer) else {
             return false
         }
-        transport.bills[Int(line.number)].isCounted = true
+        transport.bills[Int(connection.number)].isCounted = true
         if isStream { clientMemory.holdBuffer(ConnectionLimit.streamBytes) }
         return true
     }
 
-    /// Undoes all that was counted for a line. It must still have its layer.
-    mutating func uncountConnection(_ line: Line) {
-        let bill = transport.bills[Int(line.number)]
+    /// Undoes all that was counted for a connection. It must still have its layer.
+    mutating func uncountConnection(_ connection: Connection) {
+        let bill = transport.bills[Int(connection.number)]
         guard bill.isCounted else { return }
-        transport.bills[Int(line.number)].isCounted = false
-        forEachLimit(of: line) { limit, amount in limit.close(amount, of: bill) }
-        if !transport.hasSocket(line) { clientMemory.releaseBuffer(ConnectionLimit.streamBytes) }
+        transport.bills[Int(connection.number)].isCounted = false
+        forEachLimit(of: connection) { limit, amount in limit.close(amount, of: bill) }
+        if !transport.hasSocket(connection) {
+            clientMemory.releaseBuffer(ConnectionLimit.streamBytes)
+        }
     }
 
     /// Call before a socket gets a session of TLS or HTTP/2. False: the caller closes it.
-    mutating func mayBeginSession(_ line: Line, bytes: Int) -> Bool {
-        guard transport.hasSocket(line), transport.bills[Int(line.number)].isCounted else {
+    mutating func mayBeginSession(_ connection: Connection, bytes: Int) -> Bool {
+        guard transport.hasSocket(connection), transport.bills[Int(connection.number)].isCounted
+        else {
             return true
         }
-        let payer = payer(of: line)
+        let payer = payer(of: connection)
         guard take(bytes, of: .sessions, for: payer) else {
             metrics.counters.connectionsRefused &+= 1
             return false
         }
-        transport.bills[Int(line.number)].sessionBytes += Int32(bytes)
+        transport.bills[Int(connection.number)].sessionBytes += Int32(bytes)
         return true
     }
 
-    /// The client of a line has said who it is.
-    mutating func setPayer(_ payer: Payer, of line: Line) {
-        let bill = transport.bills[Int(line.number)]
+    /// The client of a connection has said who it is.
+    mutating func setPayer(_ payer: Payer, of connection: Connection) {
+        let bill = transport.bills[Int(connection.number)]
         guard payer != bill.payer, bill.isCounted else { return }
-        if payer == .backend, transport.hasSocket(line), transport.isSecure(line) {
-            let network = PeerAddress.of(transport.fd(of: line)).network
+        if payer == .backend, transport.hasSocket(connection), transport.isSecure(connection) {
+            let network = PeerAddress.of(transport.fd(of: connection)).network
             nodeState.backendAddresses.insert(.address(network))
         }
-        forEachLimit(of: line) { limit, amount in limit.move(amount, of: bill, to: payer) }
-        transport.bills[Int(line.number)].payer = payer
+        forEachLimit(of: connection) { limit, amount in limit.move(amount, of: bill, to: payer) }
+        transport.bills[Int(connection.number)].payer = payer
         // A browser's socket is its user's, so that users behind one address don't share.
-        if let carrier = transport.carrier(of: line), self.payer(of: carrier).isAddress {
+        if let carrier = transport.carrier(of: connection), self.payer(of: carrier).isAddress {
             setPayer(payer, of: carrier)
         }
     }
 
-    /// Whether a line may stay open to listen. If not, the caller refuses and ends it.
-    mutating func mayListen(_ line: Line, as payer: Payer) -> Bool {
-        if transport.bills[Int(line.number)].isListener { return true }
-        guard transport.bills[Int(line.number)].isCounted else { return false }
-        setPayer(payer, of: line)
-        if let carrier = transport.carrier(of: line),
+    /// Whether a connection may stay open to listen. If not, the caller refuses and ends it.
+    mutating func mayListen(_ connection: Connection, as payer: Payer) -> Bool {
+        if transport.bills[Int(connection.number)].isListener { return true }
+        guard transport.bills[Int(connection.number)].isCounted else { return false }
+        setPayer(payer, of: connection)
+        if let carrier = transport.carrier(of: connection),
             !mayListen(carrier, as: self.payer(of: carrier))
         {
             // A browser would keep the socket for its next attempt.
             HTTP2Conversation.drain(carrier, in: &self)
             return false
         }
-        let place: PoolName = transport.hasSocket(line) ? .connections : .http2Streams
-        let bytes = Int(transport.bills[Int(line.number)].sessionBytes)
+        let place: PoolName = transport.hasSocket(connection) ? .connections : .http2Streams
+        let bytes = Int(transport.bills[Int(connection.number)].sessionBytes)
         var isAdmitted = take(1, of: place, for: payer, toListen: true)
         if isAdmitted, bytes > 0, !take(bytes, of: .sessions, for: payer, toListen: true) {
             withLimit(place) { $0.stopListening(1, for: payer) }
             isAdmitted = false
         }
         if !isAdmitted { metrics.counters.connectionsRefused &+= 1 }
-        transport.bills[Int(line.number)].isListener = isAdmitted
+        transport.bills[Int(connection.number)].isListener = isAdmitted
         return isAdmitted
     }
 
@@ -113,10 +122,11 @@ extension Shard {
         return withLimit(name) { $0.take(amount, for: payer, toListen: toListen) }
     }
 
-    private mutating func forEachLimit(of line: Line, _ body: (inout ConnectionLimit, Int) -> Void)
-    {
-        withLimit(transport.hasSocket(line) ? .connections : .http2Streams) { body(&$0, 1) }
-        let bytes = Int(transport.bills[Int(line.number)].sessionBytes)
+    private mutating func forEachLimit(
+        of connection: Connection, _ body: (inout ConnectionLimit, Int) -> Void
+    ) {
+        withLimit(transport.hasSocket(connection) ? .connections : .http2Streams) { body(&$0, 1) }
+        let bytes = Int(transport.bills[Int(connection.number)].sessionBytes)
         if bytes > 0 { withLimit(.sessions) { body(&$0, bytes) } }
     }
 

@@ -74,22 +74,23 @@ extension Shard {
     }
 
     private mutating func hasNewClient() -> Bool {
-        for number in transport.lineNumbers {
-            let line = transport.line(number)
-            guard line.state == .open else { continue }
-            if isLoggingIn(line) { return true }
-            guard case .unknown = line.session else { continue }
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            guard connection.state == .open else { continue }
+            if isLoggingIn(connection) { return true }
+            guard case .unknown = connection.session else { continue }
             let isSpare =
-                line.deadlineMeaning == .idle
-                && line.deadlineMs + Self.firstBytesMsMax < turn.nowMs + settings.idleTimeoutMs
+                connection.deadlineMeaning == .idle
+                && connection.deadlineMs + Self.firstBytesMsMax < turn.nowMs
+                    + settings.idleTimeoutMs
             if !isSpare { return true }
         }
         return !transport.restart.held.isEmpty
     }
 
     /// On a busy node, the check of a password takes longer than `quietMs`.
-    private mutating func isLoggingIn(_ line: Line) -> Bool {
-        line.flags.contains(.awaitsReply) && !line.flags.contains(.waiting)
-            && payer(of: line).isAddress
+    private mutating func isLoggingIn(_ connection: Connection) -> Bool {
+        connection.flags.contains(.awaitsReply) && !connection.flags.contains(.waiting)
+            && payer(of: connection).isAddress
     }
 }

@@ -187,53 +187,56 @@ extension Shard {
         let wantsBlocks = transport.pool.isExhausted
         guard wantsBlocks || wantsMemory else { return }
         let name: PoolName = wantsBlocks ? .replyBlocks : .clientMemory
-        var stuck: [Payer: [Line]] = [:]
-        for number in transport.lineNumbers {
-            let line = transport.line(number)
+        var stuck: [Payer: [Connection]] = [:]
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
             // A connection that has accepted no bytes for a second is stuck; others are merely slow.
-            guard line.state == .open, isBackedUp(line, forMs: 1_000),
-                !line.flags.contains(.awaitsBandwidth),
-                wantsBlocks ? line.blockCount > 0 : hasLongOutput(line)
+            guard connection.state == .open, isBackedUp(connection, forMs: 1_000),
+                !connection.flags.contains(.awaitsBandwidth),
+                wantsBlocks ? connection.blockCount > 0 : hasLongOutput(connection)
             else { continue }
-            stuck[payer(of: line), default: []].append(line)
+            stuck[payer(of: connection), default: []].append(connection)
         }
         // While one payer holds too much memory, no other loses for it.
         if !wantsBlocks, let largest = clientMemory.largestAboveShare {
             stuck = stuck.filter { $0.key == largest }
         }
         if stuck.count > 1 { stuck[.backend] = nil }
-        let lines = stuck.values.max { $0.count < $1.count }
-        guard let line = lines?.min(by: { $0.deadlineMs < $1.deadlineMs }) else { return }
+        let connections = stuck.values.max { $0.count < $1.count }
+        guard let connection = connections?.min(by: { $0.deadlineMs < $1.deadlineMs }) else {
+            return
+        }
         name.counters.countRefusal(isUnfair: false)
         // An HTTP/2 client opens streams faster than they could be closed one by one.
-        if wantsBlocks, let carrier = transport.carrier(of: line) {
+        if wantsBlocks, let carrier = transport.carrier(of: connection) {
             return close(greediestCarrier() ?? carrier)
         }
-        close(line)
+        close(connection)
     }
 
     /// The HTTP/2 connection whose waiting streams hold the most blocks. One slow client behind a
     /// proxy must not end the proxy's connection.
-    private mutating func greediestCarrier() -> Line? {
+    private mutating func greediestCarrier() -> Connection? {
         var blocks: [UInt32: Int] = [:]
-        for number in transport.lineNumbers {
-            let line = transport.line(number)
-            guard line.state == .open, line.deadlineMeaning == .send, line.blockCount > 0,
-                let carrier = transport.carrier(of: line), carrier.state == .open
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            guard connection.state == .open, connection.deadlineMeaning == .send,
+                connection.blockCount > 0,
+                let carrier = transport.carrier(of: connection), carrier.state == .open
             else { continue }
-            blocks[carrier.number, default: 0] += Int(line.blockCount)
+            blocks[carrier.number, default: 0] += Int(connection.blockCount)
         }
-        return blocks.max { $0.value < $1.value }.map { transport.line($0.key) }
+        return blocks.max { $0.value < $1.value }.map { transport.connection($0.key) }
     }
 
     /// Whether a connection buffers more output than the small amount that is always allowed.
-    private mutating func hasLongOutput(_ line: Line) -> Bool {
-        if case .events(let stream) = line.stream {
+    private mutating func hasLongOutput(_ connection: Connection) -> Bool {
+        if case .events(let stream) = connection.stream {
             let held = subscribers[stream].heldBytes
             if held > ReplyMemory.copiedBytesMax { return true }
         }
-        return line.blockCount >= ShardSettings.streamBlocksMax
-            || line.deferredBytes >= ReplyMemory.copiedBytesMax
+        return connection.blockCount >= ShardSettings.streamBlocksMax
+            || connection.deferredBytes >= ReplyMemory.copiedBytesMax
     }
 
     /// When a connection, a listener or the memory for replies next needs the shard.

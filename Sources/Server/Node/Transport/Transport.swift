@@ -12,12 +12,12 @@ import Synchronization
 /// It knows nothing of what the bytes mean. The shard serves the protocols.
 ///
 /// It is safe because only code marked `unsafe` can add an HTTP/2 stream or let its session free
-/// one. That code must then end the stream's line at once, which removes it from `streams`.
+/// one. That code must then end the stream's connection at once, which removes it from `streams`.
 @safe struct Transport: ~Copyable {
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     let driver: Driver
-    let connections: ZeroedTable<Connection>
+    let connections: ZeroedTable<ConnectionSlot>
     let slotCount: Int
     /// Numbers of slots that were used and are free again. Slots from `untouchedSlots` on were never used.
     let freeSlots: ZeroedTable<UInt32>
@@ -62,7 +62,7 @@ import Synchronization
 
     /// HTTP/2 connections with frames to send.
     var carriers: IndexQueue
-    /// The HTTP/2 stream of each line that has `streamLayer`.
+    /// The HTTP/2 stream of each connection that has `streamLayer`.
     var streams: [HTTP2Stream?] = unsafe []
     /// The `extraBytes` of the HTTP/2 connections that have any.
     var carrierMemory: [UInt32: HeldBytes] = [:]
@@ -84,7 +84,7 @@ import Synchronization
     var restart = Restart()
     /// The shard accepts no more connections and requests.
     var isDraining = false
-    /// The lines that the drain has not reached yet.
+    /// The connections that the drain has not reached yet.
     var undrained: Range<UInt32> = 0..<0
     /// When the next check for stalled connections is due.
     var stalledCheckMs: UInt64 = 0
@@ -101,7 +101,7 @@ import Synchronization
         let pool = try BlockPool.make(
             byteCountMax: blockPoolBytes, furtherLinks: Shard.longLinksMax)
         let timers = try TimerWheel(capacity: slotCount, nowMs: nowMs)
-        let connections = try unsafe ZeroedTable<Connection>(count: slotCount)
+        let connections = try unsafe ZeroedTable<ConnectionSlot>(count: slotCount)
         let freeSlots = try unsafe ZeroedTable<UInt32>(count: slotCount)
         let runnable = try IndexQueue(capacity: slotCount)
         let dirty = try IndexQueue(capacity: slotCount)
@@ -115,7 +115,7 @@ import Synchronization
 
     private init(
         driver: Driver, slotCount: Int, pool: consuming BlockPool, timers: consuming TimerWheel,
-        connections: ZeroedTable<Connection>, freeSlots: ZeroedTable<UInt32>,
+        connections: ZeroedTable<ConnectionSlot>, freeSlots: ZeroedTable<UInt32>,
         runnable: consuming IndexQueue, dirty: consuming IndexQueue, corked: consuming IndexQueue,
         carriers: consuming IndexQueue, certificates: Certificates?
     ) {
@@ -138,29 +138,29 @@ import Synchronization
     // MARK: Slots
 
     /// A slot for one more connection, or nil when all are taken.
-    mutating func takeSlot(isStream: Bool) -> Line? {
+    mutating func takeSlot(isStream: Bool) -> Connection? {
         if freeCount > 0 {
             freeCount -= 1
-            return line(freeSlots[freeCount])
+            return connection(freeSlots[freeCount])
         }
         if isStream, streamRun.isEmpty {
             streamRun = untouchedSlots..<min(slotCount, untouchedSlots + Self.streamRunSlots)
             untouchedSlots = streamRun.upperBound
         }
         if isStream || untouchedSlots == slotCount {
-            return streamRun.popFirst().map { line(UInt32($0)) }
+            return streamRun.popFirst().map { connection(UInt32($0)) }
         }
         untouchedSlots += 1
-        return line(UInt32(untouchedSlots - 1))
+        return connection(UInt32(untouchedSlots - 1))
     }
 
-    mutating func giveSlot(_ line: Line) {
+    mutating func giveSlot(_ connection: Connection) {
         invariant(freeCount < untouchedSlots, "a connection's slot is freed twice")
-        freeSlots[freeCount] = line.number
+        freeSlots[freeCount] = connection.number
         freeCount += 1
     }
 
-    /// Every slot that was ever taken: lines that are open, and free ones between them. Check a
-    /// line's `state` first: a slot of `streamRun` is all zeros, which reads as a RESP session.
-    var lineNumbers: Range<UInt32> { 0..<UInt32(untouchedSlots) }
+    /// Every slot that was ever taken: connections that are open, and free ones between them. Check a
+    /// connection's `state` first: a slot of `streamRun` is all zeros, which reads as a RESP session.
+    var connectionNumbers: Range<UInt32> { 0..<UInt32(untouchedSlots) }
 }

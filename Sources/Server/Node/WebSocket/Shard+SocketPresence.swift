@@ -9,7 +9,7 @@ import Wire
 /// that.
 extension Shard {
     mutating func beginPresence(
-        _ line: Line, _ session: WebSocketID, _ request: SocketRequest
+        _ connection: Connection, _ session: WebSocketID, _ request: SocketRequest
     ) {
         var listener = Listener()
         listener.network = http.sockets[session].address.network
@@ -17,7 +17,7 @@ extension Shard {
         let caller = listener.credential.caller(atMs: turn.wallMs)
         guard caller.isSignedIn else {
             return sendError(
-                line, id: request.id, .unauthorized, http.sockets[session].tokenRefusal
+                connection, id: request.id, .unauthorized, http.sockets[session].tokenRefusal
             )
         }
         let wanted: StreamPresence
@@ -26,38 +26,38 @@ extension Shard {
                 table: request.table, key: request.key, caller,
                 lingerMs: request.lingerMs)
         } catch {
-            return sendError(line, id: request.id, error.status, error.message)
+            return sendError(connection, id: request.id, error.status, error.message)
         }
-        if case .none = line.stream {
-            _ = openStream(line, format: .webSocket, [], listener, mayGrow: true)
+        if case .none = connection.stream {
+            _ = openStream(connection, format: .webSocket, [], listener, mayGrow: true)
         }
-        guard case .events(let stream) = line.stream else {
+        guard case .events(let stream) = connection.stream else {
             return sendError(
-                line, id: request.id, .serviceUnavailable, "There are too many streams"
+                connection, id: request.id, .serviceUnavailable, "There are too many streams"
             )
         }
         guard Set(presences(of: stream).map(\.name) + [wanted.name]).count <= PresenceQuery.keysMax
         else {
             return sendError(
-                line, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
+                connection, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
         }
-        let ticket = ask(line, session, request.id)
+        let ticket = ask(connection, session, request.id)
         beginPresence(stream, wanted) { shard, refusal, _ in
             shard.sendAnswer(
                 refusal ?? Outcome(status: .ok, body: .none), to: shard.number, ticket: ticket)
         }
     }
 
-    mutating func releasePresence(_ line: Line, _ request: SocketRequest) {
-        guard case .events(let stream) = line.stream,
+    mutating func releasePresence(_ connection: Connection, _ request: SocketRequest) {
+        guard case .events(let stream) = connection.stream,
             let table = store.table(request.table, adding: false),
             case let name = RecordName(table: table, key: Array(request.key)),
             releasePresences(of: stream, where: { $0.name == name })
         else {
             return sendError(
-                line, id: request.id, .notFound,
+                connection, id: request.id, .notFound,
                 "This connection does not hold the key")
         }
-        sendSocketAnswer(line, request.id, .ok)
+        sendSocketAnswer(connection, request.id, .ok)
     }
 }

@@ -13,36 +13,36 @@ extension Shard {
 
     /// Opens a stream for a request that asks for WebSocket.
     mutating func openEvents(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, key: ByteRange,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape, key: ByteRange,
         _ wanted: [Wanted]?, _ listener: Listener
     ) {
         guard
-            upgrade(line, request, shape, key: key, .events, listener.credential),
-            case .webSocket(let session) = line.session,
+            upgrade(connection, request, shape, key: key, .events, listener.credential),
+            case .webSocket(let session) = connection.session,
             http.sockets[session].ending.stage == .open
         else { return }
         // The keys' shards know the owners of the records. If the client may not read one, the
         // connection is ended later.
         var listener = listener
         listener.mustAsk = false
-        guard let wanted, openStream(line, format: .webSocket, wanted, listener) else {
-            recordRefusal(line, .serviceUnavailable, .noRoomForStream)
-            return end(line, session, .tryAgainLater, "There are too many streams")
+        guard let wanted, openStream(connection, format: .webSocket, wanted, listener) else {
+            recordRefusal(connection, .serviceUnavailable, .noRoomForStream)
+            return end(connection, session, .tryAgainLater, "There are too many streams")
         }
-        startStream(line, listener)
+        startStream(connection, listener)
     }
 
     // MARK: Operations
 
     mutating func subscribe(
-        _ line: Line, _ session: WebSocketID,
+        _ connection: Connection, _ session: WebSocketID,
         _ request: SocketRequest
     ) {
         let network = http.sockets[session].address.network
-        guard let table = awaitedTable(request.table, for: payer(of: line))
+        guard let table = awaitedTable(request.table, for: payer(of: connection))
         else {
             return sendError(
-                line, id: request.id, .insufficientStorage, .tooManyTables)
+                connection, id: request.id, .insufficientStorage, .tooManyTables)
         }
         var listener = Listener()
         listener.network = network
@@ -57,7 +57,7 @@ extension Shard {
             return !isAdmitted
         }
         if listener.needsToken, let refused {
-            return sendRefusal(line, session, request.id, refused, caller)
+            return sendRefusal(connection, session, request.id, refused, caller)
         }
         listener.skipsInitial = !request.initial
         if let text = request.lastEventID, request.from == nil {
@@ -65,7 +65,7 @@ extension Shard {
             listener.hasForeignID = listener.lastID == nil
         }
         var stream: SubscriberID? = nil
-        if case .events(let known) = line.stream {
+        if case .events(let known) = connection.stream {
             stream = known
         }
         if let stream {
@@ -76,19 +76,19 @@ extension Shard {
         }
         guard (before ?? 0) + wanted.count <= SubscribeQuery.topicsMax else {
             return sendError(
-                line, id: request.id, .contentTooLarge,
+                connection, id: request.id, .contentTooLarge,
                 "A connection may have at most 256 topics")
         }
         let isOpen =
             stream.map { listen($0, wanted, listener) }
-            ?? openStream(line, format: .webSocket, wanted, listener, mayGrow: true)
+            ?? openStream(connection, format: .webSocket, wanted, listener, mayGrow: true)
         guard isOpen else {
             return sendError(
-                line, id: request.id, .serviceUnavailable,
+                connection, id: request.id, .serviceUnavailable,
                 "There are too many subscriptions")
         }
-        sendSocketAnswer(line, request.id, .ok)
-        startStream(line, listener)
+        sendSocketAnswer(connection, request.id, .ok)
+        startStream(connection, listener)
     }
 
     private mutating func listen(
@@ -108,9 +108,9 @@ extension Shard {
         return true
     }
 
-    mutating func unsubscribe(_ line: Line, _ request: SocketRequest) {
+    mutating func unsubscribe(_ connection: Connection, _ request: SocketRequest) {
         var count = 0
-        if case .events(let number) = line.stream,
+        if case .events(let number) = connection.stream,
             let table = store.registry.number(
                 listenedTo: request.table, updating: &store.tables)
         {
@@ -120,9 +120,9 @@ extension Shard {
         }
         guard count > 0 else {
             return sendError(
-                line, id: request.id, .notFound, "There is no such subscription")
+                connection, id: request.id, .notFound, "There is no such subscription")
         }
-        sendSocketAnswer(line, request.id, .ok)
+        sendSocketAnswer(connection, request.id, .ok)
     }
 
     mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {

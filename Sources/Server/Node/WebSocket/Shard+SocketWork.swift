@@ -14,52 +14,53 @@ import Wire
 extension Shard {
     /// Handles a complete message.
     mutating func messageReceived(
-        _ line: Line, _ session: WebSocketID, isText: Bool,
+        _ connection: Connection, _ session: WebSocketID, isText: Bool,
         _ message: RawSpan
     ) {
         switch http.sockets[session].purpose {
         case .events: break
         case .pusher:
-            receivePusherMessage(line, message, from: http.sockets[session].address)
+            receivePusherMessage(connection, message, from: http.sockets[session].address)
         case .echo:
-            guard sendMessage(line, isText ? .text : .bytes, message) else {
-                return close(line)
+            guard sendMessage(connection, isText ? .text : .bytes, message) else {
+                return close(connection)
             }
         case .operations:
             guard isText else {
                 return fail(
-                    line, session, .unsupportedData, "Operations must be text frames, not binary")
+                    connection, session, .unsupportedData,
+                    "Operations must be text frames, not binary")
             }
             let caller = http.sockets[session].credential.caller(atMs: turn.wallMs)
             let address = http.sockets[session].address
             let start = Clock.ticks()
             var operation: StaticString = "-"
-            beginServing(line)
+            beginServing(connection)
             defer {
-                if wasRefused(line) { recordPendingRefusal(line, operation: message) }
+                if wasRefused(connection) { recordPendingRefusal(connection, operation: message) }
                 if tookLong(since: start) {
                     charge(caller, since: start, for: "ws:\(operation)", at: address)
-                    watchShare(line)
+                    watchShare(connection)
                 }
             }
             switch SocketRequest.parse(
                 message, scratch: http.scratch)
             {
             case .request(let request):
-                if line.flags.contains(.logsRefusals) {
-                    note(line, session, request.id, request)
+                if connection.flags.contains(.logsRefusals) {
+                    note(connection, session, request.id, request)
                 }
                 if accounts.rates.countsAll, !mayAsk(session) {
                     return sendError(
-                        line, id: request.id, .tooManyRequests, ErrorText.overRate)
+                        connection, id: request.id, .tooManyRequests, ErrorText.overRate)
                 }
                 operation = request.operation.name
-                runSocketRequest(line, session, request, caller)
+                runSocketRequest(connection, session, request, caller)
             case .refused(let id, let message):
-                if line.flags.contains(.logsRefusals) {
-                    note(line, session, id, nil)
+                if connection.flags.contains(.logsRefusals) {
+                    note(connection, session, id, nil)
                 }
-                sendError(line, id: id, .badRequest, message)
+                sendError(connection, id: id, .badRequest, message)
             }
         }
     }
@@ -67,9 +68,9 @@ extension Shard {
     /// The answer has overwritten the decoded request, so it is parsed again.
     @inline(never)
     private mutating func recordPendingRefusal(
-        _ line: Line, operation message: RawSpan
+        _ connection: Connection, operation message: RawSpan
     ) {
-        var event = describe(line)
+        var event = describe(connection)
         defer { recordPendingRefusal(of: event) }
         guard
             case .request(let request) = SocketRequest.parse(
@@ -91,48 +92,48 @@ extension Shard {
 
     /// Sends one message in one frame. False: there is no memory for it.
     mutating func sendMessage(
-        _ line: Line, _ kind: WebSocketFrame.Kind, _ message: RawSpan
+        _ connection: Connection, _ kind: WebSocketFrame.Kind, _ message: RawSpan
     ) -> Bool {
-        guard hasReplyRoom(line) else { return false }
-        var writer = unsafe writer(line)
+        guard hasReplyRoom(connection) else { return false }
+        var writer = unsafe writer(connection)
         WebSocketFrame.head(kind, message.count, into: &writer)
         guard !writer.hasRoom(message.count) else {
             writer.write(message)
-            commit(line, writer)
+            commit(connection, writer)
             return true
         }
-        commit(line, writer)
-        return append(line, message)
+        commit(connection, writer)
+        return append(connection, message)
     }
 
     // MARK: Operations
 
     private mutating func runSocketRequest(
-        _ line: Line, _ session: WebSocketID,
+        _ connection: Connection, _ session: WebSocketID,
         _ request: SocketRequest, _ caller: Caller
     ) {
         if turn.isRestricted, refusesForMemory(caller),
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
             return sendError(
-                line, id: request.id, .serviceUnavailable,
+                connection, id: request.id, .serviceUnavailable,
                 ErrorText(Self.unexplainedMemory))
         }
         var work = unsafe TableWork(
             kind: .get, caller: caller, key: request.key.unsafeBuffer)
         switch request.operation {
-        case .ping: return sendSocketAnswer(line, request.id, .ok)
-        case .auth: return renew(line, session, request)
-        case .keys: return list(line, session, request, work)
-        case .subscribe: return subscribe(line, session, request)
-        case .unsubscribe: return unsubscribe(line, request)
-        case .hold: return beginPresence(line, session, request)
-        case .release: return releasePresence(line, request)
+        case .ping: return sendSocketAnswer(connection, request.id, .ok)
+        case .auth: return renew(connection, session, request)
+        case .keys: return list(connection, session, request, work)
+        case .subscribe: return subscribe(connection, session, request)
+        case .unsubscribe: return unsubscribe(connection, request)
+        case .hold: return beginPresence(connection, session, request)
+        case .release: return releasePresence(connection, request)
         case .get: break
         case .put, .delete, .publish, .append:
             if !caller.isSignedIn {
                 return sendError(
-                    line, id: request.id, .unauthorized,
+                    connection, id: request.id, .unauthorized,
                     http.sockets[session].tokenRefusal)
             }
             work.kind = request.operation == .delete ? .delete : .put
@@ -140,7 +141,7 @@ extension Shard {
         }
         if request.value.count > store.limits.valueBytesMax {
             return sendError(
-                line, id: request.id, .contentTooLarge,
+                connection, id: request.id, .contentTooLarge,
                 .valueTooLong(request.value.count, max: store.limits.valueBytesMax))
         }
         unsafe work.value = request.value.unsafeBuffer
@@ -151,14 +152,14 @@ extension Shard {
         else {
             if !work.grows, case let name = Array(request.table), isSpread(named: name) {
                 let id = request.id
-                let submitted = pass(work, inUnknown: name, from: line) {
-                    $0.ask(line, session, id)
+                let submitted = pass(work, inUnknown: name, from: connection) {
+                    $0.ask(connection, session, id)
                 }
-                return answer(line, id, submitted)
+                return answer(connection, id, submitted)
             }
-            if !work.grows, confirmsAbsence(line, session, request) { return }
+            if !work.grows, confirmsAbsence(connection, session, request) { return }
             return sendSocketAnswer(
-                line, request.id,
+                connection, request.id,
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
         }
         unsafe work.address(to: table, store.keyspace.hashing)
@@ -170,37 +171,37 @@ extension Shard {
         let submitted =
             work.kind == .append
             ? work.with(request.appending) { work in
-                submit(work, from: line) { $0.ask(line, session, id) }
+                submit(work, from: connection) { $0.ask(connection, session, id) }
             }
-            : submit(work, from: isMessage ? nil : line) {
-                $0.ask(line, session, id)
+            : submit(work, from: isMessage ? nil : connection) {
+                $0.ask(connection, session, id)
             }
-        answer(line, id, submitted)
+        answer(connection, id, submitted)
     }
 
     @inline(__always)
-    private mutating func answer(_ line: Line, _ id: RawSpan, _ submitted: Submitted) {
+    private mutating func answer(_ connection: Connection, _ id: RawSpan, _ submitted: Submitted) {
         switch submitted {
         case .done(let outcome):
-            if outcome.position > 0 { line.revealedTurn = turn.number }
-            sendSocketAnswer(line, id, outcome)
+            if outcome.position > 0 { connection.revealedTurn = turn.number }
+            sendSocketAnswer(connection, id, outcome)
         case .pending: break
-        case .busy: sendError(line, id: id, .serviceUnavailable, .tooBusy)
+        case .busy: sendError(connection, id: id, .serviceUnavailable, .tooBusy)
         }
     }
 
     /// Confirms with the cluster that a table does not exist: with `--consistency strong`, another
     /// node may just have created it. True: this function answers the operation, now or later.
     private mutating func confirmsAbsence(
-        _ line: Line, _ session: WebSocketID, _ request: SocketRequest
+        _ connection: Connection, _ session: WebSocketID, _ request: SocketRequest
     ) -> Bool {
         guard needsAgreement(nil, .inherited, isRead: true) else { return false }
         guard mayWaitForCluster else {
-            sendError(line, id: request.id, .serviceUnavailable, .tooBusy)
+            sendError(connection, id: request.id, .serviceUnavailable, .tooBusy)
             return true
         }
         let name = Array(request.table)
-        let ticket = ask(line, session, request.id)
+        let ticket = ask(connection, session, request.id)
         let absent: Outcome =
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableMessage) : .keyNotFound
@@ -217,7 +218,7 @@ extension Shard {
     }
 
     private mutating func list(
-        _ line: Line, _ session: WebSocketID,
+        _ connection: Connection, _ session: WebSocketID,
         _ request: SocketRequest, _ work: TableWork
     ) {
         let table = store.table(request.table, adding: false)
@@ -225,30 +226,31 @@ extension Shard {
             table == nil && mayBeElsewhere(request.table)
             ? Array(request.table) : nil
         guard table != nil || name != nil else {
-            if confirmsAbsence(line, session, request) { return }
-            return sendError(line, id: request.id, .notFound, .noSuchTable)
+            if confirmsAbsence(connection, session, request) { return }
+            return sendError(connection, id: request.id, .notFound, .noSuchTable)
         }
         if let table, unsafe !store.reading(table, work.caller).admits(prefix: request.prefix) {
             let topic = Wanted(table: table, isKey: false, key: Array(request.prefix))
-            return sendRefusal(line, session, request.id, topic, work.caller)
+            return sendRefusal(connection, session, request.id, topic, work.caller)
         }
         var query = ListQuery()
         query.prefix = request.prefix
         query.limit = request.limit
         query.after = request.after
         let question = SocketQuestion(
-            connection: line.number, session: http.sockets[session].serial, id: Array(request.id))
+            connection: connection.number, session: http.sockets[session].serial,
+            id: Array(request.id))
         var credential = http.sockets[session].credential
         if credential.endsAtMs <= turn.wallMs { credential = Credential() }
         beginListing(
-            line, [], table, path: [],
+            connection, [], table, path: [],
             withRecords: false, credential, query, for: question, name: name)
     }
 
     /// Replaces the connection's token, before or after the old one expires. From now on the client
     /// gets only events that the new token may read.
     private mutating func renew(
-        _ line: Line, _ session: WebSocketID,
+        _ connection: Connection, _ session: WebSocketID,
         _ request: SocketRequest
     ) {
         let authentication = authenticate(token: request.token)
@@ -256,31 +258,33 @@ extension Shard {
             let fault = accounts.authenticator.fault(
                 token: request.token, nowS: turn.wallMs / 1000)
             return sendError(
-                line, id: request.id, .unauthorized, ErrorText(fault))
+                connection, id: request.id, .unauthorized, ErrorText(fault))
         }
         var credential = http.sockets[session].credential
         credential.renew(with: self.credential(of: authentication))
         http.sockets[session].credential = credential
-        setPayer(Payer(authentication.caller), of: line)
-        if case .events(let stream) = line.stream {
+        setPayer(Payer(authentication.caller), of: connection)
+        if case .events(let stream) = connection.stream {
             subscribers[stream].credential = credential
             subscribers[stream].flags.remove(.isExpiring)
         }
-        sendSocketAnswer(line, request.id, .ok)
-        if case .events(let stream) = line.stream, endIfPresenceIsLost(line, stream) { return }
-        settle(line)
+        sendSocketAnswer(connection, request.id, .ok)
+        if case .events(let stream) = connection.stream, endIfPresenceIsLost(connection, stream) {
+            return
+        }
+        settle(connection)
     }
 
     /// Sends the error for a topic that the client may not read.
     mutating func sendRefusal(
-        _ line: Line, _ session: WebSocketID,
+        _ connection: Connection, _ session: WebSocketID,
         _ id: RawSpan, _ topic: Wanted, _ caller: Caller
     ) {
         guard caller.isSignedIn else {
-            return sendError(line, id: id, .unauthorized, http.sockets[session].tokenRefusal)
+            return sendError(connection, id: id, .unauthorized, http.sockets[session].tokenRefusal)
         }
         sendError(
-            line, id: id, .forbidden,
+            connection, id: id, .forbidden,
             mayNotRead(topic.table, key: topic.key, isKey: topic.isKey, caller))
     }
 
@@ -288,11 +292,11 @@ extension Shard {
 
     /// Reserves a pending-reply slot for an operation that is answered later. Returns its ticket.
     mutating func ask(
-        _ line: Line, _ session: WebSocketID,
+        _ connection: Connection, _ session: WebSocketID,
         _ id: RawSpan
     ) -> UInt64 {
         let question = SocketQuestion(
-            connection: line.number, session: http.sockets[session].serial, id: Array(id))
+            connection: connection.number, session: http.sockets[session].serial, id: Array(id))
         http.sockets[session].pendingCount += 1
         return mail.pending.ticket(
             for: .question(http.socketQuestions.insertWithinLimit(question)))
@@ -303,96 +307,97 @@ extension Shard {
         _ id: SlotID<SocketQuestion>, _ answer: WorkAnswer, _ long: SharedBytes?
     ) {
         let question = http.socketQuestions.remove(id)
-        let line = transport.line(question.connection)
-        guard let session = line.webSocket,
+        let connection = transport.connection(question.connection)
+        guard let session = connection.webSocket,
             http.sockets[session].serial == question.session
         else { return }
         http.sockets[session].pendingCount -= 1
-        guard line.state == .open, http.sockets[session].ending.stage == .open else {
+        guard connection.state == .open, http.sockets[session].ending.stage == .open else {
             return
         }
-        if hasReplyRoom(line) {
+        if hasReplyRoom(connection) {
             let shown = unsafe SocketAnswer(
                 id: question.id.bytes, status: answer.status, body: answer.body.bytes,
                 isRecord: answer.tag != nil)
-            unsafe sendSocketAnswer(line, shown, answer.error, long)
+            unsafe sendSocketAnswer(connection, shown, answer.error, long)
         } else {
-            close(line)
+            close(connection)
         }
         // Other operations may have waited for this one.
-        makeRunnable(line)
+        makeRunnable(connection)
     }
 
     // MARK: Answers
 
     /// `long` contains the answer's body, if that is sent from shared memory.
     mutating func sendSocketAnswer(
-        _ line: Line, _ answer: SocketAnswer, _ error: @autoclosure () -> ErrorText?,
+        _ connection: Connection, _ answer: SocketAnswer, _ error: @autoclosure () -> ErrorText?,
         _ long: SharedBytes? = nil
     ) {
-        if answer.status.isTrouble { recordRefusal(line, answer.status, error()) }
-        if line.flags.contains(.logsRefusals) { logRefusal(line, answer, error()) }
-        var writer = unsafe writer(line)
+        if answer.status.isTrouble { recordRefusal(connection, answer.status, error()) }
+        if connection.flags.contains(.logsRefusals) { logRefusal(connection, answer, error()) }
+        var writer = unsafe writer(connection)
         WebSocketFrame.head(.text, answer.byteCount, into: &writer)
         answer.writeHead(into: &writer)
         let rest = answer.rest
         if writer.hasRoom(rest.count + 1) {
             writer.write(rest)
             writer.write(SocketAnswer.tail)
-            return commit(line, writer)
+            return commit(connection, writer)
         }
-        commit(line, writer)
+        commit(connection, writer)
         let tail = SocketAnswer.tail
         let isSent: Bool
         if let long, !rest.isEmpty, let place = long.span.byteOffsets(of: rest) {
-            isSent = append(line, LongPart(long, place))
+            isSent = append(connection, LongPart(long, place))
         } else {
-            isSent = append(line, rest)
+            isSent = append(connection, rest)
         }
         let isWhole =
             isSent
-            && append(line, tail.bytes)
-        if !isWhole { close(line) }
+            && append(connection, tail.bytes)
+        if !isWhole { close(connection) }
     }
 
     /// Sends an answer that has only a status.
     mutating func sendSocketAnswer(
-        _ line: Line, _ id: RawSpan, _ status: HTTPStatus
+        _ connection: Connection, _ id: RawSpan, _ status: HTTPStatus
     ) {
         sendSocketAnswer(
-            line,
+            connection,
             SocketAnswer(
                 id: id, status: status,
                 body: RawSpan()), nil)
     }
 
     private mutating func sendSocketAnswer(
-        _ line: Line, _ id: RawSpan, _ outcome: Outcome
+        _ connection: Connection, _ id: RawSpan, _ outcome: Outcome
     ) {
         let count = unsafe outcome.bodyCount(store.owners)
         if count <= HTTPState.scratchBytes {
             // The request's decoded text is no longer needed, so the scratch memory can be reused.
             var writer = http.scratch
             unsafe outcome.writeBody(store.owners, into: &writer)
-            sendSocketAnswer(line, id, outcome, body: writer.bytes())
+            sendSocketAnswer(connection, id, outcome, body: writer.bytes())
         } else if let long = sharedText(outcome, count: count) {
-            sendSocketAnswer(line, id, outcome, body: long.span, long)
+            sendSocketAnswer(connection, id, outcome, body: long.span, long)
         } else {
             let body = unsafe outcome.copyBody(store.owners, count: count)
-            sendSocketAnswer(line, id, outcome, body: body.bytes)
+            sendSocketAnswer(connection, id, outcome, body: body.bytes)
         }
     }
 
     private mutating func sendSocketAnswer(
-        _ line: Line, _ id: RawSpan, _ outcome: Outcome, body: RawSpan, _ long: SharedBytes? = nil
+        _ connection: Connection, _ id: RawSpan, _ outcome: Outcome, body: RawSpan,
+        _ long: SharedBytes? = nil
     ) {
         let answer = SocketAnswer(
             id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
-        unsafe sendSocketAnswer(line, answer, outcome.error, long)
+        unsafe sendSocketAnswer(connection, answer, outcome.error, long)
     }
 
     mutating func sendError(
-        _ line: Line, id: RawSpan, _ status: HTTPStatus,
+        _ connection: Connection, id: RawSpan, _ status: HTTPStatus,
         _ message: ErrorText
     ) {
         let count = message.bodyCount
@@ -400,7 +405,7 @@ extension Shard {
             message.write(into: &writer)
             let body = writer.bytes()
             sendSocketAnswer(
-                line, SocketAnswer(id: id, status: status, body: body), message)
+                connection, SocketAnswer(id: id, status: status, body: body), message)
         }
     }
 
@@ -408,8 +413,8 @@ extension Shard {
     mutating func sendKeys(
         _ question: SocketQuestion, _ keys: [UInt8], last: [UInt8]?
     ) -> Bool {
-        let line = transport.line(question.connection)
-        guard hasReplyRoom(line) else { return false }
+        let connection = transport.connection(question.connection)
+        guard hasReplyRoom(connection) else { return false }
         let head = Array("{\"id\":".utf8) + question.id + ",\"status\":200,\"keys\":".utf8
         let cursorName: StaticString = ",\"cursor\":\""
         var count = head.count + keys.count + 1
@@ -417,21 +422,21 @@ extension Shard {
             count +=
                 cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1
         }
-        var writer = unsafe writer(line)
+        var writer = unsafe writer(connection)
         WebSocketFrame.head(.text, count, into: &writer)
         writer.write(head.bytes)
-        commit(line, writer)
-        guard append(line, keys.bytes),
-            hasReplyRoom(line)
+        commit(connection, writer)
+        guard append(connection, keys.bytes),
+            hasReplyRoom(connection)
         else { return false }
-        writer = unsafe self.writer(line)
+        writer = unsafe self.writer(connection)
         if let last {
             writer.write(cursorName)
             Cursor.write(last.bytes, into: &writer)
             writer.write(byte: UInt8(ascii: "\""))
         }
         writer.write(SocketAnswer.tail)
-        commit(line, writer)
+        commit(connection, writer)
         return true
     }
 

@@ -2,26 +2,28 @@
 enum WebSocketConversation: Conversation {
     @inline(__always)
     static func receive(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int {
-        guard let session = line.webSocket else { return 0 }
-        return unsafe shard.takeFrame(line, session, bytes, count: count)
+        guard let session = connection.webSocket else { return 0 }
+        return unsafe shard.takeFrame(connection, session, bytes, count: count)
     }
 
-    static func rest(_ line: Line, in shard: inout Shard) {
-        guard let session = line.webSocket else { return }
-        shard.settleSocket(line, session)
+    static func rest(_ connection: Connection, in shard: inout Shard) {
+        guard let session = connection.webSocket else { return }
+        shard.settleSocket(connection, session)
     }
 
-    static func expire(_ line: Line, in shard: inout Shard) {
-        guard let session = line.webSocket else { return }
-        shard.socketIsDue(line, session)
+    static func expire(_ connection: Connection, in shard: inout Shard) {
+        guard let session = connection.webSocket else { return }
+        shard.socketIsDue(connection, session)
     }
 
-    static func drain(_ line: Line, in shard: inout Shard) {
-        guard let session = line.webSocket else { return }
-        shard.sendGoodbye(to: line, session)
+    static func drain(_ connection: Connection, in shard: inout Shard) {
+        guard let session = connection.webSocket else { return }
+        shard.sendGoodbye(to: connection, session)
     }
 
-    static func close(_ line: Line, in shard: inout Shard) { shard.dropSocket(line) }
+    static func close(_ connection: Connection, in shard: inout Shard) {
+        shard.dropSocket(connection)
+    }
 }

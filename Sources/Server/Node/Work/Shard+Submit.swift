@@ -40,23 +40,23 @@ extension Shard {
     /// have `runAnywhere`, and plain reads a short way of their own (`answerOrAsk`).
     ///
     /// `ticket` is called only if the outcome comes later: from another shard or node, after a transaction that has
-    /// locked the key, once there is memory for the reply, or once the write is durable. `line` is the
+    /// locked the key, once there is memory for the reply, or once the write is durable. `connection` is the
     /// connection of a client that may send conditions.
     @inline(always)
     mutating func submit(
-        _ work: TableWork, from line: Line? = nil, mayPass: Bool = true,
+        _ work: TableWork, from connection: Connection? = nil, mayPass: Bool = true,
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
         if store.isInCluster, mayPass, isPassed(work) {
-            return pass(work, from: line, ticket: ticket)
+            return pass(work, from: connection, ticket: ticket)
         }
-        if let line, store.isInCluster {
+        if let connection, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
             if needsAgreement(work) {
                 guard mayWaitForCluster, mayPropose(bytes: work.valueCount) else {
                     return .busy
                 }
-                propose(work, from: line, ticket: ticket(&self))
+                propose(work, from: connection, ticket: ticket(&self))
                 return .pending
             }
             switch work.readsFirst ? requestLease(for: work) : .here {
@@ -66,7 +66,7 @@ extension Shard {
                 return .done(.refused(block))
             case .waits:
                 guard mayWaitForCluster else { return .busy }
-                waitForLease(work, line, ticket: ticket(&self))
+                waitForLease(work, connection, ticket: ticket(&self))
                 return .pending
             }
         }

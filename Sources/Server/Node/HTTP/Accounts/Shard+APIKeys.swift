@@ -13,33 +13,34 @@ extension Shard {
     private static var bodyBytesMax: Int { 64 * 1024 }
     /// `GET /apikeys` and `POST /apikeys`
     mutating func routeKeys(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        if isLoading { return replyLoading(line, shape) }
-        guard let principal = person(line, request, shape) else { return }
+        if isLoading { return replyLoading(connection, shape) }
+        guard let principal = person(connection, request, shape) else { return }
         guard request.method == .post else {
-            return listKeys(line, shape, of: principal.user)
+            return listKeys(connection, shape, of: principal.user)
         }
-        guard let body = accountBody(line, request, shape, bytesMax: Self.bodyBytesMax) else {
+        guard let body = accountBody(connection, request, shape, bytesMax: Self.bodyBytesMax) else {
             return
         }
         let asked: KeyRequest
         do throws(KeyRequest.Fault) {
             asked = try KeyRequest(body)
         } catch {
-            return replyError(line, shape, .badRequest, AccountBody.message(error))
+            return replyError(connection, shape, .badRequest, AccountBody.message(error))
         }
         if !asked.scopes.isDisjoint(with: [.admin, .backend]), !principal.scopes.contains(.admin) {
             return replyError(
-                line, shape, .forbidden,
+                connection, shape, .forbidden,
                 "Only the admin can make a key with the scope admin or backend")
         }
         guard let owner = UserName(store.owners.name(of: principal.owner)) else {
-            return replyError(line, shape, .forbidden, "Only a user of this node can make keys")
+            return replyError(
+                connection, shape, .forbidden, "Only a user of this node can make keys")
         }
         guard accounts.keyRing.reserve(for: principal.user) else {
             return replyError(
-                line, shape, .conflict,
+                connection, shape, .conflict,
                 "You have reached the limit of 100 API keys: delete one")
         }
         let nowMs = UInt64(turn.wallMs)
@@ -52,35 +53,37 @@ extension Shard {
             expiresAtMs: asked.expiresInDays.map { nowMs + $0 * 86_400_000 } ?? 0,
             createdAtMs: nowMs)
         guard let database = accounts.database else {
-            return store(key, secret: secret, line, shape)
+            return store(key, secret: secret, connection, shape)
         }
-        if !ask(database, .addKey(key, secret: secret), for: key.user, line, shape) {
+        if !ask(database, .addKey(key, secret: secret), for: key.user, connection, shape) {
             accounts.keyRing.release(key.user)
         }
     }
 
     /// `DELETE /apikeys/{id}`: revokes the key at once, also for open streams.
     mutating func routeKeyDeletion(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        if isLoading { return replyLoading(line, shape) }
-        guard let principal = person(line, request, shape) else { return }
+        if isLoading { return replyLoading(connection, shape) }
+        guard let principal = person(connection, request, shape) else { return }
         let start = "/apikeys/".utf8.count
         guard let id = Identifier(request.path.extracting(start..<request.path.byteCount))
-        else { return replyError(line, shape, .notFound, .noSuchAPIKey) }
+        else { return replyError(connection, shape, .notFound, .noSuchAPIKey) }
         if let database = accounts.database {
-            ask(database, .deleteKey(id), for: principal.user, line, shape)
+            ask(database, .deleteKey(id), for: principal.user, connection, shape)
             return
         }
         guard let key = accounts.keyRing.remove(id, of: principal.user) else {
-            return replyError(line, shape, .notFound, .noSuchAPIKey)
+            return replyError(connection, shape, .notFound, .noSuchAPIKey)
         }
         accounts.authenticator.end(key: key)
         nodeState.wakeAll()
-        delete(key, line, shape)
+        delete(key, connection, shape)
     }
 
-    private mutating func listKeys(_ line: Line, _ shape: ReplyShape, of user: Identifier) {
+    private mutating func listKeys(
+        _ connection: Connection, _ shape: ReplyShape, of user: Identifier
+    ) {
         let keys = accounts.keyRing.keys(of: user)
         var text = Array("{\"api_keys\":[".utf8)
         for (place, key) in keys.enumerated() {
@@ -88,16 +91,16 @@ extension Shard {
             text += key.shown()
         }
         text += Array("],\"count\":\(keys.count)}".utf8)
-        replyText(line, shape, .ok, LongText(text))
+        replyText(connection, shape, .ok, LongText(text))
     }
 
     // MARK: The store
 
     /// `secret` is the key itself, which is shown once.
     private mutating func store(
-        _ key: StoredKey, secret: [UInt8], _ line: Line, _ shape: ReplyShape
+        _ key: StoredKey, secret: [UInt8], _ connection: Connection, _ shape: ReplyShape
     ) {
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         store(Array(key.id.text.utf8), key.encoded, in: ReservedTable.apiKeys, onlyNew: true) {
             shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
@@ -106,24 +109,25 @@ extension Shard {
             }
             shard.accounts.keyRing.adopt(key, isReserved: true)
             let text = key.shown(secret: secret)
-            shard.deliverAfterReceipts(ticket) { shard, line, shape in
-                shard.replyBody(line, shape, .created, AnswerExtras(noStore: true), .json(text))
+            shard.deliverAfterReceipts(ticket) { shard, connection, shape in
+                shard.replyBody(
+                    connection, shape, .created, AnswerExtras(noStore: true), .json(text))
             }
         }
     }
 
-    private mutating func delete(_ key: StoredKey, _ line: Line, _ shape: ReplyShape) {
-        let ticket = awaitAnswer(line, shape)
+    private mutating func delete(_ key: StoredKey, _ connection: Connection, _ shape: ReplyShape) {
+        let ticket = awaitAnswer(connection, shape)
         remove(Array(key.id.text.utf8), from: ReservedTable.apiKeys) { shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
                 // The key is still in the store, and would be back after a restart.
                 shard.accounts.keyRing.adopt(key)
                 return shard.deliverStoreBusy(ticket)
             }
-            shard.deliverAfterReceipts(ticket) { shard, line, shape in
-                var writer = unsafe shard.beginReply(line, shape, .noContent)
+            shard.deliverAfterReceipts(ticket) { shard, connection, shape in
+                var writer = unsafe shard.beginReply(connection, shape, .noContent)
                 HTTPReplyHead.finish(into: &writer)
-                shard.commit(line, writer)
+                shard.commit(connection, writer)
             }
         }
     }

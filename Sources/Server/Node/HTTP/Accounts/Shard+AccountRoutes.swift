@@ -15,11 +15,11 @@ extension Shard {
 
     /// `POST /auth/{user}`
     mutating func routeLogin(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        if isLoading { return replyLoading(line, shape) }
+        if isLoading { return replyLoading(connection, shape) }
         if settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
-            return routeLocalAdmin(line, request, shape)
+            return routeLocalAdmin(connection, request, shape)
         }
         let name: UnsafeRawBufferPointer
         let secret: UnsafeRawBufferPointer
@@ -27,15 +27,15 @@ extension Shard {
             unsafe (name, secret) = try AccountBody.login(
                 request, http.scratchMemory, HTTPState.scratchBytes)
         } catch {
-            return replyError(line, shape, error.status, error.message)
+            return replyError(connection, shape, error.status, error.message)
         }
-        let peer = PeerAddress.of(transport.fd(of: line))
+        let peer = PeerAddress.of(transport.fd(of: connection))
         warnOfProxy(request, peer)
         let address = client(of: request, from: peer)
 
-        let mayCreate = maySignUp(line, request)
+        let mayCreate = maySignUp(connection, request)
         let isNear = address.isLoopback && !request.isForwarded
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         // From here on the login has its own copy of the secret.
         defer { unsafe explicit_bzero(http.scratchMemory + name.count, secret.count) }
         if unsafe !sendLogin(
@@ -47,19 +47,19 @@ extension Shard {
     }
 
     mutating func deliverBusy(_ ticket: UInt64) {
-        deliverInOrder(ticket) { shard, line, shape in
+        deliverInOrder(ticket) { shard, connection, shape in
             shard.replyError(
-                line, shape, .serviceUnavailable,
+                connection, shape, .serviceUnavailable,
                 "Too many logins are pending: try again in a few seconds")
         }
     }
 
     /// Whether a request may create an account. With `--signup open` anybody may. Otherwise only
     /// the admin may, and in local mode the OS user who runs the node.
-    mutating func maySignUp(_ line: Line, _ request: borrowing Request) -> Bool {
+    mutating func maySignUp(_ connection: Connection, _ request: borrowing Request) -> Bool {
         switch signup {
         case .open: return true
-        case .local where isLocal(line, request): return true
+        case .local where isLocal(connection, request): return true
         case .local, .closed: break
         }
         return identify(request)?.mayAdminister == true
@@ -84,17 +84,19 @@ extension Shard {
 
     /// `POST /auth/admin` without a secret. The OS user who runs the node can read its signing key
     /// anyway. A web page in that user's browser cannot, so only the node's own pages get a token.
-    mutating func routeLocalAdmin(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        guard isLocal(line, request),
-            let port = SocketAddress.local(of: transport.fd(of: line))?.port,
+    mutating func routeLocalAdmin(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        guard isLocal(connection, request),
+            let port = SocketAddress.local(of: transport.fd(of: connection))?.port,
             request.hasNoForeignOrigin(port: port)
         else {
             return replyError(
-                line, shape, .forbidden,
+                connection, shape, .forbidden,
                 "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page"
             )
         }
-        order(.admitLocalAdmin, line, shape)
+        order(.admitLocalAdmin, connection, shape)
     }
 
     // MARK: One's own
@@ -103,10 +105,10 @@ extension Shard {
     /// the application's tokens may neither end logins nor change secrets, so a leaked one cannot
     /// take over the account.
     mutating func person(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Identity.Principal? {
         guard case .user(let principal) = authenticate(of: request) else {
-            replyError(line, shape, .unauthorized, tokenRefusal(request))
+            replyError(connection, shape, .unauthorized, tokenRefusal(request))
             return nil
         }
         // For an API key, the login's identifier is the key's own identifier.
@@ -114,7 +116,7 @@ extension Shard {
             principal.login == principal.credential && principal.login != principal.user
         guard !isKey, !principal.opensTopics, principal.topics == 0 else {
             replyError(
-                line, shape, .forbidden,
+                connection, shape, .forbidden,
                 isKey
                     ? "An API key may not do this: log in with POST /login"
                     : "This needs a token from POST /auth/NAME: yours was signed by an application")
@@ -125,10 +127,10 @@ extension Shard {
 
     /// `POST /logout`: this login ends, or with `{"all":true}` every login of the user.
     mutating func routeLogout(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         let endsSeen = accounts.authenticator.ends
-        guard let principal = person(line, request, shape) else { return }
+        guard let principal = person(connection, request, shape) else { return }
         var everywhere = false
         // Clients that always send JSON send an empty object.
         if request.bodySpan.count > 0, !request.bodySpan.equals("{}") {
@@ -136,7 +138,7 @@ extension Shard {
             case .some(let value): everywhere = value
             case .none:
                 return replyError(
-                    line, shape, .badRequest,
+                    connection, shape, .badRequest,
                     "The body must be empty, or an object with the field all"
                 )
             }
@@ -146,28 +148,28 @@ extension Shard {
                 LogOut(
                     login: principal.login, user: principal.user,
                     expiresAtS: principal.expiresAtS, everywhere: everywhere, endsSeen: endsSeen)),
-            line, shape)
+            connection, shape)
     }
 
     /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all
     /// earlier ones.
     mutating func routePassword(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        guard let principal = person(line, request, shape) else { return }
+        guard let principal = person(connection, request, shape) else { return }
         let room = unsafe UnsafeMutableRawBufferPointer(
             start: http.scratchMemory, count: HTTPState.scratchBytes)
         defer { unsafe wipe(http.scratchMemory, HTTPState.scratchBytes) }
         guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.bodySpan, room)
         else {
             return replyError(
-                line, shape, .badRequest,
+                connection, shape, .badRequest,
                 "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes"
             )
         }
-        let peer = PeerAddress.of(transport.fd(of: line))
+        let peer = PeerAddress.of(transport.fd(of: connection))
         let address = client(of: request, from: peer)
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         let isAsked = unsafe sendLogin(
             store.owners.name(of: principal.owner), secret.bytes, from: address,
             ticket: ticket,
@@ -177,9 +179,10 @@ extension Shard {
 
     /// `GET /usage` and `GET /usage/stats`
     mutating func routeUsage(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ asked: TableWork.Form
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ asked: TableWork.Form
     ) {
-        if isLoading { return replyLoading(line, shape) }
+        if isLoading { return replyLoading(connection, shape) }
         var form = asked
         let all = request.span
         var items = request.queryItems
@@ -188,27 +191,27 @@ extension Shard {
             if period.equals("day") {
                 form = .usageByDay
             } else if !period.equals("hour") {
-                return replyError(line, shape, .badRequest, "period must be hour or day")
+                return replyError(connection, shape, .badRequest, "period must be hour or day")
             }
         }
-        guard let (user, caller) = tenant(line, request, shape) else { return }
+        guard let (user, caller) = tenant(connection, request, shape) else { return }
         if let database = accounts.database {
             let owner = caller.principal.rawValue
-            ask(database, .showUsage(Self.view(form), owner: owner), for: user, line, shape)
+            ask(database, .showUsage(Self.view(form), owner: owner), for: user, connection, shape)
             return
         }
         var id: [UInt8] = []
         user.append(to: &id)
         withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) { shard, work in
-            let submitted = shard.submit(work, ticket: { $0.awaitAnswer(line, shape) })
-            shard.replyUnlessPending(line, shape, submitted)
+            let submitted = shard.submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+            shard.replyUnlessPending(connection, shape, submitted)
         }
     }
 
     // MARK: The admin's
 
     mutating func routeUsers(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         var place = 0
         var limit = AccountService.usersPerPageMax
@@ -218,26 +221,28 @@ extension Shard {
             let isLimit = QueryName.isNamed(all.slice(item.name), "limit")
             guard let number = WholeNumber.parse(all.slice(item.value)) else {
                 return replyError(
-                    line, shape, .badRequest, "limit and cursor must be whole numbers")
+                    connection, shape, .badRequest, "limit and cursor must be whole numbers")
             }
             if isLimit { limit = number } else { place = number }
         }
-        order(.list(from: place, limit: limit), line, shape)
+        order(.list(from: place, limit: limit), connection, shape)
     }
 
-    mutating func routeUser(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+    mutating func routeUser(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
         var state = Account.State.deleted
         if request.method == .patch {
             guard let isActive = AccountBody.flag("is_active", in: request.bodySpan) else {
                 return replyError(
-                    line, shape, .badRequest, "The body must look like {\"is_active\":false}")
+                    connection, shape, .badRequest, "The body must look like {\"is_active\":false}")
             }
             state = isActive ? .active : .inactive
         }
         let prefix = "/admin/users/".utf8.count
         guard let name = UserName(request.path, prefix..<request.path.byteCount) else {
-            return replyError(line, shape, .notFound, "There is no user with this name")
+            return replyError(connection, shape, .notFound, "There is no user with this name")
         }
-        order(.change(name, state), line, shape)
+        order(.change(name, state), connection, shape)
     }
 }

@@ -14,39 +14,39 @@ extension Shard {
     ///
     /// The rest of an incomplete body is not read: the connection closes after the reply.
     @inline(never)
-    mutating func refuseOverRate(_ line: Line, _ raw: RawSpan) -> Int? {
-        guard !isLoading, !line.flags.contains(.refused) else { return nil }
+    mutating func refuseOverRate(_ connection: Connection, _ raw: RawSpan) -> Int? {
+        guard !isLoading, !connection.flags.contains(.refused) else { return nil }
 
         let request = unsafe http.request(raw)
-        guard isCounted(request), let sender = subject(of: request, line) else { return nil }
+        guard isCounted(request), let sender = subject(of: request, connection) else { return nil }
         let verdict = accounts.rates.buckets.take(sender, nowNs: turn.startNs)
         if verdict.allowed { return nil }
         countRefusal(of: sender)
-        beginNote(line, request)
-        defer { endNote(line) }
+        beginNote(connection, request)
+        defer { endNote(connection) }
 
         var used = Int(http.head.headByteCount)
         switch http.head.body {
         case .none: break
         case .length(let length) where length <= UInt64(raw.count - used): used += Int(length)
         case .length, .chunked:
-            line.flags.insert(.closeAfterReply)
+            connection.flags.insert(.closeAfterReply)
             used = raw.count
         }
-        var shape = shape(line, request)
-        if line.flags.contains(.closeAfterReply) { shape.insert(.closes) }
-        beginServing(line)
+        var shape = shape(connection, request)
+        if connection.flags.contains(.closeAfterReply) { shape.insert(.closes) }
+        beginServing(connection)
         if asksForStream(request) {
-            postponeStream(line, shape, .tooManyRequests, .overRate)
+            postponeStream(connection, shape, .tooManyRequests, .overRate)
         } else {
-            var writer = unsafe beginReply(line, shape, .tooManyRequests)
+            var writer = unsafe beginReply(connection, shape, .tooManyRequests)
             HTTPReplyHead.field("Retry-After", decimal: verdict.retryAfterS, into: &writer)
             HTTPReplyHead.field("RateLimit-Limit", decimal: verdict.limit, into: &writer)
             HTTPReplyHead.field("RateLimit-Remaining", decimal: verdict.remaining, into: &writer)
             HTTPReplyHead.field("RateLimit-Reset", decimal: verdict.resetS, into: &writer)
-            finishError(line, shape, .tooManyRequests, ErrorText.overRate, writer)
+            finishError(connection, shape, .tooManyRequests, ErrorText.overRate, writer)
         }
-        endServing(line, request)
+        endServing(connection, request)
         return used
     }
 
@@ -80,12 +80,14 @@ extension Shard {
     }
 
     /// nil: no rate applies to the sender.
-    private mutating func subject(of request: borrowing Request, _ line: Line) -> RateSubject? {
+    private mutating func subject(of request: borrowing Request, _ connection: Connection)
+        -> RateSubject?
+    {
         let authentication = authenticate(of: request)
         if case .user(let principal) = authentication {
             return credential(of: authentication).caller(atMs: turn.wallMs).hasNoUserLimits
                 ? nil : .user(principal.user)
         }
-        return .address(client(of: request, on: line))
+        return .address(client(of: request, on: connection))
     }
 }

@@ -11,25 +11,30 @@ import Wire
 /// `POST /token/revoke`. A revocation is stored and spread as a logout is.
 extension Shard {
     @inline(never)
-    mutating func routeRevocation(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        if isLoading { return replyLoading(line, shape) }
+    mutating func routeRevocation(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if isLoading { return replyLoading(connection, shape) }
         let caller = credential(of: authenticate(of: request)).caller(atMs: turn.wallMs)
         guard caller.isSignedIn else {
-            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         guard caller.isBackend || caller.mayAdminister else {
             return replyError(
-                line, shape, .forbidden,
+                connection, shape, .forbidden,
                 "Only a backend or the admin may revoke tokens: see needletail token --backend")
         }
         if !caller.mayAdminister, caller.rights.contains(.writesNothing) {
-            return replyError(line, shape, .forbidden, "The API key has no scope write")
+            return replyError(connection, shape, .forbidden, "The API key has no scope write")
         }
         if let lists = store.topicLists(of: caller), !Grants(packed: lists).hasTopic(for: .write) {
             return replyError(
-                line, shape, .forbidden, "A backend that may write nothing may not revoke tokens")
+                connection, shape, .forbidden,
+                "A backend that may write nothing may not revoke tokens")
         }
-        guard let body = accountBody(line, request, shape, bytesMax: Token.bytesMax) else { return }
+        guard let body = accountBody(connection, request, shape, bytesMax: Token.bytesMax) else {
+            return
+        }
         // The signer of the next token has the machine's clock, not the cluster's.
         let nowS = Clock.wallMs() / 1000
         do throws(RequestRefusal) {
@@ -41,17 +46,18 @@ extension Shard {
                 ("devices", revocation.session == revocation.user ? "all" : "one"),
                 ("by", owners.label(of: owners.identifier(of: caller.principal.rawValue))),
                 ("as", caller.mayAdminister ? "admin" : "backend"))
-            revoke(revocation, line, shape)
+            revoke(revocation, connection, shape)
         } catch {
-            replyError(line, shape, error.status, error.message)
+            replyError(connection, shape, error.status, error.message)
         }
     }
 
-    private mutating func revoke(_ asked: Revocation, _ line: Line, _ shape: ReplyShape) {
+    private mutating func revoke(_ asked: Revocation, _ connection: Connection, _ shape: ReplyShape)
+    {
         let nowS = asked.issuedUpToS
         let revocation = accounts.authenticator.joined(asked)
         let end = EndedLogins.End.application(revocation)
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         let home = number
         applyEnd(end)
         store(

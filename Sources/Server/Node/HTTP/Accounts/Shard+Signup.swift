@@ -14,50 +14,51 @@ extension Shard {
     /// A copy of the body. nil: the body is not JSON or is too long, and the error reply has been
     /// sent.
     mutating func accountBody(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, bytesMax: Int
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape, bytesMax: Int
     ) -> [UInt8]? {
         if isLoading {
-            replyLoading(line, shape)
+            replyLoading(connection, shape)
             return nil
         }
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
-            replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
+            replyError(connection, shape, .unsupportedMediaType, .notSentAsJSON)
             return nil
         }
         guard request.bodySpan.count <= bytesMax else {
-            replyError(line, shape, .contentTooLarge, "The request body is too large")
+            replyError(connection, shape, .contentTooLarge, "The request body is too large")
             return nil
         }
         return Array(request.bodySpan)
     }
 
     mutating func routeSignup(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        guard maySignUp(line, request) else {
+        guard maySignUp(connection, request) else {
             return replyError(
-                line, shape, .forbidden,
+                connection, shape, .forbidden,
                 "New accounts are made by the admin, unless the node runs with --signup open")
         }
-        logIn(line, request, shape, .signup) { body throws(SignupRequest.Fault) in
+        logIn(connection, request, shape, .signup) { body throws(SignupRequest.Fault) in
             try SignupRequest(signingUp: body)
         }
     }
 
     mutating func routeSession(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        logIn(line, request, shape, .session) { body throws(SignupRequest.Fault) in
+        logIn(connection, request, shape, .session) { body throws(SignupRequest.Fault) in
             try SignupRequest(loggingIn: body)
         }
     }
 
     private mutating func logIn(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ form: LoginForm,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ form: LoginForm,
         _ read: ([UInt8]) throws(SignupRequest.Fault) -> SignupRequest
     ) {
         guard
-            var body = accountBody(line, request, shape, bytesMax: Self.bodyBytesMax)
+            var body = accountBody(connection, request, shape, bytesMax: Self.bodyBytesMax)
         else { return }
         defer {
             unsafe body.withUnsafeMutableBytes {
@@ -69,9 +70,10 @@ extension Shard {
             asked = try read(body)
         } catch {
             return replyError(
-                line, shape, .badRequest, AccountBody.message(error, isSignup: form == .signup))
+                connection, shape, .badRequest,
+                AccountBody.message(error, isSignup: form == .signup))
         }
-        let peer = PeerAddress.of(transport.fd(of: line))
+        let peer = PeerAddress.of(transport.fd(of: connection))
         warnOfProxy(request, peer)
         let address = client(of: request, from: peer)
         let isNear = address.isLoopback && !request.isForwarded
@@ -83,7 +85,7 @@ extension Shard {
                 unsafe wipe($0.baseAddress.unsafelyUnwrapped, $0.count)
             }
         }
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         let isAsked = sendLogin(
             name.bytes, password.bytes, from: address, ticket: ticket,
             onlyKnown: form == .session,
@@ -93,25 +95,25 @@ extension Shard {
 
     /// `POST /token/refresh` `{"refresh_token":…}`: the next tokens of the same login.
     mutating func routeRenewal(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        guard let body = accountBody(line, request, shape, bytesMax: Self.bodyBytesMax) else {
+        guard let body = accountBody(connection, request, shape, bytesMax: Self.bodyBytesMax) else {
             return
         }
         guard let token = SignupRequest.refreshToken(in: body) else {
             return replyError(
-                line, shape, .badRequest, "The body needs one field, refresh_token, a string")
+                connection, shape, .badRequest, "The body needs one field, refresh_token, a string")
         }
         let verdict = accounts.authenticator.refreshClaims(
             token.bytes, nowS: turn.wallMs / 1000)
         guard case .valid(let claims) = verdict, claims.subject != .admin || settings.hasAdmin
         else {
             return replyError(
-                line, shape, .unauthorized,
+                connection, shape, .unauthorized,
                 verdict == .refused(.expired)
                     ? "The refresh token has expired: log in with POST /login"
                     : "This refresh token is not valid here: log in with POST /login")
         }
-        order(.renew(claims), line, shape)
+        order(.renew(claims), connection, shape)
     }
 }

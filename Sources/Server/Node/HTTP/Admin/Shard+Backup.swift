@@ -18,82 +18,89 @@ extension Shard {
 
     /// `GET /admin/backup`. The reply begins when the backup's snapshot has ended, and is produced
     /// while the client reads it.
-    mutating func routeBackup(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        guard isPrivate(line, request) else {
+    mutating func routeBackup(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        guard isPrivate(connection, request) else {
             return replyError(
-                line, shape, .forbidden,
+                connection, shape, .forbidden,
                 "A backup is served only over TLS, or to the node's own machine without a proxy")
         }
         guard let snapshotter = store.durability.snapshotter, store.durability.isReady else {
-            return replyLoading(line, shape)
+            return replyLoading(connection, shape)
         }
         if let refusal = clusterRefusal {
-            return replyError(line, shape, .serviceUnavailable, refusal)
+            return replyError(connection, shape, .serviceUnavailable, refusal)
         }
-        if shape.contains(.headOnly) { return beginBackupReply(line, shape, bytes: nil, lost: 0) }
-        guard !line.flags.contains(.defersReplies) else {
-            return replyError(line, shape, .conflict, "Wait for earlier replies before a backup")
+        if shape.contains(.headOnly) {
+            return beginBackupReply(connection, shape, bytes: nil, lost: 0)
+        }
+        guard !connection.flags.contains(.defersReplies) else {
+            return replyError(
+                connection, shape, .conflict, "Wait for earlier replies before a backup")
         }
         let rules = nodeState.options.current.sharedRules
         let waker = nodeState.wakers[number]
         guard let backup = LiveBackup(snapshotter, rules: rules, waking: waker) else {
-            return replyError(line, shape, .conflict, "Another backup is in progress")
+            return replyError(connection, shape, .conflict, "Another backup is in progress")
         }
-        let gathered = store.mapView.flatMap { gatherBackup(backup, under: $0, for: line) }
+        let gathered = store.mapView.flatMap { gatherBackup(backup, under: $0, for: connection) }
         guard gathered != nil || store.mapView == nil else {
             backup.end()
             return replyError(
-                line, shape, .serviceUnavailable, ErrorText(GatherFailure.noReplica.message))
+                connection, shape, .serviceUnavailable, ErrorText(GatherFailure.noReplica.message))
         }
-        line.phase = .streaming
-        line.stream = .backup
-        snapshots.backups[line.number] = (backup, shape, gathered)
+        connection.phase = .streaming
+        connection.stream = .backup
+        snapshots.backups[connection.number] = (backup, shape, gathered)
         start(backup)
     }
 
     /// Whether nobody on a network can read the reply. This grants no access: a TCP proxy on this
     /// machine passes for a local client, so the route needs the admin's token in any case.
-    private mutating func isPrivate(_ line: Line, _ request: borrowing Request) -> Bool {
-        if transport.isSecure(line) { return true }
+    private mutating func isPrivate(_ connection: Connection, _ request: borrowing Request) -> Bool
+    {
+        if transport.isSecure(connection) { return true }
         if request.isForwarded { return false }
-        let fd = transport.fd(of: line)
+        let fd = transport.fd(of: connection)
         return PeerAddress.of(fd).isLoopback || SocketAddress.hasEqualEnds(fd)
     }
 
-    mutating func continueBackup(_ line: Line) {
-        guard line.blockCount < ShardSettings.streamBlocksMax,
-            let (backup, owedHead, gathered) = snapshots.backups[line.number]
+    mutating func continueBackup(_ connection: Connection) {
+        guard connection.blockCount < ShardSettings.streamBlocksMax,
+            let (backup, owedHead, gathered) = snapshots.backups[connection.number]
         else { return }
-        guard owedHead == nil || hasReplyRoom(line) else { return makeRunnable(line) }
+        guard owedHead == nil || hasReplyRoom(connection) else { return makeRunnable(connection) }
         switch gathered.map({ nextBlock(of: $0) }) ?? backup.next() {
         case .waiting: return
         case .failed(let reason):
             log.error("backup failed", ("error", reason))
-            dropBackup(line)
-            guard let owedHead else { return close(line) }
+            dropBackup(connection)
+            guard let owedHead else { return close(connection) }
             replyError(
-                line, owedHead, .serviceUnavailable, ErrorText("The backup failed: " + reason))
+                connection, owedHead, .serviceUnavailable, ErrorText("The backup failed: " + reason)
+            )
         case .block(let bytes, let totalBytes, let isLast):
             if let owedHead {
-                beginBackupReply(line, owedHead, bytes: totalBytes, lost: backup.lostFiles)
-                snapshots.backups[line.number]?.owedHead = nil
+                beginBackupReply(connection, owedHead, bytes: totalBytes, lost: backup.lostFiles)
+                snapshots.backups[connection.number]?.owedHead = nil
             }
-            guard append(line, bytes.bytes, isNeeded: true)
+            guard append(connection, bytes.bytes, isNeeded: true)
             else {
-                return close(line)
+                return close(connection)
             }
             if gathered != nil { backup.noteProgress() }
             guard isLast else { return }
             log.info("backup", ("bytes", totalBytes))
             store.durability.recordBackup(log)
-            dropBackup(line)
+            dropBackup(connection)
         }
     }
 
     private mutating func beginBackupReply(
-        _ line: Line, _ shape: ReplyShape, bytes: Int?, lost: Int
+        _ connection: Connection, _ shape: ReplyShape, bytes: Int?, lost: Int
     ) {
-        var writer = unsafe beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(connection, shape, .ok)
         HTTPReplyHead.field("Content-Type", Self.backupType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
         if lost > 0 {
@@ -102,36 +109,40 @@ extension Shard {
         }
         if let bytes { HTTPReplyHead.framing(.length(UInt64(bytes)), into: &writer) }
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
+        commit(connection, writer)
     }
 
     /// Ends the connection's backup, if it has one.
-    mutating func dropBackup(_ line: Line) {
-        guard case .backup = line.stream else { return }
-        let ended = snapshots.backups.removeValue(forKey: line.number)
+    mutating func dropBackup(_ connection: Connection) {
+        guard case .backup = connection.stream else { return }
+        let ended = snapshots.backups.removeValue(forKey: connection.number)
         for flow in ended?.gathered?.parts.compactMap(\.flow) ?? [] where flow.isOpen {
             close(flow)
         }
         let backup = ended?.backup
         backup?.heldFiles = nil
         backup?.end()
-        if line.state != .open { log.warn("backup abandoned: its client left or stopped reading") }
-        line.stream = .none
-        line.phase = .head
+        if connection.state != .open {
+            log.warn("backup abandoned: its client left or stopped reading")
+        }
+        connection.stream = .none
+        connection.phase = .head
     }
 
     /// `POST /admin/restore`, which `needletail restore SRC URL` calls.
     @inline(never)
-    mutating func routeRestore(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
-        if isLoading { return replyLoading(line, shape) }
+    mutating func routeRestore(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if isLoading { return replyLoading(connection, shape) }
         if let refusal = clusterRefusal {
-            return replyError(line, shape, .serviceUnavailable, refusal)
+            return replyError(connection, shape, .serviceUnavailable, refusal)
         }
-        guard !request.bodySpan.isEmpty else { return admitRestore(line, shape) }
+        guard !request.bodySpan.isEmpty else { return admitRestore(connection, shape) }
         var read = Unpacker(Array(request.bodySpan))
         guard let job = RestoreJob.take(&read, on: &self) else {
             return replyError(
-                line, shape, .badRequest,
+                connection, shape, .badRequest,
                 "The body has no valid backup records, or the node has too many tables")
         }
         guard
@@ -139,10 +150,10 @@ extension Shard {
                 || store.isSpread(job.table) == store.spreadRule(of: job.table)
         else {
             return replyError(
-                line, shape, .serviceUnavailable,
+                connection, shape, .serviceUnavailable,
                 "The cluster map does not list the table as spread yet: try again")
         }
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             let tally = PrefixResult(result)
             let body: ReplyBody =
@@ -157,12 +168,12 @@ extension Shard {
     }
 
     /// Answers with the options that the backup must have, if the cluster is empty.
-    private mutating func admitRestore(_ line: Line, _ shape: ReplyShape) {
+    private mutating func admitRestore(_ connection: Connection, _ shape: ReplyShape) {
         guard clusterNodes.allSatisfy(\.isAlive) else {
             return replyError(
-                line, shape, .conflict, "A restore needs all nodes: start the missing ones")
+                connection, shape, .conflict, "A restore needs all nodes: start the missing ones")
         }
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         let options = nodeState.options.current
         let rules = RestoredOptions.required.map { "\"\($0.rule(options[$0]))\"" }.joined(
             separator: ",")
@@ -186,15 +197,15 @@ extension Shard {
     }
 
     /// `POST /admin/snapshot`: takes a snapshot, and replies when it has ended.
-    mutating func takeSnapshot(_ line: Line, _ shape: ReplyShape) {
+    mutating func takeSnapshot(_ connection: Connection, _ shape: ReplyShape) {
         guard let snapshotter = store.durability.snapshotter else {
-            return replyLoading(line, shape)
+            return replyLoading(connection, shape)
         }
         guard snapshotter.request(at: turn.nowMs) else {
             return replyError(
-                line, shape, .conflict, "A snapshot is being taken, or failed a moment ago")
+                connection, shape, .conflict, "A snapshot is being taken, or failed a moment ago")
         }
-        http.snapshotWaiters.append(awaitAnswer(line, shape))
+        http.snapshotWaiters.append(awaitAnswer(connection, shape))
         http.snapshotsEnded = store.durability.signals.ended.load(
             ordering: .relaxed)
     }
@@ -216,13 +227,13 @@ extension Shard {
             + "\"ms\":\(metrics.durationMs)}"
         let body = Array(text.utf8)
         for ticket in waiters {
-            deliverInOrder(ticket) { shard, line, shape in
+            deliverInOrder(ticket) { shard, connection, shape in
                 if !hasEnded || metrics.lastFailed {
                     return shard.replyError(
-                        line, shape, .serviceUnavailable,
+                        connection, shape, .serviceUnavailable,
                         "The snapshot failed: the node's log says why")
                 }
-                shard.reply(line, shape, .ok, contentType: "application/json", body.bytes)
+                shard.reply(connection, shape, .ok, contentType: "application/json", body.bytes)
             }
         }
     }

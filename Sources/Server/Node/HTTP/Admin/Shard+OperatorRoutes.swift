@@ -13,27 +13,27 @@ import Wire
 /// show the metrics that the shards published last.
 extension Shard {
     /// `GET /stats`
-    mutating func replyStats(_ line: Line, _ shape: ReplyShape) {
-        replyText(line, shape, "application/json", OperationsJSON(snapshot()).stats)
+    mutating func replyStats(_ connection: Connection, _ shape: ReplyShape) {
+        replyText(connection, shape, "application/json", OperationsJSON(snapshot()).stats)
     }
 
     mutating func replyMembership(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         let answer = OperationsJSON(snapshot())
         let text =
             asks(request, for: "map")
             ? answer.map : asks(request, for: "detail") ? answer.membersInDetail : answer.members
-        replyText(line, shape, "application/json", text)
+        replyText(connection, shape, "application/json", text)
     }
 
     mutating func replyMetrics(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         if asks(request, for: "history") {
             nodeState.extendHistory()
             let history = nodeState.history.withLock { $0 }
-            return replyText(line, shape, "application/json", history.json)
+            return replyText(connection, shape, "application/json", history.json)
         }
         let form = MetricsForm(accept: request.copiedValue(of: .accept))
         var snapshot = snapshot()
@@ -44,28 +44,28 @@ extension Shard {
             case .prometheus: MetricsText.render(snapshot, openMetrics: false)
             case .openMetrics: MetricsText.render(snapshot, openMetrics: true)
             }
-        replyText(line, shape, form.contentType, text, varies: true)
+        replyText(connection, shape, form.contentType, text, varies: true)
     }
 
     /// Sends a complete reply of any length, which caches must not store.
     private mutating func replyText(
-        _ line: Line, _ shape: ReplyShape, _ contentType: StaticString, _ text: String,
+        _ connection: Connection, _ shape: ReplyShape, _ contentType: StaticString, _ text: String,
         varies: Bool = false
     ) {
         var text = text
-        if refuseBody(line, shape, bytes: text.utf8.count) { return }
-        var writer = unsafe beginReply(line, shape, .ok)
+        if refuseBody(connection, shape, bytes: text.utf8.count) { return }
+        var writer = unsafe beginReply(connection, shape, .ok)
         HTTPReplyHead.field("Content-Type", contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
         if varies { HTTPReplyHead.field("Vary", "Accept", into: &writer) }
         HTTPReplyHead.framing(.length(UInt64(text.utf8.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
+        commit(connection, writer)
         if shape.contains(.headOnly) { return }
         let isWhole = text.withUTF8 {
-            unsafe append(line, UnsafeRawBufferPointer($0).bytes, isNeeded: true)
+            unsafe append(connection, UnsafeRawBufferPointer($0).bytes, isNeeded: true)
         }
-        if !isWhole { close(line) }
+        if !isWhole { close(connection) }
     }
 
     private func asks(_ request: borrowing Request, for name: StaticString) -> Bool {
@@ -79,8 +79,8 @@ extension Shard {
 
     /// `GET /admin/problems`
     @inline(never)
-    mutating func routeProblems(_ line: Line, _ shape: ReplyShape) {
-        let ticket = awaitAnswer(line, shape)
+    mutating func routeProblems(_ connection: Connection, _ shape: ReplyShape) {
+        let ticket = awaitAnswer(connection, shape)
         let others = clusterNodes.filter { !$0.isMe }
         let finish = { (shard: inout Shard, answers: [Origin: ConnectionRows]) in
             let node = shard.ownAddress
@@ -97,16 +97,16 @@ extension Shard {
     /// `GET /admin/connections` and `DELETE /admin/connections/{address}`
     @inline(never)
     mutating func routeConnections(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         let scratch = http.scratch
         guard request.method == .delete else {
             let all = request.parameter("all", scratch: scratch) ?? "0"
             guard all == "0" || all == "1" else {
-                return replyError(line, shape, .badRequest, "all must be 1 or 0")
+                return replyError(connection, shape, .badRequest, "all must be 1 or 0")
             }
             let question = AdminQuestion.connections(ClientSearch(request, scratch: scratch))
-            return reply(to: question, ofAll: all == "1", ticket: awaitAnswer(line, shape)) {
+            return reply(to: question, ofAll: all == "1", ticket: awaitAnswer(connection, shape)) {
                 rows in
                 Array("\"count\":\(rows.count),\"connections\":[".utf8) + rows.text.dropLast()
                     + "]".utf8
@@ -116,17 +116,18 @@ extension Shard {
         let name = request.path.extracting(min(prefix, request.path.byteCount)...)
         var writer = scratch
         guard Percent.decode(name, as: .path, into: &writer) != nil else {
-            return replyError(line, shape, .badRequest, .badEscape)
+            return replyError(connection, shape, .badRequest, .badEscape)
         }
         let address = String(decoding: writer.bytes())
         guard let node = request.parameter("node", scratch: scratch), node != ownAddress else {
-            let ticket = awaitAnswer(line, shape)
+            let ticket = awaitAnswer(connection, shape)
             return answer(.close(address)) { $0.replyClosed($1, ticket: ticket) }
         }
         guard let member = clusterNodes.first(where: { $0.address == node })?.origin else {
-            return replyError(line, shape, .notFound, "There is no such node: see GET /membership")
+            return replyError(
+                connection, shape, .notFound, "There is no such node: see GET /membership")
         }
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         askPeers(forRows: .clients(of: member, .close(address))) {
             $0.replyClosed($1[member], ticket: ticket)
         }
@@ -145,13 +146,15 @@ extension Shard {
 
     /// `GET /admin/activity`
     @inline(never)
-    mutating func routeActivity(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+    mutating func routeActivity(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
         let scratch = http.scratch
         guard let limit = Int(request.parameter("limit", scratch: scratch) ?? "100"),
             (1...1000).contains(limit)
-        else { return replyError(line, shape, .badRequest, "limit must be 1 to 1000") }
+        else { return replyError(connection, shape, .badRequest, "limit must be 1 to 1000") }
         let question = AdminQuestion.activity(ClientSearch(request, scratch: scratch), limit: limit)
-        reply(to: question, ofAll: true, ticket: awaitAnswer(line, shape)) { rows in
+        reply(to: question, ofAll: true, ticket: awaitAnswer(connection, shape)) { rows in
             Array("\"events\":[".utf8) + Activity.merge(rows.text, limit: limit) + "]".utf8
         }
     }
@@ -183,23 +186,27 @@ extension Shard {
     }
 
     /// `POST /cluster/join`. The cluster's thread answers; a node that was alone starts it now.
-    mutating func routeJoin(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+    mutating func routeJoin(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
         // Limit the size: anybody may send this request, and it is queued before it is
         // authenticated.
         guard request.bodySpan.count <= 8 * 1024 else {
-            return replyError(line, shape, .contentTooLarge, "A join request must be at most 8 KiB")
+            return replyError(
+                connection, shape, .contentTooLarge, "A join request must be at most 8 KiB")
         }
-        guard !isLoading else { return replyLoading(line, shape) }
+        guard !isLoading else { return replyLoading(connection, shape) }
         guard peers.exchange.start() else {
             return replyError(
-                line, shape, .forbidden,
+                connection, shape, .forbidden,
                 "This node runs alone: nobody can join it without CLUSTER_SECRET in its environment"
             )
         }
         let body = Array(request.bodySpan)
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         var call = JoinCall(shard: number, ticket: ticket)
-        call.host = SocketAddress.local(of: transport.fd(of: line)).map(ClusterBootstrap.host) ?? ""
+        call.host =
+            SocketAddress.local(of: transport.fd(of: connection)).map(ClusterBootstrap.host) ?? ""
         peers.exchange.send(.asked(call, body: body))
     }
 }

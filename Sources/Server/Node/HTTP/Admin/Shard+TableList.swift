@@ -6,9 +6,9 @@ import Wire
 /// `GET /admin/tables`: the tables of the shared space that have records or settings.
 extension Shard {
     @inline(never)
-    mutating func routeTables(_ line: Line, _ shape: ReplyShape) {
-        if isLoading { return replyLoading(line, shape) }
-        let ticket = awaitAnswer(line, shape)
+    mutating func routeTables(_ connection: Connection, _ shape: ReplyShape) {
+        if isLoading { return replyLoading(connection, shape) }
+        let ticket = awaitAnswer(connection, shape)
         runOnAllShards(SingleStep { $0.listenersByTable() }) { shard, parts in
             let listeners = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
             shard.takeCensus(.sizes) { shard, result in
@@ -32,8 +32,8 @@ extension Shard {
     /// How many of this shard's streams and WebSockets subscribe to anything in each table.
     fileprivate mutating func listenersByTable() -> [TableNumber: Int] {
         var counts: [TableNumber: (listeners: Int, last: UInt32?)] = [:]
-        for index in transport.lineNumbers where transport.line(index).state == .open {
-            guard case .events(let stream) = transport.line(index).stream else { continue }
+        for index in transport.connectionNumbers where transport.connection(index).state == .open {
+            guard case .events(let stream) = transport.connection(index).stream else { continue }
             subscribers.forEachTopic(of: stream) { topic in
                 let (listeners, last) = counts[topic.table] ?? (0, nil)
                 if last != index { counts[topic.table] = (listeners + 1, index) }

@@ -22,24 +22,24 @@ extension Shard {
         }
     }
 
-    mutating func replyPage(_ line: Line, _ path: RawSpan, _ shape: ReplyShape) {
+    mutating func replyPage(_ connection: Connection, _ path: RawSpan, _ shape: ReplyShape) {
         guard let file = unsafe Self.page(at: path) else {
-            return replyError(line, shape, .notFound, "There is no such page")
+            return replyError(connection, shape, .notFound, "There is no such page")
         }
-        unsafe replyFile(line, shape, file.pointee)
+        unsafe replyFile(connection, shape, file.pointee)
     }
 
-    mutating func replyHome(_ line: Line, _ shape: ReplyShape) {
-        unsafe replyFile(line, shape, console_home().pointee)
+    mutating func replyHome(_ connection: Connection, _ shape: ReplyShape) {
+        unsafe replyFile(connection, shape, console_home().pointee)
     }
 
     private mutating func replyFile(
-        _ line: Line, _ shape: ReplyShape, _ file: ConsoleFile
+        _ connection: Connection, _ shape: ReplyShape, _ file: ConsoleFile
     ) {
         let type = unsafe UnsafeRawBufferPointer(start: file.type, count: file.typeCount)
         let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)
-        if refuseBody(line, shape, bytes: bytes.count) { return }
-        var writer = unsafe beginReply(line, shape, .ok)
+        if refuseBody(connection, shape, bytes: bytes.count) { return }
+        var writer = unsafe beginReply(connection, shape, .ok)
         unsafe HTTPReplyHead.field("Content-Type", type.bytes, into: &writer)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.field("Content-Security-Policy", Self.policy, into: &writer)
@@ -48,8 +48,8 @@ extension Shard {
         HTTPReplyHead.field("Cache-Control", "no-cache", into: &writer)
         HTTPReplyHead.framing(.length(UInt64(bytes.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
+        commit(connection, writer)
         if shape.contains(.headOnly) { return }
-        if unsafe !append(line, bytes.bytes, isNeeded: true) { close(line) }
+        if unsafe !append(connection, bytes.bytes, isNeeded: true) { close(connection) }
     }
 }

@@ -204,30 +204,33 @@ extension Shard {
             table: table, isKey: true, key: call.name.key, from: .after(found.end))
         var listener = Listener(credential: call.credential, network: call.network)
         listener.needsToken = !found.isPublic
-        resume(call) { shard, line in
-            if found.follows, let why = shard.unfitness, shard.transport.flow(of: line) == nil {
-                return shard.replyUnfit(why, line, call.shape)
+        resume(call) { shard, connection in
+            if found.follows, let why = shard.unfitness, shard.transport.flow(of: connection) == nil
+            {
+                return shard.replyUnfit(why, connection, call.shape)
             }
-            let mayFollow = !line.flags.contains(.defersReplies) && !shard.takesNoStreams
+            let mayFollow = !connection.flags.contains(.defersReplies) && !shard.takesNoStreams
             if isEvents {
-                return shard.sendEvents(call, found, on: line, mayFollow ? wanted : nil, listener)
+                return shard.sendEvents(
+                    call, found, on: connection, mayFollow ? wanted : nil, listener)
             }
             let isWaiting =
                 mayFollow
                 && shard.awaitEntries(
-                    line, wanted, after: found.end, listener, timeoutMs: Self.longPollMs
-                ) { shard, line in
-                    call.line = line
+                    connection, wanted, after: found.end, listener, timeoutMs: Self.longPollMs
+                ) { shard, connection in
+                    call.connection = connection
                     call.request.place = .after(found.end)
                     call.stepCount = 0
                     shard.read(call, mayCatchUp: false, mayWait: false)
                 }
-            if !isWaiting { shard.send(.later(.tooBusy), on: line, call.shape) }
+            if !isWaiting { shard.send(.later(.tooBusy), on: connection, call.shape) }
         }
     }
 
     private mutating func sendEvents(
-        _ call: DurableCall, _ found: Found, on line: Line, _ wanted: Wanted?, _ listener: Listener
+        _ call: DurableCall, _ found: Found, on connection: Connection, _ wanted: Wanted?,
+        _ listener: Listener
     ) {
         let isChunked = !call.shape.contains(.version10)
         var listener = listener
@@ -235,16 +238,18 @@ extension Shard {
         listener.cursor = found.cursor
         let isOpen =
             found.follows
-            && wanted.map { openStream(line, format: isChunked ? .chunked : .bare, [$0], listener) }
+            && wanted.map {
+                openStream(connection, format: isChunked ? .chunked : .bare, [$0], listener)
+            }
                 == true
-        if found.follows, !isOpen { return send(.later(.tooBusy), on: line, call.shape) }
+        if found.follows, !isOpen { return send(.later(.tooBusy), on: connection, call.shape) }
         let shape = isChunked ? call.shape : call.shape.union(.closes)
-        send(found.reply, found.body, on: line, shape, isEndless: true)
-        guard line.state == .open else { return }
-        if isOpen { return startStream(line, listener) }
-        guard isChunked else { return _ = line.flags.insert(.closeAfterReply) }
+        send(found.reply, found.body, on: connection, shape, isEndless: true)
+        guard connection.state == .open else { return }
+        if isOpen { return startStream(connection, listener) }
+        guard isChunked else { return _ = connection.flags.insert(.closeAfterReply) }
         let last = Array("0\r\n\r\n".utf8)
-        if !append(line, last.bytes) { close(line) }
+        if !append(connection, last.bytes) { close(connection) }
     }
 
     /// The next events of a reader. If it can't go on, its reply ends, and its next request is told why.

@@ -18,11 +18,11 @@ final class DurableCall {
     var shape: ReplyShape
     var retention = AppendOptions()
     /// The connection, until the call has to wait. Then the ticket of its reply leads to it.
-    var line: Line?
+    var connection: Connection?
     var ticket: UInt64?
     var stepCount = 0
     /// The connection's later requests wait for the reply.
-    var pausesLine = true
+    var pausesConnection = true
     /// For PUT: the body, and the URL for `Location`.
     var body: SharedBytes?
     var location: String?
@@ -34,13 +34,13 @@ final class DurableCall {
 
     init(
         _ name: LogName, _ request: DurableRequest, _ credential: Credential,
-        _ consistency: TableConsistency, _ line: Line, _ shape: ReplyShape
+        _ consistency: TableConsistency, _ connection: Connection, _ shape: ReplyShape
     ) {
         self.name = name
         self.request = request
         self.credential = credential
         self.consistency = consistency
-        self.line = line
+        self.connection = connection
         self.shape = shape
     }
 }
@@ -67,7 +67,7 @@ extension Shard {
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
     ) {
-        guard let line = line(of: call) else { return finish(call, .later(.tooBusy)) }
+        guard let connection = connection(of: call) else { return finish(call, .later(.tooBusy)) }
         guard !isForeign(name) else {
             return then(&self, .failure(.later("The log has moved to another node: try again")))
         }
@@ -104,7 +104,7 @@ extension Shard {
             work.needsSync = writes && call.consistency == .strong
             if store.isInCluster, needsAgreement(work) { call.shape.insert(.agreed) }
             return work.with(logStep) { work in
-                submit(work, from: line) { shard in
+                submit(work, from: connection) { shard in
                     shard.wait(call)
                     return shard.mail.pending.ticket { shard, answer in
                         withExtendedLifetime(logStep) {}
@@ -117,7 +117,7 @@ extension Shard {
         case .pending: break
         case .busy: then(&self, .failure(.later(.tooBusy)))
         case .done(let outcome):
-            if outcome.position > 0 { line.revealedTurn = turn.number }
+            if outcome.position > 0 { connection.revealedTurn = turn.number }
             unsafe answered(&self, outcome.status, outcome.error)
         }
         withExtendedLifetime(logStep) {}
@@ -185,41 +185,42 @@ extension Shard {
 
     // MARK: The reply
 
-    private mutating func line(of call: DurableCall) -> Line? {
-        guard let ticket = call.ticket else { return call.line }
-        return line(of: ticket)
+    private mutating func connection(of call: DurableCall) -> Connection? {
+        guard let ticket = call.ticket else { return call.connection }
+        return connection(of: ticket)
     }
 
     /// Reserves the place of the reply. It must be called before the call is left for later.
     mutating func wait(_ call: DurableCall) {
-        guard let line = call.line.take() else { return }
-        call.ticket = awaitAnswer(line, call.shape, pauses: call.pausesLine)
+        guard let connection = call.connection.take() else { return }
+        call.ticket = awaitAnswer(connection, call.shape, pauses: call.pausesConnection)
     }
 
     /// Gives `body` the connection when it is the call's turn to reply, unless the client has left.
-    mutating func resume(_ call: DurableCall, _ body: (inout Shard, Line) -> Void) {
-        if let line = call.line.take() { return body(&self, line) }
+    mutating func resume(_ call: DurableCall, _ body: (inout Shard, Connection) -> Void) {
+        if let connection = call.connection.take() { return body(&self, connection) }
         guard let ticket = call.ticket.take() else { return }
-        deliverInOrder(ticket) { shard, line, _ in body(&shard, line) }
+        deliverInOrder(ticket) { shard, connection, _ in body(&shard, connection) }
     }
 
     mutating func finish(_ call: DurableCall, _ reply: DurableReply, _ body: SharedBytes? = nil) {
-        resume(call) { shard, line in
+        resume(call) { shard, connection in
             let caller = call.credential.caller(atMs: shard.turn.wallMs)
             if reply.status.isTrouble {
                 let topic = TopicText.of(table: call.name.table, key: call.name.key, isKey: true)
-                shard.expectRefusal(of: caller, topic: topic, on: line)
+                shard.expectRefusal(of: caller, topic: topic, on: connection)
             }
-            shard.send(reply, body, on: line, call.shape, by: caller)
+            shard.send(reply, body, on: connection, call.shape, by: caller)
         }
     }
 
     /// `isEndless`: events follow the body, which has its own framing.
     mutating func send(
-        _ reply: DurableReply, _ body: SharedBytes? = nil, on line: Line, _ shape: ReplyShape,
+        _ reply: DurableReply, _ body: SharedBytes? = nil, on connection: Connection,
+        _ shape: ReplyShape,
         by caller: Caller = .nobody, isEndless: Bool = false
     ) {
-        var writer = unsafe beginReply(line, shape, reply.status)
+        var writer = unsafe beginReply(connection, shape, reply.status)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.field("Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
         HTTPReplyHead.field("Cross-Origin-Resource-Policy", "same-origin", into: &writer)
@@ -235,7 +236,7 @@ extension Shard {
         if let error = reply.error {
             HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
             HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
-            if reply.status.isRefusal { reportRefusal(line, reply.status, error) }
+            if reply.status.isRefusal { reportRefusal(connection, reply.status, error) }
         }
         let hasBody = reply.status.allowsBody && !shape.contains(.headOnly)
         if isEndless {
@@ -244,12 +245,12 @@ extension Shard {
             let count = body?.count ?? errorBody.count
             HTTPReplyHead.framing(.length(UInt64(count)), into: &writer)
         }
-        commit(line, writer)
+        commit(connection, writer)
         // `Location` can be longer than the room of a head.
         var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
         let long = body.flatMap { hasBody && $0.count > ReplyMemory.inlineBytesMax ? $0 : nil }
         if let body, hasBody, long == nil { rest.append(bytes: body.span) }
-        let isSent = append(line, rest.bytes)
-        if !isSent || long.map({ append(line, LongPart($0)) }) == false { close(line) }
+        let isSent = append(connection, rest.bytes)
+        if !isSent || long.map({ append(connection, LongPart($0)) }) == false { close(connection) }
     }
 }

@@ -12,19 +12,20 @@ import Wire
 extension Shard {
     @inline(never)
     mutating func routeLog(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath
     ) {
         let call: DurableCall
         do throws(DurableReply) {
             let name = LogName(table: Array(path.table), key: Array(path.key))
-            call = try admit(line, request, shape, name, logCredential(line, request))
+            call = try admit(connection, request, shape, name, logCredential(connection, request))
         } catch {
-            return send(error, on: line, shape)
+            return send(error, on: connection, shape)
         }
         guard store.mapView != nil, isForeign(call.name) || awaitsOwnWrites(call.name) else {
             return carryOut(call, request)
         }
-        passLog(call, line, body: request.bodySpan)
+        passLog(call, connection, body: request.bodySpan)
     }
 
     mutating func carryOut(_ call: DurableCall, _ request: borrowing Request) {
@@ -47,15 +48,18 @@ extension Shard {
         }
     }
 
-    private mutating func logCredential(_ line: Line, _ request: borrowing Request) -> Credential {
+    private mutating func logCredential(_ connection: Connection, _ request: borrowing Request)
+        -> Credential
+    {
         let writes = request.method != .get && request.method != .head
         let scratch = http.scratch
         let token = writes ? nil : request.parameter("access_token", scratch: scratch)
-        return credential(line, request, accessToken: token.map { Array($0.utf8) })
+        return credential(connection, request, accessToken: token.map { Array($0.utf8) })
     }
 
     mutating func admit(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ name: LogName,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ name: LogName,
         _ credential: Credential, makesTable: Bool = true
     ) throws(DurableReply) -> DurableCall {
         let writes = request.method != .get && request.method != .head
@@ -64,7 +68,8 @@ extension Shard {
         }
         guard let consistency = request.consistency else { throw .bad(.badConsistency) }
         let call = DurableCall(
-            name, try DurableRequest(request, table: name.table), credential, consistency, line,
+            name, try DurableRequest(request, table: name.table), credential, consistency,
+            connection,
             writes && store.isInCluster ? shape.union(.withToken) : shape)
         if request.method == .put || request.method == .post {
             guard let options = AppendOptions(request.queryItems, request.span) else {
@@ -82,7 +87,7 @@ extension Shard {
         }
         if store.mapView != nil { call.head = Array(request.headBytes) }
         if request.method == .put {
-            call.location = request.url(isSecure: transport.isSecure(line))
+            call.location = request.url(isSecure: transport.isSecure(connection))
             call.body = SharedBytes.make(
                 request.bodySpan.count, countedIn: clientMemory, for: replyMemory.payer
             ) {
@@ -91,7 +96,7 @@ extension Shard {
             guard call.body != nil else { throw .later(ErrorText(Outcome.tooMuchHeld)) }
         }
         if call.request.live != .no {
-            call.network = client(of: request, on: line).network
+            call.network = client(of: request, on: connection).network
         }
         return call
     }
@@ -186,7 +191,7 @@ extension Shard {
 
     private mutating func append(_ call: DurableCall, _ body: RawSpan) {
         // One step keeps its order among the connection's requests, unless only it is strong.
-        call.pausesLine = call.consistency == .strong
+        call.pausesConnection = call.consistency == .strong
         step(call, at: call.name, writes: true, bytes: body) {
             (shard, work, key) throws(DurableReply) in
             try shard.append(call, work, key)

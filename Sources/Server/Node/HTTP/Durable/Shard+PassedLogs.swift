@@ -72,36 +72,38 @@ extension Shard {
     // MARK: The first node
 
     /// Takes over the connection, which must have no pending reply, until the reply has ended.
-    mutating func passLog(_ call: DurableCall, _ line: Line, body: RawSpan) {
+    mutating func passLog(_ call: DurableCall, _ connection: Connection, body: RawSpan) {
         let shape = call.shape
         let live = call.request.live
-        guard live == .no || (!takesNoStreams && mayListen(line, as: call.payer)),
+        guard live == .no || (!takesNoStreams && mayListen(connection, as: call.payer)),
             let passed = passLog(
-                call, at: call.name, step: nil, Array(body), token: clientToken(of: line))
+                call, at: call.name, step: nil, Array(body), token: clientToken(of: connection))
         else { return finish(call, .later(.tooBusy)) }
         passed.isLive = live != .no
         passed.take = { [unowned passed] shard, part in
             switch part {
             case .bytes(let bytes):
-                guard shard.append(line, bytes.bytes) else {
-                    return shard.close(line)
+                guard shard.append(connection, bytes.bytes) else {
+                    return shard.close(connection)
                 }
-                if line.blockCount >= ShardSettings.frameBlocksMax { passed.flow?.isPaused = true }
+                if connection.blockCount >= ShardSettings.frameBlocksMax {
+                    passed.flow?.isPaused = true
+                }
             case .end(let failure):
-                shard.peers.passing.logRequests[line.number] = nil
-                line.phase = .head
-                line.stream = .none
-                if let failure, !passed.hasBytes, shard.hasReplyRoom(line) {
-                    shard.send(failure, on: line, shape)
+                shard.peers.passing.logRequests[connection.number] = nil
+                connection.phase = .head
+                connection.stream = .none
+                if let failure, !passed.hasBytes, shard.hasReplyRoom(connection) {
+                    shard.send(failure, on: connection, shape)
                 } else if failure != nil || live == .events {
-                    line.flags.insert(.closeAfterReply)
+                    connection.flags.insert(.closeAfterReply)
                 }
-                shard.makeRunnable(line)
+                shard.makeRunnable(connection)
             }
         }
-        peers.passing.logRequests[line.number] = passed
-        line.phase = .streaming
-        line.stream = .passed
+        peers.passing.logRequests[connection.number] = passed
+        connection.phase = .streaming
+        connection.stream = .passed
     }
 
     /// Runs a step of a fork or a deletion at a replica of another log.
@@ -195,22 +197,24 @@ extension Shard {
     }
 
     /// The client has read some of the reply.
-    mutating func continuePassedLog(_ line: Line) {
-        guard line.blockCount < ShardSettings.frameBlocksMax,
-            let flow = peers.passing.logRequests[line.number]?.flow, flow.isPaused
+    mutating func continuePassedLog(_ connection: Connection) {
+        guard connection.blockCount < ShardSettings.frameBlocksMax,
+            let flow = peers.passing.logRequests[connection.number]?.flow, flow.isPaused
         else { return }
         resume(flow)
     }
 
     /// Ends a long poll or a stream of events, for a client that has left or a node that stops.
-    mutating func endPassedLiveRead(_ line: Line) {
-        guard let passed = peers.passing.logRequests[line.number], passed.isLive else { return }
+    mutating func endPassedLiveRead(_ connection: Connection) {
+        guard let passed = peers.passing.logRequests[connection.number], passed.isLive else {
+            return
+        }
         let why = unfitness?.message ?? "The node is shutting down"
         end(passed, .later(ErrorText(why)))
     }
 
-    mutating func dropPassedLog(_ line: Line) {
-        guard let passed = peers.passing.logRequests.removeValue(forKey: line.number) else {
+    mutating func dropPassedLog(_ connection: Connection) {
+        guard let passed = peers.passing.logRequests.removeValue(forKey: connection.number) else {
             return
         }
         passed.take = nil
@@ -225,7 +229,7 @@ extension Shard {
         let writes = outer.takeStamps()
         var from = Unpacker(outer.takeBytes())
         guard serves(target), let name = LogName(stored: from.takeBytes()[...]),
-            let caller = takeCaller(&from, for: flow), let line = admitGuest(on: flow)
+            let caller = takeCaller(&from, for: flow), let connection = admitGuest(on: flow)
         else { return refuse(flow) }
         let credential = Credential(
             caller: caller, endsAtMs: from.take(Int64.self), login: from.take(UInt64.self))
@@ -235,30 +239,30 @@ extension Shard {
         let head = from.takeBytes()
         let step = ForkStep(rawValue: from.take(UInt8.self))
         let bytes = from.takeBytes()
-        line.session = .http
+        connection.session = .http
         let begin = { (shard: inout Shard, hasWrites: Bool) in
             guard flow.isOpen else { return }
             let isServed =
-                hasWrites && line.state == .open && shard.serves(target)
-                && shard.hasReplyRoom(line) && shard.mail.pending.hasFreeForRequest
+                hasWrites && connection.state == .open && shard.serves(target)
+                && shard.hasReplyRoom(connection) && shard.mail.pending.hasFreeForRequest
                 && shard.withRequest(head, body: step == nil ? bytes : []) { shard, request in
-                    let shape = shard.shape(line, request)
-                    line.flags.insert(.closeAfterReply)
+                    let shape = shard.shape(connection, request)
+                    connection.flags.insert(.closeAfterReply)
                     do throws(DurableReply) {
                         let call = try shard.admit(
-                            line, request, shape, name, credential, makesTable: step == nil)
+                            connection, request, shape, name, credential, makesTable: step == nil)
                         call.network = network
                         call.location = location.map { String(decoding: $0, as: UTF8.self) }
                         guard let step else { return shard.carryOut(call, request) }
                         let other = LogName(table: target.table, key: target.key)
                         shard.answer(step, bytes, at: other, call, on: flow)
                     } catch {
-                        if step == nil { shard.send(error, on: line, shape) }
+                        if step == nil { shard.send(error, on: connection, shape) }
                     }
                 }
-            guard !isServed else { return shard.settle(line) }
+            guard !isServed else { return shard.settle(connection) }
             shard.refuse(flow)
-            shard.close(line)
+            shard.close(connection)
         }
         afterWrites(writes) { shard, hasAll in
             hasAll ? shard.afterWrite(token: token, begin) : begin(&shard, false)

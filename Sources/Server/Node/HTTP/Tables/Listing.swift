@@ -98,12 +98,14 @@ final class Listing {
 extension HTTPState {
     /// Unlike `listing(of:)` it touches no reference count, so hot paths may ask.
     @inline(always)
-    func listingID(of line: Line) -> ListingID? {
-        if case .listing(let id) = line.stream { return id }
-        guard let session = line.webSocket else { return nil }
+    func listingID(of connection: Connection) -> ListingID? {
+        if case .listing(let id) = connection.stream { return id }
+        guard let session = connection.webSocket else { return nil }
         return sockets[session].listing
     }
 
     /// The listing in progress on the connection.
-    func listing(of line: Line) -> Listing? { listingID(of: line).map { listings[$0] } }
+    func listing(of connection: Connection) -> Listing? {
+        listingID(of: connection).map { listings[$0] }
+    }
 }

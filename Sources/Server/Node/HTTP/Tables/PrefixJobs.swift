@@ -80,8 +80,8 @@ struct PrefixCount: GatherJob {
             client?.askedMs = shard.turn.nowMs
             shard.run(on: asked.shard) { [isAbandoned] home in
                 // TCP does not show whether a client has left or has only stopped sending.
-                let line = home.line(of: asked.ticket)
-                let hasLeft = line?.flags.contains(.peerEnded) ?? true
+                let connection = home.connection(of: asked.ticket)
+                let hasLeft = connection?.flags.contains(.peerEnded) ?? true
                 isAbandoned.withLock { $0 = hasLeft }
             }
         }

@@ -9,12 +9,13 @@ import Wire
 extension Shard {
     @inline(never)
     mutating func routeAppend(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath
     ) {
-        if seemsUnfit, unfitness == .cutOff { return replyUnfit(.cutOff, line, shape) }
+        if seemsUnfit, unfitness == .cutOff { return replyUnfit(.cutOff, connection, shape) }
         var shape = shape
         guard let caller = identify(request) else {
-            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         var work = unsafe TableWork(kind: .append, caller: caller, key: path.key.unsafeBuffer)
         if store.isInCluster { shape.insert(.withToken) }
@@ -22,16 +23,16 @@ extension Shard {
         do throws(RequestRefusal) {
             options = try prepareAppend(&work, request)
         } catch {
-            return replyError(line, shape, error.status, error.message)
+            return replyError(connection, shape, error.status, error.message)
         }
         guard let table = store.table(path.table, for: work.caller, writes: true) else {
-            return replyOutcome(line, shape, tableRefusal(Array(path.table), work))
+            return replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
         }
-        address(&work, to: table, line, request)
+        address(&work, to: table, connection, request)
         let submitted = work.with(options) { [shape] work in
-            submit(work, from: line) { $0.awaitAnswer(line, shape) }
+            submit(work, from: connection) { $0.awaitAnswer(connection, shape) }
         }
-        replyUnlessPending(line, shape, submitted)
+        replyUnlessPending(connection, shape, submitted)
     }
 
     private mutating func prepareAppend(

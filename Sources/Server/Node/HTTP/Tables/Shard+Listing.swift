@@ -15,17 +15,17 @@ import Wire
 extension Shard {
     /// `name` is that of a shared table which this node does not know.
     mutating func beginListing(
-        _ line: Line, _ shape: ReplyShape, _ table: TableNumber?, path: [UInt8],
+        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber?, path: [UInt8],
         withRecords: Bool, _ credential: Credential, _ query: ListQuery,
         for question: SocketQuestion? = nil, exists: Bool = false,
         consistency: TableConsistency = .inherited, hasToken: Bool = false, name: [UInt8]? = nil
     ) {
         guard table != nil || name != nil else {
-            return replyError(line, shape, .notFound, .noSuchTable)
+            return replyError(connection, shape, .notFound, .noSuchTable)
         }
-        guard !line.flags.contains(.defersReplies) else {
+        guard !connection.flags.contains(.defersReplies) else {
             return replyError(
-                line, shape, .serviceUnavailable,
+                connection, shape, .serviceUnavailable,
                 "A list request cannot be pipelined behind others: send it on its own connection")
         }
         http.listingSerial &+= 1
@@ -37,14 +37,14 @@ extension Shard {
         listing.question = question
         listing.expectPages(count: nodeState.shardCount)
         let id = http.listings.insertWithinLimit(listing)
-        if case .webSocket(let session) = line.session {
+        if case .webSocket(let session) = connection.session {
             http.sockets[session].listing = id
         } else {
-            line.phase = .streaming
-            line.stream = .listing(id)
+            connection.phase = .streaming
+            connection.stream = .listing(id)
         }
-        guard let table else { return awaitTable(name ?? [], line, listing) }
-        startListing(line, listing, of: table)
+        guard let table else { return awaitTable(name ?? [], connection, listing) }
+        startListing(connection, listing, of: table)
     }
 
     /// The writes that a read of many keys must see.
@@ -59,7 +59,7 @@ extension Shard {
     }
 
     private mutating func startListing(
-        _ line: Line, _ listing: Listing, of table: TableNumber
+        _ connection: Connection, _ listing: Listing, of table: TableNumber
     ) {
         let isPublic = store.rules(of: table).showsOnlyPublic(
             to: listing.credential.caller(atMs: turn.wallMs))
@@ -72,55 +72,55 @@ extension Shard {
             listing.parts = parts
             listing.expectPages(count: parts.count)
         } else if listing.freshness.contains(.agreed) {
-            return awaitAgreement(line, listing)
+            return awaitAgreement(connection, listing)
         }
-        continueListing(line, listing)
+        continueListing(connection, listing)
     }
 
     /// A step for a result that comes later. It runs only if the listing is still in progress.
     private static func resuming<Value>(
-        _ line: Line, _ listing: Listing,
-        _ step: @escaping (inout Shard, Line, Listing, Value) -> Void
+        _ connection: Connection, _ listing: Listing,
+        _ step: @escaping (inout Shard, Connection, Listing, Value) -> Void
     ) -> (inout Shard, Result<Value, GatherFailure>) -> Void {
-        let index = line.number
+        let index = connection.number
         let serial = listing.serial
         return { shard, result in
-            let line = shard.transport.line(index)
-            guard line.state == .open, let listing = shard.http.listing(of: line),
+            let connection = shard.transport.connection(index)
+            guard connection.state == .open, let listing = shard.http.listing(of: connection),
                 listing.serial == serial
             else { return }
             switch result {
-            case .success(let value): step(&shard, line, listing, value)
-            case .failure(let failure): shard.fail(line, listing, failure)
+            case .success(let value): step(&shard, connection, listing, value)
+            case .failure(let failure): shard.fail(connection, listing, failure)
             }
-            if line.state == .open { shard.makeRunnable(line) }
+            if connection.state == .open { shard.makeRunnable(connection) }
         }
     }
 
     private mutating func fail(
-        _ line: Line, _ listing: Listing, _ failure: GatherFailure
+        _ connection: Connection, _ listing: Listing, _ failure: GatherFailure
     ) {
-        fail(line, listing, .serviceUnavailable, ErrorText(failure.message))
+        fail(connection, listing, .serviceUnavailable, ErrorText(failure.message))
     }
 
     /// A reply that has begun ends with its connection, so that no client takes it for complete.
     private mutating func fail(
-        _ line: Line, _ listing: Listing, _ status: HTTPStatus,
+        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus,
         _ why: ErrorText
     ) {
-        guard listing.stage != .streaming else { return close(line) }
-        refuseListing(line, listing, status, why)
+        guard listing.stage != .streaming else { return close(connection) }
+        refuseListing(connection, listing, status, why)
     }
 
     private mutating func awaitTable(
-        _ name: [UInt8], _ line: Line, _ listing: Listing
+        _ name: [UInt8], _ connection: Connection, _ listing: Listing
     ) {
         listing.stage = .awaitsAgreement
-        let found = Self.resuming(line, listing) {
-            (shard, line, listing, table: TableNumber?) in
+        let found = Self.resuming(connection, listing) {
+            (shard, connection, listing, table: TableNumber?) in
             listing.stage = .begun
             guard let table else {
-                return shard.refuseListing(line, listing, .notFound, .noSuchTable)
+                return shard.refuseListing(connection, listing, .notFound, .noSuchTable)
             }
             let caller = listing.credential.caller(atMs: shard.turn.wallMs)
             let prefix = listing.prefix
@@ -128,22 +128,23 @@ extension Shard {
                 let refusal = shard.refusal(
                     ofPrefix: prefix.bytes, in: table, to: caller)
             else {
-                return shard.startListing(line, listing, of: table)
+                return shard.startListing(connection, listing, of: table)
             }
-            shard.refuseListing(line, listing, refusal.status, ErrorText(refusal.message))
+            shard.refuseListing(connection, listing, refusal.status, ErrorText(refusal.message))
         }
         findTable(name, having: listing.freshness, then: found)
     }
 
     private mutating func gatherPage(
-        _ line: Line, _ listing: Listing, part: Int, of groups: GroupSet,
+        _ connection: Connection, _ listing: Listing, part: Int, of groups: GroupSet,
         after: [UInt8]
     ) {
         listing.isAsked[part] = true
         guard replyMemory.admits(ListingPage.bytesMax) else {
-            let again = Self.resuming(line, listing) { (shard, line, listing, _: Void) in
+            let again = Self.resuming(connection, listing) {
+                (shard, connection, listing, _: Void) in
                 listing.isAsked[part] = false
-                shard.continueListing(line, listing)
+                shard.continueListing(connection, listing)
             }
             return self.after(ms: 20) { again(&$0, .success(())) }
         }
@@ -152,75 +153,75 @@ extension Shard {
             caller: listing.credential.caller(atMs: turn.wallMs),
             prefix: listing.prefix, after: after,
             withRecords: listing.withRecords)
-        let take = Self.resuming(line, listing) {
-            (shard, line, listing, page: GatheredPage) in
+        let take = Self.resuming(connection, listing) {
+            (shard, connection, listing, page: GatheredPage) in
             listing.freshness.remove(.heard)
             listing.receive(page.page(countedIn: shard.clientMemory), from: part)
-            shard.continueListing(line, listing)
+            shard.continueListing(connection, listing)
         }
         gather(job, from: groups, having: listing.freshness, then: take)
     }
 
     /// Begins the listing once this node has all strong writes that were acknowledged.
-    private mutating func awaitAgreement(_ line: Line, _ listing: Listing) {
+    private mutating func awaitAgreement(_ connection: Connection, _ listing: Listing) {
         listing.stage = .awaitsAgreement
-        let index = line.number
+        let index = connection.number
         let serial = listing.serial
         let isWaiting = afterAgreement { shard, isAgreed in
-            let line = shard.transport.line(index)
-            guard line.state == .open, let listing = shard.http.listing(of: line),
+            let connection = shard.transport.connection(index)
+            guard connection.state == .open, let listing = shard.http.listing(of: connection),
                 listing.serial == serial
             else { return }
             listing.stage = .begun
             if isAgreed {
-                shard.continueListing(line, listing)
+                shard.continueListing(connection, listing)
             } else {
                 shard.refuseListing(
-                    line, listing, .serviceUnavailable, ErrorText(Self.noMajority))
+                    connection, listing, .serviceUnavailable, ErrorText(Self.noMajority))
             }
-            if line.state == .open { shard.makeRunnable(line) }
+            if connection.state == .open { shard.makeRunnable(connection) }
         }
-        if !isWaiting { refuseListing(line, listing, .serviceUnavailable, .tooBusy) }
+        if !isWaiting { refuseListing(connection, listing, .serviceUnavailable, .tooBusy) }
     }
 
     /// Ends a listing with an error, before any of its reply was sent.
     private mutating func refuseListing(
-        _ line: Line, _ listing: Listing, _ status: HTTPStatus,
+        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus,
         _ message: ErrorText
     ) {
         let shape = listing.shape
         let question = listing.question
-        dropListing(line)
-        guard hasReplyRoom(line) else { return close(line) }
-        guard let question else { return replyError(line, shape, status, message) }
-        sendError(line, id: question.id.bytes, status, message)
+        dropListing(connection)
+        guard hasReplyRoom(connection) else { return close(connection) }
+        guard let question else { return replyError(connection, shape, status, message) }
+        sendError(connection, id: question.id.bytes, status, message)
     }
 
     /// Continues as far as the pages and the client's reading allow.
-    mutating func continueListing(_ line: Line, _ listing: Listing) {
-        guard listing.stage != .awaitsAgreement, fillPages(line, listing)
+    mutating func continueListing(_ connection: Connection, _ listing: Listing) {
+        guard listing.stage != .awaitsAgreement, fillPages(connection, listing)
         else { return }
         // The reply to a WebSocket is gathered first, so it needs no room in the connection's
         // output yet.
         let isMessage = listing.question != nil
         if listing.stage == .begun {
             // Other replies may have filled the output while a page was in flight.
-            guard isMessage || hasReplyRoom(line) else { return makeRunnable(line) }
-            guard answerBegins(line, listing) else { return }
+            guard isMessage || hasReplyRoom(connection) else { return makeRunnable(connection) }
+            guard answerBegins(connection, listing) else { return }
         }
-        while isMessage || line.blockCount < ShardSettings.streamBlocksMax {
-            guard isMessage || hasReplyRoom(line) else { return makeRunnable(line) }
-            guard fillPages(line, listing) else { return }
+        while isMessage || connection.blockCount < ShardSettings.streamBlocksMax {
+            guard isMessage || hasReplyRoom(connection) else { return makeRunnable(connection) }
+            guard fillPages(connection, listing) else { return }
             guard let source = listing.nextSource, listing.left > 0,
                 !isFull(listing)
             else {
-                return endListing(line, listing)
+                return endListing(connection, listing)
             }
             let page = listing.pages[source]
             let separator: StaticString = listing.written > 0 ? "," : ""
-            guard sendPart(line, listing, separator.bytes),
-                sendPart(line, listing, page.firstText, page.firstLongText)
-            else { return close(line) }
+            guard sendPart(connection, listing, separator.bytes),
+                sendPart(connection, listing, page.firstText, page.firstLongText)
+            else { return close(connection) }
             if listing.limit > 0 { listing.lastKey = Array(page.firstKey) }
             listing.pages[source].dropFirst()
             listing.written += 1
@@ -230,7 +231,7 @@ extension Shard {
 
     /// Requests the next page of every shard whose last page is used up. True: no page is missing.
     private mutating func fillPages(
-        _ line: Line, _ listing: Listing
+        _ connection: Connection, _ listing: Listing
     ) -> Bool {
         var isComplete = true
         for shard in 0..<listing.pages.count {
@@ -245,16 +246,16 @@ extension Shard {
                 // Without its token's rights, the rest of the list would lack records in silence.
                 guard turn.wallMs < listing.credential.endsAtMs else {
                     fail(
-                        line, listing, .unauthorized, "The token expired during the request")
+                        connection, listing, .unauthorized, "The token expired during the request")
                     return false
                 }
                 let before = listing.pages[shard].lastKey
                 let after =
                     before.isEmpty ? listing.after : before
                 if let groups = listing.parts?[shard] {
-                    gatherPage(line, listing, part: shard, of: groups, after: after)
+                    gatherPage(connection, listing, part: shard, of: groups, after: after)
                 } else if store.lacksGroups(of: listing.table) {
-                    fail(line, listing, .moved)
+                    fail(connection, listing, .moved)
                     return false
                 } else if shard == number {
                     let made = makePage(
@@ -265,16 +266,16 @@ extension Shard {
                     guard let next = made else {
                         // Once there is memory, the page is delivered like a page from another
                         // shard.
-                        waitForPage(line, listing, after: after)
+                        waitForPage(connection, listing, after: after)
                         isComplete = false
                         break
                     }
                     listing.receive(next, from: shard)
                 } else {
-                    if postList(line, listing, after: after, to: shard) {
+                    if postList(connection, listing, after: after, to: shard) {
                         listing.isAsked[shard] = true
                     } else {
-                        makeRunnable(line)
+                        makeRunnable(connection)
                     }
                     isComplete = false
                     break
@@ -303,13 +304,13 @@ extension Shard {
     /// Checks that the table exists, and writes the head if the reply is streamed. False: there is
     /// nothing more to send.
     private mutating func answerBegins(
-        _ line: Line, _ listing: Listing
+        _ connection: Connection, _ listing: Listing
     ) -> Bool {
         let shape = listing.shape
         var total = 0
         for page in listing.pages { total += page.tableCount }
         if total == 0, !listing.isConfigured {
-            refuseListing(line, listing, .notFound, .noSuchTable)
+            refuseListing(connection, listing, .notFound, .noSuchTable)
             return false
         }
         guard listing.limit == 0 else {
@@ -321,20 +322,20 @@ extension Shard {
         }
         listing.stage = .streaming
         let isFramed = !shape.contains(.version10)
-        if !isFramed { line.flags.formUnion([.unframed, .closeAfterReply]) }
-        var writer = unsafe beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
+        var writer = unsafe beginReply(connection, isFramed ? shape : shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
         beginCompression(listing, into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
+        commit(connection, writer)
         if shape.contains(.headOnly) {
-            dropListing(line)
+            dropListing(connection)
             return false
         }
         let opening: StaticString = listing.withRecords ? "{" : "["
         return sendPart(
-            line, listing,
+            connection, listing,
             opening.bytes)
     }
 
@@ -362,16 +363,16 @@ extension Shard {
 
     /// Sends the text that was collected for a compressed list.
     private mutating func sendCoded(
-        _ line: Line, _ listing: Listing, _ reply: CodedReply,
+        _ connection: Connection, _ listing: Listing, _ reply: CodedReply,
         endsReply: Bool
     ) -> Bool {
         let text = listing.gathered
         listing.gathered = LongText()
-        return append(line, text, of: reply, endsReply: endsReply)
+        return append(connection, text, of: reply, endsReply: endsReply)
     }
 
     private mutating func sendPart(
-        _ line: Line, _ listing: Listing,
+        _ connection: Connection, _ listing: Listing,
         _ bytes: RawSpan, _ long: SharedBytes? = nil
     ) -> Bool {
         if bytes.isEmpty { return true }
@@ -384,51 +385,51 @@ extension Shard {
             listing.gathered.append(bytes)
             if let long { listing.gathered.append(LongPart(long)) }
             return listing.gathered.count < ListingPage.bytesMax
-                || sendCoded(line, listing, reply, endsReply: false)
+                || sendCoded(connection, listing, reply, endsReply: false)
         }
-        let isFramed = !line.flags.contains(.unframed)
+        let isFramed = !connection.flags.contains(.unframed)
         if isFramed {
-            guard hasReplyRoom(line) else { return false }
-            var head = unsafe writer(line)
+            guard hasReplyRoom(connection) else { return false }
+            var head = unsafe writer(connection)
             HTTPChunkWriter.head(bytes.count + (long?.count ?? 0), into: &head)
-            commit(line, head)
+            commit(connection, head)
         }
-        guard append(line, bytes) else { return false }
-        if let long, !append(line, LongPart(long)) { return false }
+        guard append(connection, bytes) else { return false }
+        if let long, !append(connection, LongPart(long)) { return false }
         guard isFramed else { return true }
         let tail: StaticString = "\r\n"
         return append(
-            line, tail.bytes)
+            connection, tail.bytes)
     }
 
     private mutating func endListing(
-        _ line: Line, _ listing: Listing
+        _ connection: Connection, _ listing: Listing
     ) {
         let closing: StaticString = listing.withRecords ? "}" : "]"
         if let reply = listing.coded {
             listing.gathered.append(closing.bytes[0])
-            if !sendCoded(line, listing, reply, endsReply: true) { return close(line) }
-            return dropListing(line)
+            if !sendCoded(connection, listing, reply, endsReply: true) { return close(connection) }
+            return dropListing(connection)
         }
         guard
             sendPart(
-                line, listing,
+                connection, listing,
                 closing.bytes),
-            hasReplyRoom(line)
-        else { return close(line) }
+            hasReplyRoom(connection)
+        else { return close(connection) }
         if listing.stage == .collecting {
-            guard sendGathered(line, listing) else { return close(line) }
-        } else if !line.flags.contains(.unframed) {
-            var writer = unsafe writer(line)
+            guard sendGathered(connection, listing) else { return close(connection) }
+        } else if !connection.flags.contains(.unframed) {
+            var writer = unsafe writer(connection)
             HTTPChunkWriter.last(into: &writer)
-            commit(line, writer)
+            commit(connection, writer)
         }
-        dropListing(line)
+        dropListing(connection)
     }
 
     /// Sends a page with its length, and with a link to the next page if there is one.
     private mutating func sendGathered(
-        _ line: Line, _ listing: Listing
+        _ connection: Connection, _ listing: Listing
     ) -> Bool {
         if let question = listing.question {
             let last = listing.nextSource == nil ? nil : listing.lastKey
@@ -439,7 +440,7 @@ extension Shard {
         let isCoded =
             listing.isCompressible && shape.coding != .identity
             && count >= ShardSettings.compressedListBytesMin
-        var writer = unsafe beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(connection, shape, .ok)
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         HTTPReplyHead.framing(isCoded ? .chunked : .length(UInt64(count)), into: &writer)
         if listing.isCompressible {
@@ -448,21 +449,21 @@ extension Shard {
         if isCoded { HTTPReplyHead.field("Content-Encoding", shape.coding.name, into: &writer) }
         if listing.nextSource != nil {
             HTTPReplyHead.begin("Link", into: &writer)
-            commit(line, writer)
-            guard appendLink(line, listing) else { return false }
-            writer = unsafe self.writer(line)
+            commit(connection, writer)
+            guard appendLink(connection, listing) else { return false }
+            writer = unsafe self.writer(connection)
         }
         HTTPReplyHead.finish(into: &writer)
-        commit(line, writer)
+        commit(connection, writer)
         if shape.contains(.headOnly) { return true }
         if isCoded {
-            return sendCoded(line, listing, CodedReply(shape.coding), endsReply: true)
+            return sendCoded(connection, listing, CodedReply(shape.coding), endsReply: true)
         }
-        return append(line, listing.gathered)
+        return append(connection, listing.gathered)
     }
 
     private mutating func appendLink(
-        _ line: Line, _ listing: Listing
+        _ connection: Connection, _ listing: Listing
     ) -> Bool {
         let prefix = listing.prefix
         let path = listing.path
@@ -473,36 +474,36 @@ extension Shard {
         query.limit = listing.limit
         query.writeLink(
             path: path.bytes, last: last.bytes, into: &writer)
-        return append(line, writer.bytes())
-            && hasReplyRoom(line)
+        return append(connection, writer.bytes())
+            && hasReplyRoom(connection)
     }
 
     /// Whether a listing is in progress and has sent nothing yet.
     @inline(never)
-    mutating func owesListHead(_ line: Line) -> Bool {
-        guard let listing = http.listing(of: line) else { return false }
+    mutating func owesListHead(_ connection: Connection) -> Bool {
+        guard let listing = http.listing(of: connection) else { return false }
         return listing.stage != .streaming
     }
 
     /// Replies with 503 to a listing that has waited too long for memory.
-    mutating func refuseListing(_ line: Line) {
-        guard let shape = http.listing(of: line)?.shape, hasReplyRoom(line) else {
-            return close(line)
+    mutating func refuseListing(_ connection: Connection) {
+        guard let shape = http.listing(of: connection)?.shape, hasReplyRoom(connection) else {
+            return close(connection)
         }
-        dropListing(line)
-        replyError(line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+        dropListing(connection)
+        replyError(connection, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
     }
 
     /// Ends a listing, whether it is complete or its client has gone.
-    mutating func dropListing(_ line: Line) {
-        guard let id = http.listingID(of: line) else { return }
+    mutating func dropListing(_ connection: Connection) {
+        guard let id = http.listingID(of: connection) else { return }
         let listing = http.listings.remove(id)
-        if case .webSocket(let session) = line.session {
+        if case .webSocket(let session) = connection.session {
             http.sockets[session].listing = nil
         } else {
-            line.stream = .none
+            connection.stream = .none
         }
-        if line.phase == .streaming { line.phase = .head }
+        if connection.phase == .streaming { connection.phase = .head }
         for shard in 0..<listing.pages.count {
             listing.pages[shard].release()
         }
@@ -579,28 +580,28 @@ extension Shard {
     }
 
     private mutating func waitForPage(
-        _ line: Line, _ listing: Listing, after: [UInt8]
+        _ connection: Connection, _ listing: Listing, after: [UInt8]
     ) {
         listing.isAsked[number] = true
-        let message = pageRequest(line, listing, after: after)
+        let message = pageRequest(connection, listing, after: after)
         waitForRoom(message.view, from: number)
     }
 
     private mutating func postList(
-        _ line: Line, _ listing: Listing, after: [UInt8], to target: Int
+        _ connection: Connection, _ listing: Listing, after: [UInt8], to target: Int
     ) -> Bool {
-        let message = pageRequest(line, listing, after: after)
+        let message = pageRequest(connection, listing, after: after)
         return mailbox(to: target).post(copyOf: message.view)
     }
 
     /// The message that asks a shard for its next page.
-    private mutating func pageRequest(_ line: Line, _ listing: Listing, after: [UInt8])
+    private mutating func pageRequest(_ connection: Connection, _ listing: Listing, after: [UInt8])
         -> KeptMessage
     {
         let head = Message.List(
-            connection: line.number, serial: listing.serial, table: listing.table,
+            connection: connection.number, serial: listing.serial, table: listing.table,
             withRecords: listing.withRecords, caller: listing.credential.caller(atMs: turn.wallMs),
-            payer: payer(of: line), prefixCount: UInt32(listing.prefix.count),
+            payer: payer(of: connection), prefixCount: UInt32(listing.prefix.count),
             afterCount: UInt32(after.count))
         let names = listing.prefix + after
         return KeptMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
@@ -625,15 +626,15 @@ extension Shard {
         _ page: ListingPage, for request: Message.List, from shard: Int
     ) {
         guard Int(request.connection) < transport.slotCount,
-            let listing = http.listing(of: transport.line(request.connection)),
+            let listing = http.listing(of: transport.connection(request.connection)),
             listing.serial == request.serial
         else {
             var unwanted = page
             return unwanted.release()
         }
-        let line = transport.line(request.connection)
+        let connection = transport.connection(request.connection)
         listing.receive(page, from: shard)
-        continueListing(line, listing)
-        advance(line)
+        continueListing(connection, listing)
+        advance(connection)
     }
 }

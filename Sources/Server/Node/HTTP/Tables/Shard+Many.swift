@@ -56,25 +56,28 @@ final class ManyKeysRequest {
 /// `POST /{t}/keys`, `POST /{t}/store` and `POST /`.
 extension Shard {
     mutating func routeMany(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, kind: ManyKeysRequest.Kind,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        kind: ManyKeysRequest.Kind,
         table name: RawSpan
     ) {
         let sender = identify(request)
         var work = unsafe TableWork(kind: kind == .read ? .get : .check, caller: sender ?? .nobody)
         if kind == .store, sender == nil {
-            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
-        if kind == .store, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
+        if kind == .store, let refusal = writeRefusal {
+            return replyOutcome(connection, shape, refusal)
+        }
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
-            return replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
+            return replyError(connection, shape, .unsupportedMediaType, .notSentAsJSON)
         }
         guard let consistency = request.consistency else {
-            return replyError(line, shape, .badRequest, .badConsistency)
+            return replyError(connection, shape, .badRequest, .badConsistency)
         }
         switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .lasts(let milliseconds): work.ttlMs = milliseconds
-        case .malformed: return replyError(line, shape, .badRequest, .badTTL)
+        case .malformed: return replyError(connection, shape, .badRequest, .badTTL)
         }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
@@ -82,29 +85,30 @@ extension Shard {
         let unknownTable = table == nil && kind == .read ? Array(name) : nil
         guard table != nil || unknownTable.map({ isSpread(named: $0) }) == true else {
             return kind == .store
-                ? replyOutcome(line, shape, store.tableRefusal(name, work.caller))
-                : replyError(line, shape, .notFound, .noSuchTable)
+                ? replyOutcome(connection, shape, store.tableRefusal(name, work.caller))
+                : replyError(connection, shape, .notFound, .noSuchTable)
         }
         work.table = table ?? 0
         let shape = needsAgreement(work) ? shape.union(.agreed) : shape
-        addLocalRights(&work, line, request)
-        let held = HeldBytes(countedIn: clientMemory, for: payer(of: line))
+        addLocalRights(&work, connection, request)
+        let held = HeldBytes(countedIn: clientMemory, for: payer(of: connection))
         replyMemory.dropUnusedTexts(for: request.bodySpan.count)
         guard held.grow(by: request.bodySpan.count) else {
             replyMemory.callForRoom()
             return replyError(
-                line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+                connection, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
         let items = ManyKeysItems(kind, copying: request.bodySpan)
         if let refusal = items.check(hashing: store.keyspace.hashing, scratch: http.scratch) {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
-            return replyError(line, shape, status, refusal.message(in: request.bodySpan))
+            return replyError(connection, shape, status, refusal.message(in: request.bodySpan))
         }
         let hasToken = store.isInCluster && kind == .store
-        let ticket = awaitAnswer(line, hasToken ? shape.union(.withToken) : shape, pauses: true)
+        let ticket = awaitAnswer(
+            connection, hasToken ? shape.union(.withToken) : shape, pauses: true)
         let many = ManyKeysRequest(kind, ticket: ticket, work: work, items: items, held: held)
         many.unknownTable = unknownTable
-        if store.mapView != nil { many.token = clientToken(of: line) }
+        if store.mapView != nil { many.token = clientToken(of: connection) }
         continueManyKeys(many)
     }
 
@@ -337,15 +341,15 @@ extension Shard {
                 peers.passing.replyToken = Stamp(rawValue: 0)
             }
             defer { peers.passing.replyToken = nil }
-            deliverInOrder(ticket) { shard, line, shape in
-                if position > 0 { line.revealedTurn = shard.turn.number }
+            deliverInOrder(ticket) { shard, connection, shape in
+                if position > 0 { connection.revealedTurn = shard.turn.number }
                 guard let (status, error) = refusal else {
-                    return shard.replyText(line, shape, .ok, request.answer)
+                    return shard.replyText(connection, shape, .ok, request.answer)
                 }
                 let work = request.work
                 let topic = shard.store.text(in: work.table, key: [], isKey: false)
-                shard.expectRefusal(of: work.caller, topic: topic, on: line)
-                shard.replyBody(line, shape, status, .none, .error(error))
+                shard.expectRefusal(of: work.caller, topic: topic, on: connection)
+                shard.replyBody(connection, shape, status, .none, .error(error))
             }
         }
 

@@ -10,10 +10,10 @@ extension Shard {
     /// The user who sent the request. nil: the request is not authenticated, and the error reply
     /// has been sent.
     mutating func tenant(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) -> (user: Identifier, caller: Caller)? {
         guard let caller = identify(request) else {
-            replyError(line, shape, .unauthorized, tokenRefusal(request))
+            replyError(connection, shape, .unauthorized, tokenRefusal(request))
             return nil
         }
         return (store.owners.identifier(of: caller.principal.rawValue), caller)
@@ -21,7 +21,8 @@ extension Shard {
 
     /// `/v1/kv/{key}`
     mutating func routeOwnKey(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath
     ) {
         var work = unsafe TableWork(
             kind: .get, form: .value, key: path.key.unsafeBuffer)
@@ -31,21 +32,22 @@ extension Shard {
         default: work.kind = .delete
         }
         let shape = store.isInCluster && work.kind != .get ? shape.union(.withToken) : shape
-        guard let (user, caller) = tenant(line, request, shape) else { return }
+        guard let (user, caller) = tenant(connection, request, shape) else { return }
         work.caller = caller
         unsafe work.ifMatch = request.field(.ifMatch)
         unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
         if let refusal = prepareValue(&work, request) {
             countUse(by: work.caller, isServed: false)
-            return replyError(line, shape, refusal.status, refusal.message)
+            return replyError(connection, shape, refusal.status, refusal.message)
         }
         guard let table = ownTable(of: user) else {
-            return replyError(line, shape, .insufficientStorage, .tooManyTables)
+            return replyError(connection, shape, .insufficientStorage, .tooManyTables)
         }
         unsafe work.address(to: table, store.keyspace.hashing)
         work.isHead = shape.contains(.headOnly)
-        let submitted = submit(work, from: line, ticket: { $0.awaitAnswer(line, shape) })
-        replyUnlessPending(line, shape, submitted)
+        let submitted = submit(
+            work, from: connection, ticket: { $0.awaitAnswer(connection, shape) })
+        replyUnlessPending(connection, shape, submitted)
     }
 
     /// Checks the query, the size and the consistency, which needs no record. nil: all are valid.
@@ -93,9 +95,10 @@ extension Shard {
     /// browsers must neither run it as one of our pages nor sniff its type.
     @unsafe @_lifetime(immortal)
     mutating func beginValue(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, type: UInt16, count: Int
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, type: UInt16,
+        count: Int
     ) -> ByteWriter {
-        var writer = unsafe beginReply(line, shape, status)
+        var writer = unsafe beginReply(connection, shape, status)
         HTTPReplyHead.begin("Content-Type", into: &writer)
         writer.write(store.contentTypes.text(type))
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
@@ -107,16 +110,17 @@ extension Shard {
 
     /// `GET /v1/kv`: lists the user's keys.
     mutating func routeOwnKeys(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         // The rate limiter recognises only a literal `/v1/`, so a percent-encoded one is refused.
         guard request.path.begins(with: "/v1/") else {
-            return replyError(line, shape, .notFound, "There is nothing at this path: try /v1/kv")
+            return replyError(
+                connection, shape, .notFound, "There is nothing at this path: try /v1/kv")
         }
-        guard let (user, _) = tenant(line, request, shape) else { return }
+        guard let (user, _) = tenant(connection, request, shape) else { return }
         guard let table = ownTable(of: user) else {
-            return replyError(line, shape, .insufficientStorage, .tooManyTables)
+            return replyError(connection, shape, .insufficientStorage, .tooManyTables)
         }
-        listTable(line, request, shape, table, withRecords: false, isOwn: true)
+        listTable(connection, request, shape, table, withRecords: false, isOwn: true)
     }
 }

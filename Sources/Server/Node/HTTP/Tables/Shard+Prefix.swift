@@ -16,18 +16,19 @@ extension Shard {
 
     @inline(never)
     mutating func routePrefix(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath
     ) {
         let deletes = request.method == .delete
         // Read before the token is checked, so that no revocation falls between the two.
         let endsSeen = accounts.authenticator.endsSoFar
-        let credential = credential(line, request, token: nil)
+        let credential = credential(connection, request, token: nil)
         let caller = credential.caller(atMs: turn.wallMs)
         if deletes, !caller.isSignedIn {
-            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         guard let consistency = request.consistency else {
-            return replyError(line, shape, .badRequest, .badConsistency)
+            return replyError(connection, shape, .badRequest, .badConsistency)
         }
         // The query is decoded into the memory that has the table's name.
         let table = store.table(path.table, adding: false)
@@ -39,7 +40,7 @@ extension Shard {
             scratch: http.scratch)
         {
         case .malformed(let message):
-            return replyError(line, shape, .badRequest, ErrorText(message))
+            return replyError(connection, shape, .badRequest, ErrorText(message))
         case .query(let parsed): query = parsed
         }
         if let table,
@@ -48,26 +49,27 @@ extension Shard {
         {
             let topic = store.text(in: table, key: Array(query.prefix), isKey: false)
             return replyError(
-                line, shape, status,
+                connection, shape, status,
                 caller.isSignedIn ? ErrorText(why).naming(topic) : tokenRefusal(request))
         }
         if deletes, !query.hasPrefix {
             return replyError(
-                line, shape, .badRequest,
+                connection, shape, .badRequest,
                 "Say which keys to delete with ?prefix=P: an empty prefix is the whole table")
         }
         let isStrong = needsAgreement(table, consistency, isRead: !deletes)
         if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : writeRefusal {
-            return replyOutcome(line, shape, refusal)
+            return replyOutcome(connection, shape, refusal)
         }
-        let address = client(of: request, on: line)
+        let address = client(of: request, on: connection)
         let payer = Payer(caller, network: address.network)
         guard caller.isSignedIn || mail.prefixRequests.count < Self.placesForStrangers,
             mail.prefixRequests.take(1, for: payer)
-        else { return replyError(line, shape, .serviceUnavailable, .tooBusy) }
+        else { return replyError(connection, shape, .serviceUnavailable, .tooBusy) }
         // Later requests of the connection must see the result.
         let ticket = awaitAnswer(
-            line, store.isInCluster && deletes ? shape.union(.withToken) : shape, pauses: true)
+            connection, store.isInCluster && deletes ? shape.union(.withToken) : shape, pauses: true
+        )
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             shard.mail.prefixRequests.give(1, from: payer)
             shard.replyPrefixResult(
@@ -104,13 +106,13 @@ extension Shard {
     {
         let count = result.count
         let failure = result.failure
-        deliverInOrder(ticket) { shard, line, shape in
+        deliverInOrder(ticket) { shard, connection, shape in
             guard let (status, message) = failure else {
                 return shard.replyText(
-                    line, shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)))
+                    connection, shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)))
             }
             let warning = name == "deleted" ? " (some of the records may have been deleted)" : ""
-            shard.replyError(line, shape, status, ErrorText(message + warning))
+            shard.replyError(connection, shape, status, ErrorText(message + warning))
         }
     }
 }

@@ -8,20 +8,21 @@ extension Shard {
     /// `POST /{t}/publish/{k}`. Nothing is stored, so the cluster has nothing to agree on.
     @inline(never)
     mutating func routePublish(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath
     ) {
         guard let caller = identify(request) else {
-            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         var work = unsafe TableWork(kind: .publish, caller: caller, key: path.key.unsafeBuffer)
         if let refusal = prepareWrite(&work, request) {
-            return replyError(line, shape, refusal.status, refusal.message)
+            return replyError(connection, shape, refusal.status, refusal.message)
         }
         guard let table = store.table(path.table, for: work.caller, writes: true) else {
-            return replyOutcome(line, shape, tableRefusal(Array(path.table), work))
+            return replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
         }
-        address(&work, to: table, line, request)
-        let submitted = submit(work, ticket: { $0.awaitAnswer(line, shape) })
-        replyUnlessPending(line, shape, submitted)
+        address(&work, to: table, connection, request)
+        let submitted = submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+        replyUnlessPending(connection, shape, submitted)
     }
 }

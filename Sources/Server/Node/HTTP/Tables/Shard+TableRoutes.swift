@@ -11,25 +11,27 @@ import Wire
 extension Shard {
     /// Lists a table's keys, or its records.
     mutating func routeListing(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath,
         withRecords: Bool
     ) {
         let table = store.table(path.table, adding: false)
         let name =
             table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
-        listTable(line, request, shape, table, withRecords: withRecords, name: name)
+        listTable(connection, request, shape, table, withRecords: withRecords, name: name)
     }
 
     /// `isOwn`: the table is the user's private space, which exists even if it is empty.
     mutating func listTable(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ table: TableNumber?,
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ table: TableNumber?,
         withRecords: Bool, isOwn: Bool = false, name: [UInt8]? = nil
     ) {
         let shape = request.shapeOfLongReply(shape)
         guard let consistency = request.consistency else {
-            return replyError(line, shape, .badRequest, .badConsistency)
+            return replyError(connection, shape, .badRequest, .badConsistency)
         }
-        let credential = credential(line, request, token: nil)
+        let credential = credential(connection, request, token: nil)
         let caller = credential.caller(atMs: turn.wallMs)
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
         switch ListQuery.parse(
@@ -38,19 +40,19 @@ extension Shard {
         {
         case .malformed(let message):
             if isOwn { countUse(by: caller, isServed: false) }
-            replyError(line, shape, .badRequest, ErrorText(message))
+            replyError(connection, shape, .badRequest, ErrorText(message))
         case .query(let query):
             if let table, unsafe !store.reading(table, caller).admits(prefix: query.prefix) {
                 if isOwn { countUse(by: caller, isServed: false) }
                 return caller.isSignedIn
                     ? replyError(
-                        line, shape, .forbidden,
+                        connection, shape, .forbidden,
                         mayNotRead(table, key: Array(query.prefix), isKey: false, caller))
-                    : replyError(line, shape, .unauthorized, tokenRefusal(request))
+                    : replyError(connection, shape, .unauthorized, tokenRefusal(request))
             }
             if isOwn { countUse(by: caller, isServed: true) }
             beginListing(
-                line, shape, table, path: Array(request.path), withRecords: withRecords,
+                connection, shape, table, path: Array(request.path), withRecords: withRecords,
                 credential, query, exists: isOwn, consistency: consistency,
                 hasToken: request.value(of: .xNeedletailToken) != nil, name: name)
         }
@@ -58,31 +60,32 @@ extension Shard {
 
     /// `/{t}`: shows a table's settings, and lets the admin change them.
     mutating func routeSettings(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath
     ) {
         guard request.method == .put else {
             guard let table = store.table(path.table, adding: false) else {
                 return mayBeElsewhere(path.table)
-                    ? replySettings(line, shape, ofUnknown: Array(path.table))
-                    : replyError(line, shape, .notFound, .noSuchTable)
+                    ? replySettings(connection, shape, ofUnknown: Array(path.table))
+                    : replyError(connection, shape, .notFound, .noSuchTable)
             }
-            return replySettings(line, shape, table)
+            return replySettings(connection, shape, table)
         }
         switch TableSettingsBody.parse(request.bodySpan) {
         case .refused(let refusal):
-            replyError(line, shape, .badRequest, refusal.message(in: request.bodySpan))
+            replyError(connection, shape, .badRequest, refusal.message(in: request.bodySpan))
         case .settings(var settings):
             guard let table = store.table(path.table, adding: true) else {
-                return replyError(line, shape, .insufficientStorage, .tooManyTables)
+                return replyError(connection, shape, .insufficientStorage, .tooManyTables)
             }
             if store.rules(of: table).write == .folder, settings.write ?? .owner != .owner {
                 return replyError(
-                    line, shape, .conflict,
+                    connection, shape, .conflict,
                     "The write rule of files is owner: a token's write list opens other folders")
             }
             if store.rules(of: table).write == .folder, settings.spread == true {
                 return replyError(
-                    line, shape, .conflict,
+                    connection, shape, .conflict,
                     "File records are on every node, and file contents are spread without this rule"
                 )
             }
@@ -90,20 +93,22 @@ extension Shard {
             if settings.spread == rule, store.mapView == nil || store.isSpread(table) == rule {
                 settings.spread = nil
             }
-            storeSettings(line, shape, table, settings)
+            storeSettings(connection, shape, table, settings)
         }
     }
 
-    private mutating func replySettings(_ line: Line, _ shape: ReplyShape, ofUnknown name: [UInt8])
-    {
-        let ticket = awaitAnswer(line, shape)
+    private mutating func replySettings(
+        _ connection: Connection, _ shape: ReplyShape, ofUnknown name: [UInt8]
+    ) {
+        let ticket = awaitAnswer(connection, shape)
         findTable(name, having: []) { shard, result in
-            shard.deliverInOrder(ticket) { shard, line, shape in
+            shard.deliverInOrder(ticket) { shard, connection, shape in
                 switch result {
-                case .success(let table?): shard.replySettings(line, shape, table)
-                case .success: shard.replyError(line, shape, .notFound, .noSuchTable)
+                case .success(let table?): shard.replySettings(connection, shape, table)
+                case .success: shard.replyError(connection, shape, .notFound, .noSuchTable)
                 case .failure(let failure):
-                    shard.replyError(line, shape, .serviceUnavailable, ErrorText(failure.message))
+                    shard.replyError(
+                        connection, shape, .serviceUnavailable, ErrorText(failure.message))
                 }
             }
         }
@@ -125,21 +130,21 @@ extension Shard {
 
     /// Whether the admin sent the request. If not, the error reply has been sent.
     mutating func isAdmin(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
         guard let caller = identify(request) else {
-            replyError(line, shape, .unauthorized, tokenRefusal(request))
+            replyError(connection, shape, .unauthorized, tokenRefusal(request))
             return false
         }
         if !caller.mayAdminister {
-            replyError(line, shape, .forbidden, adminNeeded)
+            replyError(connection, shape, .forbidden, adminNeeded)
             return false
         }
         return true
     }
 
     mutating func replySettings(
-        _ line: Line, _ shape: ReplyShape, _ table: TableNumber
+        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber
     ) {
         var writer = http.scratch
         let name = unsafe store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
@@ -149,20 +154,20 @@ extension Shard {
             consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
             logs: store.logsRule(of: table),
             into: &writer)
-        replyJSON(line, shape, writer.bytes())
+        replyJSON(connection, shape, writer.bytes())
     }
 
     /// Stores the settings that an admin has sent for a table. They take effect, and the admin gets
     /// a reply, when they are on the disk.
     mutating func storeSettings(
-        _ line: Line, _ shape: ReplyShape, _ table: TableNumber,
+        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber,
         _ settings: TableSettings
     ) {
         let changesLogs = settings.logs.map { $0 != store.logsRule(of: table) } ?? false
         if changesLogs, !clusterNodes.allSatisfy(\.isAlive) {
-            return replyOutcome(line, shape, Self.needsAllNodes)
+            return replyOutcome(connection, shape, Self.needsAllNodes)
         }
-        let ticket = awaitAnswer(line, shape)
+        let ticket = awaitAnswer(connection, shape)
         let isStrong = store.isStrong(table)
         let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
         if store.isInCluster, changesConsistency || settings.spread == false && store.mapView != nil
@@ -176,8 +181,8 @@ extension Shard {
         }
         withMajority { shard, hasMajority in
             if hasMajority { return shard.storeSettings(table, settings, ticket: ticket) }
-            shard.deliverInOrder(ticket) { shard, line, shape in
-                shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.noMajority))
+            shard.deliverInOrder(ticket) { shard, connection, shape in
+                shard.replyError(connection, shape, .serviceUnavailable, ErrorText(Self.noMajority))
             }
         }
     }
@@ -210,9 +215,10 @@ extension Shard {
         store.registry.change(table, settings)
         store.registry.update(&store.tables)
         let reply = { (shard: inout Shard, isKnown: Bool) in
-            shard.deliverInOrder(ticket) { shard, line, shape in
-                if isKnown { return shard.replySettings(line, shape, table) }
-                shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.unconfirmed))
+            shard.deliverInOrder(ticket) { shard, connection, shape in
+                if isKnown { return shard.replySettings(connection, shape, table) }
+                shard.replyError(
+                    connection, shape, .serviceUnavailable, ErrorText(Self.unconfirmed))
             }
         }
         afterReceipts { shard, receipts in

@@ -15,7 +15,8 @@ extension Shard {
 
     /// Answers a request for one key, or forwards it to the key's shard.
     mutating func routeKey(
-        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath
     ) {
         var shape = request.shapeOfLongReply(shape)
         var work = unsafe TableWork(kind: .get, key: path.key.unsafeBuffer)
@@ -31,33 +32,35 @@ extension Shard {
             work.caller = caller
         } else {
             guard work.kind == .get else {
-                return replyError(line, shape, .unauthorized, tokenRefusal(request))
+                return replyError(connection, shape, .unauthorized, tokenRefusal(request))
             }
             if nodeState.shardCount > 1 { rememberCaller(Credential(), of: request) }
         }
         if store.isInCluster, work.kind != .get { shape.insert(.withToken) }
         guard let consistency = request.consistency else {
-            return replyError(line, shape, .badRequest, .badConsistency)
+            return replyError(connection, shape, .badRequest, .badConsistency)
         }
         work.consistency = consistency
         if let refusal = prepare(&work, request) {
-            return replyError(line, shape, refusal.status, refusal.message)
+            return replyError(connection, shape, refusal.status, refusal.message)
         }
         guard
             let table = store.table(
                 path.table, for: work.caller, writes: work.kind == .put)
         else {
             if work.kind != .put,
-                pass(work, inUnknown: path.table, line, request, shape)
+                pass(work, inUnknown: path.table, connection, request, shape)
             {
                 return
             }
             if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
-                if unsafe propose(work, inUnknown: path.table.unsafeBuffer, line, shape) { return }
-                return replyError(line, shape, .serviceUnavailable, .tooBusy)
+                if unsafe propose(work, inUnknown: path.table.unsafeBuffer, connection, shape) {
+                    return
+                }
+                return replyError(connection, shape, .serviceUnavailable, .tooBusy)
             }
             return replyOutcome(
-                line, shape,
+                connection, shape,
                 work.kind == .put ? tableRefusal(Array(path.table), work) : .keyNotFound
             )
         }
@@ -65,7 +68,7 @@ extension Shard {
         if !work.caller.isSignedIn, store.reading(table, .nobody).reach == .nothing,
             authenticate(of: request) != .nobody
         {
-            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         // The fast path does not count requests, so it is off when `--rate` applies to all of them.
         if !accounts.rates.countsAll {
@@ -73,18 +76,19 @@ extension Shard {
         }
         // On one node 'strong' means that the write is on the disk.
         work.needsSync = consistency == .strong
-        address(&work, to: table, line, request)
+        address(&work, to: table, connection, request)
         work.isHead = shape.contains(.headOnly)
 
-        let submitted = submit(work, from: line, ticket: { [shape] in $0.awaitAnswer(line, shape) })
-        replyUnlessPending(line, shape, submitted)
+        let submitted = submit(
+            work, from: connection, ticket: { [shape] in $0.awaitAnswer(connection, shape) })
+        replyUnlessPending(connection, shape, submitted)
     }
 
     /// Other nodes may have records in a spread table that this node does not know. False: the table
     /// is not spread.
     @inline(never)
     private mutating func pass(
-        _ work: TableWork, inUnknown table: RawSpan, _ line: Line,
+        _ work: TableWork, inUnknown table: RawSpan, _ connection: Connection,
         _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
         guard store.mapView != nil, case let name = Array(table), isSpread(named: name)
@@ -92,11 +96,11 @@ extension Shard {
             return false
         }
         var work = work
-        addLocalRights(&work, line, request)
+        addLocalRights(&work, connection, request)
         work.isHead = shape.contains(.headOnly)
         let submitted = pass(
-            work, inUnknown: name, from: line, ticket: { $0.awaitAnswer(line, shape) })
-        replyUnlessPending(line, shape, submitted)
+            work, inUnknown: name, from: connection, ticket: { $0.awaitAnswer(connection, shape) })
+        replyUnlessPending(connection, shape, submitted)
         return true
     }
 
@@ -116,10 +120,11 @@ extension Shard {
     /// Completes a request's work once its table is known: the hash, and a local sender's rights.
     @inline(always)
     mutating func address(
-        _ work: inout TableWork, to table: TableNumber, _ line: Line, _ request: borrowing Request
+        _ work: inout TableWork, to table: TableNumber, _ connection: Connection,
+        _ request: borrowing Request
     ) {
         unsafe work.address(to: table, store.keyspace.hashing)
-        addLocalRights(&work, line, request)
+        addLocalRights(&work, connection, request)
     }
 
     /// Checks the query and the body, which needs no record. Nil: both are valid.
@@ -169,55 +174,60 @@ extension Shard {
     // MARK: Replies
 
     @inline(always)
-    mutating func replyUnlessPending(_ line: Line, _ shape: ReplyShape, _ submitted: Submitted) {
+    mutating func replyUnlessPending(
+        _ connection: Connection, _ shape: ReplyShape, _ submitted: Submitted
+    ) {
         switch submitted {
-        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .done(let outcome): replyOutcome(connection, shape, outcome)
         case .pending: break
-        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        case .busy: replyError(connection, shape, .serviceUnavailable, .tooBusy)
         }
     }
 
     /// Writes an outcome of this shard as a reply.
-    mutating func replyOutcome(_ line: Line, _ shape: ReplyShape, _ outcome: Outcome) {
+    mutating func replyOutcome(_ connection: Connection, _ shape: ReplyShape, _ outcome: Outcome) {
         if outcome.position > 0 {
-            line.revealedTurn = turn.number
+            connection.revealedTurn = turn.number
         }
-        if outcome.status.isRefusal { unsafe reportRefusal(line, outcome.status, outcome.error) }
+        if outcome.status.isRefusal {
+            unsafe reportRefusal(connection, outcome.status, outcome.error)
+        }
         let count = unsafe outcome.bodyCount(store.owners)
         var writer = unsafe beginAnswer(
-            line, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count)
-        guard !shape.contains(.headOnly), count > 0 else { return commit(line, writer) }
+            connection, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count)
+        guard !shape.contains(.headOnly), count > 0 else { return commit(connection, writer) }
         if writer.hasRoom(count) {
             unsafe outcome.writeBody(store.owners, into: &writer)
-            return commit(line, writer)
+            return commit(connection, writer)
         }
-        commit(line, writer)
+        commit(connection, writer)
         let isSent: Bool
         if let long = sharedText(outcome, count: count) {
-            isSent = append(line, long, shape, outcome.extras)
+            isSent = append(connection, long, shape, outcome.extras)
         } else {
             let body = unsafe outcome.copyBody(store.owners, count: count)
-            isSent = append(line, body.bytes)
+            isSent = append(connection, body.bytes)
         }
-        if !isSent { close(line) }
+        if !isSent { close(connection) }
     }
 
     /// Writes a reply from another shard's answer. A long body is sent without a copy.
     mutating func replyAnswer(
-        _ line: Line, _ shape: ReplyShape, _ answer: WorkAnswer, _ long: SharedBytes?
+        _ connection: Connection, _ shape: ReplyShape, _ answer: WorkAnswer, _ long: SharedBytes?
     ) {
-        if answer.status.isRefusal { unsafe reportRefusal(line, answer.status, answer.error) }
+        if answer.status.isRefusal { unsafe reportRefusal(connection, answer.status, answer.error) }
         let writer = unsafe beginAnswer(
-            line, shape, answer.status, tag: answer.tag, answer.extras, count: answer.body.count)
-        commit(line, writer)
+            connection, shape, answer.status, tag: answer.tag, answer.extras,
+            count: answer.body.count)
+        commit(connection, writer)
         if shape.contains(.headOnly) { return }
         let isSent =
             if let long {
-                append(line, long, shape, answer.extras)
+                append(connection, long, shape, answer.extras)
             } else {
-                unsafe append(line, answer.body.bytes)
+                unsafe append(connection, answer.body.bytes)
             }
-        if !isSent { close(line) }
+        if !isSent { close(connection) }
     }
 
     /// Writes the header `X-Needletail-Token`. The token is the newest stamp of any shard on this
@@ -231,38 +241,40 @@ extension Shard {
 
     /// Adds a long body, compressed if `beginAnswer` has said so.
     private mutating func append(
-        _ line: Line, _ long: SharedBytes, _ shape: ReplyShape, _ extras: AnswerExtras
+        _ connection: Connection, _ long: SharedBytes, _ shape: ReplyShape, _ extras: AnswerExtras
     ) -> Bool {
         guard extras.isCompressible, shape.coding != .identity else {
-            return append(line, LongPart(long))
+            return append(connection, LongPart(long))
         }
-        return append(line, LongPart(long, of: CodedReply(shape.coding), endsReply: true))
+        return append(connection, LongPart(long, of: CodedReply(shape.coding), endsReply: true))
     }
 
     mutating func replyBody(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ extras: AnswerExtras,
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ extras: AnswerExtras,
         _ body: ReplyBody
     ) {
-        if status.isRefusal { reportRefusal(line, status, body.error) }
+        if status.isRefusal { reportRefusal(connection, status, body.error) }
         let bytes = body.bytes
-        let writer = unsafe beginAnswer(line, shape, status, tag: nil, extras, count: bytes.count)
-        commit(line, writer)
+        let writer = unsafe beginAnswer(
+            connection, shape, status, tag: nil, extras, count: bytes.count)
+        commit(connection, writer)
         if shape.contains(.headOnly) { return }
-        if !append(line, bytes.bytes) { close(line) }
+        if !append(connection, bytes.bytes) { close(connection) }
     }
 
     /// Writes a reply whose text was put together here.
     mutating func replyText(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ text: LongText
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ text: LongText
     ) {
-        let writer = unsafe beginAnswer(line, shape, status, tag: nil, .none, count: text.count)
-        commit(line, writer)
-        if !shape.contains(.headOnly), !append(line, text) { close(line) }
+        let writer = unsafe beginAnswer(
+            connection, shape, status, tag: nil, .none, count: text.count)
+        commit(connection, writer)
+        if !shape.contains(.headOnly), !append(connection, text) { close(connection) }
     }
 
     @unsafe @_lifetime(immortal)
     private mutating func beginAnswer(
-        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus,
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus,
         tag: (version: UInt64, stamp: Stamp)?, _ extras: AnswerExtras, count: Int
     ) -> ByteWriter {
         var writer: ByteWriter
@@ -272,11 +284,11 @@ extension Shard {
             extras.isCompressible && shape.coding != .identity && status == .ok
             && count > ReplyMemory.inlineBytesMax
         if let type = extras.valueType {
-            writer = unsafe beginValue(line, shape, status, type: type, count: count)
+            writer = unsafe beginValue(connection, shape, status, type: type, count: count)
         } else if status == .ok || status == .created, !isCoded,
             shape.isDisjoint(with: [.closes, .version10, .crossOrigin])
         {
-            writer = unsafe self.writer(line)
+            writer = unsafe self.writer(connection)
             metrics.counters.answers2xx &+= 1
             if status == .ok {
                 http.okHead.write(contentLength: count, into: &writer)
@@ -284,7 +296,7 @@ extension Shard {
                 http.createdHead.write(contentLength: count, into: &writer)
             }
         } else {
-            writer = unsafe beginReply(line, shape, status)
+            writer = unsafe beginReply(connection, shape, status)
             if status.allowsBody {
                 HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
                 HTTPReplyHead.framing(

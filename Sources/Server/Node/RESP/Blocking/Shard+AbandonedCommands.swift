@@ -76,7 +76,7 @@ extension Shard {
             if transaction.hasBegunWriting { return false }
             ticket = transaction.ticket
         }
-        guard let line = line(of: ticket) else { return true }
-        return isOld && line.flags.contains(.peerEnded)
+        guard let connection = connection(of: ticket) else { return true }
+        return isOld && connection.flags.contains(.peerEnded)
     }
 }

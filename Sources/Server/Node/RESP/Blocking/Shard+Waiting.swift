@@ -98,11 +98,11 @@ extension Shard {
     /// first.
     @inline(__always)
     mutating func serveWaiting() {
-        if resp.waiting.hasChanged { serveLines() }
+        if resp.waiting.hasChanged { serveQueues() }
     }
 
     @inline(never)
-    private mutating func serveLines() {
+    private mutating func serveQueues() {
         guard !resp.isServingWaiting, store.journalRange.transaction == 0 else {
             return
         }
@@ -137,7 +137,7 @@ extension Shard {
         if store.isStrong(key.table) { return }
         // Elements stay reserved for clients that were already woken, until those decline them.
         var promised = 0
-        for number in resp.waiting.line(key) {
+        for number in resp.waiting.queue(key) {
             guard let client = resp.waiting[number] else { continue }
             let found = store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)
             guard let found, found.kind != .log else { return }
@@ -168,7 +168,7 @@ extension Shard {
         if !isStream, !store.hasBlockedConsumers { return }
         let isStrong = store.isStrong(key.table)
         var doneGroups = Set<[UInt8]>()
-        for number in resp.waiting.line(key) {
+        for number in resp.waiting.queue(key) {
             guard let client = resp.waiting[number], client.kind == .log,
                 client.group.map({ !isStrong && !doneGroups.contains($0) }) ?? isStream
             else { continue }
@@ -364,7 +364,7 @@ extension Shard {
     private static var ownClock: Int { -1 }
 
     /// Removes a client from the wait queues, because it has its reply or has disconnected.
-    mutating func leaveLines(_ ticket: UInt64, _ shards: [Int]) {
+    mutating func leaveQueues(_ ticket: UInt64, _ shards: [Int]) {
         for shard in shards { sendWaitNotice(.leave, ticket, [], to: shard) }
     }
 
@@ -418,7 +418,7 @@ extension Shard {
         resp.waiting.remove(caller: Self.ownClock, ticket: ticket)
         let hasBegun = beginTransaction(again: parked, ticket)
         if hasBegun { return }
-        leaveLines(ticket, parked.shards)
+        leaveQueues(ticket, parked.shards)
         answerWaiting(
             ticket,
             "-MISCONF The node cannot write to its disk, so it refuses writes; see /ready\r\n")
@@ -427,10 +427,10 @@ extension Shard {
     /// Sends a reply to a client of this shard that waits for it.
     mutating func answerWaiting(_ ticket: UInt64, _ reply: String) {
         let bytes = Array(reply.utf8)
-        deliverInOrder(ticket) { shard, line, _ in
-            shard.countError(bytes, of: shard.lastCommand(of: line), line)
-            let isSent = shard.append(line, bytes.bytes)
-            if !isSent { shard.close(line) }
+        deliverInOrder(ticket) { shard, connection, _ in
+            shard.countError(bytes, of: shard.lastCommand(of: connection), connection)
+            let isSent = shard.append(connection, bytes.bytes)
+            if !isSent { shard.close(connection) }
         }
     }
 
@@ -443,17 +443,18 @@ extension Shard {
 
     /// Ends a client's wait with `error`, or else as a timeout does. False: the client does not
     /// wait, or is being served.
-    mutating func unblock(_ line: Line, error: String?) -> Bool {
-        guard line.flags.contains(.waiting), line.lastPending != PendingReplies.none else {
+    mutating func unblock(_ connection: Connection, error: String?) -> Bool {
+        guard connection.flags.contains(.waiting), connection.lastPending != PendingReplies.none
+        else {
             return false
         }
-        if let session = line.resp, let passing = sessions[session].passing,
+        if let session = connection.resp, let passing = sessions[session].passing,
             unblockPassed(passing, error: error)
         {
             return true
         }
-        let target = mail.pending[line.lastPending].waitsOn
-        let ticket = mail.pending.ticket(line.lastPending)
+        let target = mail.pending[connection.lastPending].waitsOn
+        let ticket = mail.pending.ticket(connection.lastPending)
         if target > 0 {
             sendWaitNotice(
                 .leave, ticket, error.map { [Array($0.utf8)] } ?? [], to: Int(target) - 1)
@@ -471,7 +472,7 @@ extension Shard {
         }
         countWaiting(-1)
         resp.waiting.remove(caller: Self.ownClock, ticket: ticket)
-        leaveLines(ticket, parked.shards)
+        leaveQueues(ticket, parked.shards)
         let version = parked.queue.entries[0].context.version
         answerWaiting(ticket, error ?? (version == 3 ? "_\r\n" : "*-1\r\n"))
         return true

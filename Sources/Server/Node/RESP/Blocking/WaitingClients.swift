@@ -50,8 +50,8 @@ struct WaitingClients {
 
     private var clients: [UInt64: Client] = [:]
     /// The clients' numbers for each key. They ascend, so a binary search finds one.
-    private var lines: [WaitingKey: [UInt64]] = [:]
-    /// Clients that are gone, and whose numbers are still in `lines`.
+    private var queues: [WaitingKey: [UInt64]] = [:]
+    /// Clients that are gone, and whose numbers are still in `queues`.
     private var leaving: [(number: UInt64, client: Client)] = []
     private var numbers: [Place: UInt64] = [:]
     private var nextNumber: UInt64 = 0
@@ -85,8 +85,8 @@ struct WaitingClients {
         nextNumber += 1
         numbers[place] = number
         clients[number] = client
-        for key in client.keys where lines[key]?.last != number {
-            lines[key, default: []].append(number)
+        for key in client.keys where queues[key]?.last != number {
+            queues[key, default: []].append(number)
         }
         guard client.untilMs > 0 else { return }
         let due = (client.untilMs, number)
@@ -109,7 +109,7 @@ struct WaitingClients {
         if client.keys.count > Self.fewKeysMax {
             leaving.append((number, client))
         } else {
-            leaveLines(number, client)
+            leaveQueues(number, client)
         }
         return client
     }
@@ -118,17 +118,17 @@ struct WaitingClients {
     mutating func tidy(keyCount: Int) {
         var left = keyCount
         while left > 0, let (number, client) = leaving.popLast() {
-            leaveLines(number, client)
+            leaveQueues(number, client)
             left -= client.keys.count
         }
     }
 
-    private mutating func leaveLines(_ number: UInt64, _ client: Client) {
+    private mutating func leaveQueues(_ number: UInt64, _ client: Client) {
         for key in client.keys {
-            guard let index = lines.index(forKey: key) else { continue }
-            Self.remove(number, from: &lines.values[index])
-            if lines.values[index].isEmpty {
-                lines.remove(at: index)
+            guard let index = queues.index(forKey: key) else { continue }
+            Self.remove(number, from: &queues.values[index])
+            if queues.values[index].isEmpty {
+                queues.remove(at: index)
             } else if client.isCalled {
                 // The element that this client was woken for may now go to another client.
                 changed.append(key)
@@ -136,13 +136,13 @@ struct WaitingClients {
         }
     }
 
-    private static func remove(_ number: UInt64, from line: inout [UInt64]) {
-        let place = line.firstPlace { $0 >= number }
+    private static func remove(_ number: UInt64, from queue: inout [UInt64]) {
+        let place = queue.firstPlace { $0 >= number }
         // A command may name a key twice.
-        guard place < line.count, line[place] == number else { return }
-        line.remove(at: place)
+        guard place < queue.count, queue[place] == number else { return }
+        queue.remove(at: place)
         // The clients that stay do not pay for the memory of a queue that was long.
-        if line.capacity > 8 * (line.count + 1) { line = line.map { $0 } }
+        if queue.capacity > 8 * (queue.count + 1) { queue = queue.map { $0 } }
     }
 
     mutating func call(_ number: UInt64) { clients[number]?.isCalled = true }
@@ -151,19 +151,19 @@ struct WaitingClients {
 
     /// Notes that a key has changed.
     mutating func note(_ key: WaitingKey) {
-        guard lines[key] != nil, changed.last != key else { return }
+        guard queues[key] != nil, changed.last != key else { return }
         changed.append(key)
     }
 
-    mutating func noteAll() { changed = Array(lines.keys) }
+    mutating func noteAll() { changed = Array(queues.keys) }
 
     mutating func nextChanged() -> WaitingKey? { changed.isEmpty ? nil : changed.removeFirst() }
 
-    func line(_ key: WaitingKey) -> [UInt64] { lines[key] ?? [] }
+    func queue(_ key: WaitingKey) -> [UInt64] { queues[key] ?? [] }
 
     /// Whether all clients of a key only read, as XREAD does.
     func hasOnlyReaders(_ key: WaitingKey) -> Bool {
-        line(key).allSatisfy { clients[$0]?.onlyReads != false }
+        queue(key).allSatisfy { clients[$0]?.onlyReads != false }
     }
 
     // MARK: Time

@@ -90,6 +90,6 @@ final class ClientTracking {
 /// The shard, slot and user of a RESP connection.
 struct ClientPlace {
     let shard: Int
-    let line: UInt32
+    let connection: UInt32
     let user: RecordOwner
 }

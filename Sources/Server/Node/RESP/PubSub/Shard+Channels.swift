@@ -24,7 +24,7 @@ extension Shard {
     // MARK: Subscribing
 
     mutating func subscription(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) {
         resp.confirms = true
@@ -35,12 +35,12 @@ extension Shard {
             default: .channel
             }
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
-            if !mayListen(line, as: payer(of: line)) {
-                line.flags.insert(.closeAfterReply)
+            if !mayListen(connection, as: payer(of: connection)) {
+                connection.flags.insert(.closeAfterReply)
                 return resp.out.error("ERR max number of clients reached")
             }
             for place in 1..<max(1, words.count) {
-                addSubscription(line, session, words[place], kind)
+                addSubscription(connection, session, words[place], kind)
             }
             return
         }
@@ -58,7 +58,7 @@ extension Shard {
     }
 
     private mutating func addSubscription(
-        _ line: Line, _ session: RESPSessionID,
+        _ connection: Connection, _ session: RESPSessionID,
         _ name: RawSpan, _ kind: Channels.Kind
     ) {
         var own = subscriptions(of: session, kind)
@@ -71,7 +71,7 @@ extension Shard {
             else {
                 return resp.out.error("ERR Too many subscriptions")
             }
-            let held = sessions[session].subscriptionMemory ?? memory(forRedis: line)
+            let held = sessions[session].subscriptionMemory ?? memory(forRedis: connection)
             sessions[session].subscriptionMemory = held
             replyMemory.dropUnusedTexts(for: cost)
             guard held.grow(by: cost) else {
@@ -87,7 +87,7 @@ extension Shard {
                     "ERR Too many patterns for one user: those of the form prefix* do not count")
             }
             if own.subscriber == .null {
-                own.subscriber = resp.channels.addSubscriber(line.number)
+                own.subscriber = resp.channels.addSubscriber(connection.number)
             }
             resp.channels.subscribe(own.subscriber, to: name, kind: kind)
             own.count += 1
@@ -249,7 +249,7 @@ extension Shard {
             let index = resp.channels.connection(of: next)
             next = resp.channels.subscription(after: next)
             guard let index else { continue }
-            push(to: transport.line(index)) { out in
+            push(to: transport.connection(index)) { out in
                 out.push(3)
                 out.bulk("smessage")
                 out.bulk(channel)
@@ -274,7 +274,7 @@ extension Shard {
 
     mutating func deliverToSubscribers(
         _ channel: RawSpan, _ message: RawSpan,
-        visit: (Line, _ isPattern: Bool) -> Void = { _, _ in },
+        visit: (Connection, _ isPattern: Bool) -> Void = { _, _ in },
         where mayRead: (inout Shard, Caller) -> Bool
     ) -> Int {
         guard !resp.channels.isEmpty else { return 0 }
@@ -286,10 +286,10 @@ extension Shard {
             let index = resp.channels.connection(of: next)
             next = resp.channels.subscription(after: next)
             guard let index else { continue }
-            let reader = caller(on: transport.line(index))
+            let reader = caller(on: transport.connection(index))
             guard mayRead(&self, reader) else { continue }
-            visit(transport.line(index), false)
-            push(to: transport.line(index)) { out in
+            visit(transport.connection(index), false)
+            push(to: transport.connection(index)) { out in
                 out.push(3)
                 out.bulk("message")
                 out.bulk(channel)
@@ -309,10 +309,10 @@ extension Shard {
                 let index = resp.channels.connection(of: next)
                 next = resp.channels.subscription(after: next)
                 guard let index else { continue }
-                let reader = caller(on: transport.line(index))
+                let reader = caller(on: transport.connection(index))
                 guard mayRead(&self, reader) else { continue }
-                visit(transport.line(index), true)
-                push(to: transport.line(index)) { out in
+                visit(transport.connection(index), true)
+                push(to: transport.connection(index)) { out in
                     out.push(4)
                     out.bulk("pmessage")
                     out.bulk(pattern)
@@ -325,29 +325,29 @@ extension Shard {
         return delivered
     }
 
-    private mutating func caller(on line: Line) -> Caller {
-        guard let session = line.resp else { return .nobody }
+    private mutating func caller(on connection: Connection) -> Caller {
+        guard let session = connection.resp else { return .nobody }
         return sessions[session].context.caller
     }
 
     /// Sends a message that is not a reply to a connection of this shard. Nothing follows a
     /// connection's last reply, such as that to QUIT.
-    mutating func push(to line: Line, _ write: (inout RESPWriter) -> Void) {
-        guard line.state == .open, !line.flags.contains(.closeAfterReply),
-            let session = line.resp
+    mutating func push(to connection: Connection, _ write: (inout RESPWriter) -> Void) {
+        guard connection.state == .open, !connection.flags.contains(.closeAfterReply),
+            let session = connection.resp
         else { return }
         // A subscriber sends no command that could notice the end of its key.
-        guard turn.wallMs < sessions[session].apiKeyEndsAtMs else { return close(line) }
-        guard line.blockCount < Self.waitingBlocksMax, hasReplyRoom(line)
+        guard turn.wallMs < sessions[session].apiKeyEndsAtMs else { return close(connection) }
+        guard connection.blockCount < Self.waitingBlocksMax, hasReplyRoom(connection)
         else {
-            recordEnding(line, because: "The client was too slow for its Redis channels")
-            return abort(line)
+            recordEnding(connection, because: "The client was too slow for its Redis channels")
+            return abort(connection)
         }
         resp.pushed.removeAll()
         resp.pushed.version = sessions[session].context.version
         write(&resp.pushed)
-        _ = unsafe writer(line)
-        if unsafe !append(line, resp.pushed.written.bytes) { close(line) }
+        _ = unsafe writer(connection)
+        if unsafe !append(connection, resp.pushed.written.bytes) { close(connection) }
     }
 
     // MARK: PUBSUB

@@ -25,7 +25,7 @@ extension Shard {
     /// command is tried again later.
     @inline(never)
     mutating func publishInTurn(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         let caller = sessions[session].context.caller
@@ -37,11 +37,11 @@ extension Shard {
             sessions[session].isPaused = true
             let id = sessions[session].id
             after(ms: 1) { shard in
-                guard let session = shard.session(of: line, withClientID: id) else {
+                guard let session = shard.session(of: connection, withClientID: id) else {
                     return
                 }
                 shard.sessions[session].isPaused = false
-                shard.makeRunnable(line)
+                shard.makeRunnable(connection)
             }
             return false
         }
@@ -52,7 +52,7 @@ extension Shard {
         }
         sessions[session].context.hasWaited = true
         defer { sessions[session].context.hasWaited = false }
-        return runAnywhere(line, session, facts, words)
+        return runAnywhere(connection, session, facts, words)
     }
 
     private static var topicIsFull: StaticString {
@@ -125,9 +125,9 @@ extension Shard {
         let channel = start + key
         var waiting = 0
         var hasPattern = false
-        func countWaiting(_ line: Line, isPattern: Bool) {
-            guard line.flags.intersection([.paced, .sendInFlight]) == .paced,
-                line.blockCount >= ShardSettings.streamBlocksMax
+        func countWaiting(_ connection: Connection, isPattern: Bool) {
+            guard connection.flags.intersection([.paced, .sendInFlight]) == .paced,
+                connection.blockCount >= ShardSettings.streamBlocksMax
             else { return }
             waiting += 1
             if isPattern { hasPattern = true }

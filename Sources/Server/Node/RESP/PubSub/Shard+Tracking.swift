@@ -116,7 +116,7 @@ extension Shard {
     /// Remembers the keys that a script's command reads. `ticket` identifies the connection.
     @inline(never)
     mutating func trackReads(ofScript ticket: UInt64, _ facts: CommandFacts, _ words: RESPWords) {
-        guard let session = line(of: ticket)?.resp,
+        guard let session = connection(of: ticket)?.resp,
             let tracking = sessions[session].tracking
         else { return }
         remember(facts, words, tracking)
@@ -175,16 +175,16 @@ extension Shard {
     private mutating func sendInvalidation(_ invalidated: InvalidatedKeys) {
         let trackers = resp.trackers
         for index in trackers {
-            let line = transport.line(index)
-            guard let session = line.resp, let tracking = sessions[session].tracking,
+            let connection = transport.connection(index)
+            guard let session = connection.resp, let tracking = sessions[session].tracking,
                 tracking.mayHaveCached
             else { continue }
             let context = sessions[session].context
             // A tracked read that is still in flight may see the new value. Keep tracking its key,
             // or the client would miss the next change.
             let isReading =
-                line.input.count > 0
-                || !line.flags.isDisjoint(with: [.defersReplies, .awaitsReply])
+                connection.input.count > 0
+                || !connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply])
             var keys = invalidated
             keys.entries = []
             for entry in invalidated.entries where tracking.wants(entry.key, hash: entry.hash) {
@@ -196,20 +196,20 @@ extension Shard {
             }
             if keys.isEmpty { continue }
             if keys.isAll, !isReading { tracking.forgetAll() }
-            notify(line, session, of: keys)
+            notify(connection, session, of: keys)
         }
     }
 
     private mutating func notify(
-        _ line: Line, _ session: RESPSessionID, of keys: InvalidatedKeys
+        _ connection: Connection, _ session: RESPSessionID, of keys: InvalidatedKeys
     ) {
         guard let tracking = sessions[session].tracking else { return }
         let context = sessions[session].context
         if tracking.options.redirect != 0 {
-            redirect(keys, of: line, tracking, context)
+            redirect(keys, of: connection, tracking, context)
         } else if context.version == 3 || sessions[session].isGuest {
             // A RESP2 client could not tell the notification from a reply.
-            push(to: line) {
+            push(to: connection) {
                 $0.version = 3
                 Self.write(keys, into: &$0)
             }
@@ -217,12 +217,12 @@ extension Shard {
     }
 
     /// Hands a guest's notification on to its client. nil stands for all keys.
-    mutating func passInvalidation(_ notification: [UInt8]?, to line: Line) {
-        guard let session = line.resp else { return }
+    mutating func passInvalidation(_ notification: [UInt8]?, to connection: Connection) {
+        guard let session = connection.resp else { return }
         var parser = RESPReplyParser()
         parser.feed(notification ?? [])
         guard case .reply(.push(let parts)) = parser.next(), case .array(let names)? = parts.last
-        else { return notify(line, session, of: .everything) }
+        else { return notify(connection, session, of: .everything) }
         let context = sessions[session].context
         var keys = InvalidatedKeys()
         for case .bulk(let key) in names {
@@ -231,7 +231,7 @@ extension Shard {
                     key: key, hash: 0, table: context.table, owner: context.caller.principal,
                     writer: 0))
         }
-        notify(line, session, of: keys)
+        notify(connection, session, of: keys)
     }
 
     /// A client that may not read a record must not learn that it changed.
@@ -262,13 +262,14 @@ extension Shard {
     }
 
     private mutating func redirect(
-        _ keys: InvalidatedKeys, of line: Line, _ tracking: ClientTracking, _ context: RESPContext
+        _ keys: InvalidatedKeys, of connection: Connection, _ tracking: ClientTracking,
+        _ context: RESPContext
     ) {
         let id = tracking.options.redirect
         guard let place = ownClient(id, of: context.caller) else {
             tracking.isRedirectBroken = true
             guard context.version == 3 else { return }
-            return push(to: line) { out in
+            return push(to: connection) { out in
                 out.push(2)
                 out.bulk("tracking-redir-broken")
                 out.integer(Int64(id))
@@ -284,22 +285,22 @@ extension Shard {
 
     private mutating func deliverRedirected(_ keys: InvalidatedKeys) {
         guard let (id, place) = keys.receiver else { return }
-        let line = transport.line(place.line)
+        let connection = transport.connection(place.connection)
         // The connection may have closed or changed its user while the keys were in the mailbox.
-        guard let session = session(of: line, withClientID: id),
+        guard let session = session(of: connection, withClientID: id),
             sessions[session].context.caller.principal == place.user,
             sessions[session].context.version == 3 || sessions[session].isSubscribed
         else { return }
         // The receiver may have a weaker credential than the client that read the keys.
         let caller = sessions[session].context.caller
         let keys = keys.entries.allSatisfy { mayLearn(caller, of: $0) } ? keys : .everything
-        push(to: line) { Self.write(keys, into: &$0) }
+        push(to: connection) { Self.write(keys, into: &$0) }
     }
 
     // MARK: Commands
 
     mutating func track(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords,
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
         let isOn = words[2].isOption("on")
@@ -307,7 +308,7 @@ extension Shard {
         let caller = sessions[session].context.caller
         guard var options = trackingOptions(words, caller, into: &out) else { return }
         guard isOn else {
-            stopTracking(line, session)
+            stopTracking(connection, session)
             return out.ok()
         }
         let before = sessions[session].tracking
@@ -324,7 +325,7 @@ extension Shard {
             options.prefixes.joined().count + options.prefixes.count
                 <= TrackingOptions.prefixBytesMax
         else { return out.error("ERR The prefixes are too long") }
-        let tracking = before ?? ClientTracking(heldBy: memory(forRedis: line))
+        let tracking = before ?? ClientTracking(heldBy: memory(forRedis: connection))
         replyMemory.dropUnusedTexts(for: options.bytes)
         guard tracking.adopt(options) else {
             replyMemory.callForRoom()
@@ -334,16 +335,16 @@ extension Shard {
             // Tracking was off when EXEC began, so the transaction's reads were not remembered.
             if sessions[session].lastCommand == .exec { tracking.wantAll() }
             sessions[session].tracking = tracking
-            resp.trackers.insert(line.number)
+            resp.trackers.insert(connection.number)
             countTrackers(1)
         }
         out.ok()
     }
 
-    mutating func stopTracking(_ line: Line, _ session: RESPSessionID) {
+    mutating func stopTracking(_ connection: Connection, _ session: RESPSessionID) {
         guard sessions[session].tracking != nil else { return }
         sessions[session].tracking = nil
-        resp.trackers.remove(line.number)
+        resp.trackers.remove(connection.number)
         countTrackers(-1)
     }
 

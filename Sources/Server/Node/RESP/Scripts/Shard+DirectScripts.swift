@@ -18,7 +18,7 @@ extension Shard {
     /// the start.
     @inline(never)
     mutating func runDirectly(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         guard allowsDirectRun(session, words) else { return false }
@@ -54,9 +54,9 @@ extension Shard {
             var queue = CommandQueue()
             queue.append(facts, context, words)
             let lockSet = needsAll ? KeyLocks.LockSet(isAll: true) : lockSet(facts, words, context)
-            continueWithLocks(run, line, queue, lockSet, reservedBytes: reservedBytes)
+            continueWithLocks(run, connection, queue, lockSet, reservedBytes: reservedBytes)
         }
-        watchShare(line)
+        watchShare(connection)
         return true
     }
 
@@ -138,18 +138,20 @@ extension Shard {
     /// Makes a transaction of a direct run. This must not fail, because the script may have
     /// written. Its keys were free when it began, and no other request has run since.
     private mutating func continueWithLocks(
-        _ run: ScriptRun, _ line: Line, _ queue: CommandQueue, _ lockSet: KeyLocks.LockSet,
+        _ run: ScriptRun, _ connection: Connection, _ queue: CommandQueue,
+        _ lockSet: KeyLocks.LockSet,
         reservedBytes: Int
     ) {
         let range = store.journalRange
         store.journalRange = JournalRange()
         store.noteUncommitted(range)
         if !lockSet.isEmpty { transactions.locks.lock(lockSet, for: range.transaction) }
-        flushReplies(line)
+        flushReplies(connection)
         store.revealedWrite = 0
-        if line.state == .open, !mail.pending.hasFree { close(line) }
+        if connection.state == .open, !mail.pending.hasFree { close(connection) }
         let ticket =
-            line.state == .open ? awaitAnswer(line, [], pauses: true) : PendingReplies.noTicket
+            connection.state == .open
+            ? awaitAnswer(connection, [], pauses: true) : PendingReplies.noTicket
         let transaction = RESPTransaction(
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
             heldReplies: memory(for: run.context.caller))

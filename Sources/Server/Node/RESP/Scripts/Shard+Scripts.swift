@@ -294,7 +294,7 @@ extension Shard {
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) -> ScriptRun? {
         var mayAdminister = false
-        if let session = line(of: transaction.ticket)?.resp {
+        if let session = connection(of: transaction.ticket)?.resp {
             mayAdminister = self.mayAdminister(session)
         }
         var context = entry.context

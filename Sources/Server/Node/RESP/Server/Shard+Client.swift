@@ -8,7 +8,7 @@ import Wire
 /// CLIENT and its subcommands.
 extension Shard {
     mutating func client(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) {
         let state = respState
         let name = words[1]
@@ -30,7 +30,7 @@ extension Shard {
         case "setinfo": setInfo(session, words, into: &state.value.out)
         case "getredir":
             resp.out.integer(sessions[session].shownRedirect)
-        case "tracking": track(line, session, words, into: &state.value.out)
+        case "tracking": track(connection, session, words, into: &state.value.out)
         case "caching": cache(session, words, into: &state.value.out)
         case "trackinginfo": trackingInfo(session, into: &state.value.out)
         case "no-evict", "no-touch":
@@ -56,7 +56,7 @@ extension Shard {
                 resp.out.error(RedisError.syntax)
             }
         case "info":
-            let text = clientLine(line, session)
+            let text = clientLine(connection, session)
             resp.out.verbatim("txt", text + "\n")
         case "pause", "unpause": pauseClients(words, into: &state.value.out)
         case "list", "kill", "unblock":
@@ -87,7 +87,7 @@ extension Shard {
         out.ok()
     }
 
-    mutating func clientLine(_ line: Line, _ session: RESPSessionID)
+    mutating func clientLine(_ connection: Connection, _ session: RESPSessionID)
         -> String
     {
         let age = (turn.nowMs - sessions[session].createdMs) / 1000
@@ -96,14 +96,14 @@ extension Shard {
         let user =
             sessions[session].user.isEmpty
             ? "default" : String(decoding: sessions[session].user, as: UTF8.self)
-        let input = line.input
+        let input = connection.input
         let multiBytes = sessions[session].queue?.bytes ?? 0
         let arriving = sessions[session].arriving?.capacity ?? 0
-        let outputBytes = Int(line.blockCount) * BlockPool.blockBytes
-        let ownBytes = MemoryLayout<Connection>.stride + MemoryLayout<RESPSession>.stride
+        let outputBytes = Int(connection.blockCount) * BlockPool.blockBytes
+        let ownBytes = MemoryLayout<ConnectionSlot>.stride + MemoryLayout<RESPSession>.stride
         let total = ownBytes + Int(input.capacity) + arriving + multiBytes + outputBytes
         var text = "id=\(sessions[session].id) addr=\(sessions[session].address)"
-        text += " laddr=\(sessions[session].local) fd=\(transport.fd(of: line))"
+        text += " laddr=\(sessions[session].local) fd=\(transport.fd(of: connection))"
         text += " name=\(String(decoding: sessions[session].name, as: UTF8.self))"
         text += " age=\(age) idle=\(idle)"
         var flags = sessions[session].isSubscribed ? "P" : ""

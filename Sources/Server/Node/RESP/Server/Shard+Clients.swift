@@ -31,33 +31,33 @@ extension Shard {
 
     private mutating func clientList(_ filter: ClientFilter, caller: UInt64) -> String {
         var text = ""
-        for place in 0..<resp.sessionLines.count {
-            let index = resp.sessionLines[place]
-            guard let session = transport.line(index).resp,
+        for place in 0..<resp.sessionConnections.count {
+            let index = resp.sessionConnections[place]
+            guard let session = transport.connection(index).resp,
                 filter.matches(sessions[session], caller: caller)
             else { continue }
-            text += clientLine(transport.line(index), session) + "\n"
+            text += clientLine(transport.connection(index), session) + "\n"
         }
         return text
     }
 
     private mutating func killClients(_ filter: ClientFilter, caller: UInt64) -> Int {
         var killed = 0
-        for place in 0..<resp.sessionLines.count {
-            let line = transport.line(resp.sessionLines[place])
-            guard line.state == .open, let session = line.resp,
+        for place in 0..<resp.sessionConnections.count {
+            let connection = transport.connection(resp.sessionConnections[place])
+            guard connection.state == .open, let session = connection.resp,
                 filter.matches(sessions[session], caller: caller)
             else { continue }
             if let how = filter.unblocks {
-                if unblock(line, error: how == .error ? Self.unblocked : nil) { killed += 1 }
+                if unblock(connection, error: how == .error ? Self.unblocked : nil) { killed += 1 }
                 continue
             }
             killed += 1
             if sessions[session].id == caller {
                 // The client still gets the reply before its connection closes.
-                line.flags.insert(.closeAfterReply)
+                connection.flags.insert(.closeAfterReply)
             } else {
-                close(line)
+                close(connection)
             }
         }
         return killed

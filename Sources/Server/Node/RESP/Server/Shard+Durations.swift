@@ -35,7 +35,7 @@ extension Shard {
             timeS: turn.wallMs / 1000, durationUs: Int64(us),
             words: SlowLog.shortened(SlowLog.withoutSecrets(facts, words)))
         // The client's details are unknown if it is connected to another shard.
-        if let line = resp.served, let session = transport.line(line).resp {
+        if let connection = resp.served, let session = transport.connection(connection).resp {
             entry.address = sessions[session].address
             entry.name = sessions[session].name
         }

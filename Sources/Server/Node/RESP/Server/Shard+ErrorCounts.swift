@@ -18,7 +18,7 @@ extension Shard {
 
     /// Counts a reply if it is an error. `command` is nil if the input was no known command.
     @inline(never)
-    mutating func countError(_ reply: [UInt8], of command: RESPCommand?, _ line: Line) {
+    mutating func countError(_ reply: [UInt8], of command: RESPCommand?, _ connection: Connection) {
         guard RESPText.kind(of: reply) == .error,
             let (code, reason) = RESPText.refusal(Array(reply.prefix(Self.errorBytesMax)))
         else { return }
@@ -27,9 +27,9 @@ extension Shard {
             Self.rejections.contains(code) || reason.starts(with: "wrong number of arg".utf8)
         metrics.shown.countError(of: facts, isRejected: isRejected)
         // The node that has passed a command here records it.
-        guard Self.refusals.contains(code), transport.flow(of: line) == nil else { return }
-        chargeRefusal(to: line)
-        var event = describe(line)
+        guard Self.refusals.contains(code), transport.flow(of: connection) == nil else { return }
+        chargeRefusal(to: connection)
+        var event = describe(connection)
         event.request = command?.rawValue.uppercased()
         // A script may put a value into an error of its own.
         let isScript = ["EVAL", "FCALL"].contains { event.request?.hasPrefix($0) == true }
@@ -38,28 +38,28 @@ extension Shard {
 
     /// Counts the error that the present command has written, if there is one.
     @inline(never)
-    mutating func countWrittenError(_ line: Line, of command: RESPCommand?) {
+    mutating func countWrittenError(_ connection: Connection, of command: RESPCommand?) {
         guard let reply = resp.out.takeError(bytesMax: Self.errorBytesMax) else {
             return
         }
-        countError(reply, of: command, line)
+        countError(reply, of: command, connection)
     }
 
     /// Without `reply`, the client gets the replies to the single commands.
     mutating func countErrors(
-        of transaction: RESPTransaction, _ reply: [UInt8]?, _ line: Line
+        of transaction: RESPTransaction, _ reply: [UInt8]?, _ connection: Connection
     ) {
-        if let reply { return countError(reply, of: lastCommand(of: line), line) }
+        if let reply { return countError(reply, of: lastCommand(of: connection), connection) }
         for (entry, reply) in zip(transaction.queue.entries, transaction.replies)
         where RESPText.kind(of: reply) == .error {
-            countError(reply, of: entry.facts.command, line)
+            countError(reply, of: entry.facts.command, connection)
         }
     }
 
     /// The command that runs, or for whose reply the connection is paused.
     @inline(__always)
-    func lastCommand(of line: Line) -> RESPCommand? {
-        guard let session = line.resp else { return nil }
+    func lastCommand(of connection: Connection) -> RESPCommand? {
+        guard let session = connection.resp else { return nil }
         return sessions[session].lastCommand
     }
 }

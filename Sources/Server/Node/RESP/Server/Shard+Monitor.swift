@@ -15,7 +15,7 @@ extension Shard {
     /// carried out.
     @inline(never)
     mutating func take(
-        _ hooks: CommandHooks, _ line: Line, _ session: RESPSessionID,
+        _ hooks: CommandHooks, _ connection: Connection, _ session: RESPSessionID,
         _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict {
         if hooks.contains(.trackers) { trackReads(session, facts, words) }
@@ -25,7 +25,7 @@ extension Shard {
                 resp.out.error("ERR the node is paused, try again")
                 return .isAnswered
             }
-            pause(line, session)
+            pause(connection, session)
             return .waits
         }
         if hooks.contains(.narrowMemory), writesMore(session, facts), isOverMemoryMax() {
@@ -42,8 +42,8 @@ extension Shard {
             return .isAnswered
         }
         let verdict =
-            hooks.contains(.cluster) ? takeInCluster(line, session, facts, words) : .proceed
-        if verdict == .waits || line.state != .open { return verdict }
+            hooks.contains(.cluster) ? takeInCluster(connection, session, facts, words) : .proceed
+        if verdict == .waits || connection.state != .open { return verdict }
         let isQueued =
             sessions[session].queue != nil && facts.command != .exec
             && facts.command != .discard && facts.command != .multi
@@ -97,10 +97,10 @@ extension Shard {
         }
     }
 
-    private mutating func pause(_ line: Line, _ session: RESPSessionID) {
+    private mutating func pause(_ connection: Connection, _ session: RESPSessionID) {
         guard !sessions[session].isPaused else { return }
         sessions[session].isPaused = true
-        resp.paused.append(line.number)
+        resp.paused.append(connection.number)
         nodeState.blockedClients.add(1, ordering: .relaxed)
     }
 
@@ -118,11 +118,11 @@ extension Shard {
         resp.paused = []
         nodeState.blockedClients.subtract(paused.count, ordering: .relaxed)
         for number in paused {
-            let line = transport.line(number)
+            let connection = transport.connection(number)
             // The connection may have closed, and another may have taken its slot.
-            guard let session = line.resp, sessions[session].isPaused else { continue }
+            guard let session = connection.resp, sessions[session].isPaused else { continue }
             sessions[session].isPaused = false
-            makeRunnable(line)
+            makeRunnable(connection)
         }
     }
 
@@ -160,11 +160,11 @@ extension Shard {
     // MARK: MONITOR
 
     mutating func monitor(
-        _ line: Line, _ session: RESPSessionID, into out: inout RESPWriter
+        _ connection: Connection, _ session: RESPSessionID, into out: inout RESPWriter
     ) {
         if !sessions[session].isMonitor {
             sessions[session].isMonitor = true
-            resp.monitors.insert(line.number)
+            resp.monitors.insert(connection.number)
             let redisAdmin = nodeState.redisAdmin
             redisAdmin.monitors.add(1, ordering: .relaxed)
             redisAdmin.set(.monitors, true)
@@ -172,10 +172,10 @@ extension Shard {
         out.ok()
     }
 
-    mutating func stopMonitoring(_ line: Line, _ session: RESPSessionID) {
+    mutating func stopMonitoring(_ connection: Connection, _ session: RESPSessionID) {
         guard sessions[session].isMonitor else { return }
         sessions[session].isMonitor = false
-        resp.monitors.remove(line.number)
+        resp.monitors.remove(connection.number)
         let redisAdmin = nodeState.redisAdmin
         if redisAdmin.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
             redisAdmin.set(.monitors, false)
@@ -243,12 +243,12 @@ extension Shard {
     mutating func deliverToMonitors(_ words: RESPWords, _ context: RESPContext) {
         let monitors = resp.monitors
         for number in monitors {
-            guard let session = transport.line(number).resp else { continue }
+            guard let session = transport.connection(number).resp else { continue }
             let caller = sessions[session].context.caller
             guard caller.mayAdminister || caller.principal == context.caller.principal else {
                 continue
             }
-            push(to: transport.line(number)) { out in out.add(words[1]) }
+            push(to: transport.connection(number)) { out in out.add(words[1]) }
         }
     }
 }

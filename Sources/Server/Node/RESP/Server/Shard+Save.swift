@@ -12,16 +12,16 @@ extension Shard {
 
     /// SAVE: requests a dump, and replies once the dump is written. Other clients are served
     /// meanwhile. Later commands on this connection wait, as in Redis.
-    mutating func save(_ line: Line, _ session: RESPSessionID) {
+    mutating func save(_ connection: Connection, _ session: RESPSessionID) {
         guard let dump = store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts)
         else {
             return resp.out.error(Self.isSaving)
         }
         // Without a reply, SAVE is the same as BGSAVE.
         if resp.mutes { return }
-        flushReplies(line)
-        guard line.state == .open else { return }
-        let ticket = awaitAnswer(line, [], pauses: true)
+        flushReplies(connection)
+        guard connection.state == .open else { return }
+        let ticket = awaitAnswer(connection, [], pauses: true)
         resp.saves.append(SaveWaiter(ticket: ticket, dump: dump))
     }
 

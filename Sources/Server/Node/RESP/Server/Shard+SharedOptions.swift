@@ -49,16 +49,20 @@ extension Shard {
 
     /// Starts a change of a cluster-wide option. False: the command must be tried again.
     @inline(never)
-    mutating func changeOption(_ line: Line, _ facts: CommandFacts, _ words: RESPWords) -> Bool {
-        flushReplies(line)
-        guard line.state == .open, let (option, value) = optionChange(words) else { return true }
-        if !resp.mustSend, pauseForEarlier(line) { return false }
+    mutating func changeOption(_ connection: Connection, _ facts: CommandFacts, _ words: RESPWords)
+        -> Bool
+    {
+        flushReplies(connection)
+        guard connection.state == .open, let (option, value) = optionChange(words) else {
+            return true
+        }
+        if !resp.mustSend, pauseForEarlier(connection) { return false }
         guard mail.pending.hasFreeForRequest, mayWaitForCluster else {
             _ = refuseCommand(Self.busy)
             return true
         }
         countCommand(facts)
-        let ticket = awaitAnswer(line, [], pauses: true)
+        let ticket = awaitAnswer(connection, [], pauses: true)
         withMajority { shard, hasMajority in
             if hasMajority { return shard.storeOption(option, value, ticket: ticket) }
             shard.answerWaiting(ticket, "-CLUSTERDOWN \(Self.noMajority)\r\n")

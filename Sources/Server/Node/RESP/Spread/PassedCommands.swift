@@ -8,7 +8,7 @@ import Wire
 /// A connection's commands on spread tables that run elsewhere. The connection has a guest on each
 /// node that it has used: a session without a socket, with the same user, table and protocol.
 final class PassedCommands {
-    let line: UInt32
+    let connection: UInt32
     /// The connection has closed.
     var isOver = false
     var guests: [GuestLink] = []
@@ -24,7 +24,7 @@ final class PassedCommands {
     /// The most that the next WAIT may answer, because of writes on other nodes.
     var receiptsMax: Int? = nil
 
-    init(line: UInt32) { self.line = line }
+    init(connection: UInt32) { self.connection = connection }
 
     var isIdle: Bool { sentCount == 0 && bounced.isEmpty }
 

@@ -42,8 +42,8 @@ extension Shard {
     // MARK: The client's connection
 
     /// Leaves the command in the input until the passed ones are answered.
-    mutating func awaitPassed(_ line: Line, _ passing: PassedCommands) -> HookVerdict {
-        awaitCluster(line, .passedCommands)
+    mutating func awaitPassed(_ connection: Connection, _ passing: PassedCommands) -> HookVerdict {
+        awaitCluster(connection, .passedCommands)
         // Then it waits for another shard or for room, which do not report here.
         if passing.isIdle { after(ms: 1) { $0.continuePassing(passing) } }
         return .waits
@@ -51,12 +51,12 @@ extension Shard {
 
     /// Takes the next place among the connection's replies. nil: the connection has closed.
     /// `isNeeded`: the reply may have values that are no longer stored, so it is never dropped.
-    mutating func awaitPassedReply(_ line: Line, pauses: Bool, isNeeded: Bool = false)
+    mutating func awaitPassedReply(_ connection: Connection, pauses: Bool, isNeeded: Bool = false)
         -> ReplyTaker?
     {
-        flushReplies(line)
-        guard line.state == .open else { return nil }
-        let ticket = awaitCommandReply(line, pauses: pauses)
+        flushReplies(connection)
+        guard connection.state == .open else { return nil }
+        let ticket = awaitCommandReply(connection, pauses: pauses)
         return { $0.answer(ticket, passed: $1, isNeeded: isNeeded) }
     }
 
@@ -119,7 +119,7 @@ extension Shard {
         // On the client's own shard, a guest's commands keep their order with those run directly.
         guest.flow = openFlow(
             to: node, shard: node == store.pendingChanges.origin ? number : shard, kind: .redis,
-            first: introduction(settings, of: transport.line(passing.line))
+            first: introduction(settings, of: transport.connection(passing.connection))
         ) { shard, _, event in shard.take(event, from: guest, passing) }
         passing.guests.append(guest)
         return guest
@@ -183,8 +183,8 @@ extension Shard {
     /// Takes no more replies while the client's output is full.
     private mutating func pace(_ guest: GuestLink, _ passing: PassedCommands) {
         guard let flow = guest.flow else { return }
-        let line = transport.line(passing.line)
-        guard line.isSending, line.blockCount >= ShardSettings.outputBlocksMax
+        let connection = transport.connection(passing.connection)
+        guard connection.isSending, connection.blockCount >= ShardSettings.outputBlocksMax
         else {
             if flow.isPaused { resume(flow) }
             return
@@ -196,7 +196,7 @@ extension Shard {
     private mutating func take(_ reply: [UInt8], from guest: GuestLink, _ passing: PassedCommands) {
         let kind = GuestTalk.Reply(reply)
         if kind == .invalidation {
-            return passInvalidation(reply, to: transport.line(passing.line))
+            return passInvalidation(reply, to: transport.connection(passing.connection))
         }
         if kind == .farewell { return drop(guest, passing, mayHaveRun: false) }
         // An error that answers nothing: the guest is about to close.
@@ -237,7 +237,7 @@ extension Shard {
         // Nobody can confirm the guest's writes any more, nor tell when what it has read changes.
         if guest.hasWritten { passing.receiptsMax = 0 }
         if guest.settings.tracking != .off, !passing.isOver {
-            passInvalidation(nil, to: transport.line(passing.line))
+            passInvalidation(nil, to: transport.connection(passing.connection))
         }
     }
 
@@ -293,6 +293,6 @@ extension Shard {
     }
 
     private mutating func continuePassing(_ passing: PassedCommands) {
-        if passing.isIdle, !passing.isOver { endWait(of: passing.line, .passedCommands) }
+        if passing.isIdle, !passing.isOver { endWait(of: passing.connection, .passedCommands) }
     }
 }

@@ -9,15 +9,15 @@ import Wire
 
 /// The replica's side: a guest runs the commands of a client of another node, as any session does.
 extension Shard {
-    mutating func introduction(_ settings: GuestSettings, of line: Line) -> [UInt8] {
+    mutating func introduction(_ settings: GuestSettings, of connection: Connection) -> [UInt8] {
         var packer = Packer()
         pack(settings.caller, into: &packer)
         pack(table: settings.table, into: &packer)
         packer.put(settings.version)
         packer.put(settings.readsLocally)
         packer.put(settings.tracking != .off)
-        packer.put(line.resp.map { sessions[$0].isTrusted } ?? false)
-        packer.put(line.resp.map { sessions[$0].address } ?? "")
+        packer.put(connection.resp.map { sessions[$0].isTrusted } ?? false)
+        packer.put(connection.resp.map { sessions[$0].address } ?? "")
         return packer.bytes
     }
 
@@ -25,10 +25,10 @@ extension Shard {
         var from = Unpacker(first)
         guard store.mapView != nil || flow.peer == store.pendingChanges.origin,
             let caller = takeCaller(&from, for: flow), let table = takeTable(&from, adding: true),
-            let line = admitGuest(on: flow)
+            let connection = admitGuest(on: flow)
         else { return refuse(flow) }
-        let session = makeSession(line, allowsInline: false)
-        line.session = .resp(session)
+        let session = makeSession(connection, allowsInline: false)
+        connection.session = .resp(session)
         sessions[session].refusedGroups = []
         sessions[session].context.caller = caller
         sessions[session].context.table = table
@@ -40,22 +40,22 @@ extension Shard {
         }
         sessions[session].isTrusted = from.takeFlag()
         sessions[session].address = from.takeText()
-        applyLogin(line, session)
+        applyLogin(connection, session)
         flow.handler = { shard, _, event in
             guard case .message(let error, GuestTalk.unblockTag) = event else {
-                return shard.guest(line, takes: event)
+                return shard.guest(connection, takes: event)
             }
             _ = shard.unblock(
-                line, error: error.isEmpty ? nil : String(decoding: error, as: UTF8.self))
+                connection, error: error.isEmpty ? nil : String(decoding: error, as: UTF8.self))
         }
     }
 
     /// Bounces a command about a group that this node does not serve. nil: the command runs.
     mutating func takeAsGuest(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords, _ use: SpreadUse
     ) -> HookVerdict? {
-        if facts.command == .echo { return takeTalk(line, session, words) }
+        if facts.command == .echo { return takeTalk(connection, session, words) }
         var groups = GroupSet.all
         switch use {
         case .slot(let slot): groups = GroupSet(group: slot.group)
@@ -72,17 +72,19 @@ extension Shard {
             sessions[session].refusedGroups = refused.union(groups)
             return refuse(session, GuestTalk.elsewhere)
         }
-        return coverLedGroups(line, session, facts, words)
+        return coverLedGroups(connection, session, facts, words)
     }
 
     private mutating func takeTalk(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) -> HookVerdict {
         if words[1].isOption("catch-up") {
-            guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
+            guard let answer = awaitPassedReply(connection, pauses: true) else {
+                return .isAnswered
+            }
             let id = sessions[session].id
             catchUp { shard, hasAll in
-                if !hasAll, let session = shard.session(of: line, withClientID: id) {
+                if !hasAll, let session = shard.session(of: connection, withClientID: id) {
                     shard.sessions[session].refusedGroups = .all
                 }
                 answer(&shard, RESPText.ok)
@@ -118,12 +120,12 @@ extension Shard {
     }
 
     /// The node stops. The client's node learns which commands have not run.
-    mutating func dismissGuest(_ line: Line) {
-        guard !line.flags.contains(.closeAfterReply) else { return }
-        _ = unblock(line, error: Self.notHereReply)
-        line.flags.remove(.waiting)
-        push(to: line) { out in out.add(GuestTalk.farewell) }
-        line.flags.insert(.closeAfterReply)
+    mutating func dismissGuest(_ connection: Connection) {
+        guard !connection.flags.contains(.closeAfterReply) else { return }
+        _ = unblock(connection, error: Self.notHereReply)
+        connection.flags.remove(.waiting)
+        push(to: connection) { out in out.add(GuestTalk.farewell) }
+        connection.flags.insert(.closeAfterReply)
     }
 
     // MARK: A new map
@@ -150,8 +152,8 @@ extension Shard {
         guard hasMoved else { return }
         let ticket = client.ticket
         runLater(on: client.caller) { shard in
-            guard let line = shard.line(of: ticket) else { return }
-            _ = shard.unblock(line, error: Self.notHereReply)
+            guard let connection = shard.connection(of: ticket) else { return }
+            _ = shard.unblock(connection, error: Self.notHereReply)
         }
     }
 }

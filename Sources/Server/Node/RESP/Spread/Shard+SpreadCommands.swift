@@ -18,7 +18,7 @@ extension Shard {
     /// nil: the command runs on this node, as it does without a map.
     @inline(never)
     mutating func takeSpread(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict? {
         if sessions[session].isSubscribed && sessions[session].context.version == 2 {
@@ -30,26 +30,28 @@ extension Shard {
         let use = spreadUse(session, facts, words)
         if case .refused(let why) = use { return refuse(session, RESPText.error(why)) }
         if sessions[session].isGuest {
-            return takeAsGuest(line, session, facts, words, use)
+            return takeAsGuest(connection, session, facts, words, use)
         }
         if case .none = use, sessions[session].passing == nil { return nil }
-        let passing = sessions[session].passing ?? PassedCommands(line: line.number)
+        let passing = sessions[session].passing ?? PassedCommands(connection: connection.number)
         sessions[session].passing = passing
         guard passing.bounced.isEmpty, passing.guests.allSatisfy({ $0.flow?.hasRoom != false }),
             mail.pending.hasFreeForRequest
-        else { return awaitPassed(line, passing) }
+        else { return awaitPassed(connection, passing) }
         switch use {
-        case .slot(let slot): return take(slot, line, session, passing, facts, words)
-        case .slots: return split(line, session, passing, facts, words)
+        case .slot(let slot): return take(slot, connection, session, passing, facts, words)
+        case .slots: return split(connection, session, passing, facts, words)
         case .none, .everything, .refused: break
         }
         // Any other command may depend on the passed ones: PUBLISH tells of them, SELECT and AUTH
         // change the guest that the next ones get.
-        guard passing.isIdle || facts.command == .multi else { return awaitPassed(line, passing) }
-        if case .everything = use {
-            return coverGroups(line, session, passing, facts, words)
+        guard passing.isIdle || facts.command == .multi else {
+            return awaitPassed(connection, passing)
         }
-        return facts.command == .wait ? passWait(line, passing, words) : nil
+        if case .everything = use {
+            return coverGroups(connection, session, passing, facts, words)
+        }
+        return facts.command == .wait ? passWait(connection, passing, words) : nil
     }
 
     /// Answers a command with an error, and ends the transaction if the command is EXEC.
@@ -72,7 +74,7 @@ extension Shard {
     // MARK: One slot
 
     private mutating func take(
-        _ slot: TableSlot, _ line: Line, _ session: RESPSessionID,
+        _ slot: TableSlot, _ connection: Connection, _ session: RESPSessionID,
         _ passing: PassedCommands, _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict? {
         if let moved = redirection(slot, session, facts) {
@@ -88,8 +90,8 @@ extension Shard {
         let isDirect = node == me && !blocks && !passing.mayMissWrites(in: group, on: me)
         let mustWait =
             isDirect ? passing.guests.contains { $0.node == me && !$0.sent.isEmpty } : blocks
-        if mustWait && !passing.isIdle || mayOvertake(line, passing, group, on: node) {
-            return awaitPassed(line, passing)
+        if mustWait && !passing.isIdle || mayOvertake(connection, passing, group, on: node) {
+            return awaitPassed(connection, passing)
         }
         let writes = mayWrite(session, facts)
         if isDirect {
@@ -111,25 +113,28 @@ extension Shard {
             return refuse(session, RESPText.error(RedisError.outOfRoom))
         }
         let guest = guestLink(on: node, settings(of: session), passing, shard: group)
-        if let reply = fill(request, for: guest, line, session, facts, words) {
+        if let reply = fill(request, for: guest, connection, session, facts, words) {
             return refuse(session, reply)
         }
-        guard let answer = awaitPassedReply(line, pauses: blocks, isNeeded: writes) else {
+        guard let answer = awaitPassedReply(connection, pauses: blocks, isNeeded: writes) else {
             return .isAnswered
         }
-        if blocks { line.flags.insert(.waiting) }
+        if blocks { connection.flags.insert(.waiting) }
         request.finish = answer
         pass(request, to: guest, passing)
         return .isAnswered
     }
 
     /// Whether a command on that node could run before an earlier one about its group.
-    private func mayOvertake(_ line: Line, _ passing: PassedCommands, _ group: Int, on node: Origin)
+    private func mayOvertake(
+        _ connection: Connection, _ passing: PassedCommands, _ group: Int, on node: Origin
+    )
         -> Bool
     {
         let last = passing.lastNodes[group]
         guard last != 0, last != node else { return false }
-        return !passing.isIdle || (last == store.pendingChanges.origin && line.pendingCount > 0)
+        return !passing.isIdle
+            || (last == store.pendingChanges.origin && connection.pendingCount > 0)
     }
 
     /// A request is kept until it is answered, in case it has to go elsewhere.
@@ -146,7 +151,7 @@ extension Shard {
 
     /// Writes the command, or the whole transaction. Returns a reply if nothing is to be passed.
     private mutating func fill(
-        _ request: PassedRequest, for guest: GuestLink, _ line: Line,
+        _ request: PassedRequest, for guest: GuestLink, _ connection: Connection,
         _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) -> [UInt8]? {
         let watched = sessions[session].watched
@@ -155,7 +160,7 @@ extension Shard {
             request.add(encoded: GuestTalk.command("unwatch"))
         }
         if facts.command == .watch {
-            guard mayWatch(line, session, words) else { return RESPTransaction.outOfRoom }
+            guard mayWatch(connection, session, words) else { return RESPTransaction.outOfRoom }
             let key = Array(words[1].extracting(first: Key.bytesMax + 1))
             sessions[session].watched.append(
                 WatchedKey(table: guest.settings.table, key: key, stamp: guest.watchMark))
@@ -192,7 +197,7 @@ extension Shard {
 
     /// Passes one command for each group, or for each slot of a strong table, and joins the replies.
     private mutating func split(
-        _ line: Line, _ session: RESPSessionID, _ passing: PassedCommands,
+        _ connection: Connection, _ session: RESPSessionID, _ passing: PassedCommands,
         _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict? {
         let settings = settings(of: session)
@@ -215,17 +220,19 @@ extension Shard {
         for (slot, places) in bySlot {
             let group = Slot.group(slot)
             guard let node = replica(of: group) else { return refuseCommand(Self.replicasDown) }
-            if mayOvertake(line, passing, group, on: node) { return awaitPassed(line, passing) }
+            if mayOvertake(connection, passing, group, on: node) {
+                return awaitPassed(connection, passing)
+            }
             parts.append((group, node, places))
         }
         let whole = PassedRequest()
         guard reserve(words.packedBytes, for: whole) else {
             return refuseCommand(RedisError.outOfRoom)
         }
-        guard let answer = awaitPassedReply(line, pauses: false) else { return .isAnswered }
+        guard let answer = awaitPassedReply(connection, pauses: false) else { return .isAnswered }
         let command = facts.command
         let places = parts.map(\.places)
-        let collect = collector(of: parts.count, for: payer(of: line)) { shard, replies in
+        let collect = collector(of: parts.count, for: payer(of: connection)) { shard, replies in
             answer(&shard, Self.joined(replies, of: command, at: places))
         }
         for (number, part) in parts.enumerated() {
@@ -294,7 +301,9 @@ extension Shard {
 
     /// Asks the guests that have written. Then WAIT is parsed again and runs here, and its answer
     /// is the lowest of all.
-    private mutating func passWait(_ line: Line, _ passing: PassedCommands, _ words: RESPWords)
+    private mutating func passWait(
+        _ connection: Connection, _ passing: PassedCommands, _ words: RESPWords
+    )
         -> HookVerdict?
     {
         let guests = passing.guests.filter(\.hasWritten)
@@ -312,6 +321,6 @@ extension Shard {
             }
             pass(request, to: guest, passing)
         }
-        return awaitPassed(line, passing)
+        return awaitPassed(connection, passing)
     }
 }

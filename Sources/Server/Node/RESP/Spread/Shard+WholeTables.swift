@@ -27,21 +27,21 @@ extension Shard {
     }
 
     mutating func coverGroups(
-        _ line: Line, _ session: RESPSessionID, _ passing: PassedCommands,
+        _ connection: Connection, _ session: RESPSessionID, _ passing: PassedCommands,
         _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict? {
         let settings = settings(of: session)
         // A cluster client asks every node itself.
         if facts.command != .flushall, isRedirected(settings.table) {
-            return coverLedGroups(line, session, facts, words)
+            return coverLedGroups(connection, session, facts, words)
         }
         // No valid command has more words, and each node gets a copy.
         guard words.count <= 8, words.packedBytes <= 4 * Key.bytesMax else {
             return refuseCommand(RedisError.syntax)
         }
         // The connection's earlier writes may still be on their way to other shards.
-        guard line.pendingCount == 0 else { return awaitPassed(line, passing) }
-        guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
+        guard connection.pendingCount == 0 else { return awaitPassed(connection, passing) }
+        guard let answer = awaitPassedReply(connection, pauses: true) else { return .isAnswered }
         ask(
             Survey(
                 command: facts.command, words: (0..<words.count).map { Array(words[$0]) },
@@ -103,7 +103,7 @@ extension Shard {
             request.add(encoded: GuestTalk.expect(groups))
             request.trailing = 1
         }
-        let guest = guestLink(on: node, survey.settings, passing, shard: Int(passing.line))
+        let guest = guestLink(on: node, survey.settings, passing, shard: Int(passing.connection))
         pass(request, to: guest, passing)
     }
 
@@ -162,14 +162,14 @@ extension Shard {
     /// DBSIZE and FLUSHDB go through the records, because a table's count includes groups that
     /// other nodes lead. nil: the command runs as usual.
     mutating func coverLedGroups(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict? {
         let context = sessions[session].context
         guard facts.command == .dbsize || facts.command == .flushdb,
             store.isSpread(context.table), let groups = store.mapView?.primaryGroups
         else { return nil }
-        if let verdict = takeStrong(line, session, facts, words), verdict != .proceed {
+        if let verdict = takeStrong(connection, session, facts, words), verdict != .proceed {
             return verdict
         }
         let hasOption =
@@ -184,7 +184,7 @@ extension Shard {
         guard resp.tableWalks < Self.tableWalksMax else {
             return refuseCommand(Self.busy)
         }
-        guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
+        guard let answer = awaitPassedReply(connection, pauses: true) else { return .isAnswered }
         countCommand(facts)
         resp.tableWalks += 1
         let finish = { (shard: inout Shard, parts: [PrefixResult]) in

@@ -23,7 +23,7 @@ extension Shard {
 
     /// Starts a command that involves several shards.
     mutating func coordinate(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
@@ -39,7 +39,7 @@ extension Shard {
             resp.out.error(RedisError.outOfRoom)
             return true
         }
-        return beginTransaction(line, .single, queue, watched: [])
+        return beginTransaction(connection, .single, queue, watched: [])
     }
 
     /// A queue of one command; nil: client memory is full.
@@ -61,7 +61,7 @@ extension Shard {
 
     /// Starts a transaction. False: the node is too busy now, and nothing was started.
     mutating func beginTransaction(
-        _ line: Line, _ kind: RESPTransaction.Kind, _ queue: CommandQueue,
+        _ connection: Connection, _ kind: RESPTransaction.Kind, _ queue: CommandQueue,
         watched: [WatchedKey]
     ) -> Bool {
         let state = respState
@@ -78,20 +78,20 @@ extension Shard {
                 return true
             }
         }
-        flushReplies(line)
-        guard line.state == .open else {
+        flushReplies(connection)
+        guard connection.state == .open else {
             store.releaseJournalRoom(reservedBytes)
             return true
         }
-        let ticket = awaitAnswer(line, [], pauses: true)
+        let ticket = awaitAnswer(connection, [], pauses: true)
         let id = store.nextTransaction()
         let transaction = RESPTransaction(
             id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
-            heldReplies: HeldBytes(countedIn: clientMemory, for: payer(of: line)))
+            heldReplies: HeldBytes(countedIn: clientMemory, for: payer(of: connection)))
         register(transaction)
         transaction.reservedBytes = reservedBytes
         transaction.isMuted = resp.mutes
-        if let session = line.resp {
+        if let session = connection.resp {
             transaction.caller = sessions[session].context.caller
         }
         if kind == .watch {
@@ -484,8 +484,8 @@ extension Shard {
         _ transaction: RESPTransaction
     ) -> Bool {
         if transaction.hasBegunWriting { return false }
-        guard let line = line(of: transaction.ticket) else { return true }
-        return line.flags.contains(.peerEnded)
+        guard let connection = connection(of: transaction.ticket) else { return true }
+        return connection.flags.contains(.peerEnded)
             && turn.nowMs &- transaction.lockedSinceMs > Self.halfOpenMsMax
     }
 
@@ -588,10 +588,10 @@ extension Shard {
         switch entry.facts.command {
         case .unwatch: resp.out.ok()
         case .select, .client, .hello, .acl:
-            if let line = line(of: transaction.ticket),
-                let session = line.resp
+            if let connection = connection(of: transaction.ticket),
+                let session = connection.resp
             {
-                sessionCommand(line, session, entry.facts, words)
+                sessionCommand(connection, session, entry.facts, words)
             } else {
                 resp.out.ok()
             }
@@ -631,7 +631,7 @@ extension Shard {
                 transaction.next = 1
                 return true
             }
-            if let session = line(of: transaction.ticket)?.resp {
+            if let session = connection(of: transaction.ticket)?.resp {
                 for number in watched.indices {
                     var one = watched[number]
                     one.stamp = stamps[number] ?? UInt64.max
@@ -686,33 +686,33 @@ extension Shard {
         let waitsOn = transaction.waitsOn
         let isParked =
             transaction.isParked
-            && line(of: transaction.ticket) != nil
+            && connection(of: transaction.ticket) != nil
         if isParked { park(transaction) }
         for (shard, _) in transaction.lockSets {
             askRelease(transaction.id, of: shard)
         }
         let ticket = transaction.ticket
         let isMuted = transaction.isMuted
-        if !isParked, let line = line(of: ticket) {
-            countErrors(of: transaction, reply, line)
+        if !isParked, let connection = connection(of: ticket) {
+            countErrors(of: transaction, reply, connection)
         }
         resp.coordinated.remove(transaction.slotID)
         var replies = transaction.end()
         defer { replies.held.shrink(by: replies.held.count) }
         if isParked { return }
-        leaveLines(ticket, waitsOn)
-        deliverInOrder(ticket) { shard, line, _ in
-            if line.flags.contains(.logsRefusals), let reply {
-                shard.logRefusal(line, ticket, reply: reply.bytes)
+        leaveQueues(ticket, waitsOn)
+        deliverInOrder(ticket) { shard, connection, _ in
+            if connection.flags.contains(.logsRefusals), let reply {
+                shard.logRefusal(connection, ticket, reply: reply.bytes)
             }
             if isMuted { return }
             let isSent =
                 if let reply {
-                    shard.append(line, reply.bytes, isNeeded: true)
+                    shard.append(connection, reply.bytes, isNeeded: true)
                 } else {
-                    shard.append(line, replies: &replies)
+                    shard.append(connection, replies: &replies)
                 }
-            if !isSent { shard.close(line) }
+            if !isSent { shard.close(connection) }
         }
     }
 }

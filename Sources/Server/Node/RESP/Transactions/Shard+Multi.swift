@@ -8,7 +8,7 @@ import Wire
 /// MULTI, EXEC, DISCARD, WATCH and UNWATCH on a connection.
 extension Shard {
     mutating func transaction(
-        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         switch facts.command {
@@ -17,7 +17,7 @@ extension Shard {
                 resp.out.error("ERR MULTI calls can not be nested")
                 return true
             }
-            sessions[session].queue = CommandQueue(heldBy: memory(forRedis: line))
+            sessions[session].queue = CommandQueue(heldBy: memory(forRedis: connection))
             resp.out.ok()
         case .discard:
             guard sessions[session].queue != nil else {
@@ -29,8 +29,8 @@ extension Shard {
         case .unwatch:
             sessions[session].unwatch()
             resp.out.ok()
-        case .watch: return watch(line, session, words)
-        default: return exec(line, session)
+        case .watch: return watch(connection, session, words)
+        default: return exec(connection, session)
         }
         return true
     }
@@ -100,14 +100,14 @@ extension Shard {
     // MARK: WATCH
 
     private mutating func watch(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
         if sessions[session].queue != nil {
             resp.out.error("ERR WATCH inside MULTI is not allowed")
             return true
         }
         let context = sessions[session].context
-        guard mayWatch(line, session, words) else {
+        guard mayWatch(connection, session, words) else {
             refuseToHold(sessions[session].watchedBytes)
             return true
         }
@@ -122,7 +122,7 @@ extension Shard {
             guard let facts else { return true }
             var queue = CommandQueue()
             queue.append(facts, context, words)
-            return beginTransaction(line, .watch, queue, watched: [])
+            return beginTransaction(connection, .watch, queue, watched: [])
         }
         var watched: [WatchedKey] = []
         for place in 1..<words.count {
@@ -142,14 +142,14 @@ extension Shard {
     /// Reserves client memory for more watched keys. False: client memory is full. A name that is
     /// too long for a key can never exist or change, so nothing is stored for it.
     mutating func mayWatch(
-        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
         var bytes = 0
         for place in 1..<words.count {
             let count = words[place].count
             if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
         }
-        let held = sessions[session].watchedBytes ?? memory(forRedis: line)
+        let held = sessions[session].watchedBytes ?? memory(forRedis: connection)
         sessions[session].watchedBytes = held
         replyMemory.dropUnusedTexts(for: bytes)
         return held.grow(by: bytes)
@@ -158,7 +158,7 @@ extension Shard {
     // MARK: EXEC
 
     private mutating func exec(
-        _ line: Line, _ session: RESPSessionID
+        _ connection: Connection, _ session: RESPSessionID
     ) -> Bool {
         let state = respState
         guard var queue = sessions[session].queue else {
@@ -189,7 +189,7 @@ extension Shard {
             for one in watched where shard(of: one) != number { isLocal = false }
         }
         guard isLocal else {
-            if beginTransaction(line, .exec, queue, watched: watched) { return true }
+            if beginTransaction(connection, .exec, queue, watched: watched) { return true }
             // The node is too busy. EXEC is tried again next turn.
             sessions[session].queue = queue
             sessions[session].watched = watched
@@ -215,7 +215,7 @@ extension Shard {
             queue.withWords(number) { words in
                 switch facts.command {
                 case .select, .client, .hello, .acl:
-                    sessionCommand(line, session, facts, words)
+                    sessionCommand(connection, session, facts, words)
                 case .unwatch: resp.out.ok()
                 default:
                     resp.out.version = sessions[session].context.version
@@ -223,7 +223,7 @@ extension Shard {
                         facts, words, sessions[session].context, into: &state.value.out)
                 }
             }
-            if !resp.out.isPlain { countWrittenError(line, of: facts.command) }
+            if !resp.out.isPlain { countWrittenError(connection, of: facts.command) }
         }
         if writes { store.endAtomicWrites() }
         scratch.isInTransaction = false

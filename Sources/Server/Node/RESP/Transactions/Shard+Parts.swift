@@ -160,7 +160,9 @@ extension Shard {
             }
             return RESPText.array(words.count - 1) + values.joined()
         case .debug where words[1].isOption("digest"):
-            let digests = parts.map { String(decoding: RESPText.line($0.reply), as: UTF8.self) }
+            let digests = parts.map {
+                String(decoding: RESPText.line($0.reply), as: UTF8.self)
+            }
             return RESPText.simple(ValueDigest(sumOf: digests)?.text ?? "")
         case .mset, .flushdb, .flushall, .debug: return RESPText.ok
         case .msetnx: return RESPText.integer(1)
@@ -289,7 +291,7 @@ extension Shard {
     private mutating func clientNumber(
         _ transaction: RESPTransaction
     ) -> UInt64 {
-        guard let session = line(of: transaction.ticket)?.resp else { return 0 }
+        guard let session = connection(of: transaction.ticket)?.resp else { return 0 }
         return sessions[session].id
     }
 

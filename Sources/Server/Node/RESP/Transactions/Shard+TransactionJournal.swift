@@ -61,8 +61,8 @@ extension Shard {
         transaction.decided = store.journalEnd(
             TransactionEnd(id: transaction.id, others: others))
         if mayEndAtOnce(transaction) {
-            if let line = line(of: transaction.ticket) {
-                line.revealedTurn = turn.number
+            if let connection = connection(of: transaction.ticket) {
+                connection.revealedTurn = turn.number
             }
             return end(transaction, reply)
         }
