@@ -38,9 +38,7 @@ struct RequestText {
         method.count + path.count + authority.count + fields.count + cookies.count
     }
 
-    mutating func take(
-        _ name: RawSpan, _ value: RawSpan, most: Int
-    ) {
+    mutating func take(_ name: RawSpan, _ value: RawSpan, most: Int) {
         // Keep the fields up to the limit, so that the HTTP parser sees an oversized head and
         // refuses it.
         guard !isTooLong else { return }

@@ -52,9 +52,7 @@ extension SessionState {
     }
 
     /// The offset after the head's closing empty line, counted from the start of `before`.
-    private static func endOfHead(
-        _ before: [UInt8], _ part: RawSpan
-    ) -> Int? {
+    private static func endOfHead(_ before: [UInt8], _ part: RawSpan) -> Int? {
         let total = before.count + part.count
         func byte(_ place: Int) -> UInt8 {
             place < before.count ? before[place] : part[place - before.count]

@@ -274,10 +274,7 @@ import Safety
 
     // MARK: What nghttp2 reports
 
-    mutating func requestReceived(
-        _ stream: UnsafeMutablePointer<StreamState>,
-        ends: Bool
-    ) {
+    mutating func requestReceived(_ stream: UnsafeMutablePointer<StreamState>, ends: Bool) {
         let request = request
         if request.isForged {
             countIdleFrame()

@@ -87,9 +87,7 @@ struct BucketTable: ~Copyable {
 
     /// The time until the bucket is full. It is capped at the refill time of an empty bucket, so
     /// that a clock that goes back locks nobody out.
-    private func debt(
-        _ entry: Int?, _ shape: Shape, _ nowNs: UInt64
-    ) -> UInt64 {
+    private func debt(_ entry: Int?, _ shape: Shape, _ nowNs: UInt64) -> UInt64 {
         guard let entry else { return 0 }
         let fullAt = fullAtNs[entry]
         return fullAt > nowNs ? min(fullAt - nowNs, shape.spanNs) : 0
@@ -97,8 +95,7 @@ struct BucketTable: ~Copyable {
 
     private func find(_ key: UInt64, nowNs: UInt64) -> Int? {
         let set = (Int(truncatingIfNeeded: key) & setMask) * Self.ways
-        for way in 0..<Self.ways
-        where keys[set + way] == key && fullAtNs[set + way] > nowNs {
+        for way in 0..<Self.ways where keys[set + way] == key && fullAtNs[set + way] > nowNs {
             return set + way
         }
         return nil
@@ -107,8 +104,7 @@ struct BucketTable: ~Copyable {
     private func room(for key: UInt64, nowNs: UInt64) -> Int {
         let set = (Int(truncatingIfNeeded: key) & setMask) * Self.ways
         var chosen = 0
-        for way in 1..<Self.ways
-        where fullAtNs[set + way] < fullAtNs[set + chosen] {
+        for way in 1..<Self.ways where fullAtNs[set + way] < fullAtNs[set + chosen] {
             chosen = way
         }
         return set + chosen

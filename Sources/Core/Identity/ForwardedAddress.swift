@@ -152,8 +152,7 @@ public struct ForwardedAddress: ~Copyable {
                 let address = IPAddress(value, first + 1..<close)
             else { return nil }
             // Only IPv6 addresses, which contain a colon, may have brackets.
-            return (first + 1..<close).contains { value[$0] == UInt8(ascii: ":") }
-                ? address : nil
+            return (first + 1..<close).contains { value[$0] == UInt8(ascii: ":") } ? address : nil
         }
         if let address = IPAddress(value, range) { return address }
         guard let colon = range.first(where: { value[$0] == UInt8(ascii: ":") }),

@@ -56,9 +56,7 @@ public struct KeyRequest: Equatable, Sendable {
         object[name].flatMap { $0 == .null ? nil : $0.bytes }
     }
 
-    private static func topics(
-        _ name: String, _ object: JSONText
-    ) throws(Fault) -> TopicList? {
+    private static func topics(_ name: String, _ object: JSONText) throws(Fault) -> TopicList? {
         guard let value = given(name, object) else { return nil }
         guard let list = TopicList(array: value) else { throw .topics }
         return list

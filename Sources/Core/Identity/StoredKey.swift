@@ -161,8 +161,7 @@ extension Scopes {
         guard let words = JSONText(unchecked: list).elements else { return nil }
         self = []
         for word in words {
-            guard let name = word.string, let one = Scopes(name: name.bytes)
-            else { return nil }
+            guard let name = word.string, let one = Scopes(name: name.bytes) else { return nil }
             insert(one)
         }
     }

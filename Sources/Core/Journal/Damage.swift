@@ -46,16 +46,12 @@ public enum JournalFailure: Error, Hashable, Sendable, CustomStringConvertible {
 }
 
 /// Runs disk calls and wraps their failure in a `JournalFailure`.
-func asking<Result>(
-    _ calls: () throws(DiskFailure) -> Result
-) throws(JournalFailure) -> Result {
+func asking<Result>(_ calls: () throws(DiskFailure) -> Result) throws(JournalFailure) -> Result {
     do throws(DiskFailure) { return try calls() } catch { throw .disk(error) }
 }
 
 /// Runs a parser and wraps its `Damage` in a `JournalFailure`.
-func judging<Result>(
-    _ reading: () throws(Damage) -> Result
-) throws(JournalFailure) -> Result {
+func judging<Result>(_ reading: () throws(Damage) -> Result) throws(JournalFailure) -> Result {
     do throws(Damage) { return try reading() } catch { throw .damage(error) }
 }
 

@@ -580,8 +580,7 @@ public struct JournalWriter: ~Copyable {
                 guard open.used <= open.allocated else { return nil }
                 return unsafe Write(
                     file: open.file, offset: open.written,
-                    bytes: UnsafeRawBufferPointer(
-                        start: buffer + open.pendingAt, count: count))
+                    bytes: UnsafeRawBufferPointer(start: buffer + open.pendingAt, count: count))
             }
             if writing == ringCount - 1 { return nil }
             writing += 1
@@ -599,8 +598,7 @@ public struct JournalWriter: ~Copyable {
         recover(from: .writesShort)
         // A newly opened segment may have no pending bytes yet.
         passWritten()
-        guard writing == ringCount - 1, current.used == current.written
-        else { return }
+        guard writing == ringCount - 1, current.used == current.written else { return }
         fill = 0
         current.pendingAt = 0
         if capacity > JournalWriter.bufferBytesKept {

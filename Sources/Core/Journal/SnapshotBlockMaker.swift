@@ -52,9 +52,7 @@ struct SnapshotBlockMaker: ~Copyable {
             return UInt16(last)
         }
 
-        private func isSame(
-            _ spelled: [UInt8], _ text: RawSpan, _ tag: UInt64
-        ) -> Bool {
+        private func isSame(_ spelled: [UInt8], _ text: RawSpan, _ tag: UInt64) -> Bool {
             let bytes = spelled.bytes
             guard bytes.integer(at: 0) == tag else { return false }
             return bytes.extracting(droppingFirst: 8).equals(text)
@@ -201,9 +199,7 @@ struct SnapshotBlockMaker: ~Copyable {
     }
 
     /// Second pass: writes the columns.
-    private func fill(
-        _ rows: SnapshotRows, from start: Int, _ counts: Counts, end: Int
-    ) {
+    private func fill(_ rows: SnapshotRows, from start: Int, _ counts: Counts, end: Int) {
         let numbers = numbers.bytes(rows.records * 6)
         let count = rows.records
         var columns = Columns(

@@ -215,8 +215,7 @@ struct BlockDecoder {
         var at = ownersAt + ownerCount * 16
         guard at <= size else { return nil }
         for place in 0..<tableCount {
-            let space = Space(
-                rawValue: block.integer(at: tablesAt + place * 9, as: UInt64.self))
+            let space = Space(rawValue: block.integer(at: tablesAt + place * 9, as: UInt64.self))
             let count = Int(block[tablesAt + place * 9 + 8])
             guard at + count <= size, count <= Tables.nameBytesMax else { return nil }
             let offset = Slot.offset(space, table: block.part(at, count))

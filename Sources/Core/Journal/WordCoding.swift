@@ -129,9 +129,7 @@ struct WordCoding: ~Copyable {
         return saved >= bytes / 16
     }
 
-    private mutating func write(
-        _ text: RawSpan, into room: inout Scratch
-    ) -> Int? {
+    private mutating func write(_ text: RawSpan, into room: inout Scratch) -> Int? {
         let size = text.count
         var listed = used.filter { places[$0].count >= WordCoding.countMin }
         // The order must not depend on chance: the same rows make the same block.
@@ -195,9 +193,7 @@ struct WordCoding: ~Copyable {
 
     /// Turns coded bytes back into exactly `size` bytes at `out`; false when they are invalid or
     /// decode to another size.
-    static func decode(
-        _ coded: RawSpan, into out: UnsafeMutableRawPointer, size: Int
-    ) -> Bool {
+    static func decode(_ coded: RawSpan, into out: UnsafeMutableRawPointer, size: Int) -> Bool {
         guard coded.count >= 6 else { return false }
         let words = Int(coded.integer(at: 0, as: UInt16.self))
         guard words <= wordsMax, 2 + words + 4 <= coded.count else { return false }
@@ -241,9 +237,7 @@ private struct Meanings {
     private let places: UnsafeMutablePointer<UInt32>
     private let text: UnsafeRawPointer
 
-    init(
-        _ room: UnsafeMutableRawPointer, _ counts: RawSpan, _ wordTexts: RawSpan
-    ) {
+    init(_ room: UnsafeMutableRawPointer, _ counts: RawSpan, _ wordTexts: RawSpan) {
         unsafe places = room.bindMemory(to: UInt32.self, capacity: Meanings.count)
         unsafe text = UnsafeRawPointer(room + Meanings.textAt)
         unsafe places.initialize(repeating: 0, count: Meanings.count)
@@ -309,8 +303,7 @@ private struct Meanings {
     }
 
     func decodeRest(
-        _ coded: RawSpan, _ start: Int, into out: UnsafeMutableRawPointer,
-        _ size: Int, _ done: Int
+        _ coded: RawSpan, _ start: Int, into out: UnsafeMutableRawPointer, _ size: Int, _ done: Int
     ) -> Bool {
         var at = start
         var to = done

@@ -46,10 +46,7 @@ public struct Grants: Equatable, Hashable, Sendable {
     }
 
     /// Whether one of the topics in `packed` is this key, or a prefix of it.
-    public static func name(
-        _ packed: RawSpan, _ use: Use, table: RawSpan,
-        key: RawSpan
-    ) -> Bool {
+    public static func name(_ packed: RawSpan, _ use: Use, table: RawSpan, key: RawSpan) -> Bool {
         contains(packed, use) { topic, isBeginning in
             let count = start(of: table) + key.count
             guard topic.count == count || isBeginning && topic.count < count else { return false }
@@ -60,8 +57,7 @@ public struct Grants: Equatable, Hashable, Sendable {
     /// Whether any topic could match a key of the table that starts with `prefix`. If so, the
     /// client may list or subscribe to that range, and receives only the keys that its topics name.
     public static func touch(
-        _ packed: RawSpan, _ use: Use, table: RawSpan,
-        prefix: RawSpan
+        _ packed: RawSpan, _ use: Use, table: RawSpan, prefix: RawSpan
     ) -> Bool {
         contains(packed, use) { topic, isBeginning in
             let count = start(of: table) + prefix.count
@@ -72,17 +68,14 @@ public struct Grants: Equatable, Hashable, Sendable {
 
     @inline(__always)
     private static func contains(
-        _ packed: RawSpan, _ use: Use,
-        _ matches: (_ topic: RawSpan, _ isBeginning: Bool) -> Bool
+        _ packed: RawSpan, _ use: Use, _ matches: (_ topic: RawSpan, _ isBeginning: Bool) -> Bool
     ) -> Bool {
         var at = 0
         while at < packed.count {
             let count = Int(packed[at]) | Int(packed[at + 1]) << 8
             let start = at + 4
             if packed[at + 2] == use.rawValue,
-                matches(
-                    packed.extracting(start..<start + count),
-                    packed[at + 3] == 1)
+                matches(packed.extracting(start..<start + count), packed[at + 3] == 1)
             {
                 return true
             }
@@ -98,10 +91,7 @@ public struct Grants: Equatable, Hashable, Sendable {
 
     /// Whether the topic and `table/key` are equal up to the length of the shorter one.
     @inline(__always)
-    private static func isCommon(
-        _ topic: RawSpan, _ table: RawSpan,
-        _ key: RawSpan
-    ) -> Bool {
+    private static func isCommon(_ topic: RawSpan, _ table: RawSpan, _ key: RawSpan) -> Bool {
         guard !table.isEmpty else { return startAlike(topic, key) }
         guard startAlike(topic, table) else { return false }
         guard topic.count > table.count else { return true }

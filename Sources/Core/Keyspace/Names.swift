@@ -53,9 +53,7 @@ public struct Names: ~Copyable {
 
     /// Returns a name's number, and adds the name if it is new. Returns nil if the table is full.
     /// `roomBytes` reserves room for a longer name that may replace this one.
-    public mutating func number(
-        adding name: RawSpan, roomFor roomBytes: Int = 0
-    ) -> UInt32? {
+    public mutating func number(adding name: RawSpan, roomFor roomBytes: Int = 0) -> UInt32? {
         if let known = number(of: name) { return known }
         guard count < namesMax, bytesCount + max(name.count, roomBytes) < Int(UInt32.max)
         else { return nil }

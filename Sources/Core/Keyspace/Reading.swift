@@ -24,10 +24,7 @@ extension Keyspace {
     }
 
     /// Begins to list the keys with a prefix that come after a key (empty: from the first).
-    public func list(
-        _ table: TableNumber, prefix: RawSpan, after: RawSpan,
-        steps: Int
-    ) -> Page {
+    public func list(_ table: TableNumber, prefix: RawSpan, after: RawSpan, steps: Int) -> Page {
         var page = unsafe Page(
             table: table, prefix: nil, block: 0, place: 0, stepsLeft: steps, last: nil)
         guard Int(table) < tablesCapacity else {

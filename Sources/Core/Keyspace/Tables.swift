@@ -189,8 +189,7 @@ public struct Tables: ~Copyable {
 
     /// Builds the stored form of a name: eight bytes for the space, then the table's name.
     private static func spell<Result>(
-        _ space: Space, _ name: RawSpan,
-        _ body: (RawSpan) -> Result?
+        _ space: Space, _ name: RawSpan, _ body: (RawSpan) -> Result?
     ) -> Result? {
         guard name.count <= nameBytesMax else { return nil }
         return unsafe withUnsafeTemporaryAllocation(

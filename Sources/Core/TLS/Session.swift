@@ -227,11 +227,8 @@ import Safety
             var count = 0
             ERR_clear_error()
             let result = unsafe SSL_read_ex(
-                handle, room.baseAddress.unsafelyUnwrapped + total,
-                room.count - total, &count)
-            if phase == .handshake,
-                unsafe SSL_is_init_finished(handle) == 1
-            {
+                handle, room.baseAddress.unsafelyUnwrapped + total, room.count - total, &count)
+            if phase == .handshake, unsafe SSL_is_init_finished(handle) == 1 {
                 phase = .open
             }
             if result == 1 {
@@ -276,8 +273,7 @@ import Safety
         gathered.reserve(plain.count + records * Self.recordOverhead)
         var written = 0
         ERR_clear_error()
-        let result = unsafe SSL_write_ex(
-            handle, plain.baseAddress, plain.count, &written)
+        let result = unsafe SSL_write_ex(handle, plain.baseAddress, plain.count, &written)
         guard result == 1, written == plain.count else {
             fail()
             return false
@@ -287,8 +283,7 @@ import Safety
 
     /// Whether data can be sent. A peer that has closed its side may still read.
     public var canWrite: Bool {
-        (phase == .open || phase == .ended)
-            && !hasSentCloseNotify
+        (phase == .open || phase == .ended) && !hasSentCloseNotify
     }
 
     /// Queues close_notify, so that the peer knows that nothing was truncated. It must be sent
@@ -308,8 +303,7 @@ import Safety
     public func takeOutput() -> UnsafeRawBufferPointer? {
         guard hasOutput, inFlight.count == 0 else { return nil }
         swap(&inFlight, &gathered)
-        return unsafe UnsafeRawBufferPointer(
-            start: inFlight.bytes, count: inFlight.count)
+        return unsafe UnsafeRawBufferPointer(start: inFlight.bytes, count: inFlight.count)
     }
 
     public func outputSent() { inFlight = Buffer() }

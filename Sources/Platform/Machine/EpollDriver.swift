@@ -96,15 +96,11 @@ import Safety
     }
 
     mutating func open(_ index: UInt32, fd: Int32) {
-        invariant(
-            !endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
+        invariant(!endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
         endpoints[Int(index)].fd = fd
         endpoints[Int(index)].generation &+= 1
-        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(
-            .keptAfterClose
-        )
-        .union(
-            .open)
+        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
+            .union(.open)
         let interest = Self.readable | Self.writable | Self.hangUp | nt_epoll_edge
         watch(fd, interest, mark: mark(of: index))
     }
@@ -149,8 +145,7 @@ import Safety
         // Closing removes the socket from the epoll set. Its remaining events in this batch are
         // skipped, because their generation is stale.
         Glibc.close(endpoints[Int(index)].fd)
-        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(
-            .keptAfterClose)
+        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
         own.append(Completion(.closed, index: index))
     }
 

@@ -168,8 +168,7 @@ public struct TimerWheel: ~Copyable {
             occupied[level] |= 1 << slot
         }
         let last = entries[Int(head)].prev
-        entries[Int(index)] = Entry(
-            next: head, prev: last, place: tick << 16 | UInt64(head + 1))
+        entries[Int(index)] = Entry(next: head, prev: last, place: tick << 16 | UInt64(head + 1))
         entries[Int(last)].next = index
         entries[Int(head)].prev = index
     }

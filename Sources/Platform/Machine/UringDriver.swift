@@ -152,8 +152,7 @@ import Safety
 
     private init(
         ring: UnsafeMutablePointer<io_uring>, limits: DriverLimits, features: IOFeatures,
-        waker: Waker, endpoints: consuming PagedArray<Endpoint>,
-        bufferPages: consuming Pages,
+        waker: Waker, endpoints: consuming PagedArray<Endpoint>, bufferPages: consuming Pages,
         ringPages: consuming Pages, parked: consuming IndexQueue, longSends: consuming LongSends,
         spareBuffers: consuming FreeList
     ) {
@@ -214,15 +213,11 @@ import Safety
     }
 
     mutating func open(_ index: UInt32, fd: Int32) {
-        invariant(
-            !endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
+        invariant(!endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
         endpoints[Int(index)].fd = fd
         endpoints[Int(index)].generation &+= 1
-        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(
-            .keptAfterClose
-        )
-        .union(
-            .open)
+        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
+            .union(.open)
     }
 
     mutating func receive(_ index: UInt32) {
@@ -609,8 +604,7 @@ import Safety
         guard endpoints[Int(index)].flags.isDisjoint(with: pending) else { return }
         Glibc.close(endpoints[Int(index)].fd)
         // A parked socket's index stays in the queue and is skipped when its turn comes.
-        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(
-            .keptAfterClose)
+        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(.keptAfterClose)
         own.append(Completion(.closed, index: index))
     }
 

@@ -145,14 +145,11 @@ public enum LoginForm: UInt8 {
             Waker(descriptor: Int32($0)).wake()
         }
         var admin: SharedSecret?
-        if let password = settings.adminPassword,
-            let secret = Identity.Secret(password.bytes)
-        {
+        if let password = settings.adminPassword, let secret = Identity.Secret(password.bytes) {
             admin = SharedSecret(secret)
         }
         logins = Logins(
-            settings.logins, admin: admin,
-            random: Randomness.bytes(Logins.randomBytes).bytes)
+            settings.logins, admin: admin, random: Randomness.bytes(Logins.randomBytes).bytes)
     }
 
     deinit {

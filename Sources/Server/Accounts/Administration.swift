@@ -154,8 +154,7 @@ extension AccountService {
         let replaced = settings.shared.ends.apply(end, nowS: nowS)
         append(
             ReservedTable.logins, Array(end.identifier.text.utf8), end.encoded,
-            ttlMs: Int64(keptS) * 1000, usesReserve: isBan,
-            then: .answer(answer, caller: caller))
+            ttlMs: Int64(keptS) * 1000, usesReserve: isBan, then: .answer(answer, caller: caller))
         needless[lastStep] = replaced
     }
 

@@ -53,8 +53,7 @@ struct LoginJob: WorkerJob, ~Copyable {
             case .derive(let cost):
                 let salt = Randomness.bytes(PasswordHash.saltBytes)
                 return .derived(
-                    try PasswordHash.derive(
-                        hashing.secret.secret, salt: salt.bytes, cost: cost))
+                    try PasswordHash.derive(hashing.secret.secret, salt: salt.bytes, cost: cost))
             case .compare(let password):
                 return .compared(try password.matches(hashing.secret.secret))
             }

@@ -28,8 +28,7 @@ public enum Authentication: Equatable {
         }
         if principal.scopes.contains(.backend) { rights.insert(.backend) }
         if principal.opensTopics { rights.insert(.opensTopics) }
-        return Caller(
-            RecordOwner(rawValue: principal.owner), rights, grants: principal.topics)
+        return Caller(RecordOwner(rawValue: principal.owner), rights, grants: principal.topics)
     }
 }
 

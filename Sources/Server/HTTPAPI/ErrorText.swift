@@ -12,14 +12,12 @@ public struct SentText {
 
     /// A part of a query.
     public init(_ range: ByteRange, in bytes: RawSpan) {
-        self.init(
-            bytes.slice(range))
+        self.init(bytes.slice(range))
     }
 
     /// The name of a member of a body, without its quotes.
     public init(member name: Range<Int>, in body: RawSpan) {
-        self.init(
-            body.extracting((name.lowerBound + 1)..<(name.upperBound - 1)))
+        self.init(body.extracting((name.lowerBound + 1)..<(name.upperBound - 1)))
     }
 }
 
@@ -90,8 +88,7 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     }
 
     private mutating func append(_ text: StaticString) {
-        append(
-            text.bytes)
+        append(text.bytes)
     }
 
     private mutating func append(_ text: RawSpan) {
@@ -125,14 +122,11 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
 
     /// The body's length for a fixed sentence, computed without a copy.
     public static func bodyCount(_ message: StaticString) -> Int {
-        bodyCount(
-            message.bytes)
+        bodyCount(message.bytes)
     }
 
     public static func write(_ message: StaticString, into writer: inout ByteWriter) {
-        write(
-            message.bytes,
-            into: &writer)
+        write(message.bytes, into: &writer)
     }
 
     /// The whole body, for a caller that keeps it and sends it later.
@@ -156,8 +150,7 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     public func withBytes<Result>(_ body: (RawSpan) -> Result) -> Result {
         switch content {
         case .fixed(let message):
-            body(
-                message.bytes)
+            body(message.bytes)
         case .built(let bytes): body(bytes.bytes)
         }
     }

@@ -35,10 +35,7 @@ public struct ListQuery: ~Escapable {
 
     /// `items` is the query in `bytes`. The result points into `bytes` and `scratch`.
     @_lifetime(copy bytes, copy scratch)
-    public static func parse(
-        _ items: QueryItems, _ bytes: RawSpan,
-        scratch: ByteWriter
-    ) -> Parsed {
+    public static func parse(_ items: QueryItems, _ bytes: RawSpan, scratch: ByteWriter) -> Parsed {
         invariant(scratch.hasRoom(scratchBytesMin), "no room to decode the query of a list")
         var writer = scratch
         var items = items
@@ -111,9 +108,7 @@ public struct ListQuery: ~Escapable {
 extension ListQuery {
     /// Writes the value of a `Link` field that leads to the page after the key `last`. `path` is
     /// the request's path, as it was sent. `writer` needs as much room as the longest request head.
-    public func writeLink(
-        path: RawSpan, last: RawSpan, into writer: inout ByteWriter
-    ) {
+    public func writeLink(path: RawSpan, last: RawSpan, into writer: inout ByteWriter) {
         writer.write("<")
         writer.write(path)
         writer.write("?")
@@ -149,9 +144,7 @@ public enum Cursor {
 
     /// The key, decoded into `writer`. Nil if the text can't come from `write`.
     @_lifetime(copy writer)
-    public static func parse(
-        _ text: RawSpan, into writer: inout ByteWriter
-    ) -> RawSpan? {
+    public static func parse(_ text: RawSpan, into writer: inout ByteWriter) -> RawSpan? {
         guard !text.isEmpty, text.count <= bytesMax else { return nil }
         let before = writer.count
         let roomCount = Base64.decodedCountMax(text.count)

@@ -19,8 +19,7 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
             self = .end
         } else if text.first == UInt8(ascii: "-") {
             let digits = text.extracting(droppingFirst: 1)
-            guard let count = WholeNumber.parse(digits), count <= Self.lastMax
-            else { return nil }
+            guard let count = WholeNumber.parse(digits), count <= Self.lastMax else { return nil }
             self = .last(count)
         } else {
             guard let offset = LogOffset(text) else { return nil }

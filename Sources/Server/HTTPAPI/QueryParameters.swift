@@ -85,9 +85,7 @@ public struct QueryParameters: OptionSet, Sendable {
         query.isEmpty || self == .any ? nil : firstUnknown(of: query, in: bytes)
     }
 
-    @usableFromInline func firstUnknown(of query: QueryItems, in bytes: RawSpan)
-        -> ErrorText?
-    {
+    @usableFromInline func firstUnknown(of query: QueryItems, in bytes: RawSpan) -> ErrorText? {
         var items = query
         while let item = items.next(in: bytes) {
             let isKnown = (0..<Self.count).contains { place in

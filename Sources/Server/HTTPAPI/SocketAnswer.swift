@@ -17,10 +17,7 @@ public struct SocketAnswer: ~Escapable {
 
     /// `body` is what HTTP would send with the status: a record, another object, or nothing.
     @_lifetime(copy id, copy body)
-    public init(
-        id: RawSpan, status: HTTPStatus, body: RawSpan,
-        isRecord: Bool = false
-    ) {
+    public init(id: RawSpan, status: HTTPStatus, body: RawSpan, isRecord: Bool = false) {
         self.id = id
         self.status = status
         self.body = body

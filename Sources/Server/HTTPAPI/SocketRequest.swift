@@ -149,9 +149,7 @@ public struct SocketRequest: ~Escapable {
 
 extension SocketRequest {
     @_lifetime(copy message, copy scratch)
-    public static func parse(
-        _ message: RawSpan, scratch: ByteWriter
-    ) -> Parsed {
+    public static func parse(_ message: RawSpan, scratch: ByteWriter) -> Parsed {
         invariant(scratch.hasRoom(scratchBytesMin), "no room to decode a message")
         var reading = Reading(message, scratch)
         let fault = reading.read()
@@ -449,18 +447,14 @@ extension SocketRequest {
         }
 
         private func isString(_ raw: RawSpan, _ word: StaticString) -> Bool {
-            JSONString.decodes(
-                raw,
-                to: word.bytes)
+            JSONString.decodes(raw, to: word.bytes)
         }
     }
 }
 
 /// A string, decoded into `writer`; nil for any other value, and if the string is longer.
 @_lifetime(copy writer)
-private func decode(
-    _ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter
-) -> RawSpan? {
+private func decode(_ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter) -> RawSpan? {
     guard raw.first == 0x22, writer.hasRoom(bytesMax) else { return nil }
     let before = writer.count
     guard JSONString.writeDecoded(raw, bytesMax: bytesMax, into: &writer) else { return nil }

@@ -112,8 +112,7 @@ public struct SubscribeQuery {
             try presences.add(Self.decoded(value))
         } else if QueryName.isNamed(name, "linger") {
             let text = try Self.decoded(value)
-            guard let lingerMs = PresenceQuery.linger(text.bytes)
-            else {
+            guard let lingerMs = PresenceQuery.linger(text.bytes) else {
                 throw .bad(PresenceQuery.badLinger)
             }
             presences.lingerMs = lingerMs

@@ -46,9 +46,7 @@ public enum TTL {
     }
 
     /// The unit's milliseconds and how many letters it has.
-    private static func unitOf(
-        _ text: RawSpan, _ at: Int
-    ) -> (milliseconds: Int64, count: Int)? {
+    private static func unitOf(_ text: RawSpan, _ at: Int) -> (milliseconds: Int64, count: Int)? {
         switch text[at] {
         case UInt8(ascii: "d"): (86_400_000, 1)
         case UInt8(ascii: "h"): (3_600_000, 1)

@@ -60,9 +60,7 @@ public struct TablePath: ~Escapable {
     /// `scratch`, so both must stay unchanged while it is used.
     @inlinable @inline(__always)
     @_lifetime(copy path, copy scratch)
-    public static func parse(
-        _ path: RawSpan, scratch: ByteWriter
-    ) -> TablePath {
+    public static func parse(_ path: RawSpan, scratch: ByteWriter) -> TablePath {
         if let plain = plainKey(path) { return plain }
         return decoded(path, scratch)
     }
@@ -158,9 +156,7 @@ public struct TablePath: ~Escapable {
 
     @inline(never)
     @_lifetime(copy path, copy scratch)
-    @usableFromInline static func decoded(
-        _ path: RawSpan, _ scratch: ByteWriter
-    ) -> TablePath {
+    @usableFromInline static func decoded(_ path: RawSpan, _ scratch: ByteWriter) -> TablePath {
         invariant(scratch.hasRoom(scratchBytesMin), "no room to decode a path")
         guard path.first == 0x2F else { return TablePath(kind: .none) }
         if path.begins(with: "/v1/") { return own(path, scratch) }
@@ -169,8 +165,7 @@ public struct TablePath: ~Escapable {
         let first = Segment.next(in: &rest, bytesMax: TableName.bytesMax, &writer)
         let hasSecond = !rest.isEmpty
         let isDefault = first.equals("key")
-        let second = Segment.next(
-            in: &rest, bytesMax: Key.bytesMax, isLast: isDefault, &writer)
+        let second = Segment.next(in: &rest, bytesMax: Key.bytesMax, isLast: isDefault, &writer)
         let hasThird = !rest.isEmpty
         let third = Segment.next(in: &rest, bytesMax: Key.bytesMax, isLast: true, &writer)
         if first.fault == .encoding || second.fault == .encoding || third.fault == .encoding {
@@ -203,8 +198,7 @@ public struct TablePath: ~Escapable {
         if path.equals("/v1/subscribe") { return TablePath(kind: .ownStream) }
         let isKey = path.begins(with: "/v1/kv/")
         guard isKey || path.begins(with: "/v1/subscribe/") else {
-            return TablePath(
-                kind: .none, table: path.extracting(1..<3), key: RawSpan())
+            return TablePath(kind: .none, table: path.extracting(1..<3), key: RawSpan())
         }
         let start = isKey ? 7 : 14
         let raw = path.extracting(droppingFirst: start)
@@ -260,8 +254,7 @@ private struct Segment: ~Escapable {
     /// segment is all of `rest`, slashes included.
     @_lifetime(copy rest, copy writer)
     static func next(
-        in rest: inout RawSpan, bytesMax: Int, isLast: Bool = false,
-        _ writer: inout ByteWriter
+        in rest: inout RawSpan, bytesMax: Int, isLast: Bool = false, _ writer: inout ByteWriter
     ) -> Segment {
         let path = rest
         guard path.count > 0 else { return Segment(path) }

@@ -121,8 +121,7 @@ public enum TableSettingsBody {
 
     /// Reads what `writeStored` wrote; nil if it is invalid.
     public static func readStored(_ value: [UInt8]) -> TableSettings? {
-        guard case .settings(let settings) = parse(value.bytes)
-        else { return nil }
+        guard case .settings(let settings) = parse(value.bytes) else { return nil }
         return settings
     }
 
@@ -160,8 +159,7 @@ public enum TableSettingsBody {
     }
 
     private static func isString(_ value: RawSpan, _ word: StaticString) -> Bool {
-        JSONString.decodes(
-            value, to: word.bytes)
+        JSONString.decodes(value, to: word.bytes)
     }
 }
 

@@ -182,9 +182,7 @@ public struct HookReading: Sendable {
         subject.withParts { table, key in
             let text = unsafe LogEventText(
                 LogEventHead(kind, at: entry?.offset ?? log.end), table: table.unsafeBuffer,
-                key: key.unsafeBuffer,
-                entry: entry,
-                isJSON: log.holdsJSON)
+                key: key.unsafeBuffer, entry: entry, isJSON: log.holdsJSON)
             return unsafe [UInt8](capacity: text.byteCount, writing: text.write)
         }
     }

@@ -146,15 +146,13 @@ public struct Subject: Hashable, Sendable {
 
     /// Calls `body` with the table's name and the key. `asTopic` leaves out the star of a prefix.
     public func withParts<Result>(
-        asTopic: Bool = false,
-        _ body: (_ table: RawSpan, _ key: RawSpan) -> Result
+        asTopic: Bool = false, _ body: (_ table: RawSpan, _ key: RawSpan) -> Result
     ) -> Result {
         let end = text.count - (asTopic && isPrefix ? 1 : 0)
         let slash = text.firstIndex(of: UInt8(ascii: "/")) ?? end
         let text = text
         return body(
-            text.bytes.extracting(0..<slash),
-            text.bytes.extracting(min(slash + 1, end)..<end))
+            text.bytes.extracting(0..<slash), text.bytes.extracting(min(slash + 1, end)..<end))
     }
 
     public func covers(_ key: Subject) -> Bool {

@@ -112,10 +112,7 @@ public struct RedisInfo {
             [
                 ("connected_clients", "\(clients.open)"), ("maxclients", "\(clients.max)"),
                 ("blocked_clients", "\(clients.blocked)"),
-                (
-                    "tracking_clients",
-                    "\(store.shared.trackers.load(ordering: .relaxed))"
-                ),
+                ("tracking_clients", "\(store.shared.trackers.load(ordering: .relaxed))"),
             ]
         case "memory": Self.memoryMetrics(counts, &store)
         case "persistence": persistenceMetrics(&store)

@@ -124,9 +124,7 @@ public struct APICall: Sendable {
     // MARK: Events
 
     private mutating func readTrigger(_ body: JSONText, _ app: PusherApp) throws(APIRefusal) {
-        let names =
-            body["channels"]?.elements
-            ?? body["channel"].map { [$0] } ?? []
+        let names = body["channels"]?.elements ?? body["channel"].map { [$0] } ?? []
         guard (1...Self.channelsMax).contains(names.count) else {
             throw APIRefusal(
                 "An event needs channel, or channels with 1 to \(Self.channelsMax) names")

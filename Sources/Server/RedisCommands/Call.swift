@@ -112,9 +112,7 @@ public import Wire
     /// The key's record, if the client may read it.
     @inlinable @inline(__always)
     public func look(_ key: RawSpan) -> Found {
-        guard
-            let record = stored(key)
-        else {
+        guard let record = stored(key) else {
             store.counts.misses &+= 1
             if unsafe store.reading(context.table, context.caller).admits(key) {
                 return .missing
@@ -171,8 +169,7 @@ public import Wire
         let reach = unsafe store.writing(context.table, context.caller).reach(
             at: key, deletes: kind == .delete)
         return unsafe Command(
-            kind, storeKey(key),
-            by: context.caller.author,
+            kind, storeKey(key), by: context.caller.author,
             reach: reach, value: value, expiry: expiry, condition: condition)
     }
 
@@ -249,9 +246,7 @@ public import Wire
     public func mayOverwrite(_ key: RawSpan) -> Bool {
         let access = store.writing(context.table, context.caller)
         guard unsafe access.reach(at: key) != .nothing else { return false }
-        guard
-            let record = stored(key)
-        else { return true }
+        guard let record = stored(key) else { return true }
         return unsafe access.covers(record)
     }
 }

@@ -53,8 +53,7 @@ extension Call {
             return (stored(words[1])?.valueCount ?? 0) / 4096 + 2
         case .strlen, .getrange, .substr, .object:
             let name = words[facts.command == .object ? words.count - 1 : 1]
-            guard let record = stored(name), record.kind == .json
-            else {
+            guard let record = stored(name), record.kind == .json else {
                 return 1
             }
             // A JSON string is decoded as a whole.

@@ -177,9 +177,7 @@ extension Call {
     }
 
     /// Checks whether a rename should go ahead. False: the reply has been written.
-    private func mayRename(
-        _ source: RawSpan, _ target: RawSpan, _ onlyNew: Bool
-    ) -> Bool {
+    private func mayRename(_ source: RawSpan, _ target: RawSpan, _ onlyNew: Bool) -> Bool {
         if source.equals(target) {
             if onlyNew { out.integer(0) } else { out.ok() }
             return false
@@ -200,9 +198,7 @@ extension Call {
     ///
     /// A source that expires during the copy is not an error: the target would have expired at the
     /// same time.
-    private func endWithoutSource(
-        _ walk: MembersWalk, _ found: Found, _ target: RawSpan
-    ) -> Bool {
+    private func endWithoutSource(_ walk: MembersWalk, _ found: Found, _ target: RawSpan) -> Bool {
         if walk.isChanging { deleteAfterParts(target) }
         if case .refused = found { return false }
         let hasExpired = walk.sourceExpiresAt != 0 && walk.sourceExpiresAt <= store.wallMs
@@ -234,8 +230,7 @@ extension Call {
 
     /// Copies a record's value and expiry to another key, or the next part of them.
     func copy(
-        _ walk: inout MembersWalk, _ record: Record, to key: RawSpan,
-        _ event: KeyEvent
+        _ walk: inout MembersWalk, _ record: Record, to key: RawSpan, _ event: KeyEvent
     ) -> Storing {
         guard mayLeaveKey(record) else { return .refused }
         let expiry: Expiry = record.expiresAt == 0 ? .never : .at(record.expiresAt)
@@ -270,9 +265,7 @@ extension Call {
     }
 
     /// Stores the whole value of another key. False: the error has been written.
-    func writeCopy(
-        _ value: Value, to key: RawSpan, _ expiry: Expiry, _ event: KeyEvent
-    ) -> Bool {
+    func writeCopy(_ value: Value, to key: RawSpan, _ expiry: Expiry, _ event: KeyEvent) -> Bool {
         store.keyspace.setCopyingLog(value.kind == .log)
         defer { store.keyspace.setCopyingLog(false) }
         return unsafe write(command(.put, key, value: value, expiry: expiry), event: event)

@@ -148,8 +148,7 @@ extension Call {
             return true
         }
         guard start <= stop, start < count else {
-            let change = ListSplice(
-                place: 0, removed: list.used, countChange: -list.count)
+            let change = ListSplice(place: 0, removed: list.used, countChange: -list.count)
             if splice(words[1], change, .ltrim, isLast: true) {
                 out.ok()
             }
@@ -170,23 +169,20 @@ extension Call {
 
     /// Removes everything before and after a part of a list.
     private func trim(
-        _ key: RawSpan, _ list: ListForm, to kept: Range<Int>,
-        elements: ClosedRange<Int>
+        _ key: RawSpan, _ list: ListForm, to kept: Range<Int>, elements: ClosedRange<Int>
     ) -> Bool {
         let headCount = elements.lowerBound
         let count = elements.count
         let from = kept.lowerBound
         let to = kept.upperBound
-        var change = ListSplice(
-            place: 0, removed: from, countChange: count - list.count)
+        var change = ListSplice(place: 0, removed: from, countChange: count - list.count)
         if from == 0 {
             change.place = to
             change.removed = list.used - to
         } else if to < list.used, cutsBothEnds(of: list, keeping: kept.count) {
             let tail = list.count - headCount - count
             change.countChange = -headCount
-            let second = ListSplice(
-                place: kept.count, removed: list.used - to, countChange: -tail)
+            let second = ListSplice(place: kept.count, removed: list.used - to, countChange: -tail)
             return spliceTogether(key, change, second)
         } else if to < list.used {
             let room = unsafe scratch.value.take(kept.count)
@@ -205,9 +201,7 @@ extension Call {
     }
 
     /// Makes both cuts of LTRIM in one transaction.
-    private func spliceTogether(
-        _ key: RawSpan, _ first: ListSplice, _ second: ListSplice
-    ) -> Bool {
+    private func spliceTogether(_ key: RawSpan, _ first: ListSplice, _ second: ListSplice) -> Bool {
         let isAlone = store.journalRange.transaction == 0
         if isAlone { store.beginAtomicWrites() }
         var command = unsafe command(.splice, key)
@@ -251,9 +245,7 @@ extension Call {
     }
 
     func listRemove(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        guard let wanted = integer(words[2]),
-            let list = lookList()
-        else { return true }
+        guard let wanted = integer(words[2]), let list = lookList() else { return true }
         let isForward = wanted >= 0
         let most = wanted == 0 ? UInt64.max : wanted.magnitude
         if !walk.hasBegun {

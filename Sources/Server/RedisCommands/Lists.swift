@@ -126,8 +126,7 @@ extension Call {
         }
         let element = unsafe encoded(bytes.bytes)
         unsafe out.bulk(bytes)
-        let removal = ListSplice(
-            place: place, removed: next - place, countChange: -1)
+        let removal = ListSplice(place: place, removed: next - place, countChange: -1)
         if isSame {
             guard source.count > 1, fromFront != toFront else { return }
             unsafe rotate(words[1], source, removal, element, toFront)

@@ -46,9 +46,7 @@ extension Call {
             }
             writeBlock(record)
         case .restore:
-            if words[3][0] == UInt8(ascii: "0"),
-                isThere(words[1])
-            {
+            if words[3][0] == UInt8(ascii: "0"), isThere(words[1]) {
                 return out.integer(0)
             }
             let block = words[2]
@@ -96,9 +94,7 @@ extension Store {
     /// The number that WATCH compares. It is different after every change of the key, even after
     /// the key was created and deleted again. 0: the key does not exist. nil: the client may not
     /// read it.
-    public mutating func stamp(
-        _ key: RawSpan, _ table: TableNumber, for caller: Caller
-    )
+    public mutating func stamp(_ key: RawSpan, _ table: TableNumber, for caller: Caller)
         -> UInt64?
     {
         let access = reading(table, caller)

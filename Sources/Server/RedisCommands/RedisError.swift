@@ -66,9 +66,7 @@ extension RESPWriter {
     }
 
     /// An error with a client's word in it, which must not end the line.
-    public mutating func error(
-        _ head: StaticString, word: RawSpan, _ tail: StaticString = ""
-    ) {
+    public mutating func error(_ head: StaticString, word: RawSpan, _ tail: StaticString = "") {
         begin(error: head)
         addPrintable(word)
         add(tail)
@@ -106,21 +104,16 @@ extension RESPWriter {
         return nil
     }
 
-    public mutating func unknownSubcommand(
-        _ command: RESPCommand, _ name: RawSpan
-    ) {
+    public mutating func unknownSubcommand(_ command: RESPCommand, _ name: RawSpan) {
         begin(error: "ERR unknown subcommand '")
-        addPrintable(
-            name.extracting(..<min(name.count, 128)))
+        addPrintable(name.extracting(..<min(name.count, 128)))
         add("'. Try ")
         add(command.rawValue.uppercased())
         add(" HELP.")
         endLine()
     }
 
-    public mutating func wrongSubcommandArity(
-        _ command: RESPCommand, _ name: RawSpan
-    ) {
+    public mutating func wrongSubcommandArity(_ command: RESPCommand, _ name: RawSpan) {
         begin(error: "ERR wrong number of arguments for '")
         add(command.rawValue)
         add("|")

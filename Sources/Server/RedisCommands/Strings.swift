@@ -78,9 +78,7 @@ extension Call {
     }
 
     func getRange() {
-        guard var start = integer(words[2]),
-            var end = integer(words[3])
-        else { return }
+        guard var start = integer(words[2]), var end = integer(words[3]) else { return }
         var isRefused = false
         let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
@@ -376,8 +374,7 @@ extension Call {
 
     /// Stores a number. A JSON number stays JSON, any other value becomes bytes.
     private func storeNumber(
-        _ digits: RawSpan, _ record: Record?, _ key: RawSpan,
-        _ event: KeyEvent
+        _ digits: RawSpan, _ record: Record?, _ key: RawSpan, _ event: KeyEvent
     ) -> Bool {
         var kind = ValueKind.bytes
         if let record, record.kind == .json, unsafe record.value.first != UInt8(ascii: "\"") {

@@ -160,9 +160,7 @@ extension Store {
 extension Store {
     /// The table of a client's request. A write creates a missing table, if the client may.
     @inlinable @inline(__always)
-    public mutating func table(_ name: RawSpan, for caller: Caller, writes: Bool)
-        -> TableNumber?
-    {
+    public mutating func table(_ name: RawSpan, for caller: Caller, writes: Bool) -> TableNumber? {
         if let known = table(name, adding: false) { return known }
         guard writes, mayWrite(inNew: name, caller), registry.allowance.take(for: caller)
         else { return nil }
@@ -175,8 +173,7 @@ extension Store {
         let reach = registry.inherited.writing(caller)
         guard reach.contains(.onlyNamed) else { return reach != .nothing }
         return unsafe Grants.touch(
-            grants.topics(caller.grants).bytes, .write, table: name,
-            prefix: RawSpan())
+            grants.topics(caller.grants).bytes, .write, table: name, prefix: RawSpan())
     }
 
     /// Why a signed-in client may not read a table or one of its keys.

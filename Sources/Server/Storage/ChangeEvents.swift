@@ -60,8 +60,7 @@ extension Store {
             _ = events.recent.passOver()
             return
         }
-        let skipped =
-            unsafe events.late.isEmpty ? nil : events.late.take(hash, key.bytes)
+        let skipped = unsafe events.late.isEmpty ? nil : events.late.take(hash, key.bytes)
         writeEvent(change, text, hash, interest, skipped: skipped.map { $0.skipped + 1 } ?? 0)
     }
 
@@ -148,8 +147,7 @@ extension Store {
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
         unsafe writer.write(key)
         if textCount > 0 { return unsafe text.write(into: &writer) }
-        unsafe events.interest.passOver(
-            change.table, hash, key.bytes, events.recent.lastSeq)
+        unsafe events.interest.passOver(change.table, hash, key.bytes, events.recent.lastSeq)
     }
 
     /// Whether there is time and memory for the copies of a long event: one here, and for each
@@ -202,8 +200,7 @@ extension Store {
 
     private mutating func writeEvent(_ late: LateEvents.Late, mayWait: Bool) {
         unsafe late.key.withUnsafeBytes { bytes in
-            let interest = unsafe events.interest.interest(
-                in: late.table, late.hash, bytes.bytes)
+            let interest = unsafe events.interest.interest(in: late.table, late.hash, bytes.bytes)
             // If the record is gone, its removal has produced a separate event.
             guard interest.isWanted, unsafe isServed(bytes.bytes, in: late.table),
                 let record = unsafe keyspace.get(

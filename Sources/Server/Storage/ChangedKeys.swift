@@ -37,8 +37,7 @@ public struct ChangedKey {
     private var bytes = 0
 
     mutating func append(
-        _ reason: ChangedKey.Reason, _ key: RawSpan, in table: TableNumber,
-        of owner: RecordOwner
+        _ reason: ChangedKey.Reason, _ key: RawSpan, in table: TableNumber, of owner: RecordOwner
     ) {
         guard bytes <= Self.bytesMax else { return }
         bytes += Self.entryBytes + key.count
@@ -115,9 +114,7 @@ extension Store {
     /// A command names the event of the change that it has just made. The event joins the same
     /// queue as the changes, so their order holds.
     @inlinable @inline(__always)
-    public mutating func note(
-        _ event: KeyEvent, _ key: RawSpan, in table: TableNumber
-    ) {
+    public mutating func note(_ event: KeyEvent, _ key: RawSpan, in table: TableNumber) {
         if notifies { queue(event, key, in: table) }
     }
 

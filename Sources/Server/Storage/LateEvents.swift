@@ -50,13 +50,11 @@ public struct LateEvents {
 
     /// Adds a change. False: another key has the same hash.
     public mutating func add(
-        _ table: TableNumber, _ hash: UInt64, _ key: RawSpan,
-        _ position: CommitPosition
+        _ table: TableNumber, _ hash: UInt64, _ key: RawSpan, _ position: CommitPosition
     ) -> Bool {
         guard let place = places[hash], var late = queue[place] else {
             places[hash] = queue.count
-            queue.append(
-                Late(table: table, hash: hash, key: Array(key), position: position))
+            queue.append(Late(table: table, hash: hash, key: Array(key), position: position))
             return true
         }
         guard late.table == table, key.equals(late.key.bytes) else { return false }

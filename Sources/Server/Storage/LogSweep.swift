@@ -4,9 +4,7 @@ import Safety
 
 /// The value of an anchor: u64 space, u8 length of the table's name, that name, the key of the head.
 enum LogAnchor {
-    static func value(
-        _ space: Space, _ table: RawSpan, _ key: RawSpan
-    ) -> [UInt8] {
+    static func value(_ space: Space, _ table: RawSpan, _ key: RawSpan) -> [UInt8] {
         let start = unsafe withUnsafeBytes(of: space.rawValue) { unsafe Array($0) }
         return start + [UInt8(table.count)] + Array(table) + Array(key)
     }
@@ -157,10 +155,7 @@ extension Store {
     /// Deletes the parts that the log does not need now. False: `budget` did not suffice.
     public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
         let table = chore.head.table
-        guard
-            place(of: chore.head.key.bytes, in: table)
-                == .here
-        else { return true }
+        guard place(of: chore.head.key.bytes, in: table) == .here else { return true }
         let last = lastVersion(of: chore.head)
         let log = last.flatMap { self.log($0, with: chore.parts) }
         guard log != nil || isOver(chore, last) else { return true }

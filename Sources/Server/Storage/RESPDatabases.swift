@@ -37,8 +37,7 @@ extension Store {
         return name.withBytes { name in
             guard space != .shared else { return table(name, adding: true) }
             if let known = tables.number(of: name, in: space) { return known }
-            return registry.number(
-                of: name, in: space, adding: true, updating: &tables)
+            return registry.number(of: name, in: space, adding: true, updating: &tables)
         }
     }
 }

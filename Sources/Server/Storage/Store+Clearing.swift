@@ -37,9 +37,7 @@ public struct ClearingRecord: Sendable {
     }
 
     /// The part in braces decides which shard stores the record.
-    public static func key(
-        _ table: RawSpan, shard: Int, of shards: Int, tag: Int
-    ) -> [UInt8] {
+    public static func key(_ table: RawSpan, shard: Int, of shards: Int, tag: Int) -> [UInt8] {
         Array("\(shard)/\(shards)/{\(tag)}/".utf8) + Array(table)
     }
 }

@@ -29,8 +29,7 @@ extension Store {
         if keyspace.count(of: ReservedTable.logs) > 0 { scheduleSweep() }
         snapshot.nextMs = nowMs + durability.snapshotEveryMs
         // This number belongs to an earlier run's snapshot. The shard must not take part in it.
-        snapshot.number = durability.signals.number.load(
-            ordering: .relaxed)
+        snapshot.number = durability.signals.number.load(ordering: .relaxed)
     }
 
     /// Writes this turn's records. False: the disk refused, and no reply may reveal them.

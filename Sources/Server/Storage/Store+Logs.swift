@@ -239,8 +239,7 @@ extension Store {
                 parts.withKey(.anchor) { name in
                     var command = unsafe Command(
                         .put, Key(LogParts.table, name.unsafeBuffer, keyspace.hashing),
-                        by: logs.plan.owner,
-                        value: Value(.bytes, value))
+                        by: logs.plan.owner, value: Value(.bytes, value))
                     command.isSequel = true
                     return changePart(command).status
                 }

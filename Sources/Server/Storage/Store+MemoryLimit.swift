@@ -38,8 +38,7 @@ extension Store {
         memoryWantedBytes = max(memoryWantedBytes, bytes)
         guard counts.memoryLimitReached == 0 else { return }
         counts.memoryLimitReached = 1
-        guard shared.shardsAtMemoryLimit.add(1, ordering: .relaxed).oldValue == 0
-        else { return }
+        guard shared.shardsAtMemoryLimit.add(1, ordering: .relaxed).oldValue == 0 else { return }
         let limit = ("limit", "\(limits.memoryBytesMax >> 20)MiB")
         if limits.evicts {
             log.warn(

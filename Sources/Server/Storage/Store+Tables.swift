@@ -55,22 +55,17 @@ extension Store {
     /// from the registry.
     @inlinable
     public mutating func table(_ name: RawSpan, adding: Bool) -> TableNumber? {
-        if let known = tables.number(of: name, in: .shared),
-            !tables[known].isAwaited
-        {
+        if let known = tables.number(of: name, in: .shared), !tables[known].isAwaited {
             return known
         }
         return registry.number(of: name, adding: adding, updating: &tables)
     }
 
     public mutating func table(_ space: Space, _ name: RawSpan) -> TableNumber? {
-        if let known = tables.number(of: name, in: space),
-            !tables[known].isAwaited
-        {
+        if let known = tables.number(of: name, in: space), !tables[known].isAwaited {
             return known
         }
-        return registry.number(
-            of: name, in: space, adding: true, updating: &tables)
+        return registry.number(of: name, in: space, adding: true, updating: &tables)
     }
 
     @inlinable

@@ -107,9 +107,7 @@ public final class TableRegistry: @unchecked Sendable {
     }
 
     /// The number of a table, which may be an awaited one.
-    public func number(
-        listenedTo name: RawSpan, updating copy: inout Tables
-    ) -> TableNumber? {
+    public func number(listenedTo name: RawSpan, updating copy: inout Tables) -> TableNumber? {
         known.withLock { known in
             let number = known.tables.number(of: name, in: .shared)
             Self.copyChanges(known, to: &copy)
@@ -120,8 +118,7 @@ public final class TableRegistry: @unchecked Sendable {
     /// The number of a table. With `adding`, a missing table is made, and an awaited one becomes
     /// permanent. Without it, an awaited table counts as missing. `copy` is brought up to date.
     public func number(
-        of name: RawSpan, in space: Space = .shared, adding: Bool,
-        updating copy: inout Tables
+        of name: RawSpan, in space: Space = .shared, adding: Bool, updating copy: inout Tables
     ) -> TableNumber? {
         known.withLock { known in
             var number =
@@ -209,9 +206,7 @@ public final class TableRegistry: @unchecked Sendable {
         }
     }
 
-    private func lend(
-        to name: RawSpan, _ known: inout Known
-    ) -> TableNumber? {
+    private func lend(to name: RawSpan, _ known: inout Known) -> TableNumber? {
         if known.numbersLent < Self.awaitedMax {
             let number = known.tables.number(adding: name, in: .shared, isAwaited: true)
             if number != nil { known.numbersLent += 1 }

@@ -47,8 +47,7 @@ public enum DumpCommand {
         guard let loader = try loading.readOnly().first else { return 1 }
         var tables = Tables(seed: 0)
         loading.registry.update(&tables)
-        let (written, leftOut) = try export(
-            loader, tables, to: path, configuration.dumpDialect)
+        let (written, leftOut) = try export(loader, tables, to: path, configuration.dumpDialect)
         log.info("exported", ("file", path), ("records", written))
         if leftOut > 0 {
             log.warn(

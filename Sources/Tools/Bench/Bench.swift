@@ -98,8 +98,7 @@ public enum Bench {
         guard let secret = ProcessFacts.environment("NEEDLETAIL_BENCH_SECRET") else {
             throw RunError("--user \(user): set the secret in NEEDLETAIL_BENCH_SECRET")
         }
-        let token = try SignIn.token(
-            user: user, secret: secret, peer: peer, host: settings.target)
+        let token = try SignIn.token(user: user, secret: secret, peer: peer, host: settings.target)
         return ["Authorization: Bearer \(token)"]
     }
 

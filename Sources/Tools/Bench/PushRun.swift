@@ -37,9 +37,7 @@ struct PushRun {
     }
 
     /// Starts the listening threads, and returns when their streams are open.
-    func open(
-        _ log: EventLog?, _ control: RunControl
-    ) throws(RunError) -> Listeners {
+    func open(_ log: EventLog?, _ control: RunControl) throws(RunError) -> Listeners {
         var listeners: Listeners
         do throws(SystemError) {
             listeners = try Listeners.start(

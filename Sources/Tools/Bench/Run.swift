@@ -97,8 +97,7 @@ struct RequestRun {
     // MARK: Measuring
 
     func start(
-        _ plans: [LoadPlan], _ texts: RequestTexts, _ events: EventLog?,
-        _ control: RunControl
+        _ plans: [LoadPlan], _ texts: RequestTexts, _ events: EventLog?, _ control: RunControl
     ) throws(RunError) -> Senders {
         do throws(SystemError) {
             let senders = try Senders.start(

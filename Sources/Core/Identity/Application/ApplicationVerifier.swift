@@ -145,8 +145,7 @@ public struct ApplicationVerifier: ~Copyable {
             guard
                 isSigned
                     ?? keys.verify(
-                        message, signature: signature.bytes, algorithm: algorithm,
-                        name: keyName)
+                        message, signature: signature.bytes, algorithm: algorithm, name: keyName)
             else {
                 if let keyName, keys.lacks(keyName) { return .unknownKey }
                 return .refused(.wrongSignature)

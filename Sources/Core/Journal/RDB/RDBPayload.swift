@@ -47,9 +47,7 @@ public enum RDBPayload {
         case content
     }
 
-    public static func read(
-        _ payload: RawSpan, _ limits: RDBLimits
-    ) throws(Refusal) -> RDBValue {
+    public static func read(_ payload: RawSpan, _ limits: RDBLimits) throws(Refusal) -> RDBValue {
         guard payload.count > footerCount else { throw .footer }
         var reader = try reader(of: payload, key: [1, 0x6B], limits)
         guard case .entry(let entry) = reader.next(), case .end = reader.next()
@@ -59,8 +57,7 @@ public enum RDBPayload {
 
     public static func readLibraries(_ payload: RawSpan) throws(Refusal) -> [[UInt8]] {
         guard payload.count >= footerCount else { throw .footer }
-        var reader = try reader(
-            of: payload, key: [], RDBLimits(valueBytesMax: 0, keyBytesMax: 0))
+        var reader = try reader(of: payload, key: [], RDBLimits(valueBytesMax: 0, keyBytesMax: 0))
         guard case .end = reader.next(), reader.totals.passedOver == 0 else { throw .content }
         return reader.libraries
     }

@@ -137,8 +137,7 @@ public struct MemberBuffer: ~Copyable {
     /// Like `put(encoded:)`, but takes the member's parts.
     @discardableResult
     public mutating func put(
-        _ name: RawSpan, value: RawSpan = RawSpan(), score: Double = 0,
-        endMs: Int64 = 0
+        _ name: RawSpan, value: RawSpan = RawSpan(), score: Double = 0, endMs: Int64 = 0
     ) -> Bool {
         let most = MemberEdits.bytesMax(name: name.count, value: value.count)
         return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { memory in

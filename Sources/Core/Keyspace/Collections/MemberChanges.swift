@@ -48,9 +48,7 @@ extension Keyspace {
         }
         let isWhole = unsafe made.edited == command.splice.inserted.count
         guard isWhole else { return Reply(.outOfMemory, record, position: position) }
-        return Reply(
-            base == nil ? .created : .updated, record,
-            position: position)
+        return Reply(base == nil ? .created : .updated, record, position: position)
     }
 
     /// How many bytes cleaning should free before an edit. A small collection is rewritten whole.
@@ -61,8 +59,7 @@ extension Keyspace {
 
     /// Applies replicated or replayed edits to the collection that they were originally made on.
     mutating func applyEdits(
-        _ incoming: borrowing Incoming, _ edits: RawSpan, over ref: Ref,
-        isJournaled: Bool
+        _ incoming: borrowing Incoming, _ edits: RawSpan, over ref: Ref, isJournaled: Bool
     ) -> Applied {
         let live = records[ref]
         var head = live.head
@@ -124,8 +121,7 @@ extension Keyspace {
     // MARK: Editing large collections in place
 
     private mutating func changePages(
-        _ edits: RawSpan, _ head: Record.Head, _ key: Key, _ first: Ref,
-        _ skipsUnchanged: Bool
+        _ edits: RawSpan, _ head: Record.Head, _ key: Key, _ first: Ref, _ skipsUnchanged: Bool
     ) -> Made {
         var ref = first
         // Members can be removed at the memory limit, too. An edit that needs more pages requests

@@ -42,9 +42,7 @@ public struct MemberEdits: ~Escapable {
 
     /// Sets the value and the expiry time of a hash field.
     @_lifetime(self: copy self)
-    public mutating func put(
-        _ name: RawSpan, _ value: RawSpan, endMs: Int64 = 0
-    ) {
+    public mutating func put(_ name: RawSpan, _ value: RawSpan, endMs: Int64 = 0) {
         put(name)
         bytesCount = MemberForm.write(endMs: endMs, room, at: bytesCount)
         bytesCount = MemberForm.write(value, room, at: bytesCount)
@@ -83,9 +81,7 @@ public struct MemberEdits: ~Escapable {
     /// Decodes the edit at `place` and advances `place`. Returns nil at the end or for invalid
     /// bytes.
     @_lifetime(copy edits)
-    public static func edit(
-        _ edits: RawSpan, _ kind: ValueKind, at place: inout Int
-    ) -> Edit? {
+    public static func edit(_ edits: RawSpan, _ kind: ValueKind, at place: inout Int) -> Edit? {
         guard place < edits.count else { return nil }
         let ground = unsafe Ground(reading: edits)
         let isRemoval = ground.u8(place) == remove

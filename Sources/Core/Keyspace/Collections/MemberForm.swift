@@ -90,9 +90,7 @@ struct MemberForm: ~Escapable {
     }
 
     /// Searches the members between two offsets for a name.
-    func find(
-        _ name: RawSpan, from start: Int, to end: Int
-    ) -> (at: Int, end: Int)? {
+    func find(_ name: RawSpan, from start: Int, to end: Int) -> (at: Int, end: Int)? {
         // Most commands spend their time here, so each kind gets a loop of its own.
         switch kind {
         case .hash: MemberForm(ground: ground, kind: .hash).search(name, start, end)
@@ -103,9 +101,7 @@ struct MemberForm: ~Escapable {
     }
 
     @inline(__always)
-    private func search(
-        _ name: RawSpan, _ start: Int, _ end: Int
-    ) -> (at: Int, end: Int)? {
+    private func search(_ name: RawSpan, _ start: Int, _ end: Int) -> (at: Int, end: Int)? {
         let count = name.count
         // Names of one length often begin alike, so their ends are compared first.
         // An empty name ends with its length, which is 0.
@@ -307,9 +303,7 @@ struct MemberForm: ~Escapable {
     // MARK: Writing
 
     /// Writes a length-prefixed string and returns its end offset.
-    static func write(
-        _ text: RawSpan, _ ground: Ground, at start: Int
-    ) -> Int {
+    static func write(_ text: RawSpan, _ ground: Ground, at start: Int) -> Int {
         let length = text.count
         let next = start + lengthBytes(length)
         if length < 240 {
@@ -325,9 +319,7 @@ struct MemberForm: ~Escapable {
         return next + length
     }
 
-    static func write(
-        _ score: Double, _ ground: Ground, at start: Int
-    ) -> Int {
+    static func write(_ score: Double, _ ground: Ground, at start: Int) -> Int {
         let count = scoreBytes(score)
         ground.put8(start, count)
         if count == 8 {

@@ -83,9 +83,7 @@ struct MemberReader: ~Escapable {
             previous: tree.previous(page))
     }
 
-    func each(
-        _ ranks: Range<Int>, isReversed: Bool = false, _ body: (Member) -> Void
-    ) {
+    func each(_ ranks: Range<Int>, isReversed: Bool = false, _ body: (Member) -> Void) {
         eachPlace(ranks, isReversed: isReversed) { body(form.member($0)) }
     }
 
@@ -110,9 +108,7 @@ struct MemberReader: ~Escapable {
         }
     }
 
-    private func eachReversed(
-        _ first: Leaf, _ index: Int, _ count: Int, _ body: (Int) -> Void
-    ) {
+    private func eachReversed(_ first: Leaf, _ index: Int, _ count: Int, _ body: (Int) -> Void) {
         // Members can only be decoded forwards, so collect their offsets first.
         unsafe withUnsafeTemporaryAllocation(of: Int32.self, capacity: MemberTree.bodyMax) {
             places in

@@ -532,8 +532,7 @@ struct MemberTree: ~Escapable {
     private func copy(_ page: Int, _ levels: Int, to other: MemberPages, _ last: inout Int) -> Int {
         let new = other.take()
         let target = MemberPages.offset(new)
-        other.ground.put(
-            target, ground.bytes(MemberPages.offset(page), MemberPages.pageBytes))
+        other.ground.put(target, ground.bytes(MemberPages.offset(page), MemberPages.pageBytes))
         guard levels == 0 else {
             for place in 0..<children(page) {
                 let below = copy(self.page(page, place), levels - 1, to: other, &last)

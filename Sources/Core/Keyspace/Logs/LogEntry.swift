@@ -61,8 +61,7 @@ import Safety
             }
         }
         let flags = all[start]
-        let stamp = Stamp(
-            rawValue: all.integer(at: start + 1, as: UInt64.self))
+        let stamp = Stamp(rawValue: all.integer(at: start + 1, as: UInt64.self))
         let ordinal = flags & Flag.ordinal == 0 ? 0 : number()
         let ms = flags & Flag.milliseconds == 0 ? UInt64(stamp.milliseconds) : number()
         let sequence = number()

@@ -55,8 +55,7 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
 
     /// Calls `body` with the key that ends in `rest`.
     public func withKey<Result>(
-        _ kind: Kind, _ rest: RawSpan = RawSpan(),
-        _ body: (RawSpan) -> Result
+        _ kind: Kind, _ rest: RawSpan = RawSpan(), _ body: (RawSpan) -> Result
     ) -> Result {
         invariant(rest.count <= Self.sideNameBytesMax, "the name of a part is too long")
         return unsafe withUnsafeTemporaryAllocation(byteCount: Key.bytesMax, alignment: 8) { key in
@@ -166,8 +165,7 @@ extension Keyspace {
         guard let record, !record.isTombstone else { return nil }
         let value = unsafe RawSpan(unsafeBuffer: record.value)
         return unsafe LogPage(
-            number: number, stamp: stamp,
-            previous: Stamp(rawValue: value.integer(at: 0)),
+            number: number, stamp: stamp, previous: Stamp(rawValue: value.integer(at: 0)),
             far: Stamp(rawValue: value.integer(at: 8)),
             entries: value.extracting(LogPage.headBytes...).unsafeBuffer)
     }
@@ -262,8 +260,7 @@ extension Keyspace {
 
     public mutating func firstPart(_ kind: LogParts.Kind, of parts: LogParts) -> Record? {
         parts.withKey(kind) { prefix in
-            var found = list(
-                LogParts.table, prefix: prefix, after: RawSpan(), steps: 1)
+            var found = list(LogParts.table, prefix: prefix, after: RawSpan(), steps: 1)
             return next(&found, at: .min)
         }
     }

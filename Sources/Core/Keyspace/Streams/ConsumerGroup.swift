@@ -213,9 +213,7 @@ public struct GroupEdits {
         if let old { add(old, isRemoval: true) }
     }
 
-    private mutating func add(
-        _ member: [UInt8], isRemoval: Bool
-    ) {
+    private mutating func add(_ member: [UInt8], isRemoval: Bool) {
         let most = MemberEdits.bytesMax(name: member.count)
         unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { room in
             var edits = unsafe MemberEdits(in: room)

@@ -131,9 +131,7 @@ public struct InterestIndex: ~Copyable {
     /// Drops up to `most` topics whose last subscriber left before `timeMs`.
     public mutating func forget(leftBefore timeMs: UInt64, most: Int) {
         var left = most
-        while left > 0, firstLeft != .null,
-            entries[firstLeft].absence.leftMs < timeMs
-        {
+        while left > 0, firstLeft != .null, entries[firstLeft].absence.leftMs < timeMs {
             forget(firstLeft)
             left -= 1
         }
@@ -164,9 +162,7 @@ public struct InterestIndex: ~Copyable {
 
     /// Looks up the shards that subscribe to changes of this key.
     @inline(__always)
-    public func interest(
-        in table: TableNumber, _ hash: UInt64, _ key: RawSpan
-    ) -> Interest {
+    public func interest(in table: TableNumber, _ hash: UInt64, _ key: RawSpan) -> Interest {
         var found = Interest()
         visit(table, hash, key) {
             let entry = entries[$0]
@@ -199,9 +195,7 @@ public struct InterestIndex: ~Copyable {
     }
 
     /// How many subscriptions receive a change of this key.
-    public func listeners(
-        of table: TableNumber, _ hash: UInt64, _ key: RawSpan
-    ) -> Int {
+    public func listeners(of table: TableNumber, _ hash: UInt64, _ key: RawSpan) -> Int {
         var count = 0
         visit(table, hash, key) {
             count += Int(entries[$0].count) - Int(entries[$0].feedCount)
@@ -212,8 +206,7 @@ public struct InterestIndex: ~Copyable {
     /// Visits the topics that cover a key. If `hash` is nil, `key` is a prefix.
     @inline(__always)
     private func visit(
-        _ table: TableNumber, _ hash: UInt64?, _ key: RawSpan,
-        _ body: (SlotID<Entry>) -> Void
+        _ table: TableNumber, _ hash: UInt64?, _ key: RawSpan, _ body: (SlotID<Entry>) -> Void
     ) {
         if entries.count == 0 { return }
         if let hash {
@@ -239,9 +232,7 @@ public struct InterestIndex: ~Copyable {
     private func find(_ hash: UInt64, _ table: TableNumber, _ mark: UInt16) -> SlotID<Entry> {
         var id = buckets.first(hash)
         while id != .null {
-            if entries[id].hash == hash && entries[id].table == table
-                && entries[id].mark == mark
-            {
+            if entries[id].hash == hash && entries[id].table == table && entries[id].mark == mark {
                 return id
             }
             id = entries[id].next

@@ -140,7 +140,6 @@ public struct FTPCommand: Equatable, Sendable {
     }
 
     private static func isText(_ bytes: [UInt8]) -> Bool {
-        bytes.allSatisfy { $0 >= 0x20 && $0 != 0x7F }
-            && UTF8Text.isValid(bytes.bytes)
+        bytes.allSatisfy { $0 >= 0x20 && $0 != 0x7F } && UTF8Text.isValid(bytes.bytes)
     }
 }

@@ -33,8 +33,7 @@ public enum Base64 {
 
     /// Returns the number of characters written, or nil if they don't fit.
     public static func encode(
-        _ bytes: RawSpan, _ alphabet: Alphabet,
-        into output: UnsafeMutableRawBufferPointer
+        _ bytes: RawSpan, _ alphabet: Alphabet, into output: UnsafeMutableRawBufferPointer
     ) -> Int? {
         let count = encodedCount(bytes.count, alphabet)
         guard output.count >= count else { return nil }
@@ -69,8 +68,7 @@ public enum Base64 {
     /// Returns the number of bytes written. Returns nil if `text` is not canonical or the bytes
     /// don't fit; the content of `output` is then undefined.
     public static func decode(
-        _ text: RawSpan, _ alphabet: Alphabet,
-        into output: UnsafeMutableRawBufferPointer
+        _ text: RawSpan, _ alphabet: Alphabet, into output: UnsafeMutableRawBufferPointer
     ) -> Int? {
         var length = text.count
         if alphabet == .standard {

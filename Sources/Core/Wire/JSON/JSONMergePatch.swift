@@ -34,8 +34,7 @@ public enum JSONMergePatch {
     /// not an object counts as an empty object. The target is then read only as far as needed. To
     /// refuse these cases, check `JSONKind(of:)` first.
     public static func apply(
-        _ patch: RawSpan, to target: RawSpan,
-        into output: UnsafeMutableRawBufferPointer
+        _ patch: RawSpan, to target: RawSpan, into output: UnsafeMutableRawBufferPointer
     ) -> Outcome {
         var writer = unsafe JSONMergeWriter(ByteWriter(over: output))
         guard JSONKind(of: patch) == .object else {
@@ -82,8 +81,7 @@ public enum JSONMergePatch {
     /// If the target repeats a name, members inside an earlier occurrence record offsets too. The
     /// second walk recognises these offsets because they are smaller than their parent's.
     private static func findPlaces(
-        in target: RawSpan, _ cursor: inout JSONCursor,
-        _ table: inout JSONPatchTable
+        in target: RawSpan, _ cursor: inout JSONCursor, _ table: inout JSONPatchTable
     ) -> Bool {
         var parent = JSONPatchTable.none
         var depth = 1
@@ -135,8 +133,7 @@ public enum JSONMergePatch {
     /// changed between the two passes.
     private static func merge(
         _ target: RawSpan, _ cursor: inout JSONCursor,
-        _ patch: RawSpan, _ table: borrowing JSONPatchTable,
-        _ writer: inout JSONMergeWriter
+        _ patch: RawSpan, _ table: borrowing JSONPatchTable, _ writer: inout JSONMergeWriter
     ) -> Bool {
         var parent = JSONPatchTable.none
         guard cursor.skip(0x7B, else: .notAnObject) else { return false }

@@ -13,9 +13,7 @@ public enum JSONString {
     /// Decodes `raw` and returns the number of bytes written. Returns nil if `raw` is not exactly
     /// one quoted JSON string, or if the result doesn't fit. An escaped surrogate pair becomes one
     /// character.
-    public static func decode(
-        _ raw: RawSpan, into output: UnsafeMutableRawBufferPointer
-    ) -> Int? {
+    public static func decode(_ raw: RawSpan, into output: UnsafeMutableRawBufferPointer) -> Int? {
         var writer = unsafe ByteWriter(over: output)
         return writeDecoded(raw, bytesMax: output.count, into: &writer) ? writer.count : nil
     }
@@ -49,9 +47,7 @@ public enum JSONString {
     }
 
     /// Whether `raw`, a JSON string with its quotes, stands for exactly `text`.
-    public static func decodes(
-        _ raw: RawSpan, to text: RawSpan
-    ) -> Bool {
+    public static func decodes(_ raw: RawSpan, to text: RawSpan) -> Bool {
         var pieces = JSONStringPieces(raw)
         var matched = 0
         while let piece = pieces.next() {
@@ -80,9 +76,7 @@ public enum JSONString {
     /// Writes `text`, which must be UTF-8 (``UTF8Text/isValid(_:)``), as a quoted JSON string.
     /// Returns the byte count, or nil if it doesn't fit. Escapes only what RFC 8259 §7 requires:
     /// the quote, the backslash and control characters.
-    public static func encode(
-        _ text: RawSpan, into output: UnsafeMutableRawBufferPointer
-    ) -> Int? {
+    public static func encode(_ text: RawSpan, into output: UnsafeMutableRawBufferPointer) -> Int? {
         var writer = unsafe ByteWriter(over: output)
         return writeIfItFits(text, into: &writer) ? writer.count : nil
     }

@@ -86,9 +86,7 @@ public enum LooseText {
     }
 
     @inline(never)
-    private static func writeReplacing(
-        _ text: RawSpan, into writer: inout ByteWriter
-    ) {
+    private static func writeReplacing(_ text: RawSpan, into writer: inout ByteWriter) {
         writer.write(byte: 0x22)
         var at = 0
         while at < text.count {

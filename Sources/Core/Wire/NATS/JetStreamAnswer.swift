@@ -49,8 +49,7 @@ public struct JetStreamAnswer: Equatable, Sendable {
         case .absent: break
         case .found(let range):
             let error = bytes.extracting(range)
-            answer.errorCode =
-                number("err_code", in: error).map(Int.init(clamping:)) ?? -1
+            answer.errorCode = number("err_code", in: error).map(Int.init(clamping:)) ?? -1
             answer.reason = string("description", in: error) ?? ""
             return answer
         }
@@ -63,8 +62,7 @@ public struct JetStreamAnswer: Equatable, Sendable {
             answer.state = state(of: bytes.extracting(range))
         }
         if case .found(let range) = JSONScanner.find("cluster", in: bytes) {
-            answer.currentServers = currentServers(
-                of: bytes.extracting(range))
+            answer.currentServers = currentServers(of: bytes.extracting(range))
         }
         return answer
     }
@@ -109,8 +107,7 @@ public struct JetStreamAnswer: Equatable, Sendable {
     /// The value of the named member, if it is a whole number.
     public static func number(_ name: StaticString, in bytes: RawSpan) -> UInt64? {
         guard case .found(let range) = JSONScanner.find(name, in: bytes),
-            case .exact(let value) = JSONNumber.integer(
-                bytes.extracting(range))
+            case .exact(let value) = JSONNumber.integer(bytes.extracting(range))
         else { return nil }
         return UInt64(exactly: value)
     }

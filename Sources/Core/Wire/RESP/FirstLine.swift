@@ -58,8 +58,7 @@ public enum FirstLine: Equatable, Sendable {
             self = .http
             return
         }
-        self = Self.line(
-            bytes.extracting(end...), isGet: Self.isGet(word))
+        self = Self.line(bytes.extracting(end...), isGet: Self.isGet(word))
     }
 
     /// Decides by the text after the command name. GET is also an HTTP method, but in HTTP a path

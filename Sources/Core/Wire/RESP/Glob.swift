@@ -10,8 +10,7 @@ public enum Glob {
 
     /// Whether all of `text` matches. `ignoringCase` is for short names: it always slides.
     public static func matches(
-        _ pattern: RawSpan, _ text: RawSpan,
-        ignoringCase: Bool = false
+        _ pattern: RawSpan, _ text: RawSpan, ignoringCase: Bool = false
     ) -> Bool {
         // Clients of Redis see the same: not even a star matches the empty name.
         if text.count == 0 { return pattern.count == 0 }
@@ -113,9 +112,7 @@ public enum Glob {
 
     /// The matcher for long patterns and texts. It reads the pattern once and keeps a bit for each
     /// text position that may come next.
-    private static func matchesAtOnce(
-        _ pattern: RawSpan, _ text: RawSpan
-    ) -> Bool {
+    private static func matchesAtOnce(_ pattern: RawSpan, _ text: RawSpan) -> Bool {
         let width = text.count / 64 + 1
         // For each value from 0 to 256, a bit set of the positions that hold a smaller byte.
         var smaller = [UInt64](repeating: 0, count: 257 * width)

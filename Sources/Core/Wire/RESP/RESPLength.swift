@@ -5,9 +5,7 @@ public import Safety
     /// Returns the number at `start` and the offset after its line. Returns nil if the number is
     /// too long, invalid or incomplete; the general parser then handles it.
     @inlinable @inline(always)
-    static func short(
-        _ bytes: RawSpan, at start: Int
-    ) -> (value: Int, next: Int)? {
+    static func short(_ bytes: RawSpan, at start: Int) -> (value: Int, next: Int)? {
         guard start &+ 4 < bytes.count else { return nil }
         let first = bytes[start] &- 0x30
         guard first < 10 else { return nil }
@@ -27,9 +25,7 @@ public enum RESPLookahead {
     /// Returns the first argument of the command at `start`, and the offset of the next command.
     /// Returns nil if the command has no argument, is incomplete or has an unusual form.
     @inlinable @inline(always)
-    public static func key(
-        _ bytes: RawSpan, at start: Int
-    ) -> (key: Range<Int>, next: Int)? {
+    public static func key(_ bytes: RawSpan, at start: Int) -> (key: Range<Int>, next: Int)? {
         guard let (key, following) = firstArgument(bytes, at: start) else { return nil }
         var at = key.upperBound &+ 2
         var left = following

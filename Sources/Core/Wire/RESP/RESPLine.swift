@@ -7,9 +7,7 @@ import Safety
 /// space or the end of the line.
 public enum RESPLine {
     /// Splits a line into words, copied into `arguments`. Returns false for an unclosed quote.
-    public static func split(
-        _ line: RawSpan, into arguments: inout RESPArguments
-    ) -> Bool {
+    public static func split(_ line: RawSpan, into arguments: inout RESPArguments) -> Bool {
         arguments.removeAll()
         arguments.beginWords(line.count)
         var written = 0

@@ -139,8 +139,7 @@ public enum RESPNumber {
     }
 
     private static func printed(
-        _ format: String, _ values: [any CVarArg], roomFor bytes: Int,
-        _ body: (RawSpan) -> Void
+        _ format: String, _ values: [any CVarArg], roomFor bytes: Int, _ body: (RawSpan) -> Void
     ) {
         unsafe withUnsafeTemporaryAllocation(byteCount: bytes, alignment: 1) { room in
             let count = unsafe withVaList(values) { list in

@@ -59,8 +59,7 @@ public struct RESPRequestParser: BitwiseCopyable {
             return isTooLong ? .violation(.longArrayLine) : .needMore(bytes: 1)
         case .at(let end):
             guard
-                let count = RESPNumber.integer(
-                    bytes.extracting(1..<end)),
+                let count = RESPNumber.integer(bytes.extracting(1..<end)),
                 count <= 1024 * 1024
             else { return .violation(.arrayLength) }
             if count > limits.argumentsMax {
@@ -109,8 +108,7 @@ public struct RESPRequestParser: BitwiseCopyable {
                     return isTooLong ? .violation(.longBulkLine) : .needMore(bytes: 1)
                 case .at(let end):
                     guard
-                        let length = RESPNumber.integer(
-                            bytes.extracting(at + 1..<end)),
+                        let length = RESPNumber.integer(bytes.extracting(at + 1..<end)),
                         length >= 0, length <= 512 << 20
                     else { return .violation(.bulkLength) }
                     if length > limits.bulkBytesMax || Int(length) + end > limits.requestBytesMax {

@@ -40,9 +40,7 @@ public enum WebSocketFrame {
     }
 
     /// A control frame that echoes the payload of a received one.
-    public static func control(
-        _ kind: Kind, _ payload: RawSpan, into writer: inout ByteWriter
-    ) {
+    public static func control(_ kind: Kind, _ payload: RawSpan, into writer: inout ByteWriter) {
         invariant(payload.count <= WebSocketReader.controlBytesMax, "a control frame too long")
         head(kind, payload.count, into: &writer)
         writer.write(payload)

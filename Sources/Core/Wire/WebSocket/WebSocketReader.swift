@@ -114,8 +114,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     private mutating func begin(
         _ opcode: UInt8, _ isFinal: Bool, _ bytes: RawSpan, _ headCount: Int
     ) {
-        mask = WebSocketMask(
-            key: bytes.integer(at: headCount - 4))
+        mask = WebSocketMask(key: bytes.integer(at: headCount - 4))
         isInFrame = true
         isLastFrame = isFinal
         if opcode == 0 { return }
@@ -187,9 +186,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     // MARK: Lengths
 
     /// Validates an extended length field of `count` bytes, as far as it has arrived.
-    private func longLengthFault(
-        _ bytes: RawSpan, _ count: Int
-    ) -> WebSocketViolation? {
+    private func longLengthFault(_ bytes: RawSpan, _ count: Int) -> WebSocketViolation? {
         guard count > 0, bytes.count > 2 else { return nil }
         if count == 8, bytes[2] & 0x80 != 0 { return .lengthTooLong }
         guard bytes.count >= 2 + count else { return nil }

@@ -204,8 +204,7 @@ extension Request {
                 isSecure = slice(line.value).begins(with: "https")
             }
         }
-        return (isSecure ? "https://" : "http://") + String(decoding: host)
-            + String(decoding: path)
+        return (isSecure ? "https://" : "http://") + String(decoding: host) + String(decoding: path)
     }
 }
 

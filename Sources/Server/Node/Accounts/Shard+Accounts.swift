@@ -94,8 +94,7 @@ extension Shard {
     mutating func sendLogin(
         _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
-        newSecret: RawSpan? = nil, email: EMailAddress? = nil,
-        form: LoginForm = .token
+        newSecret: RawSpan? = nil, email: EMailAddress? = nil, form: LoginForm = .token
     ) -> Bool {
         if let place = mail.pending.place(of: ticket) {
             mail.pending[place].recipient = .login
@@ -274,8 +273,7 @@ extension Shard {
         let head = Message.Login(
             ticket: ticket, address: address, nameCount: UInt32(name.count),
             secretCount: UInt32(secret.count), newSecretCount: UInt32(newCount),
-            emailCount: UInt32(emailText.count), form: form,
-            onlyKnown: onlyKnown, isLocal: isLocal)
+            emailCount: UInt32(emailText.count), form: form, onlyKnown: onlyKnown, isLocal: isLocal)
         let count = name.count + secret.count + newCount + emailText.count
         return mailbox(to: 0).post(head, bodyCount: count) { body in
             body.write(name)

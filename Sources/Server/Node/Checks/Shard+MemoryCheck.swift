@@ -71,9 +71,7 @@ extension Shard {
             + accounts.authenticator.revocationBytes
         heap += fileStore.metrics.memoryBytes
         if store.isInCluster { heap += Allowance.cluster }
-        if store.durability.signals.isRunning
-            || store.durability.signals.isDumping
-        {
+        if store.durability.signals.isRunning || store.durability.signals.isDumping {
             heap += Allowance.snapshot + 2 * store.limits.valueBytesMax
         }
         return (records, heap)
@@ -82,7 +80,6 @@ extension Shard {
     // MARK: Refusals
 
     func refusesForMemory(_ caller: Caller) -> Bool {
-        nodeState.checks.refusesForMemory.load(ordering: .relaxed)
-            && !caller.hasNoUserLimits
+        nodeState.checks.refusesForMemory.load(ordering: .relaxed) && !caller.hasNoUserLimits
     }
 }

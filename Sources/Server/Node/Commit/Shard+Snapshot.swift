@@ -48,8 +48,7 @@ extension Shard {
     /// Takes a snapshot at shutdown, so that the next start is fast and `storage.db` has the records,
     /// unless the snapshot would take too long.
     mutating func snapshotBeforeEnd() {
-        let journalBytes = store.durability.signals.journalBytes.load(
-            ordering: .relaxed)
+        let journalBytes = store.durability.signals.journalBytes.load(ordering: .relaxed)
         guard number == 0, journalBytes > 0 else { return }
         var bytes: UInt64 = 0
         for shard in 0..<nodeState.shardCount {

@@ -91,8 +91,7 @@ extension Shard {
         let connection = transport.connection(session.control)
         guard !session.isOver, connection.state == .open else { return }
         let text = reply.bytes
-        guard append(connection, text.bytes, isNeeded: true)
-        else {
+        guard append(connection, text.bytes, isNeeded: true) else {
             return close(connection)
         }
         connection.flags.remove(.awaitsFile)

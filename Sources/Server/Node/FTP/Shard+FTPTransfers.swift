@@ -178,8 +178,7 @@ extension Shard {
         connection.phase = .streaming
         if !run.text.isEmpty {
             let text = run.text
-            guard append(connection, text.bytes, isNeeded: true)
-            else {
+            guard append(connection, text.bytes, isNeeded: true) else {
                 return close(connection)
             }
             run.text = []

@@ -38,8 +38,7 @@ struct FileRecord: Sendable {
 
     /// Whether a field such as If-Match names it; nil: the field is malformed.
     func matches(_ field: [UInt8], allowsWeak: Bool) -> Bool? {
-        EntityTag.matches(
-            field.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
+        EntityTag.matches(field.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
     }
 }
 
@@ -147,8 +146,7 @@ struct FolderScan: ShardJob {
             }
             let folderKey = Array(key[...slash])
             found.end = folderKey
-            guard unsafe access.admits(prefix: folderKey.bytes)
-            else {
+            guard unsafe access.admits(prefix: folderKey.bytes) else {
                 continue
             }
             let bare = FileRecord(

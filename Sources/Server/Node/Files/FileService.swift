@@ -151,7 +151,6 @@ private struct JournalSync: ShardJob {
         }
         journal.value.wantSync(upTo: position, from: 0)
         let isCommitted = shard.store.uncommitted.allSatisfy { $0.position > position }
-        return isCommitted && journal.value.covers(position, from: 0)
-            ? .done(true) : .waits
+        return isCommitted && journal.value.covers(position, from: 0) ? .done(true) : .waits
     }
 }

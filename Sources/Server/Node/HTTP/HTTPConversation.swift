@@ -61,8 +61,7 @@ enum HTTPConversation: Conversation {
                     shard.http.arriving[id].receivedCount
                     - shard.http.arriving[id].receivedBefore
                 if arrived >= shard.settings.bodyBytesDue {
-                    shard.http.arriving[id].receivedBefore =
-                        shard.http.arriving[id].receivedCount
+                    shard.http.arriving[id].receivedBefore = shard.http.arriving[id].receivedCount
                     return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
                 }
             }

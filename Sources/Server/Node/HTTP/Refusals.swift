@@ -82,8 +82,7 @@ extension Shard {
         _ known: QueryParameters, _ connection: Connection, _ request: borrowing Request,
         _ shape: ReplyShape
     ) -> Bool {
-        guard let refusal = known.refusal(of: request.queryItems, in: request.span)
-        else {
+        guard let refusal = known.refusal(of: request.queryItems, in: request.span) else {
             return true
         }
         replyError(connection, shape, .badRequest, refusal)

@@ -25,8 +25,7 @@ extension Shard {
     private mutating func mustCheckSignature(_ connection: Connection, _ raw: RawSpan) -> Bool {
         let request = unsafe http.request(raw)
         let place = request.tokenPlace ?? 0..<0
-        return awaitsSignature(
-            connection, ofToken: raw.extracting(place))
+        return awaitsSignature(connection, ofToken: raw.extracting(place))
     }
 
     /// Charges a connection to the sender of its request. Only behind a proxy can that change once
@@ -141,8 +140,7 @@ extension Shard {
             Request.consistency(raw.slice($0))
         }
         let path = http.head.path
-        let parts = Array(raw.slice(path)).split(
-            separator: UInt8(ascii: "/"))
+        let parts = Array(raw.slice(path)).split(separator: UInt8(ascii: "/"))
         guard needsAgreement(nil, wanted ?? .inherited, isRead: true), let last = parts.last,
             parts.count <= 2,
             ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })

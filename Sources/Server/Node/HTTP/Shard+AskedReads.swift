@@ -228,8 +228,7 @@ extension Shard {
             if !isNear { asked[next].record = store.keyspace.fetch(hash) }
             let key = unsafe Key(table, asked[next].name, hash: hash)
             guard
-                let record = store.keyspace.get(
-                    key, near: asked[next].record, at: turn.wallMs),
+                let record = store.keyspace.get(key, near: asked[next].record, at: turn.wallMs),
                 let size = plainSize(record)
             else { break }
             if !message.hasRoom(MessageParts.headBytes &+ size.total) {

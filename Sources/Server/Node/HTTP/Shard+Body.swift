@@ -19,14 +19,10 @@ extension Shard {
     /// The first allocation for a body. Each later one doubles it.
     private static let bodyBytesFirst = 16 * 1024
 
-    mutating func beginBody(
-        _ connection: Connection, _ bytes: RawSpan
-    ) {
+    mutating func beginBody(_ connection: Connection, _ bytes: RawSpan) {
         if isUpload(connection, bytes) { return answerUpload(connection, bytes) }
         let headCount = Int(http.head.headByteCount)
-        let takesBody =
-            !connection.flags.contains(.refused)
-            && takesBody(http.head, bytes)
+        let takesBody = !connection.flags.contains(.refused) && takesBody(http.head, bytes)
         if http.head.expectsContinue {
             // The client decides whether it still sends a refused body, so the node could not tell
             // that body from the next request. This reply is final and closes the connection.
@@ -38,9 +34,7 @@ extension Shard {
         }
         var payer = Payer.backend
         if Self.countedBytes(ofHead: headCount) > 0 {
-            payer = unsafe findPayer(
-                of: http.request(bytes),
-                on: connection)
+            payer = unsafe findPayer(of: http.request(bytes), on: connection)
             guard reserveBody(headCount, for: payer) else { return refuseBody(connection, bytes) }
         }
         if http.head.expectsContinue, bytes.count == headCount {
@@ -150,8 +144,7 @@ extension Shard {
     private mutating func refuseBody(_ connection: Connection, _ raw: RawSpan?) {
         refuseRequest(
             connection, .serviceUnavailable,
-            "Too many request bodies are arriving at once: try again",
-            toHead: false, raw: raw)
+            "Too many request bodies are arriving at once: try again", toHead: false, raw: raw)
     }
 
     /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every

@@ -26,8 +26,7 @@ extension Shard {
         if http.recallHead(raw, connection: connection.number, limits: settings.limits) {
             return takeHead(connection, raw)
         }
-        switch HTTPRequestParser.parse(
-            raw, limits: settings.limits, into: &http.head)
+        switch HTTPRequestParser.parse(raw, limits: settings.limits, into: &http.head)
         {
         case .needMore: return 0
         case .violation(let violation):
@@ -100,11 +99,8 @@ extension Shard {
         }
         let range = http.head.path
         let raw = bytes.slice(range)
-        let path = TablePath.parse(
-            raw, scratch: http.scratch)
-        if path.kind == .subscribe || path.kind == .ownStream
-            || raw.equals("/subscribe")
-        {
+        let path = TablePath.parse(raw, scratch: http.scratch)
+        if path.kind == .subscribe || path.kind == .ownStream || raw.equals("/subscribe") {
             // While the node loads, other requests are refused. Browsers would not reconnect after
             // a refusal, so a request for a stream waits.
             if isLoading, !defersReplies, !acceptsNoMoreRequests {
@@ -173,9 +169,7 @@ extension Shard {
     @inline(__always)
     mutating func shape(_ connection: Connection, _ request: borrowing Request) -> ReplyShape {
         var shape = request.shape { pageShape(connection, request) }
-        if !request.keepAlive || acceptsNoMoreRequests
-            || connection.flags.contains(.refused)
-        {
+        if !request.keepAlive || acceptsNoMoreRequests || connection.flags.contains(.refused) {
             connection.flags.insert(.closeAfterReply)
             shape.insert(.closes)
         }
@@ -194,18 +188,14 @@ extension Shard {
     mutating func asksForStream(_ request: borrowing Request) -> Bool {
         guard request.method == .get, request.opening == .none else { return false }
         if request.path.equals("/subscribe") { return true }
-        let kind = TablePath.parse(
-            request.path, scratch: http.scratch
-        ).kind
+        let kind = TablePath.parse(request.path, scratch: http.scratch).kind
         return kind == .subscribe || kind == .ownStream
     }
 
     // MARK: Replies
 
     /// Sends a complete JSON reply with status 200. Head and body must fit `replyRoomBytes`.
-    mutating func replyJSON(
-        _ connection: Connection, _ shape: ReplyShape, _ body: RawSpan
-    ) {
+    mutating func replyJSON(_ connection: Connection, _ shape: ReplyShape, _ body: RawSpan) {
         guard shape.isDisjoint(with: [.closes, .version10, .crossOrigin]) else {
             return reply(connection, shape, .ok, contentType: "application/json", body)
         }

@@ -63,8 +63,7 @@ extension Shard {
         let isList = route == .hooks || route == .allHooks
         let hookName = isList ? [] : name
         var order = HookOrder(
-            verb: .get,
-            id: isOfAll ? hookName : HookRecord.id(principal.user, hookName),
+            verb: .get, id: isOfAll ? hookName : HookRecord.id(principal.user, hookName),
             caller: caller, isOfAll: isOfAll)
         guard isList || isOfAll || HookBody.isName(name) else {
             throw RequestRefusal(

@@ -73,8 +73,7 @@ extension Shard {
             // Prefetch the records of the whole pipeline before the first one is needed.
             let asked = unsafe parseAhead(
                 connection, bytes, from: used, count: count, keyAt: &keyAt, into: reads,
-                table: table,
-                served: served, requestsMax: requestsMax, isAlone: true)
+                table: table, served: served, requestsMax: requestsMax, isAlone: true)
             guard asked > 0 else { break }
             for place in 0..<asked {
                 reads[place].record = store.keyspace.fetch(reads[place].hash)
@@ -141,8 +140,7 @@ extension Shard {
     @inline(always)
     private mutating func parseAhead(
         _ connection: Connection, _ bytes: UnsafePointer<UInt8>, from start: Int, count: Int,
-        keyAt: inout Int,
-        into reads: ImmortalArray<PlainRead>, table: TableNumber, served: Int32,
+        keyAt: inout Int, into reads: ImmortalArray<PlainRead>, table: TableNumber, served: Int32,
         requestsMax: Int32, isAlone: Bool
     ) -> Int {
         var asked = 0

@@ -45,8 +45,7 @@ extension Shard {
     private mutating func topics(of request: borrowing Request) -> [String] {
         if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
         guard Route.frequent(request.path) == nil else { return [] }
-        let path = TablePath.parse(
-            request.path, scratch: http.scratch)
+        let path = TablePath.parse(request.path, scratch: http.scratch)
         let table = Array(path.table)
         let key = Array(path.key)
         switch path.kind {
@@ -94,9 +93,7 @@ extension Shard {
         let field = request.copiedValue(of: .origin) ?? []
         let origin = RequestNote.shown(Array(field.prefix { $0 != UInt8(ascii: " ") }))
         let minute = turn.nowMs / 60_000 + 1
-        if nodeState.originWarningMinute.max(minute, ordering: .relaxed).oldValue
-            < minute
-        {
+        if nodeState.originWarningMinute.max(minute, ordering: .relaxed).oldValue < minute {
             log.warn(
                 "origin refused", ("origin", origin),
                 ("hint", "if this page is yours, add its origin to --cors-origin"))

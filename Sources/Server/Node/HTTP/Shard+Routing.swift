@@ -54,8 +54,7 @@ extension Shard {
         if settings.testRoutes, request.path.begins(with: "/_test/") {
             return routeTest(connection, request, shape)
         }
-        let path = TablePath.parse(
-            request.path, scratch: http.scratch)
+        let path = TablePath.parse(request.path, scratch: http.scratch)
         if isLoading, path.kind != .none, request.method != .options {
             return replyLoading(connection, shape)
         }
@@ -161,9 +160,7 @@ extension Shard {
         case .home:
             if request.method == .post {
                 let name = TableName.defaultName
-                return routeMany(
-                    connection, request, shape, kind: .store,
-                    table: name.bytes)
+                return routeMany(connection, request, shape, kind: .store, table: name.bytes)
             }
             replyHome(connection, shape)
         case .page, .signup, .session: replyPage(connection, request.path, shape)
@@ -203,9 +200,7 @@ extension Shard {
             } else {
                 "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
             }
-        replyJSON(
-            connection, shape,
-            body.bytes)
+        replyJSON(connection, shape, body.bytes)
     }
 
     /// While the node loads, a record that is not there yet may still appear. So the reply is 503
@@ -261,9 +256,7 @@ extension Shard {
     }
 
     /// The text of a 404. It suggests the path with `/key/`, because leaving that out is the usual mistake.
-    private static func nothingAt(
-        _ path: RawSpan, _ parsed: TablePath
-    ) -> ErrorText {
+    private static func nothingAt(_ path: RawSpan, _ parsed: TablePath) -> ErrorText {
         let parts = Array(path).dropFirst()
             .split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { Array($0) }
         let name = parts.first.map {
@@ -287,8 +280,7 @@ extension Shard {
         }
         let raw = bytes.slice(head.path)
         if settings.testRoutes, raw.equals("/_test/echo") { return true }
-        let path = TablePath.parse(
-            raw, scratch: http.scratch)
+        let path = TablePath.parse(raw, scratch: http.scratch)
         if path.kind == .none, isPusherAPI(raw) { return true }
         let route: Route? =
             switch path.kind {
@@ -320,9 +312,7 @@ extension Shard {
     ) {
         var writer = unsafe beginReply(connection, shape, .noContent)
         writeAllow(route, into: &writer)
-        if shape.contains(.crossOrigin),
-            request.value(of: .accessControlRequestMethod) != nil
-        {
+        if shape.contains(.crossOrigin), request.value(of: .accessControlRequestMethod) != nil {
             HTTPReplyHead.field("Access-Control-Allow-Methods", Self.anyMethod, into: &writer)
             HTTPReplyHead.field(
                 "Access-Control-Allow-Headers",

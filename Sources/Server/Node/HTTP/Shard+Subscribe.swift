@@ -45,14 +45,10 @@ extension Shard {
         if shape.contains(.headOnly) { return writeStreamHead(connection, shape) }
         let format: Subscriber.Format = shape.contains(.version10) ? .bare : .chunked
         guard openStream(connection, format: format, wanted, listener) else {
-            return postponeStream(
-                connection, shape, .serviceUnavailable,
-                .noRoomForStream)
+            return postponeStream(connection, shape, .serviceUnavailable, .noRoomForStream)
         }
         if listener.mustAsk {
-            if shape.contains(.crossOrigin),
-                case .events(let stream) = connection.stream
-            {
+            if shape.contains(.crossOrigin), case .events(let stream) = connection.stream {
                 subscribers[stream].flags.insert(.crossOrigin)
                 subscribers[stream].origin = shape.origin
             }
@@ -69,14 +65,12 @@ extension Shard {
     /// the topics are in the user's private space.
     private mutating func admit(
         _ connection: Connection, _ request: borrowing Request, _ query: SubscribeQuery,
-        from network: UInt64,
-        isOwn: Bool
+        from network: UInt64, isOwn: Bool
     ) throws(RequestRefusal) -> ([Wanted]?, Listener) {
         var listener = Listener()
         listener.network = network
         listener.skipsInitial = query.skipsInitial
-        listener.credential =
-            credential(connection, request, accessToken: query.accessToken)
+        listener.credential = credential(connection, request, accessToken: query.accessToken)
         var own: TableNumber?
         if isOwn {
             let caller = listener.credential.caller(atMs: turn.wallMs)
@@ -89,9 +83,7 @@ extension Shard {
         }
         var wanted: [Wanted] = []
         for topic in query.topics {
-            let number =
-                own
-                ?? awaitedTable(topic.table.bytes, for: payer(of: connection))
+            let number = own ?? awaitedTable(topic.table.bytes, for: payer(of: connection))
             guard let table = number else { return (nil, listener) }
             if store.rules(of: table).read != .open {
                 let access = store.reading(table, listener.credential.caller(atMs: turn.wallMs))
@@ -247,8 +239,7 @@ extension Shard {
         var work = unsafe TableWork(kind: .listeners, key: path.key.unsafeBuffer)
         work.caller = identify(request) ?? .nobody
         guard
-            let table = store.registry.number(
-                listenedTo: path.table, updating: &store.tables)
+            let table = store.registry.number(listenedTo: path.table, updating: &store.tables)
         else {
             if store.isInCluster { return countInCluster(connection, shape, path, work.caller) }
             return replyOutcome(connection, shape, Outcome(status: .ok, body: .count(0)))

@@ -63,16 +63,14 @@ final class FollowedLogs {
 
     func index(of topic: Topic) -> Int? {
         places.firstIndex {
-            $0.hash == topic.hash && $0.table == topic.table
-                && $0.key == topic.key
+            $0.hash == topic.hash && $0.table == topic.table && $0.key == topic.key
         }
     }
 
     /// Forgets the places of a subscription that ends.
     func remove(_ topic: Topic) {
         places.removeAll { place in
-            place.isNamed == topic.isKey
-                && topic.covers(place.table, place.hash, place.key.bytes)
+            place.isNamed == topic.isKey && topic.covers(place.table, place.hash, place.key.bytes)
         }
     }
 

@@ -12,9 +12,7 @@ final class FullTopics: Sendable {
         case all
 
         init(_ topic: Topic) {
-            self =
-                topic.isKey
-                ? .key(hash: topic.hash) : .prefix(topic.table, topic.key)
+            self = topic.isKey ? .key(hash: topic.hash) : .prefix(topic.table, topic.key)
         }
     }
 

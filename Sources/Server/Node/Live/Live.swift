@@ -30,8 +30,7 @@ struct Live: ~Copyable {
     var laterMissed: MessageCounts? = nil
 
     init(_ start: ShardStart, _ events: borrowing ChangeEvents) {
-        let memoryBytes =
-            start.state.value.clientMemory.bytesMax / start.state.value.shardCount
+        let memoryBytes = start.state.value.clientMemory.bytesMax / start.state.value.shardCount
         // All users' shares make an eighth of client memory.
         messageShares = MessageShares(shareBytes: max(memoryBytes / 64, 4 * TopicQueue.shareBytes))
         waitingMessages = WaitingMessages(bytesMax: memoryBytes / 4)

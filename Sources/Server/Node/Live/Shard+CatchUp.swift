@@ -65,8 +65,7 @@ extension Shard {
             let serial = subscribers.nextAskSerial()
             subscribers.topics[subscription].state = state.asked(serial)
             // Before the head is sent, the only question is whether the client may read the record.
-            let isHeld = subscribers[stream].flags.contains(
-                .headWaits)
+            let isHeld = subscribers[stream].flags.contains(.headWaits)
             ask(
                 stream, subscription, serial, isHeld ? .fromNow : state.missing, topic, after: [],
                 seq: 0, of: store.shard(of: topic.key.bytes, in: topic.table))
@@ -251,9 +250,7 @@ extension Shard {
         endStream(connection, goesAway: true)
     }
 
-    private mutating func isAwaited(
-        _ catchUp: CatchUp, _ head: EventPage.Head
-    ) -> Bool {
+    private mutating func isAwaited(_ catchUp: CatchUp, _ head: EventPage.Head) -> Bool {
         if catchUp.missing == .stale {
             guard head.isOfKey else { return false }
             return catchUp.stale.contains { $0.value == head.serial }
@@ -267,9 +264,7 @@ extension Shard {
         return catchUp.parts.allSatisfy { $0.state == .live }
     }
 
-    private mutating func continueCatchUp(
-        _ catchUp: CatchUp, _ page: EventPage
-    ) {
+    private mutating func continueCatchUp(_ catchUp: CatchUp, _ page: EventPage) {
         let head = page.head
         let last = page.lastKey
         if catchUp.missing == .stale {

@@ -27,8 +27,7 @@ extension Shard {
             let start = pass(known, from: first.offset, &cursor)
         {
             if known.count - start < known.count / Self.copiedRunPart,
-                let rest = sharedCopy(
-                    known.span.extracting(start...))
+                let rest = sharedCopy(known.span.extracting(start...))
             {
                 page.add(run: rest, from: 0, of: topic)
             } else {

@@ -36,9 +36,7 @@ extension Shard {
             let connection = transport.connection(index)
             // A listing's reply has begun, so only closing the connection can signal that it is
             // incomplete.
-            if let listing = http.listing(of: connection),
-                isEnded(listing.credential, ends)
-            {
+            if let listing = http.listing(of: connection), isEnded(listing.credential, ends) {
                 close(connection)
                 continue
             }

@@ -311,8 +311,7 @@ extension Shard {
     /// place gets the events one by one, and the next ones share the result.
     private mutating func deliverBatch(
         _ events: Range<Int>, of queue: TopicQueue, to subscription: SubscriptionID,
-        _ stream: SubscriberID,
-        _ reader: BatchReader
+        _ stream: SubscriberID, _ reader: BatchReader
     ) {
         let known = queue.batches.firstIndex { $0.layout == reader.layout }
         if let known, queue.batches[known].events == events {
@@ -325,8 +324,7 @@ extension Shard {
         guard metrics.counters.eventsPushed &- pushed == events.count,
             transport.connection(subscribers[stream].connection).state == .open,
             reader.log == nil || queue.events[events].allSatisfy({ $0.keepsLog }),
-            let after = BatchReader(
-                subscribers[stream], of: queue),
+            let after = BatchReader(subscribers[stream], of: queue),
             after.layout == reader.layout, let piece = onePiece(of: stream, after: before)
         else { return }
         if let known { queue.batches.remove(at: known) }
@@ -447,9 +445,7 @@ extension Shard {
 
     /// Whether the stream is open, and its client may see the event.
     @inline(__always)
-    mutating func mayReceive(
-        _ stream: SubscriberID, _ frame: EventFrame
-    ) -> Bool {
+    mutating func mayReceive(_ stream: SubscriberID, _ frame: EventFrame) -> Bool {
         guard !subscribers[stream].flags.contains(.ended),
             transport.connection(subscribers[stream].connection).state == .open
         else { return false }
@@ -465,16 +461,12 @@ extension Shard {
     /// False if the stream has already received the event through another topic. Otherwise marks
     /// the event as received.
     @inline(__always)
-    mutating func markReceived(_ frame: EventFrame, by stream: SubscriberID)
-        -> Bool
-    {
+    mutating func markReceived(_ frame: EventFrame, by stream: SubscriberID) -> Bool {
         subscribers.advance(stream, to: frame.change.seq, on: frame.shard)
     }
 
     /// Leaves out an event for a stream that will get the key's newest state later.
-    private mutating func skip(
-        _ event: TopicQueue.Event, _ stream: SubscriberID
-    ) {
+    private mutating func skip(_ event: TopicQueue.Event, _ stream: SubscriberID) {
         subscribers[stream].skipped &+= event.changeCount
         metrics.counters.eventsConflated &+= 1
     }
@@ -561,8 +553,7 @@ extension Shard {
             }
             guard transport.connection(index).state == .open,
                 !subscribers[stream].flags.contains(.ended),
-                subscribers[stream].spansShards
-                    || Int(subscribers[stream].shard) == shard
+                subscribers[stream].spansShards || Int(subscribers[stream].shard) == shard
             else { continue }
             recordLag(of: stream, because: Self.nodeFellBehind)
             restart(stream)

@@ -88,8 +88,7 @@ extension Shard {
         outlet.subscriptions[id] = subscription
         if store.tables[table].isAwaited { store.registry.listen(to: table, begins: true) }
         store.events.hasSubscribers = true
-        store.events.interest.add(
-            topic, of: Feeds.interestBit, after: store.events.recent.lastSeq)
+        store.events.interest.add(topic, of: Feeds.interestBit, after: store.events.recent.lastSeq)
         store.events.interest.countFeed(of: topic, begins: true)
     }
 

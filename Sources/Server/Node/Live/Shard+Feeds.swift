@@ -35,8 +35,7 @@ extension Shard {
         if mapView?.served != former?.served { reviewPresences() }
         guard let old = former?.map, let new = mapView?.map else { return }
         for name in old.exceptions.symmetricDifference(new.exceptions) {
-            let table = store.registry.number(
-                listenedTo: name.bytes, updating: &store.tables)
+            let table = store.registry.number(listenedTo: name.bytes, updating: &store.tables)
             guard let table else { continue }
             announce(
                 SourceChange(feeds.router.groups.subtracting(feeds.router.local), table: table))
@@ -117,15 +116,13 @@ extension Shard {
         let tail = topic.key.drop { $0 != UInt8(ascii: "{") }
         let end = tail.firstIndex(of: UInt8(ascii: "}"))
         guard topic.isKey || end ?? 0 > tail.startIndex + 1 else { return .all }
-        return GroupSet(
-            group: store.group(of: topic.key.bytes, in: topic.table))
+        return GroupSet(group: store.group(of: topic.key.bytes, in: topic.table))
     }
 
     /// True: this shard answers the request from what it has, for the groups that `ask.place` names.
     @inline(never)
     mutating func route(
-        _ ask: inout Message.Ask, _ topic: Topic, after: [UInt8], from shard: Int,
-        _ feeds: Feeds
+        _ ask: inout Message.Ask, _ topic: Topic, after: [UInt8], from shard: Int, _ feeds: Feeds
     ) -> Bool {
         guard shard < Feeds.firstOutlet else { return mayAnswer(ask, ofOutlet: shard, feeds) }
         guard store.isSpread(ask.table) else {
@@ -225,8 +222,7 @@ extension Shard {
         guard from.isWhole, key.count <= Key.bytesMax else { return false }
         let group = store.group(of: key.bytes, in: table)
         guard store.isSpread(table),
-            feeds.router.takeEvent(
-                in: group, from: source, seq: store.events.recent.lastSeq + 1)
+            feeds.router.takeEvent(in: group, from: source, seq: store.events.recent.lastSeq + 1)
         else { return true }
         store.recordForeign(
             kind, of: key.bytes, in: table, owner: owner, stamp: stamp, skipped: skipped, text: text

@@ -33,8 +33,7 @@ extension Shard {
         }
         guard hasKeys else { return }
         // A key with `from` is not replayed. If it holds no log, its client needs a `reset`.
-        listener.lastID =
-            hasUnknownLog ? nil : EventID.parse(rest.bytes)
+        listener.lastID = hasUnknownLog ? nil : EventID.parse(rest.bytes)
         listener.hasForeignID = listener.lastID == nil
     }
 
@@ -58,8 +57,7 @@ extension Shard {
         let logs = self.logs(of: stream)
         if let index = logs.index(of: topic) { return index }
         logs.places.append(
-            FollowedLogs.Place(
-                table: topic.table, hash: topic.hash, key: topic.key, from: from))
+            FollowedLogs.Place(table: topic.table, hash: topic.hash, key: topic.key, from: from))
         return logs.places.count - 1
     }
 
@@ -151,8 +149,7 @@ extension Shard {
     /// gone. False: the stream sends no such events.
     @inline(never)
     mutating func leaveLog(
-        _ frame: EventFrame, to subscription: SubscriptionID,
-        _ stream: SubscriberID
+        _ frame: EventFrame, to subscription: SubscriptionID, _ stream: SubscriberID
     ) -> Bool {
         let topic = frame.topic
         guard let logs = subscribers[stream].logs,
@@ -208,16 +205,11 @@ extension Shard {
 
     /// Sends a page that answers a request with a `wish`. False: the key holds no log, so the page
     /// is an ordinary one.
-    mutating func applyEntries(
-        _ page: EventPage, _ stream: SubscriberID
-    ) -> Bool {
+    mutating func applyEntries(_ page: EventPage, _ stream: SubscriberID) -> Bool {
         let head = page.head
         var topic = subscribers.topics.topic(of: head.subscription)
         if head.isOfKey {
-            topic = Topic(
-                topic.table, isKey: true, page.lastKey,
-                store.keyspace.hashing
-            )
+            topic = Topic(topic.table, isKey: true, page.lastKey, store.keyspace.hashing)
         }
         let connection = transport.connection(subscribers[stream].connection)
         if let logs = subscribers[stream].logs, logs.dialect != .events {
@@ -275,17 +267,14 @@ extension Shard {
     /// Sends an entry that a client has missed, from the replay of a shard's recent changes.
     mutating func replay(
         _ logHead: LogEventHead, _ entry: EventPage.Entry, to subscription: SubscriptionID,
-        _ stream: SubscriberID,
-        withID: Bool
+        _ stream: SubscriberID, withID: Bool
     ) {
         let topic = subscribers.topics.topic(of: subscription)
         if topic.isKey {
             follow(topic, from: .after(logHead.after), stream)
         } else {
-            let log = Topic(
-                topic.table, isKey: true, entry.key, store.keyspace.hashing)
-            guard subscribers[stream].logs?.index(of: log) == nil
-            else { return }
+            let log = Topic(topic.table, isKey: true, entry.key, store.keyspace.hashing)
+            guard subscribers[stream].logs?.index(of: log) == nil else { return }
         }
         send(logHead, entry.text.bytes, nil, to: stream, withID: withID, isNamed: false)
     }

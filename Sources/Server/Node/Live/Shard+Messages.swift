@@ -229,10 +229,7 @@ extension Shard {
             let owner = owners.number(adding: id, name: message.ownerName.bytes)
         else { return }
         if !message.isLost { deliverToChannel(message, in: table, by: Principal(rawValue: owner)) }
-        guard
-            store.shard(of: message.key.bytes, in: table)
-                == number
-        else { return }
+        guard store.shard(of: message.key.bytes, in: table) == number else { return }
         // The other node has accepted the message, so it can't wait.
         store.publish(
             store.hasRoomForMessage ? message : message.lost, in: table,

@@ -65,9 +65,7 @@ extension Shard {
     mutating func visitPaced(_ queue: TopicQueue, share: Int) -> Int {
         var spent = 0
         payLastVisit(of: queue)
-        while queue.nextSubscription != .null, spent < max(1, share),
-            queue.turnBytes > 0
-        {
+        while queue.nextSubscription != .null, spent < max(1, share), queue.turnBytes > 0 {
             let stream = subscribers.topics[queue.nextSubscription].stream
             // A stream may hold these events already, from the visit of another topic. Paying for
             // twice as much keeps a backlog from staying.

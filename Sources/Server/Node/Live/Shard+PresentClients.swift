@@ -144,8 +144,7 @@ extension Shard {
     /// Ends a stream whose presences its new token, or a table's new rule, does not allow. True: it
     /// has ended.
     mutating func endIfPresenceIsLost(_ connection: Connection, _ stream: SubscriberID) -> Bool {
-        let caller = subscribers[stream].credential.caller(
-            atMs: turn.wallMs)
+        let caller = subscribers[stream].credential.caller(atMs: turn.wallMs)
         for presence in presences(of: stream) {
             let access = store.writing(presence.name.table, caller)
             let reach = unsafe access.reach(at: presence.name.key.bytes)

@@ -116,8 +116,7 @@ extension Shard {
             let hash = store.events.presences.nextDue(at: turn.wallMs)
         {
             if let presence = store.events.presences[hash] { advancePresence(presence, hash) }
-            nodeState.presentKeys.set(
-                hash, isPresent: store.events.presences.isPresent(hash))
+            nodeState.presentKeys.set(hash, isPresent: store.events.presences.isPresent(hash))
         }
         announceChanges()
     }

@@ -181,8 +181,7 @@ extension Shard {
         let head = message.head(as: Message.Listen.self)
         var body = message.body(after: head)
         let topic = Topic(
-            head.table, isKey: head.isKey, hash: head.hash,
-            Array(body.take(head.byteCount)))
+            head.table, isKey: head.isKey, hash: head.hash, Array(body.take(head.byteCount)))
         listen(topic, head.subscription, from: shard, begins: head.begins, isLast: head.isLast)
     }
 
@@ -211,10 +210,7 @@ extension Shard {
 
     /// Answers a subscription's catch-up request. The answer is delivered in order with the
     /// changes.
-    mutating func answer(
-        _ ask: Message.Ask, _ bytes: [UInt8], after: [UInt8],
-        from shard: Int
-    ) {
+    mutating func answer(_ ask: Message.Ask, _ bytes: [UInt8], after: [UInt8], from shard: Int) {
         let topic = Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
         store.learn(ask.table)
         let earlierPayer = Swift.exchange(&replyMemory.payer, with: ask.payer)
@@ -320,8 +316,7 @@ extension Shard {
         var text = unsafe EventText(
             .updated, table: store.tableName(table), record: record,
             owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
-            version: record.version,
-            isInitial: isInitial)
+            version: record.version, isInitial: isInitial)
         let count: Int
         switch store.render(text, record, of: table, .text, mayWait: true) {
         case .later: return false
@@ -346,8 +341,7 @@ extension Shard {
     ) -> [UInt8]? {
         let access = store.reading(topic.table, ask.caller)
         var scan = store.keyspace.list(
-            topic.table, prefix: topic.key.bytes, after: after.bytes,
-            steps: ListingPage.stepsMax)
+            topic.table, prefix: topic.key.bytes, after: after.bytes, steps: ListingPage.stepsMax)
         var last = after
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
             if unsafe access.covers(record),

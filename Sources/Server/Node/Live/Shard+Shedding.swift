@@ -21,8 +21,7 @@ extension Shard {
     /// The node drains or is not fit to serve: it is not ready, and sends new streams elsewhere.
     var takesNoStreams: Bool {
         mutating get {
-            nodeState.stage.load(ordering: .relaxed) != .serving
-                || (seemsUnfit && unfitness != nil)
+            nodeState.stage.load(ordering: .relaxed) != .serving || (seemsUnfit && unfitness != nil)
         }
     }
 
@@ -32,8 +31,7 @@ extension Shard {
             live.shedding ?? Shedding(lastMs: turn.nowMs, connections: transport.connectionNumbers)
         defer { live.shedding = shedding }
         guard !shedding.isDone, turn.nowMs >= shedding.lastMs + Shedding.stepMs else { return }
-        let untilMs = max(
-            turn.nowMs, nodeState.shedUntilMs.load(ordering: .sequentiallyConsistent))
+        let untilMs = max(turn.nowMs, nodeState.shedUntilMs.load(ordering: .sequentiallyConsistent))
         let part = Double(turn.nowMs - shedding.lastMs) / Double(untilMs - shedding.lastMs)
         shedding.lastMs = turn.nowMs
         shedding.due += part * Double(subscribers.count)

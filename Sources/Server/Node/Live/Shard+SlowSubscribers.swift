@@ -42,8 +42,7 @@ extension Shard {
 
     /// Makes the event's key stale: the stream asks for it when it has room.
     mutating func requestLater(
-        _ frame: EventFrame, to subscription: SubscriptionID,
-        _ stream: SubscriberID
+        _ frame: EventFrame, to subscription: SubscriptionID, _ stream: SubscriberID
     ) {
         // Stale keys are requested when a send completes. An empty stream has no send in flight,
         // so schedule a flush.

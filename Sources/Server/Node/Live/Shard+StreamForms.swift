@@ -49,9 +49,7 @@ extension Shard {
     }
 
     /// One copy serves all streams of this shard that read the same long event.
-    private mutating func rawData(of event: RawSpan, in long: SharedBytes)
-        -> SharedBytes
-    {
+    private mutating func rawData(of event: RawSpan, in long: SharedBytes) -> SharedBytes {
         if let known = live.forms.longs[ObjectIdentifier(long)]?.bytes { return known }
         let raw = rawLines(of: event)
         raw?.source = long

@@ -32,8 +32,7 @@ extension Shard {
 
     /// Whether a payer pays for the topics of a stream.
     mutating func isStreamCharged(_ stream: SubscriberID, to payer: Payer) -> Bool {
-        subscribers[stream].payer == payer
-            || live.topicMemory[stream]?.payer == payer
+        subscribers[stream].payer == payer || live.topicMemory[stream]?.payer == payer
     }
 
     /// Call before a topic is added. False: client memory, or the client's share, is used up.

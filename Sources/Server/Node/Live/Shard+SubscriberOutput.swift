@@ -65,9 +65,7 @@ extension Shard {
 
     /// The last quarter of client memory is not for backlogs, but for the streams that keep up.
     @inline(never)
-    private mutating func mayUseReserve(_ stream: SubscriberID, _ count: Int)
-        -> Bool
-    {
+    private mutating func mayUseReserve(_ stream: SubscriberID, _ count: Int) -> Bool {
         let connection = transport.connection(subscribers[stream].connection)
         let bytes = Int(subscribers[stream].heldBytes) + count
         return !hasStopped(connection) && bytes <= 2 * Self.batchBytesMax
@@ -159,8 +157,7 @@ extension Shard {
         let withID = subscribers[stream].flags.contains(.isCurrent)
         let skipped = frame.change.skipped
         if subscribers[stream].flags.contains(.hasForm) {
-            return sendInForm(
-                stream, frame.text, withID: withID, skipped: skipped, of: frame)
+            return sendInForm(stream, frame.text, withID: withID, skipped: skipped, of: frame)
         }
         if isCopied(data.count) {
             return sendEvent(
@@ -349,9 +346,7 @@ extension Shard {
 
     /// Sends a WebSocket an event that it has not received. Streams with topics on one shard that
     /// have received the same events share the bytes.
-    private mutating func pushMessage(
-        _ frame: EventFrame, to stream: SubscriberID
-    ) {
+    private mutating func pushMessage(_ frame: EventFrame, to stream: SubscriberID) {
         if frame.change.skipped > 0 { sendLagged(stream, UInt64(frame.change.skipped)) }
         let withID = subscribers[stream].flags.contains(.isCurrent)
         if subscribers[stream].sharesIDs {
@@ -367,9 +362,7 @@ extension Shard {
     }
 
     /// Sends an event as a text message, with its id as the first member.
-    private mutating func sendMessage(
-        _ stream: SubscriberID, _ text: RawSpan, withID: Bool
-    ) {
+    private mutating func sendMessage(_ stream: SubscriberID, _ text: RawSpan, withID: Bool) {
         guard withID else {
             return sendMessage(stream, capacity: text.count) { $0.write(text) }
         }
@@ -379,28 +372,22 @@ extension Shard {
 
     /// Sends a long event as a text message, from shared memory.
     private mutating func sendMessage(
-        _ stream: SubscriberID, _ frame: Frame, _ json: Range<Int>,
-        withID: Bool
+        _ stream: SubscriberID, _ frame: Frame, _ json: Range<Int>, withID: Bool
     ) {
         // The id comes after the brace at the beginning of the text.
         let start = withID ? json.lowerBound + 1 : json.lowerBound
-        let head = makeMessage(
-            capacity: idRoom(stream) + 16, beyond: json.upperBound - start
-        ) {
+        let head = makeMessage(capacity: idRoom(stream) + 16, beyond: json.upperBound - start) {
             shard, writer in
             guard withID else { return }
             writer.write("{\"id\":\"")
             shard.writeID(stream, into: &writer)
             writer.write("\",")
         }
-        add(
-            head, to: stream, joinsNext: true)
+        add(head, to: stream, joinsNext: true)
         add(frame, start..<json.upperBound, to: stream)
     }
 
-    private mutating func makeMessage(
-        _ text: RawSpan, withIDOf stream: SubscriberID
-    ) -> Frame {
+    private mutating func makeMessage(_ text: RawSpan, withIDOf stream: SubscriberID) -> Frame {
         makeMessage(capacity: text.count + idRoom(stream) + 16) { shard, writer in
             writer.write("{\"id\":\"")
             shard.writeID(stream, into: &writer)
@@ -433,9 +420,7 @@ extension Shard {
     /// Starts the next send of a stream's connection, unless one is in flight.
     mutating func flushStream(_ connection: Connection, _ stream: SubscriberID) {
         var share = settings.turnBytesMax
-        while connection.state == .open,
-            !connection.flags.contains(.sendInFlight)
-        {
+        while connection.state == .open, !connection.flags.contains(.sendInFlight) {
             let hasLeft: Bool
             if connection.firstBlock != ConnectionSlot.noBlock,
                 !subscribers[stream].flags.contains(.midPiece)

@@ -54,8 +54,7 @@ extension Shard {
     /// Opens a stream on a connection. False: there are too many.
     mutating func openStream(
         _ connection: Connection, format: Subscriber.Format, _ wanted: [Wanted],
-        _ listener: Listener,
-        mayGrow: Bool = false
+        _ listener: Listener, mayGrow: Bool = false
     ) -> Bool {
         let caller = listener.credential.caller(atMs: turn.wallMs)
         guard mayListen(connection, as: Payer(caller, network: listener.network)) else {
@@ -138,9 +137,7 @@ extension Shard {
     }
 
     /// Where the replay of each shard's changes begins; nil if not all of them can be replayed.
-    mutating func resumption(
-        _ stream: SubscriberID, _ listener: Listener
-    ) -> [EventID.Position]? {
+    mutating func resumption(_ stream: SubscriberID, _ listener: Listener) -> [EventID.Position]? {
         guard let id = listener.lastID, id.origin == subscribers.origin else { return nil }
         let shards = nodeState.shardCount
         for position in id.positions where position.shard >= shards { return nil }
@@ -259,16 +256,11 @@ extension Shard {
     }
 
     /// The number of a table that need not exist yet: a subscription can wait for it.
-    mutating func awaitedTable(
-        _ name: RawSpan, for payer: Payer
-    ) -> TableNumber? {
-        if let known = store.tables.number(of: name, in: .shared),
-            !store.tables[known].isAwaited
-        {
+    mutating func awaitedTable(_ name: RawSpan, for payer: Payer) -> TableNumber? {
+        if let known = store.tables.number(of: name, in: .shared), !store.tables[known].isAwaited {
             return known
         }
-        let number = store.registry.number(
-            awaiting: name, for: payer, updating: &store.tables)
+        let number = store.registry.number(awaiting: name, for: payer, updating: &store.tables)
         if let number, store.tables[number].isAwaited { store.heldTables.append(number) }
         return number
     }

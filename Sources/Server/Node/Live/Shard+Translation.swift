@@ -85,8 +85,7 @@ extension Shard {
     /// Hands a catch-up page to a translator.
     @inline(never)
     mutating func translatePage(
-        _ page: EventPage, for translator: any StreamTranslator,
-        _ stream: SubscriberID
+        _ page: EventPage, for translator: any StreamTranslator, _ stream: SubscriberID
     ) {
         let subscription = page.head.subscription
         let topic = subscribers.topics.topic(of: subscription)

@@ -87,8 +87,7 @@ extension Shard {
             caller: work.caller, table: work.table, hash: work.hash, ticket: ticket,
             payer: payer, ttlMs: work.ttlMs, keyCount: UInt32(work.key.count),
             ifMatchCount: Int32(work.ifMatch?.count ?? -1),
-            argumentCount: UInt32(work.argument.bytes.count),
-            valueCount: UInt32(work.value.count),
+            argumentCount: UInt32(work.argument.bytes.count), valueCount: UInt32(work.value.count),
             valueMemory: work.hasLongValue ? copyValue(work.value.bytes, for: payer) : nil)
     }
 
@@ -237,9 +236,7 @@ extension Shard {
     }
 
     mutating func hasBacklog() -> Bool {
-        if !mail.postponed.isEmpty || !resp.stalled.isEmpty
-            || live.publisher.behindCount > 0
-        {
+        if !mail.postponed.isEmpty || !resp.stalled.isEmpty || live.publisher.behindCount > 0 {
             return true
         }
         return hasUnsentMail()
@@ -248,8 +245,7 @@ extension Shard {
     /// Whether a message waits for room in a mailbox.
     @inline(__always)
     mutating func hasUnsentMail() -> Bool {
-        for target in 0..<nodeState.shardCount
-        where !mail.backlogs[target].isEmpty {
+        for target in 0..<nodeState.shardCount where !mail.backlogs[target].isEmpty {
             return true
         }
         return false
@@ -299,17 +295,14 @@ extension Shard {
 
     /// Adds a message's reads to `askedReads`, and returns their new number. Each counts as a message.
     @inline(never)
-    private mutating func addAskedReads(_ message: MessageView, after earlier: Int)
-        -> Int
-    {
+    private mutating func addAskedReads(_ message: MessageView, after earlier: Int) -> Int {
         if isLoading { updateTables() }
         let head = unsafe message.bytes.unsafeBuffer.baseAddress!.assumingMemoryBound(
             to: Message.Reads.self)
         var keys = MessageParts(of: message, after: MemoryLayout<Message.Reads>.size)
         var count = earlier
         while let key = keys.next() {
-            let hash = unsafe store.keyspace.hashing.hash(
-                head.pointee.table, key.bytes)
+            let hash = unsafe store.keyspace.hashing.hash(head.pointee.table, key.bytes)
             mail.askedReads[count] = unsafe AskedRead(
                 head: head, name: key.bytes.unsafeBuffer, table: head.pointee.table, hash: hash,
                 ticket: key.ticket)
@@ -334,9 +327,7 @@ extension Shard {
             let connection = message.head(as: Message.AcceptedSocket.self)
             open(connection.fd, listener: connection.listener)
         case .work:
-            if hasLocks, case let hash = message.head(as: Message.Work.self).hash,
-                mustWait(hash)
-            {
+            if hasLocks, case let hash = message.head(as: Message.Work.self).hash, mustWait(hash) {
                 queueBehindLock(message, KeyLocks.LockSet(keys: [hash]), from: shard)
             } else {
                 runMailedWork(message, from: shard)

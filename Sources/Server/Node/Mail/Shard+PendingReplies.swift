@@ -111,9 +111,7 @@ extension Shard {
         // Serve the input that has arrived meanwhile, but not at once: the caller may be in the
         // middle of serving it. The next steps follow when the reply has been sent. If nothing was
         // written, they have to be started here.
-        if connection.input.count > 0
-            || connection.firstBlock == ConnectionSlot.noBlock
-        {
+        if connection.input.count > 0 || connection.firstBlock == ConnectionSlot.noBlock {
             makeRunnable(connection)
         }
     }
@@ -148,8 +146,7 @@ extension Shard {
             let entry = mail.pending.entry(place)
             guard entry.value.count > 0 || entry.value.isReady else { return }
             let bytes = unsafe entry.value.buffered
-            guard !entry.value.hasParts, unsafe copyToLastBlock(connection, bytes.bytes)
-            else {
+            guard !entry.value.hasParts, unsafe copyToLastBlock(connection, bytes.bytes) else {
                 return sendReady(connection)
             }
             guard entry.value.isReady else { return emptyFirstPlace(connection, place) }
@@ -161,15 +158,12 @@ extension Shard {
     /// Whether ready replies may move to the connection's output. If the client reads slowly, they
     /// wait in their slots.
     private mutating func maySendReady(_ connection: Connection) -> Bool {
-        connection.blockCount < ShardSettings.outputBlocksMax
-            && hasBlockRoom(connection)
+        connection.blockCount < ShardSettings.outputBlocksMax && hasBlockRoom(connection)
     }
 
     /// Sends the ready replies that are next in order, as far as the output has room.
     mutating func sendReady(_ connection: Connection) {
-        while connection.state == .open,
-            connection.firstPending != PendingReplies.none
-        {
+        while connection.state == .open, connection.firstPending != PendingReplies.none {
             let place = connection.firstPending
             let isReady = mail.pending[place].isReady
             guard isReady || mail.pending[place].count > 0 else { return }
@@ -245,9 +239,7 @@ extension Shard {
             place = connection.lastPending
             invariant(place != PendingReplies.none, "a reply is deferred behind no other")
             // Replies made on this shard follow each other, so they share a slot.
-            if mail.pending[place].isReady == false
-                || mail.pending[place].isRemote
-            {
+            if mail.pending[place].isReady == false || mail.pending[place].isRemote {
                 place = appendLocalPlace(connection)
             }
         }
@@ -310,8 +302,7 @@ extension Shard {
     @inline(always)
     private mutating func hasOnlyLocalBytes(_ place: UInt32, atMost count: Int) -> Bool {
         let entry = mail.pending.entry(place)
-        return !entry.value.isRemote && !entry.value.hasParts
-            && entry.value.count <= count
+        return !entry.value.isRemote && !entry.value.hasParts && entry.value.count <= count
     }
 
     @inline(always)

@@ -272,8 +272,7 @@ extension Shard {
     mutating func merge(_ record: borrowing JournalRecord) {
         guard let table = unsafe self.store.table(record.space, record.table.bytes),
             let owner = store.owners.number(
-                adding: Identifier(high: record.owner.high, low: record.owner.low),
-                name: RawSpan())
+                adding: Identifier(high: record.owner.high, low: record.owner.low), name: RawSpan())
         else { return }
         let key = unsafe Key(table, record.key, store.keyspace.hashing)
         let type =
@@ -377,9 +376,7 @@ extension Shard {
             let name = stored.extracting(1..<stored.count - 1)
             _ = store.owners.number(adding: id, name: name)
         case ReservedTable.logins:
-            if let id = Identifier(recordKey),
-                let end = EndedLogins.End(id, encoded: stored)
-            {
+            if let id = Identifier(recordKey), let end = EndedLogins.End(id, encoded: stored) {
                 applyEnd(end)
             }
         case ReservedTable.settings
@@ -390,9 +387,7 @@ extension Shard {
             FunctionLibraries.adopt(
                 texts, into: nodeState.scripts, countedIn: nodeState.clientMemory, log)
         case ReservedTable.settings:
-            if let (option, value) = SharedOption.stored(
-                recordKey, stored)
-            {
+            if let (option, value) = SharedOption.stored(recordKey, stored) {
                 return enforce(option, value, at: record.stamp)
             }
             guard let settings = TableSettingsBody.readStored(Array(stored)),

@@ -78,7 +78,6 @@ extension Shard {
             return unsafe store.events.interest.listeners(of: table, hash, key.bytes)
         }
         guard let count else { return }
-        peers.exchange.send(
-            .sendMessage(.subscribers(id: id, UInt32(clamping: count)), to: caller))
+        peers.exchange.send(.sendMessage(.subscribers(id: id, UInt32(clamping: count)), to: caller))
     }
 }

@@ -40,10 +40,7 @@ final class ProblemCheck: @unchecked Sendable {
     private let clusterFileSync = Guarded(PendingSync())
     private let unfairRefusals = Guarded([PoolName: UInt64]())
 
-    init(
-        _ state: Immortal<NodeState>, _ durability: Durability,
-        _ exchange: ClusterExchange
-    ) {
+    init(_ state: Immortal<NodeState>, _ durability: Durability, _ exchange: ClusterExchange) {
         self.state = state
         self.durability = durability
         self.exchange = exchange

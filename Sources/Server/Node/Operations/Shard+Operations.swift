@@ -15,8 +15,7 @@ import Wire
 extension Shard {
     mutating func snapshot() -> NodeSnapshot {
         var snapshot = NodeSnapshot(
-            nodeState.facts, nodeState.metrics, nodeState.checks.memory.withLock { $0 },
-            &store)
+            nodeState.facts, nodeState.metrics, nodeState.checks.memory.withLock { $0 }, &store)
         snapshot.isDraining = acceptsNoMoreRequests
         snapshot.bodyBytes = nodeState.bodies.withLock { $0.count }
         snapshot.bodyBytesMax = settings.bodyBudgetBytes

@@ -87,12 +87,10 @@ extension Shard {
     /// `request` is nil for a message that is no operation.
     @inline(never)
     mutating func note(
-        _ connection: Connection, _ session: WebSocketID,
-        _ id: RawSpan, _ request: SocketRequest?
+        _ connection: Connection, _ session: WebSocketID, _ id: RawSpan, _ request: SocketRequest?
     ) {
         var note = RequestNote(method: "ws", id: Array(id))
-        note.principal = principalName(
-            http.sockets[session].credential.caller(atMs: turn.wallMs))
+        note.principal = principalName(http.sockets[session].credential.caller(atMs: turn.wallMs))
         if let request {
             note.method = "ws:\(request.operation.name)"
         }

@@ -12,8 +12,7 @@ extension Shard {
     private static var submittedBytesMax: Int { 256 << 10 }
 
     func isPusherAPI(_ path: RawSpan) -> Bool {
-        guard let app = nodeState.pusherApp, path.begins(with: "/apps/")
-        else { return false }
+        guard let app = nodeState.pusherApp, path.begins(with: "/apps/") else { return false }
         return APIRequest.isBelowApp(Array(path), of: app)
     }
 

@@ -60,8 +60,7 @@ extension Shard {
         var items = request.queryItems
         while let item = items.next(in: all) {
             guard QueryName.isNamed(all.slice(item.name), "protocol") else { continue }
-            return PusherClient.speaks(
-                Array(all.slice(item.value)))
+            return PusherClient.speaks(Array(all.slice(item.value)))
         }
         return true
     }

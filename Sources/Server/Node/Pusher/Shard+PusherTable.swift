@@ -20,8 +20,7 @@ extension Shard {
     /// Carries out work on a key, wherever it lives. `then` gets nil if there is no room for it.
     mutating func submitToPusher(
         _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
-        as caller: Caller = .node(.pusher),
-        then: @escaping (inout Shard, WorkAnswer?) -> Void
+        as caller: Caller = .node(.pusher), then: @escaping (inout Shard, WorkAnswer?) -> Void
     ) {
         guard let table = pusherTable() else { return then(&self, nil) }
         withWork(kind, as: caller, in: table, key: key.bytes, value: value.bytes) { shard, work in

@@ -232,8 +232,7 @@ extension Shard {
         store.commandClient = head.context.client
         let range = store.journalRange
         store.journalRange = JournalRange(
-            transaction: long.isWriting
-                ? long.lock : head.context.transaction)
+            transaction: long.isWriting ? long.lock : head.context.transaction)
         long.out.version = head.context.version
         if !head.facts.takesOut { long.out.countMax = .max }
         let step = runStep(long)
@@ -249,16 +248,13 @@ extension Shard {
             if long.isWriting {
                 endWriting(long.lock, hasWritten: last > 0)
             }
-            if long.out.count > ReplyMemory.copiedBytesMax
-                || long.out.isFull
-            {
+            if long.out.count > ReplyMemory.copiedBytesMax || long.out.isFull {
                 settleReply(head.facts, from: 0, &long.out)
             }
             if head.ticket != 0 {
                 unsafe postReply(
                     long.out.written.bytes, Self.parts(long.out),
-                    telling: store.revealedWrite, last: last,
-                    to: long.caller, ticket: head.ticket)
+                    telling: store.revealedWrite, last: last, to: long.caller, ticket: head.ticket)
             }
         }
         store.journalRange = range
@@ -279,12 +275,9 @@ extension Shard {
         {
             return false
         }
-        if case .members(let walk) = long.work, !walk.isChanging,
-            hasChanged(long)
-        {
+        if case .members(let walk) = long.work, !walk.isChanging, hasChanged(long) {
             long.beginnings += 1
-            let givesUp =
-                walk.combination != nil && long.beginnings > Self.beginningsMax
+            let givesUp = walk.combination != nil && long.beginnings > Self.beginningsMax
             long.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
         }
         if long.mustBeginWriting, long.isReadyToWrite {
@@ -300,9 +293,7 @@ extension Shard {
     }
 
     /// Does one slice of the command's work. `isCounted`: the caller must not count the command.
-    private mutating func runStep(_ long: LongCommand) -> (
-        isDone: Bool, isCounted: Bool
-    ) {
+    private mutating func runStep(_ long: LongCommand) -> (isDone: Bool, isCounted: Bool) {
         let head = long.head
         let words = long.words
         var isDone: Bool
@@ -343,8 +334,7 @@ extension Shard {
             isDone = true
         case .abandoned:
             long.out.removeAll()
-            long.out.error(
-                "ERR the client stopped sending during a long command")
+            long.out.error("ERR the client stopped sending during a long command")
             isDone = true
             isCounted = true
         }

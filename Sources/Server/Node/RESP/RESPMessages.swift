@@ -201,8 +201,7 @@ extension Shard {
         let reply = unsafe resp.out.written.bytes.extracting(droppingFirst: start)
         if head.ticket != 0 {
             postReply(
-                reply, Self.parts(resp.out, from: start),
-                telling: store.revealedWrite,
+                reply, Self.parts(resp.out, from: start), telling: store.revealedWrite,
                 last: last, to: shard, ticket: head.ticket)
         }
         store.revealedWrite = revealedBefore
@@ -268,8 +267,7 @@ extension Shard {
     /// A long reply is copied, and its message has no body.
     @inline(always)
     private static func head(
-        ofReply bytes: RawSpan, _ parts: [LongText.Part], last: CommitPosition,
-        ticket: UInt64
+        ofReply bytes: RawSpan, _ parts: [LongText.Part], last: CommitPosition, ticket: UInt64
     ) -> Message.CommandReply {
         var head = unsafe Message.CommandReply(ticket: ticket, count: 0, last: last, long: nil)
         if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
@@ -290,20 +288,14 @@ extension Shard {
         let long = unsafe head.long?.takeRetainedValue()
         if head.isWithheld {
             let refusal: StaticString = "-MISCONF The node cannot write to its disk\r\n"
-            return deliverReply(
-                head.ticket,
-                refusal.bytes,
-                [], head.last, from: shard)
+            return deliverReply(head.ticket, refusal.bytes, [], head.last, from: shard)
         }
         if let long {
             let text = long.text.text
             return deliverReply(head.ticket, text.bytes, long.text.parts, head.last, from: shard)
         }
         var body = message.body(after: head)
-        deliverReply(
-            head.ticket,
-            body.take(head.count), [],
-            head.last, from: shard)
+        deliverReply(head.ticket, body.take(head.count), [], head.last, from: shard)
     }
 
     private mutating func deliverReply(

@@ -89,8 +89,7 @@ extension Shard {
     }
 
     private mutating func leases(
-        of facts: CommandFacts, _ words: RESPWords,
-        sentBy session: RESPSessionID
+        of facts: CommandFacts, _ words: RESPWords, sentBy session: RESPSessionID
     ) -> NeededLeases {
         guard var queue = sessions[session].queue else {
             return leases(of: facts, words, in: sessions[session].context.table)

@@ -78,8 +78,7 @@ extension Shard {
         }
         if !facts.hasOneKey, !hasStorableKeys(facts, words) {
             breakQueue(session)
-            resp.out.error(
-                RedisError.refusal(.tooLarge, isInCluster: store.isInCluster))
+            resp.out.error(RedisError.refusal(.tooLarge, isInCluster: store.isInCluster))
             return true
         }
         if facts.flags.contains(.blocking), !mayWait(session, facts, words) {
@@ -198,8 +197,7 @@ extension Shard {
             return true
         }
         guard flags.contains(.adminOnly), !mayAdminister(session) else { return true }
-        resp.out.error(
-            flags.contains(.scripting) ? Self.scriptsNeedAdmin : Self.adminNeeded)
+        resp.out.error(flags.contains(.scripting) ? Self.scriptsNeedAdmin : Self.adminNeeded)
         return false
     }
 
@@ -328,9 +326,7 @@ extension Shard {
     /// True: the error is written. Commands that log in or give something back still run, and EXEC
     /// ends its transaction.
     @inline(never)
-    mutating func refuseForMemory(
-        _ session: RESPSessionID, _ facts: CommandFacts
-    ) -> Bool {
+    mutating func refuseForMemory(_ session: RESPSessionID, _ facts: CommandFacts) -> Bool {
         guard refusesForMemory(sessions[session].context.caller), !facts.flags.contains(.noAuth)
         else { return false }
         switch facts.command {

@@ -27,15 +27,11 @@ extension Shard {
 
     // MARK: The session
 
-    mutating func makeSession(
-        _ connection: Connection, allowsInline: Bool
-    ) -> RESPSessionID {
+    mutating func makeSession(_ connection: Connection, allowsInline: Bool) -> RESPSessionID {
         let fd = transport.fd(of: connection)
         let peer = SocketAddress.peer(of: fd)
         let name: StaticString = "default"
-        let table = store.table(
-            name.bytes,
-            adding: true)
+        let table = store.table(name.bytes, adding: true)
         let id = resp.nextID
         resp.nextID += UInt64(nodeState.shardCount)
         let isTrusted = (peer?.isLoopback ?? false) && hasLoopbackListener(connection)
@@ -113,8 +109,7 @@ extension Shard {
     /// Executes the commands in the input. Returns how many bytes were used; 0 if the first command
     /// is incomplete.
     mutating func takeCommands(
-        _ connection: Connection, _ session: RESPSessionID,
-        _ bytes: RawSpan
+        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan
     ) -> Int {
         let count = bytes.count
         if sessions[session].arriving != nil {
@@ -124,8 +119,7 @@ extension Shard {
         working: while used < count {
             let rest = bytes.extracting(droppingFirst: used)
             var parser = RESPRequestParser()
-            switch parser.parse(
-                rest, sessions[session].limits, into: &resp.arguments)
+            switch parser.parse(rest, sessions[session].limits, into: &resp.arguments)
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
@@ -168,9 +162,7 @@ extension Shard {
         let hashes = http.aheadHashes
         var at = 0
         var count = 0
-        while count < Self.prefetchedMax,
-            let (key, end) = RESPLookahead.key(bytes, at: at)
-        {
+        while count < Self.prefetchedMax, let (key, end) = RESPLookahead.key(bytes, at: at) {
             let name = bytes.extracting(key)
             let hash = store.keyspace.hashing.hash(table, name)
             store.keyspace.prepare(hash)
@@ -199,8 +191,7 @@ extension Shard {
     /// of all request bodies.
     @inline(never)
     private mutating func continueArriving(
-        _ connection: Connection, _ session: RESPSessionID,
-        _ bytes: RawSpan
+        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan
     ) -> Int {
         let count = bytes.count
         guard let arriving = sessions[session].arriving else {
@@ -275,8 +266,7 @@ extension Shard {
 
     /// Discards the rest of a refused command. Returns how many bytes belonged to it.
     private mutating func skipArriving(
-        _ connection: Connection, _ session: RESPSessionID,
-        _ bytes: RawSpan
+        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan
     ) -> Int {
         let count = bytes.count
         guard connection.state == .open, let arriving = sessions[session].arriving else {
@@ -388,9 +378,7 @@ extension Shard {
             unsafe delayReply(
                 resp.out.written.bytes, Self.parts(resp.out), telling: revealed,
                 to: number, ticket: ticket)
-        } else if connection.flags.contains(.defersReplies),
-            !mail.pending.hasFree
-        {
+        } else if connection.flags.contains(.defersReplies), !mail.pending.hasFree {
             // The replies would have to wait behind pending ones, and no slot is free for that.
             close(connection)
         } else {

@@ -37,12 +37,10 @@ extension Shard {
         guard store.space(of: context.table) == .shared else {
             return .refused("ERR the space of an API key has only the databases 0 to 15")
         }
-        guard let table = store.table(word, for: context.caller, writes: mayCreate)
-        else {
+        guard let table = store.table(word, for: context.caller, writes: mayCreate) else {
             return .refused("NOPERM there is no such table, and this user may not create another")
         }
-        nodeState.redisAdmin.hasSelectedByName.store(
-            true, ordering: .sequentiallyConsistent)
+        nodeState.redisAdmin.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)
         return .table(table)
     }
 

@@ -41,8 +41,7 @@ extension Shard {
     }
 
     private mutating func select(
-        _ session: RESPSessionID, _ words: RESPWords,
-        into out: inout RESPWriter
+        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter
     ) {
         switch table(selectedBy: words[1], sessions[session].context) {
         case .refused(let why): out.error(why)
@@ -66,8 +65,7 @@ extension Shard {
         sessions[session].replies = .on
         sessions[session].readsLocally = false
         sessions[session].context.version = 2
-        sessions[session].context.caller =
-            sessions[session].isTrusted ? .defaultUser : .nobody
+        sessions[session].context.caller = sessions[session].isTrusted ? .defaultUser : .nobody
         if let table = store.databaseTable(0) { sessions[session].context.table = table }
         applyLogin(connection, session)
         out.version = 2
@@ -127,8 +125,7 @@ extension Shard {
     /// Sends a name and a secret to shard 0, which handles logins. Later commands on the connection
     /// wait for the answer, because they may depend on who the client is.
     private mutating func logIn(
-        _ connection: Connection, _ session: RESPSessionID,
-        name: RawSpan, secret: RawSpan
+        _ connection: Connection, _ session: RESPSessionID, name: RawSpan, secret: RawSpan
     ) {
         // Clients that have only a password send Redis' user name `default`.
         if settings.hasAdmin, name.equals("default") {
@@ -144,9 +141,7 @@ extension Shard {
         sessions[session].userAsked = Array(name)
         let address = PeerAddress.of(transport.fd(of: connection))
         let ticket = awaitAnswer(connection, [], pauses: true)
-        if !sendLogin(
-            name, secret, from: address, ticket: ticket, onlyKnown: true)
-        {
+        if !sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
             deliverInOrder(ticket) { shard, connection, _ in shard.logInEnded(connection, .busy) }
         }
     }
@@ -215,8 +210,7 @@ extension Shard {
         var version = sessions[session].context.version
         if words.count > 1 {
             guard let number = RESPNumber.integer(words[1]) else {
-                return resp.out.error(
-                    "ERR Protocol version is not an integer or out of range")
+                return resp.out.error("ERR Protocol version is not an integer or out of range")
             }
             guard number == 2 || number == 3 else {
                 return resp.out.error("NOPROTO unsupported protocol version")
@@ -238,15 +232,12 @@ extension Shard {
                 name = Array(words[place + 1])
                 place += 2
             } else {
-                return resp.out.error(
-                    "ERR Syntax error in HELLO option '", word: words[place], "'")
+                return resp.out.error("ERR Syntax error in HELLO option '", word: words[place], "'")
             }
         }
         if let login {
             sessions[session].helloAsked = (version, name)
-            return logIn(
-                connection, session, name: words[login],
-                secret: words[login + 1])
+            return logIn(connection, session, name: words[login], secret: words[login + 1])
         }
         guard sessions[session].isServed else {
             return resp.out.error(
@@ -256,9 +247,7 @@ extension Shard {
         greet(session, version: version, name: name)
     }
 
-    private mutating func greet(
-        _ session: RESPSessionID, version: UInt8, name: [UInt8]?
-    ) {
+    private mutating func greet(_ session: RESPSessionID, version: UInt8, name: [UInt8]?) {
         sessions[session].context.version = version
         if let name { sessions[session].name = name }
         resp.out.version = version

@@ -189,8 +189,7 @@ extension Shard {
             request.role = .logWrite
             connection.flags.insert(.writesStrongLog)
         }
-        let target = Slot.shard(
-            ofGroup: Slot.group(slots.first ?? 0), shards: nodeState.shardCount)
+        let target = Slot.shard(ofGroup: Slot.group(slots.first ?? 0), shards: nodeState.shardCount)
         // A diverted command has this payer too, so the two keep their order.
         let payer = isOfLogs ? Payer(context.caller) : payer(of: connection)
         propose(request, bytes: queue.bytes, for: payer, on: target)
@@ -206,8 +205,7 @@ extension Shard {
             names, writes: queue.entries.contains { Self.writes($0.facts) },
             growthBytes: queue.entries.contains {
                 $0.facts.flags.contains(.denyoom) && !$0.facts.command.runsScript
-            }
-                ? queue.bytes + store.keyspace.bytesKept(from: context.caller) : 0,
+            } ? queue.bytes + store.keyspace.bytesKept(from: context.caller) : 0,
             run: { shard in
                 var messages: [DraftedMessage] = []
                 let reply = shard.draft(queue, watched, context, &messages)

@@ -50,8 +50,7 @@ extension Shard {
             let fits = queue.withWords(number) { words in
                 guard runsOnItsKeys(entry.facts, words) else { return false }
                 for place in entry.facts.keys(words) {
-                    let name = RecordName(
-                        table: entry.context.table, key: Array(words[place]))
+                    let name = RecordName(table: entry.context.table, key: Array(words[place]))
                     if uses[number] == .keys { streams.insert(name) } else { others.insert(name) }
                 }
                 return true

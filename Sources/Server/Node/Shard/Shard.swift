@@ -133,8 +133,7 @@ struct Shard: ~Copyable {
         respState = Immortal(
             RESPState(
                 shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
-                admin: start.state.value.redisAdmin,
-                countedIn: start.state.value.clientMemory))
+                admin: start.state.value.redisAdmin, countedIn: start.state.value.clientMemory))
         metrics = Metrics(shown: start.state.value.metrics[start.number])
         if let ns = start.settings.testTurnNs { metrics.checks.time.turnNsMax = ns }
     }
@@ -232,9 +231,7 @@ struct Shard: ~Copyable {
         guard nodeState.shardCount > 1 else { return timeout }
         nodeState.wakeFlags[number].fallAsleep()
         for from in 0..<nodeState.shardCount where from != number {
-            if !nodeState.mailboxes[from * nodeState.shardCount + number].reader
-                .isEmpty
-            {
+            if !nodeState.mailboxes[from * nodeState.shardCount + number].reader.isEmpty {
                 return 0
             }
         }
@@ -415,8 +412,7 @@ struct Shard: ~Copyable {
             transport.acceptRetryMs = nil
             for listener in 0..<Transport.listenersMax { closeListener(UInt32(listener)) }
         } else {
-            for listener in 0..<Transport.listenersMax
-            where transport.listenerFDs[listener] >= 0 {
+            for listener in 0..<Transport.listenersMax where transport.listenerFDs[listener] >= 0 {
                 transport.driver.stopAccepting(listener: UInt32(listener))
             }
         }

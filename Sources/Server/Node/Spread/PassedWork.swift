@@ -220,7 +220,6 @@ extension Shard {
 
     private mutating func contentType(_ text: [UInt8]) -> UInt16 {
         let types = store.contentTypes
-        return types.number(of: text.bytes)
-            ?? ContentTypes.unknown
+        return types.number(of: text.bytes) ?? ContentTypes.unknown
     }
 }

@@ -49,8 +49,7 @@ extension Shard {
     }
 
     mutating func reportIfEmpty(_ name: [UInt8]) {
-        guard let table = store.table(.shared, name.bytes)
-        else {
+        guard let table = store.table(.shared, name.bytes) else {
             return
         }
         checkConsistencyChange(of: table) { shard, refusal in

@@ -163,8 +163,7 @@ public struct Node {
         try database?.load(into: &loaded.shards[0].value.accounts)
         let keyEvents =
             configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
-        state.value.stores.value.keyEvents.store(
-            keyEvents?.rawValue ?? 0, ordering: .relaxed)
+        state.value.stores.value.keyEvents.store(keyEvents?.rawValue ?? 0, ordering: .relaxed)
         FunctionLibraries.adopt(
             loaded.found.libraries, into: state.value.scripts,
             countedIn: state.value.clientMemory, log)

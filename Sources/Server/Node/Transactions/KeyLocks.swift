@@ -330,11 +330,8 @@ extension Shard {
     // MARK: Rights
 
     /// Whether the table's rules and the credential let a user read or write this key.
-    mutating func mayLock(_ key: RawSpan, _ table: TableNumber, _ user: Caller)
-        -> Bool
-    {
-        unsafe store.reading(table, user).admits(key)
-            || store.writing(table, user).admits(key)
+    mutating func mayLock(_ key: RawSpan, _ table: TableNumber, _ user: Caller) -> Bool {
+        unsafe store.reading(table, user).admits(key) || store.writing(table, user).admits(key)
     }
 
     mutating func mayLock(_ record: Record, _ user: Caller) -> Bool {

@@ -54,8 +54,7 @@ extension Transport {
 
     @inline(never)
     private mutating func sendBytes(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int,
-        through layer: LayerID
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, through layer: LayerID
     ) -> Bool {
         switch layers[layer].kind {
         case .secure(let session):

@@ -220,8 +220,7 @@ extension Shard {
         transport.timers.advance(to: turn.nowMs)
         while let index = transport.timers.nextExpired() {
             let connection = transport.connection(index)
-            guard connection.state == .open || connection.state == .lingering
-            else { continue }
+            guard connection.state == .open || connection.state == .lingering else { continue }
             if connection.deadlineMs > turn.nowMs {
                 connection.timerMs = connection.deadlineMs
                 transport.timers.schedule(index, at: connection.deadlineMs)
@@ -312,8 +311,7 @@ extension Shard {
 
     /// The kernel still sends what it holds, for as long as the client reads.
     mutating func close(_ connection: Connection) {
-        guard connection.state == .open || connection.state == .lingering
-        else { return }
+        guard connection.state == .open || connection.state == .lingering else { return }
         if transport.hasSocket(connection) {
             KernelBuffers.limitStall(
                 of: transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
@@ -358,8 +356,7 @@ extension Shard {
 
     /// Counts one connection less. When the last one is closed, the drain of all shards can end.
     mutating func connectionEnded() {
-        nodeState.shardConnections[number]
-            .subtract(1, ordering: .sequentiallyConsistent)
+        nodeState.shardConnections[number].subtract(1, ordering: .sequentiallyConsistent)
         if acceptsNoMoreRequests, nodeState.isDeserted {
             nodeState.wakeAll()
         }

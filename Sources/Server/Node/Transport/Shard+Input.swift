@@ -123,9 +123,7 @@ extension Shard {
     /// Adds bytes to the connection's unread input. The driver stops reading from a peer at
     /// `inputPauseBytes`. After that, only what was already in its buffers can arrive: one batch at
     /// most.
-    private mutating func keep(
-        _ connection: Connection, _ bytes: RawSpan
-    ) {
+    private mutating func keep(_ connection: Connection, _ bytes: RawSpan) {
         let count = bytes.count
         // Nothing is served after the last reply, so nothing has to be kept.
         if connection.flags.contains(.closeAfterReply) { return }

@@ -118,9 +118,7 @@ extension Shard {
 
     /// Copies bytes into memory of their own, because they are too long for blocks or no block is
     /// free. False: there is no memory for that either.
-    mutating func appendCopy(
-        _ connection: Connection, _ bytes: RawSpan, _ isNeeded: Bool
-    ) -> Bool {
+    mutating func appendCopy(_ connection: Connection, _ bytes: RawSpan, _ isNeeded: Bool) -> Bool {
         replyMemory.payer = payer(of: connection)
         let isHeld = replyMemory.reserve(bytes.count)
         guard isHeld || isNeeded else { return false }

@@ -151,8 +151,7 @@ extension Shard {
         var at = 0
         while at < bytes.count {
             guard lastBlockHasRoom(connection, for: 1) || addBlock(connection) else {
-                return appendCopy(
-                    connection, bytes.extracting(droppingFirst: at), isNeeded)
+                return appendCopy(connection, bytes.extracting(droppingFirst: at), isNeeded)
             }
             var writer = unsafe restOfLastBlock(connection)
             let count = min(writer.remaining, bytes.count - at)
@@ -323,9 +322,7 @@ extension Shard {
         while let index = transport.corked.popFirst() {
             let connection = transport.connection(index)
             connection.flags.remove(.corked)
-            if connection.state == .open,
-                connection.firstBlock != ConnectionSlot.noBlock
-            {
+            if connection.state == .open, connection.firstBlock != ConnectionSlot.noBlock {
                 makeDirty(connection)
             }
         }

@@ -43,9 +43,7 @@ extension Shard {
 
     /// Keeps a message until there is memory for its answer.
     mutating func waitForRoom(_ message: MessageView, from shard: Int) {
-        if message.kind == .work,
-            message.head(as: Message.Work.self).work == .publish
-        {
+        if message.kind == .work, message.head(as: Message.Work.self).work == .publish {
             return delayMessage(message, from: shard)
         }
         let copy = KeptMessage(copying: message)
@@ -138,8 +136,7 @@ extension Shard {
     private mutating func refuseLateWork() {
         let now = turn.nowMs
         func isLate(_ waiter: RoomWaiter) -> Bool {
-            now >= waiter.sinceMs + ShardSettings.roomWaitMs
-                && waiter.message.view.kind == .work
+            now >= waiter.sinceMs + ShardSettings.roomWaitMs && waiter.message.view.kind == .work
         }
         let late = transport.room.waiters.filter(isLate)
         guard !late.isEmpty else { return }

@@ -33,9 +33,7 @@ extension Shard {
         return true
     }
 
-    mutating func receivedSecured(
-        _ connection: Connection, _ layer: LayerID, _ bytes: RawSpan
-    ) {
+    mutating func receivedSecured(_ connection: Connection, _ layer: LayerID, _ bytes: RawSpan) {
         guard connection.state == .open, case .secure(let session) = transport.layers[layer].kind
         else {
             // This input is no longer needed. It counts toward the bytes that a lingering
@@ -90,8 +88,7 @@ extension Shard {
     }
 
     private mutating func decrypt(
-        _ connection: Connection, _ layer: LayerID, _ session: TLSSession,
-        _ bytes: RawSpan
+        _ connection: Connection, _ layer: LayerID, _ session: TLSSession, _ bytes: RawSpan
     ) {
         unsafe session.receive(bytes.unsafeBuffer)
         let room = unsafe transport.plainRoom.memory
@@ -120,9 +117,7 @@ extension Shard {
     }
 
     /// Called when the driver has completed a send of encrypted bytes.
-    mutating func completeSecureSend(
-        _ connection: Connection, _ layer: LayerID, result: Int32
-    ) {
+    mutating func completeSecureSend(_ connection: Connection, _ layer: LayerID, result: Int32) {
         if result < 0 { return close(connection) }
         let hasLeft = transport.releaseEncrypted(connection, layer)
         if transport.layers[layer].closes, !transport.layers[layer].isSending {

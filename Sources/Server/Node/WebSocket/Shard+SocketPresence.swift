@@ -23,8 +23,7 @@ extension Shard {
         let wanted: StreamPresence
         do throws(RequestRefusal) {
             wanted = try admitPresence(
-                table: request.table, key: request.key, caller,
-                lingerMs: request.lingerMs)
+                table: request.table, key: request.key, caller, lingerMs: request.lingerMs)
         } catch {
             return sendError(connection, id: request.id, error.status, error.message)
         }
@@ -38,8 +37,7 @@ extension Shard {
         }
         guard Set(presences(of: stream).map(\.name) + [wanted.name]).count <= PresenceQuery.keysMax
         else {
-            return sendError(
-                connection, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
+            return sendError(connection, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
         }
         let ticket = ask(connection, session, request.id)
         beginPresence(stream, wanted) { shard, refusal, _ in
@@ -55,8 +53,7 @@ extension Shard {
             releasePresences(of: stream, where: { $0.name == name })
         else {
             return sendError(
-                connection, id: request.id, .notFound,
-                "This connection does not hold the key")
+                connection, id: request.id, .notFound, "This connection does not hold the key")
         }
         sendSocketAnswer(connection, request.id, .ok)
     }

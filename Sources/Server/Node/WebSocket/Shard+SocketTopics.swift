@@ -35,14 +35,11 @@ extension Shard {
     // MARK: Operations
 
     mutating func subscribe(
-        _ connection: Connection, _ session: WebSocketID,
-        _ request: SocketRequest
+        _ connection: Connection, _ session: WebSocketID, _ request: SocketRequest
     ) {
         let network = http.sockets[session].address.network
-        guard let table = awaitedTable(request.table, for: payer(of: connection))
-        else {
-            return sendError(
-                connection, id: request.id, .insufficientStorage, .tooManyTables)
+        guard let table = awaitedTable(request.table, for: payer(of: connection)) else {
+            return sendError(connection, id: request.id, .insufficientStorage, .tooManyTables)
         }
         var listener = Listener()
         listener.network = network
@@ -84,8 +81,7 @@ extension Shard {
             ?? openStream(connection, format: .webSocket, wanted, listener, mayGrow: true)
         guard isOpen else {
             return sendError(
-                connection, id: request.id, .serviceUnavailable,
-                "There are too many subscriptions")
+                connection, id: request.id, .serviceUnavailable, "There are too many subscriptions")
         }
         sendSocketAnswer(connection, request.id, .ok)
         startStream(connection, listener)
@@ -111,16 +107,14 @@ extension Shard {
     mutating func unsubscribe(_ connection: Connection, _ request: SocketRequest) {
         var count = 0
         if case .events(let number) = connection.stream,
-            let table = store.registry.number(
-                listenedTo: request.table, updating: &store.tables)
+            let table = store.registry.number(listenedTo: request.table, updating: &store.tables)
         {
             for topic in topics(of: request, in: table) where removeTopic(number, topic) {
                 count += 1
             }
         }
         guard count > 0 else {
-            return sendError(
-                connection, id: request.id, .notFound, "There is no such subscription")
+            return sendError(connection, id: request.id, .notFound, "There is no such subscription")
         }
         sendSocketAnswer(connection, request.id, .ok)
     }
@@ -141,8 +135,7 @@ extension Shard {
                     guard let key = names.next(into: &writer) else { return }
                     let bytes = Array(key)
                     guard seen.insert(bytes).inserted else { continue }
-                    topics.append(
-                        Wanted(table: table, isKey: true, key: bytes, from: request.from))
+                    topics.append(Wanted(table: table, isKey: true, key: bytes, from: request.from))
                 }
             }
             return topics
@@ -173,8 +166,7 @@ extension Shard {
 
     private mutating func isAbout(_ subscription: SubscriptionID, _ topic: Wanted) -> Bool {
         let known = subscribers.topics.topic(of: subscription)
-        return known.table == topic.table && known.isKey == topic.isKey
-            && known.key == topic.key
+        return known.table == topic.table && known.isKey == topic.isKey && known.key == topic.key
     }
 
     /// Drops a subscription. Answers to its pending requests will be ignored.

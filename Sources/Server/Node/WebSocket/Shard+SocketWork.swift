@@ -14,8 +14,7 @@ import Wire
 extension Shard {
     /// Handles a complete message.
     mutating func messageReceived(
-        _ connection: Connection, _ session: WebSocketID, isText: Bool,
-        _ message: RawSpan
+        _ connection: Connection, _ session: WebSocketID, isText: Bool, _ message: RawSpan
     ) {
         switch http.sockets[session].purpose {
         case .events: break
@@ -43,8 +42,7 @@ extension Shard {
                     watchShare(connection)
                 }
             }
-            switch SocketRequest.parse(
-                message, scratch: http.scratch)
+            switch SocketRequest.parse(message, scratch: http.scratch)
             {
             case .request(let request):
                 if connection.flags.contains(.logsRefusals) {
@@ -73,8 +71,7 @@ extension Shard {
         var event = describe(connection)
         defer { recordPendingRefusal(of: event) }
         guard
-            case .request(let request) = SocketRequest.parse(
-                message, scratch: http.scratch)
+            case .request(let request) = SocketRequest.parse(message, scratch: http.scratch)
         else { return }
         event.request = "ws:\(request.operation.name)"
         let table = Array(request.table)
@@ -109,18 +106,15 @@ extension Shard {
     // MARK: Operations
 
     private mutating func runSocketRequest(
-        _ connection: Connection, _ session: WebSocketID,
-        _ request: SocketRequest, _ caller: Caller
+        _ connection: Connection, _ session: WebSocketID, _ request: SocketRequest, _ caller: Caller
     ) {
         if turn.isRestricted, refusesForMemory(caller),
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
             return sendError(
-                connection, id: request.id, .serviceUnavailable,
-                ErrorText(Self.unexplainedMemory))
+                connection, id: request.id, .serviceUnavailable, ErrorText(Self.unexplainedMemory))
         }
-        var work = unsafe TableWork(
-            kind: .get, caller: caller, key: request.key.unsafeBuffer)
+        var work = unsafe TableWork(kind: .get, caller: caller, key: request.key.unsafeBuffer)
         switch request.operation {
         case .ping: return sendSocketAnswer(connection, request.id, .ok)
         case .auth: return renew(connection, session, request)
@@ -133,8 +127,7 @@ extension Shard {
         case .put, .delete, .publish, .append:
             if !caller.isSignedIn {
                 return sendError(
-                    connection, id: request.id, .unauthorized,
-                    http.sockets[session].tokenRefusal)
+                    connection, id: request.id, .unauthorized, http.sockets[session].tokenRefusal)
             }
             work.kind = request.operation == .delete ? .delete : .put
             if request.operation == .append { work.kind = .append }
@@ -148,8 +141,7 @@ extension Shard {
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = request.ifMatch?.unsafeBuffer
         unsafe work.ifNoneMatch = request.ifNoneMatch?.unsafeBuffer
-        guard let table = store.table(request.table, for: caller, writes: work.grows)
-        else {
+        guard let table = store.table(request.table, for: caller, writes: work.grows) else {
             if !work.grows, case let name = Array(request.table), isSpread(named: name) {
                 let id = request.id
                 let submitted = pass(work, inUnknown: name, from: connection) {
@@ -222,9 +214,7 @@ extension Shard {
         _ request: SocketRequest, _ work: TableWork
     ) {
         let table = store.table(request.table, adding: false)
-        let name =
-            table == nil && mayBeElsewhere(request.table)
-            ? Array(request.table) : nil
+        let name = table == nil && mayBeElsewhere(request.table) ? Array(request.table) : nil
         guard table != nil || name != nil else {
             if confirmsAbsence(connection, session, request) { return }
             return sendError(connection, id: request.id, .notFound, .noSuchTable)
@@ -250,15 +240,12 @@ extension Shard {
     /// Replaces the connection's token, before or after the old one expires. From now on the client
     /// gets only events that the new token may read.
     private mutating func renew(
-        _ connection: Connection, _ session: WebSocketID,
-        _ request: SocketRequest
+        _ connection: Connection, _ session: WebSocketID, _ request: SocketRequest
     ) {
         let authentication = authenticate(token: request.token)
         guard case .user = authentication else {
-            let fault = accounts.authenticator.fault(
-                token: request.token, nowS: turn.wallMs / 1000)
-            return sendError(
-                connection, id: request.id, .unauthorized, ErrorText(fault))
+            let fault = accounts.authenticator.fault(token: request.token, nowS: turn.wallMs / 1000)
+            return sendError(connection, id: request.id, .unauthorized, ErrorText(fault))
         }
         var credential = http.sockets[session].credential
         credential.renew(with: self.credential(of: authentication))
@@ -291,15 +278,11 @@ extension Shard {
     // MARK: Operations in flight
 
     /// Reserves a pending-reply slot for an operation that is answered later. Returns its ticket.
-    mutating func ask(
-        _ connection: Connection, _ session: WebSocketID,
-        _ id: RawSpan
-    ) -> UInt64 {
+    mutating func ask(_ connection: Connection, _ session: WebSocketID, _ id: RawSpan) -> UInt64 {
         let question = SocketQuestion(
             connection: connection.number, session: http.sockets[session].serial, id: Array(id))
         http.sockets[session].pendingCount += 1
-        return mail.pending.ticket(
-            for: .question(http.socketQuestions.insertWithinLimit(question)))
+        return mail.pending.ticket(for: .question(http.socketQuestions.insertWithinLimit(question)))
     }
 
     /// Sends the answer of a pending operation to its client, if that is still connected.
@@ -353,21 +336,13 @@ extension Shard {
         } else {
             isSent = append(connection, rest)
         }
-        let isWhole =
-            isSent
-            && append(connection, tail.bytes)
+        let isWhole = isSent && append(connection, tail.bytes)
         if !isWhole { close(connection) }
     }
 
     /// Sends an answer that has only a status.
-    mutating func sendSocketAnswer(
-        _ connection: Connection, _ id: RawSpan, _ status: HTTPStatus
-    ) {
-        sendSocketAnswer(
-            connection,
-            SocketAnswer(
-                id: id, status: status,
-                body: RawSpan()), nil)
+    mutating func sendSocketAnswer(_ connection: Connection, _ id: RawSpan, _ status: HTTPStatus) {
+        sendSocketAnswer(connection, SocketAnswer(id: id, status: status, body: RawSpan()), nil)
     }
 
     private mutating func sendSocketAnswer(
@@ -397,38 +372,31 @@ extension Shard {
     }
 
     mutating func sendError(
-        _ connection: Connection, id: RawSpan, _ status: HTTPStatus,
-        _ message: ErrorText
+        _ connection: Connection, id: RawSpan, _ status: HTTPStatus, _ message: ErrorText
     ) {
         let count = message.bodyCount
         ByteWriter.withScratch(capacity: count) { writer in
             message.write(into: &writer)
             let body = writer.bytes()
-            sendSocketAnswer(
-                connection, SocketAnswer(id: id, status: status, body: body), message)
+            sendSocketAnswer(connection, SocketAnswer(id: id, status: status, body: body), message)
         }
     }
 
     /// A page of keys: `{"id":1,"status":200,"keys":["a"],"cursor":"…"}`; false: there is no room.
-    mutating func sendKeys(
-        _ question: SocketQuestion, _ keys: [UInt8], last: [UInt8]?
-    ) -> Bool {
+    mutating func sendKeys(_ question: SocketQuestion, _ keys: [UInt8], last: [UInt8]?) -> Bool {
         let connection = transport.connection(question.connection)
         guard hasReplyRoom(connection) else { return false }
         let head = Array("{\"id\":".utf8) + question.id + ",\"status\":200,\"keys\":".utf8
         let cursorName: StaticString = ",\"cursor\":\""
         var count = head.count + keys.count + 1
         if let last {
-            count +=
-                cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1
+            count += cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1
         }
         var writer = unsafe writer(connection)
         WebSocketFrame.head(.text, count, into: &writer)
         writer.write(head.bytes)
         commit(connection, writer)
-        guard append(connection, keys.bytes),
-            hasReplyRoom(connection)
-        else { return false }
+        guard append(connection, keys.bytes), hasReplyRoom(connection) else { return false }
         writer = unsafe self.writer(connection)
         if let last {
             writer.write(cursorName)

@@ -129,8 +129,7 @@ extension Shard {
 
     /// Takes the client's next frame and returns how many bytes that was; 0 if more are needed.
     mutating func takeFrame(
-        _ connection: Connection, _ session: WebSocketID,
-        _ bytes: UnsafePointer<UInt8>, count: Int
+        _ connection: Connection, _ session: WebSocketID, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
         if http.sockets[session].pendingCount >= WebSocketSession.pendingMax
             || http.sockets[session].listing != nil
@@ -184,8 +183,7 @@ extension Shard {
     /// Handles a part of a message. A message in one part is used where it is; several parts are
     /// collected first.
     private mutating func take(
-        _ part: WebSocketPart, _ connection: Connection, _ session: WebSocketID,
-        _ bytes: RawSpan
+        _ part: WebSocketPart, _ connection: Connection, _ session: WebSocketID, _ bytes: RawSpan
     ) {
         let isOpen = http.sockets[session].ending.stage == .open
         if !isOpen || http.sockets[session].purpose == .events {
@@ -206,9 +204,7 @@ extension Shard {
 
     /// Records since when a frame or message has been incomplete, and how many bytes have arrived
     /// since. Nil: nothing is incomplete.
-    private mutating func noteIncomplete(
-        _ session: WebSocketID, _ count: Int?
-    ) {
+    private mutating func noteIncomplete(_ session: WebSocketID, _ count: Int?) {
         guard let count else {
             http.sockets[session].incompleteSinceMs = 0
             return
@@ -223,8 +219,7 @@ extension Shard {
     /// Adds a part to the message. Memory grows with the bytes that have arrived, under the body
     /// budget. False: the budget is used up, and the error has been sent.
     private mutating func appendToMessage(
-        _ connection: Connection, _ session: WebSocketID,
-        _ payload: RawSpan
+        _ connection: Connection, _ session: WebSocketID, _ payload: RawSpan
     ) -> Bool {
         if payload.count == 0 { return true }
         let before = http.sockets[session].messageCapacity
@@ -255,9 +250,7 @@ extension Shard {
     // MARK: Time
 
     /// Sets a WebSocket's timer. Called whenever anything has happened to its connection.
-    mutating func settleSocket(
-        _ connection: Connection, _ session: WebSocketID
-    ) {
+    mutating func settleSocket(_ connection: Connection, _ session: WebSocketID) {
         // While there is output, the deadline that `flush` has set applies: how long the client may
         // take to read.
         guard connection.firstBlock == ConnectionSlot.noBlock, !holdsEvents(connection)
@@ -267,16 +260,13 @@ extension Shard {
             dueMs = min(dueMs, turn.nowMs &+ UInt64(max(0, endsAtMs - turn.wallMs)))
         }
         if http.sockets[session].incompleteSinceMs > 0 {
-            dueMs = min(
-                dueMs, http.sockets[session].incompleteSinceMs + settings.bodyTimeoutMs)
+            dueMs = min(dueMs, http.sockets[session].incompleteSinceMs + settings.bodyTimeoutMs)
         }
         setDeadline(connection, .beat, after: dueMs > turn.nowMs ? dueMs - turn.nowMs : 0)
     }
 
     /// The deadline that `settleSocket` set has come.
-    mutating func socketIsDue(
-        _ connection: Connection, _ session: WebSocketID
-    ) {
+    mutating func socketIsDue(_ connection: Connection, _ session: WebSocketID) {
         // The client has had its time to answer our Close.
         guard http.sockets[session].ending.stage == .open else { return close(connection) }
         if case .events(let stream) = connection.stream,
@@ -304,8 +294,7 @@ extension Shard {
                 return abort(connection)
             }
             var writer = unsafe writer(connection)
-            WebSocketFrame.control(
-                .ping, RawSpan(), into: &writer)
+            WebSocketFrame.control(.ping, RawSpan(), into: &writer)
             commit(connection, writer)
             http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
         }
@@ -350,9 +339,7 @@ extension Shard {
     }
 
     /// The node shuts down or is not fit to serve, so this connection ends.
-    mutating func sendGoodbye(
-        to connection: Connection, _ session: WebSocketID
-    ) {
+    mutating func sendGoodbye(to connection: Connection, _ session: WebSocketID) {
         if case .events(let number) = connection.stream,
             http.sockets[session].ending.stage == .open
         {

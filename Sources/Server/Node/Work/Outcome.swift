@@ -81,8 +81,7 @@ import Wire
     }
 
     static func refused(_ block: WriteBlock) -> Outcome {
-        Outcome(
-            status: .serviceUnavailable, body: block == .moved ? .moved : .error(block.message))
+        Outcome(status: .serviceUnavailable, body: block == .moved ? .moved : .error(block.message))
     }
 
     @unsafe var error: ErrorText? {
@@ -122,11 +121,9 @@ import Wire
         case .none, .later: 0
         case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
         case .withoutValue(let record):
-            RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue), .tooLong)
+            RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue), .tooLong)
         case .record(let record):
-            RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue))
+            RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
         case .value(let record): RecordText.byteCount(valueOf: record)
         case .stored(let text): unsafe text.byteCount
         case .made(let text): text.count
@@ -134,12 +131,10 @@ import Wire
         case .count(let count): 10 + ByteWriter.decimalDigits(of: UInt64(count))
         case .offset: 11 + LogOffset.quotedBytes
         case .placed(let record, _):
-            RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue))
+            RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
                 + 10 + LogOffset.quotedBytes
         case .counted(let record, let count):
-            RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue))
+            RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
                 + 9 + ByteWriter.decimalDigits(of: UInt64(count))
         case .error(let message): ErrorText.bodyCount(message)
         case .message(let message): unsafe ErrorText.bodyCount(message.bytes)
@@ -157,11 +152,9 @@ import Wire
         case .none, .later: break
         case .withoutValue(let record):
             RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), .tooLong,
-                into: &writer)
+                record, owner: owners.name(of: record.owner.rawValue), .tooLong, into: &writer)
         case .record(let record):
-            RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            RecordText.write(record, owner: owners.name(of: record.owner.rawValue), into: &writer)
         case .value(let record): RecordText.write(valueOf: record, into: &writer)
         case .stored(let text): unsafe text.write(into: &writer)
         case .made(let text): unsafe writer.write(text)
@@ -175,15 +168,13 @@ import Wire
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .placed(let record, let offset):
-            RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            RecordText.write(record, owner: owners.name(of: record.owner.rawValue), into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"offset\":")
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .counted(let record, let count):
-            RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            RecordText.write(record, owner: owners.name(of: record.owner.rawValue), into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"after\":")
             writer.write(decimal: count)

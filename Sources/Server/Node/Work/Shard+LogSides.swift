@@ -12,8 +12,7 @@ extension Shard {
     /// Writes a log, with the entries at `places` of `body`. Returns its end.
     @discardableResult
     mutating func change(
-        _ write: LogWrite, _ places: [Range<Int>] = [],
-        of body: RawSpan = RawSpan()
+        _ write: LogWrite, _ places: [Range<Int>] = [], of body: RawSpan = RawSpan()
     ) throws(DurableReply) -> LogOffset {
         let limit = store.limits.valueBytesMax
         if let long = places.first(where: { $0.count > limit }) {
@@ -44,8 +43,7 @@ extension Shard {
             var command = unsafe Command(
                 .put, key, by: .system, reach: .all, value: Value(.bytes, value))
             command.isSequel = isSequel
-            return store.changeSide(name.bytes, of: key, command, chargesGuest: chargesGuest)
-                .status
+            return store.changeSide(name.bytes, of: key, command, chargesGuest: chargesGuest).status
         }
         guard status == .created || status == .updated else {
             throw DurableReply(outcome(refused: status))
@@ -54,8 +52,7 @@ extension Shard {
 
     /// Appends, and notes the log's new end in the sides, as one transaction.
     mutating func change(
-        _ write: LogWrite, _ places: [Range<Int>], of body: RawSpan,
-        noting sides: [AppendNote]
+        _ write: LogWrite, _ places: [Range<Int>], of body: RawSpan, noting sides: [AppendNote]
     ) throws(DurableReply) -> LogOffset {
         // Nothing can undo the append, so the sides get their memory and journal room before it.
         let began = store.beginLogWrites()

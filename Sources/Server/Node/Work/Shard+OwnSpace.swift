@@ -23,8 +23,7 @@ extension Shard {
         let space = Self.space(of: user)
         let name = TableName.defaultName.bytes
         if let known = store.tables.number(of: name, in: space) { return known }
-        return store.registry.number(
-            of: name, in: space, adding: true, updating: &store.tables)
+        return store.registry.number(of: name, in: space, adding: true, updating: &store.tables)
     }
 
     /// Converts the outcome for a record to the reply format of `/v1/kv`.

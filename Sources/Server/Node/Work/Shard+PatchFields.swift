@@ -9,9 +9,7 @@ extension Shard {
 
     /// Gives fields other values, and removes those that the patch says are `null`. A number or an object
     /// becomes its text, as a Redis client would write it.
-    mutating func patchFields(
-        _ command: consuming Command, _ patch: RawSpan
-    ) -> Outcome {
+    mutating func patchFields(_ command: consuming Command, _ patch: RawSpan) -> Outcome {
         guard JSONKind(of: patch) == .object else {
             return .error(
                 .conflict, "A patch for a hash must be an object: or replace the hash with PUT")

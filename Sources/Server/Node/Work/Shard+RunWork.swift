@@ -222,9 +222,7 @@ extension Shard {
 
     /// Whether a condition field matches the record. Nil if the field is malformed, even if there
     /// is no record: a malformed condition must not let a write pass.
-    private static func matches(
-        _ field: RawSpan, _ record: Record?, allowsWeak: Bool
-    ) -> Bool? {
+    private static func matches(_ field: RawSpan, _ record: Record?, allowsWeak: Bool) -> Bool? {
         EntityTag.matches(
             field, version: record?.version ?? 0, stamp: record?.stamp ?? Stamp(rawValue: 0),
             allowsWeak: allowsWeak)

@@ -87,8 +87,7 @@ import Storage
 
     /// Whether the work may need more memory.
     var grows: Bool {
-        kind == .put || kind == .patch || kind == .append
-            || (kind == .logStep && valueCount > 0)
+        kind == .put || kind == .patch || kind == .append || (kind == .logStep && valueCount > 0)
     }
 
     /// Whether it writes a log, whatever the key holds now.

@@ -72,17 +72,13 @@ extension Call {
 
     /// Stores the result from `scratch.members` and replies with its member count. An empty result
     /// deletes the key. False: more members remain to be stored.
-    func storeMembers(_ walk: inout MembersWalk, _ key: RawSpan, _ event: KeyEvent)
-        -> Bool
-    {
+    func storeMembers(_ walk: inout MembersWalk, _ key: RawSpan, _ event: KeyEvent) -> Bool {
         guard walk.mayStore else { return false }
         let count = scratch.members.count
         let value = unsafe Value(scratch.members.kind, scratch.members.value)
         if count == 0 {
             let wasThere = isThere(key)
-            if !wasThere
-                || delete(key, event: .del)
-            {
+            if !wasThere || delete(key, event: .del) {
                 out.integer(0)
             }
         } else if unsafe storesInSteps(walk, valueBytes: value.bytes.count) {
@@ -282,8 +278,7 @@ extension Call {
                 case .intersection: intersect(&walk, sources, combination.options)
                 case .difference:
                     combination.subtract(&walk, sources) {
-                        scratch.members.put(
-                            $0.name, score: Self.score($0, of: sources[0]))
+                        scratch.members.put($0.name, score: Self.score($0, of: sources[0]))
                     }
                 }
             guard walk.isGathered else { return false }

@@ -88,9 +88,7 @@ extension Call {
     }
 
     /// Sets a field's value and its expiry.
-    private func setField(_ value: RawSpan, endMs: Int64, _ event: KeyEvent)
-        -> Bool
-    {
+    private func setField(_ value: RawSpan, endMs: Int64, _ event: KeyEvent) -> Bool {
         let bytes = MemberEdits.bytesMax(name: words[2].count, value: value.count)
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
         edits.put(words[2], value, endMs: endMs)

@@ -49,8 +49,7 @@ extension Call {
             if list.count == 0 { continue }
             out.array(2)
             out.bulk(words[place])
-            return popIntoReply(
-                1, from: list, words[place], fromFront: facts.command == .blpop)
+            return popIntoReply(1, from: list, words[place], fromFront: facts.command == .blpop)
         }
         waitOrNothing(waitsMs, .list)
     }
@@ -72,9 +71,7 @@ extension Call {
 
     /// Writes elements to the reply and removes them from the list. If that fails, the error
     /// replaces the whole reply.
-    func popIntoReply(
-        _ count: Int, from list: ListForm, _ key: RawSpan, fromFront: Bool
-    ) {
+    func popIntoReply(_ count: Int, from list: ListForm, _ key: RawSpan, fromFront: Bool) {
         var place = fromFront ? 0 : list.used
         if count > 1, list.used > store.limits.valueBytesMax {
             var end = place

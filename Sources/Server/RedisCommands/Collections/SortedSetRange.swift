@@ -59,9 +59,7 @@ struct SortedSetRange {
     var limit: Int64 = -1
 
     /// nil: the words are not valid bounds of this kind.
-    init?(
-        _ kind: Kind, _ first: RawSpan, _ last: RawSpan
-    ) {
+    init?(_ kind: Kind, _ first: RawSpan, _ last: RawSpan) {
         switch kind {
         case .rank:
             guard let first = RESPNumber.integer(first),

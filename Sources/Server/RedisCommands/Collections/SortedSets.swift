@@ -63,8 +63,7 @@ extension Call {
     }
 
     private func reach(
-        _ kind: SortedSetRange.Kind, _ first: RawSpan,
-        _ last: RawSpan, _ members: Members
+        _ kind: SortedSetRange.Kind, _ first: RawSpan, _ last: RawSpan, _ members: Members
     ) -> Int {
         guard let range = SortedSetRange(kind, first, last) else { return 1 }
         var count = range.ranks(in: members).count
@@ -185,8 +184,7 @@ extension Call {
         // In reverse order, the upper bound comes first.
         let swaps = isReversed == true && by != .rank
         guard
-            var range = range(
-                by, words[source + (swaps ? 2 : 1)], words[source + (swaps ? 1 : 2)])
+            var range = range(by, words[source + (swaps ? 2 : 1)], words[source + (swaps ? 1 : 2)])
         else { return nil }
         range.isReversed = isReversed ?? false
         if by != .rank {
@@ -479,8 +477,7 @@ extension Call {
         var count: Int64? = nil
         place += 1
         while place < words.count {
-            guard count == nil, place + 1 < words.count, words[place].isOption("count")
-            else {
+            guard count == nil, place + 1 < words.count, words[place].isOption("count") else {
                 out.error(RedisError.syntax)
                 return nil
             }

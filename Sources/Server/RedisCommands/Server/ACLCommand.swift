@@ -89,8 +89,7 @@ public enum ACLCommand {
     private static func generatePassword(_ words: RESPWords, into out: inout RESPWriter) {
         var bits: Int64 = 256
         if words.count > 2 {
-            guard let number = RESPNumber.integer(words[2]), (1...4096).contains(number)
-            else {
+            guard let number = RESPNumber.integer(words[2]), (1...4096).contains(number) else {
                 return out.error(
                     "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096"
                 )

@@ -152,12 +152,9 @@ public struct Channels: ~Copyable {
     // MARK: Subscribing
 
     /// The client memory that a new subscription needs; nil: the subscription already exists.
-    public func cost(
-        of subscriber: SubscriberID, _ bytes: RawSpan, kind: Kind
-    ) -> Int? {
+    public func cost(of subscriber: SubscriberID, _ bytes: RawSpan, kind: Kind) -> Int? {
         let name = find(bytes, kind: kind)
-        let exists =
-            name != .null && subscriber != .null && find(subscriber, name) != .null
+        let exists = name != .null && subscriber != .null && find(subscriber, name) != .null
         return exists ? nil : Self.subscriptionBytes + bytes.count
     }
 
@@ -176,9 +173,7 @@ public struct Channels: ~Copyable {
     private static func units(_ patternBytes: Int) -> Int { 1 + patternBytes / 128 }
 
     /// Adds a subscription, which must not exist yet.
-    public mutating func subscribe(
-        _ subscriber: SubscriberID, to bytes: RawSpan, kind: Kind
-    ) {
+    public mutating func subscribe(_ subscriber: SubscriberID, to bytes: RawSpan, kind: Kind) {
         var name = find(bytes, kind: kind)
         if name == .null { name = add(bytes, kind: kind) }
         if subscriptions.count >= subscriptionHeads.count { growSubscriptions() }
@@ -223,14 +218,12 @@ public struct Channels: ~Copyable {
         if ended.earlierOfSubscriber == .null {
             subscribers[ended.subscriber].first = ended.laterOfSubscriber
         } else {
-            subscriptions[ended.earlierOfSubscriber].laterOfSubscriber =
-                ended.laterOfSubscriber
+            subscriptions[ended.earlierOfSubscriber].laterOfSubscriber = ended.laterOfSubscriber
         }
         if ended.laterOfSubscriber == .null {
             subscribers[ended.subscriber].last = ended.earlierOfSubscriber
         } else {
-            subscriptions[ended.laterOfSubscriber].earlierOfSubscriber =
-                ended.earlierOfSubscriber
+            subscriptions[ended.laterOfSubscriber].earlierOfSubscriber = ended.earlierOfSubscriber
         }
         if ended.earlierOfName == .null {
             names[ended.name].first = ended.laterOfName
@@ -240,8 +233,7 @@ public struct Channels: ~Copyable {
         if ended.laterOfName == .null {
             names[ended.name].last = ended.earlierOfName
         } else {
-            subscriptions[ended.laterOfName].earlierOfName =
-                ended.earlierOfName
+            subscriptions[ended.laterOfName].earlierOfName = ended.earlierOfName
         }
         let bucket = Self.bucket(Self.hash(ended.subscriber, ended.name), subscriptionHeads.count)
         if subscriptionHeads[bucket] == id {
@@ -261,9 +253,7 @@ public struct Channels: ~Copyable {
     // MARK: Publishing
 
     /// The first subscription to a channel; `null` if the channel has no subscribers.
-    public func firstSubscription(
-        of channel: RawSpan, kind: Kind = .channel
-    ) -> SubscriptionID {
+    public func firstSubscription(of channel: RawSpan, kind: Kind = .channel) -> SubscriptionID {
         let name = find(channel, kind: kind)
         return name == .null ? .null : names[name].first
     }
@@ -340,9 +330,7 @@ public struct Channels: ~Copyable {
         let hash = hash(bytes, kind: kind)
         var id = nameHeads[Self.bucket(hash, nameHeads.count)]
         while id != .null {
-            if names[id].hash == hash, names[id].kind == kind,
-                names[id].hasText(bytes)
-            {
+            if names[id].hash == hash, names[id].kind == kind, names[id].hasText(bytes) {
                 return id
             }
             id = names[id].next

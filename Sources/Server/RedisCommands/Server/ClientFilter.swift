@@ -102,9 +102,7 @@ public struct ClientFilter: Sendable {
                 filter.localAddress = Array(value)
             } else if option.isOption("user") {
                 filter.user = Array(value)
-            } else if option.isOption("skipme"),
-                value.isOption("yes") || value.isOption("no")
-            {
+            } else if option.isOption("skipme"), value.isOption("yes") || value.isOption("no") {
                 filter.sparesCaller = value.isOption("yes")
             } else {
                 out.error("ERR syntax error")
@@ -114,14 +112,11 @@ public struct ClientFilter: Sendable {
         return filter
     }
 
-    private static func kind(
-        _ word: RawSpan, into out: inout RESPWriter
-    ) -> Kind? {
+    private static func kind(_ word: RawSpan, into out: inout RESPWriter) -> Kind? {
         if word.isOption("normal") { return .normal }
         if word.isOption("pubsub") { return .pubsub }
         // No client has one of these types, but the filter is valid.
-        for known: StaticString in ["master", "slave", "replica"]
-        where word.isOption(known) {
+        for known: StaticString in ["master", "slave", "replica"] where word.isOption(known) {
             return .other
         }
         out.error("ERR Unknown client type '", word: word, "'")

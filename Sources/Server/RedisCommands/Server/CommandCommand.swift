@@ -26,11 +26,8 @@ extension Call {
         }
     }
 
-    private func named(_ word: RawSpan) -> (
-        CommandRow, parent: CommandRow?
-    )? {
-        let parts = String(decoding: word).split(
-            separator: "|", omittingEmptySubsequences: false)
+    private func named(_ word: RawSpan) -> (CommandRow, parent: CommandRow?)? {
+        let parts = String(decoding: word).split(separator: "|", omittingEmptySubsequences: false)
         guard parts.count <= 2, let row = CommandTable.row(named: String(parts[0])) else {
             return nil
         }
@@ -211,9 +208,7 @@ extension Call {
         guard let row = CommandTable.row(named: String(decoding: words[2]))
         else { return out.error("ERR Invalid command specified") }
         let count = words.count - 2
-        if count > 1, let sub = (row.command ?? .ping).subcommand(words[3]),
-            sub.keys.first > 0
-        {
+        if count > 1, let sub = (row.command ?? .ping).subcommand(words[3]), sub.keys.first > 0 {
             guard sub.takes(count) else {
                 return out.error("ERR Invalid number of arguments specified for command")
             }

@@ -60,8 +60,7 @@ extension Call {
         var all = ValueDigest()
         for database in 0..<Int64(RESPDatabases.count) {
             guard let table = store.tables.number(ofDatabase: database) else { continue }
-            var page = store.keyspace.list(
-                table, prefix: RawSpan(), after: RawSpan(), steps: .max)
+            var page = store.keyspace.list(table, prefix: RawSpan(), after: RawSpan(), steps: .max)
             while let record = store.keyspace.next(&page, at: store.wallMs) {
                 var one = ValueDigest(unsafe Array(record.key) + [UInt8(database)])
                 one.append(digest(of: record))

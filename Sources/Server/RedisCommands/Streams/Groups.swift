@@ -87,8 +87,7 @@ extension Call {
     }
 
     func note(_ event: KeyEvent, keyAt place: Int) {
-        store.noteOfGroup(
-            event, unsafe storeKey(words[place]))
+        store.noteOfGroup(event, unsafe storeKey(words[place]))
     }
 
     // MARK: XGROUP

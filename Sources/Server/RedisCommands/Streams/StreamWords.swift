@@ -12,8 +12,7 @@ extension LogID {
         guard let ms = ScanCursor.number(head) else { return nil }
         var sequence: UInt64? = missing
         if let dash {
-            sequence = ScanCursor.number(
-                word.extracting((dash + 1)...))
+            sequence = ScanCursor.number(word.extracting((dash + 1)...))
         }
         guard let sequence else { return nil }
         self.init(ms, sequence)

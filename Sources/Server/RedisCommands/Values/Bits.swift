@@ -13,8 +13,7 @@ extension Call {
     /// exist; nil when the error has been written. Valid until the next text is read.
     @unsafe @_lifetime(immortal)
     func lookText(
-        _ key: RawSpan, isThere: inout Bool,
-        wrongType: StaticString = RedisError.wrongType
+        _ key: RawSpan, isThere: inout Bool, wrongType: StaticString = RedisError.wrongType
     ) -> RawSpan? {
         if let block = unsafe scratch.lent?.block(of: key) {
             isThere = block.count > 0
@@ -160,9 +159,7 @@ extension Call {
         var at = range.lowerBound
         while at < range.upperBound {
             if at & 7 == 0, range.upperBound - at >= 64 {
-                count +=
-                    text.integer(at: at >> 3, as: UInt64.self)
-                    .nonzeroBitCount
+                count += text.integer(at: at >> 3, as: UInt64.self).nonzeroBitCount
                 at += 64
             } else {
                 count += Int(text[at >> 3] >> UInt8(7 - at & 7) & 1)
@@ -268,9 +265,7 @@ extension Call {
     /// deletes the key.
     private func storeResult(_ result: [UInt8], _ key: RawSpan) {
         guard !result.isEmpty else {
-            if isThere(key),
-                !delete(key, event: .del)
-            {
+            if isThere(key), !delete(key, event: .del) {
                 return
             }
             return out.integer(0)

@@ -278,9 +278,7 @@ extension Call {
 
     /// Centers the search on a member. False: the member does not exist, and the error has been
     /// written.
-    private func center(
-        _ name: RawSpan, _ members: Members, _ search: inout PlaceSearch
-    ) -> Bool {
+    private func center(_ name: RawSpan, _ members: Members, _ search: inout PlaceSearch) -> Bool {
         // The options are validated even if the key does not exist.
         if members.isEmpty { return true }
         guard let score = unsafe members.score(of: name) else {
@@ -305,9 +303,7 @@ extension Call {
             mayStore = facts.command == .georadius
         case .georadiusbymember, .georadiusbymemberRO:
             if !members.isEmpty {
-                guard center(words[2], members, &search),
-                    radius(at: 3, &search)
-                else { return nil }
+                guard center(words[2], members, &search), radius(at: 3, &search) else { return nil }
             }
             place = 5
             mayStore = facts.command == .georadiusbymember

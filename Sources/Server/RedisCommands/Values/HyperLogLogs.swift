@@ -32,9 +32,7 @@ extension Call {
         }
     }
 
-    private func store(
-        _ one: inout HyperLogLog, _ key: RawSpan, estimate: UInt64? = nil
-    ) -> Bool {
+    private func store(_ one: inout HyperLogLog, _ key: RawSpan, estimate: UInt64? = nil) -> Bool {
         let value = one.written(estimate: estimate)
         return put(key, .bytes, value.bytes, expiry: .keep, event: .pfadd)
     }
@@ -67,9 +65,7 @@ extension Call {
         // may not change the key still gets the count.
         guard !context.ownsLocks, !scratch.isInTransaction,
             mayOverwrite(words[1]),
-            stored(words[1])?
-                .kind
-                == .bytes
+            stored(words[1])?.kind == .bytes
         else { return }
         var littleEndian = count.littleEndian
         unsafe withUnsafeBytes(of: &littleEndian) { bytes in

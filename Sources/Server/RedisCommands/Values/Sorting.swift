@@ -8,9 +8,7 @@ import Wire
 /// keys derived from them.
 extension Call {
     func sort() {
-        guard let asked = sorting(),
-            let found = elements(of: words[1])
-        else { return }
+        guard let asked = sorting(), let found = elements(of: words[1]) else { return }
         var budget = sortBudget
         let order = SortOrder(asked, found.elements.count, isSet: found.kind == .set)
         guard
@@ -72,9 +70,7 @@ extension Call {
 
     private func storeList(_ elements: [[UInt8]], _ key: RawSpan) {
         guard !elements.isEmpty else {
-            if isThere(key),
-                !delete(key, event: .del)
-            {
+            if isThere(key), !delete(key, event: .del) {
                 return
             }
             return out.integer(0)
@@ -120,8 +116,7 @@ extension Call {
             if order.isText {
                 one.text = asked.target == nil ? weight.map(SortOrder.beforeZero) : weight
             } else if let weight {
-                guard let number = RESPNumber.double(weight.bytes)
-                else {
+                guard let number = RESPNumber.double(weight.bytes) else {
                     // C parses an empty string as 0.
                     guard weight.isEmpty else {
                         out.error("ERR One or more scores can't be converted into double")

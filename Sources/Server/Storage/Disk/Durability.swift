@@ -127,8 +127,6 @@ public struct Durability: @unchecked Sendable {
     /// a snapshot has to read and pack all of them. So a node with many writes does not spend its
     /// time on snapshots.
     func snapshotDueBytes(recordBytes: Int) -> UInt64 {
-        max(
-            snapshotAfterBytes, 2 * signals.bytes.load(ordering: .relaxed),
-            UInt64(recordBytes))
+        max(snapshotAfterBytes, 2 * signals.bytes.load(ordering: .relaxed), UInt64(recordBytes))
     }
 }

@@ -78,8 +78,7 @@ extension Store {
             snapshot.number = latest
             snapshot.stage = .rotating
         }
-        guard let snapshotter = durability.snapshotter, let journal
-        else { return nil }
+        guard let snapshotter = durability.snapshotter, let journal else { return nil }
         readRows()
         // A failed journal gets no new segment. The snapshot then fails in its last stage, as after
         // any other failure.
@@ -162,8 +161,7 @@ extension Store {
         {
             snapshot.stage = .ended
             snapshot.end = journal.value.writer.appended
-            journal.value.wantSync(
-                upTo: snapshot.end, from: snapshot.segment)
+            journal.value.wantSync(upTo: snapshot.end, from: snapshot.segment)
             snapshotter.ended(shard, end: snapshot.end)
         }
         if snapshot.stage == .ended,
@@ -187,8 +185,7 @@ extension Store {
         snapshot.cursor = 0
         snapshot.isAtEnd = false
         for _ in 0..<SnapshotWalk.rowsPerShard {
-            snapshot.free.append(
-                RowsJob(shard: shard, for: snapshotter))
+            snapshot.free.append(RowsJob(shard: shard, for: snapshotter))
         }
     }
 
@@ -199,9 +196,7 @@ extension Store {
                 snapshot.isAtEnd = !step(job.rows)
             }
             // If the worker's queue is full, the rows are handed over in a later turn.
-            if job.rows.isFull || snapshot.isAtEnd,
-                !handOver(job, snapshotter)
-            {
+            if job.rows.isFull || snapshot.isAtEnd, !handOver(job, snapshotter) {
                 break
             }
             if Clock.monotonicNs() &- start >= SnapshotWalk.sliceNsMax { break }

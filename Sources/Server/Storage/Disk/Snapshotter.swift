@@ -76,8 +76,7 @@ public final class Snapshotter: @unchecked Sendable {
 
     init(
         _ disk: FileDisk, _ manifest: Manifest, epoch: Epoch,
-        signals: Immortal<SnapshotSignals>, worker: WorkerPool, wakers: [Waker],
-        log: Logger
+        signals: Immortal<SnapshotSignals>, worker: WorkerPool, wakers: [Waker], log: Logger
     ) {
         self.disk = disk
         self.epoch = epoch
@@ -363,8 +362,7 @@ public final class Snapshotter: @unchecked Sendable {
                     .covered(by: file.header, firstSegments: run.segments)
                 try manifest.write(disk)
                 state.withLock { $0.manifest = manifest }
-                signals.value.journalBytes.subtract(
-                    run.journalBytesAtStart, ordering: .relaxed)
+                signals.value.journalBytes.subtract(run.journalBytesAtStart, ordering: .relaxed)
                 signals.value.bytes.store(UInt64(file.bytes), ordering: .relaxed)
                 // A file that can't be removed now is removed at the next start.
                 for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }

@@ -226,8 +226,7 @@ public struct DumpImport {
 
     /// Encodes a set or a sorted set as the value of a record.
     private static func collection(
-        _ kind: ValueKind,
-        _ fill: ((RawSpan, Double) -> Void) -> Void
+        _ kind: ValueKind, _ fill: ((RawSpan, Double) -> Void) -> Void
     ) -> [UInt8] {
         var members = MemberBuffer()
         members.begin(kind, seed: Randomness.word())

@@ -46,8 +46,7 @@ final class DumpRows: @unchecked Sendable {
 
     /// The value is `head` and `rest` together.
     private func add(
-        _ kind: ValueKind, _ key: RawSpan, _ head: [UInt8],
-        _ rest: RawSpan, _ expiresAt: Int64
+        _ kind: ValueKind, _ key: RawSpan, _ head: [UInt8], _ rest: RawSpan, _ expiresAt: Int64
     ) {
         append(kind.rawValue)
         append(UInt16(key.count))

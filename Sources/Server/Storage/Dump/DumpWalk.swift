@@ -93,8 +93,7 @@ extension Store {
             }
         }
         for _ in 0..<DumpWalk.rowsPerShard {
-            dump.free.append(
-                DumpRowsJob(for: dumper))
+            dump.free.append(DumpRowsJob(for: dumper))
         }
         dumper.begin(
             counts, leftOut: leftOut, changes: keyspace.position)
@@ -149,8 +148,7 @@ extension Store {
             }
         }
         guard let last else { return dump.stream = stream }
-        rows.add(
-            last, [], RawSpan(), of: name.bytes, expiresAt: record?.expiresAt ?? 0)
+        rows.add(last, [], RawSpan(), of: name.bytes, expiresAt: record?.expiresAt ?? 0)
         if last == .dropped, let record { add(record, to: rows) }
     }
 

@@ -60,8 +60,7 @@ public final class Dumper: @unchecked Sendable {
     private var failure: SystemError?
 
     init(
-        to path: String, _ dialect: RDBDialect, startedS: Int64,
-        signals: Immortal<SnapshotSignals>,
+        to path: String, _ dialect: RDBDialect, startedS: Int64, signals: Immortal<SnapshotSignals>,
         worker: WorkerPool, wakers: [Waker], log: Logger
     ) {
         self.path = path

@@ -49,9 +49,7 @@ extension RDBStream {
     /// A whole log, in one step. nil: a page of it is not on this node.
     public init?(_ record: Record, in keyspace: inout Keyspace) {
         var stream = RDBStream()
-        func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: RawSpan)
-            -> Bool
-        {
+        func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: RawSpan) -> Bool {
             stream.take(part, label, bytes)
             return true
         }
@@ -70,9 +68,7 @@ extension RDBStream {
         case .group: groups.append(Group(label, ConsumerGroup(unsafe Members(bytes.unsafeBuffer))))
         case .fields:
             var fields = EntryFields(bytes)
-            add(
-                LogID(packed: label[...]),
-                (0..<fields.count).map { _ in Array(fields.next()) })
+            add(LogID(packed: label[...]), (0..<fields.count).map { _ in Array(fields.next()) })
         case .data:
             let name = Array(EntryFields.dataName.description.utf8)
             add(LogID(packed: label[...]), [name, Array(bytes)])

@@ -97,8 +97,7 @@ struct StreamImport: ~Copyable {
         guard isBuilt else { throw LoadFailure("a stream of the dump does not fit into memory") }
         let names = [(Self.heads, table), (LogParts.table, ReservedTable.name(LogParts.table))]
         for (number, name) in names {
-            var page = keyspace.list(
-                number, prefix: RawSpan(), after: RawSpan(), steps: .max)
+            var page = keyspace.list(number, prefix: RawSpan(), after: RawSpan(), steps: .max)
             while let record = keyspace.next(&page, at: nowMs) { try take(record, name) }
         }
         for (number, _) in names {
@@ -106,9 +105,7 @@ struct StreamImport: ~Copyable {
         }
     }
 
-    private mutating func build(
-        _ stream: RDBStream, _ write: LogWrite, in table: RawSpan
-    ) -> Bool {
+    private mutating func build(_ stream: RDBStream, _ write: LogWrite, in table: RawSpan) -> Bool {
         var isWhole = true
         stream.eachWrite(write) { write, entries in
             isWhole = carryOut(write, entries, in: table)

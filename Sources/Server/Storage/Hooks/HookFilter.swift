@@ -38,19 +38,14 @@ import Synchronization
     }
 
     /// The number of a topic. Its table counts as hooked from now on.
-    public func topic(
-        _ table: RawSpan, _ key: RawSpan, isPrefix: Bool
-    )
-        -> UInt64
-    {
+    public func topic(_ table: RawSpan, _ key: RawSpan, isPrefix: Bool) -> UInt64 {
         let start = Self.mix(seed, table)
         let marker = Self.number(start, Self.wholeTable)
         // Other topics may share these counters, and must not take them back to zero.
         for probe in 0..<3 {
             unsafe counters[Self.place(marker, probe)].store(.max, ordering: .releasing)
         }
-        return Self.number(
-            Self.mix(start, key), isPrefix ? UInt64(key.count) : Self.wholeKey)
+        return Self.number(Self.mix(start, key), isPrefix ? UInt64(key.count) : Self.wholeKey)
     }
 
     /// Adds a topic (1), or removes it (-1).
@@ -66,10 +61,7 @@ import Synchronization
 
     /// Calls `visit` with each topic that may name the key, until it returns true.
     @inline(__always)
-    public func hasTopic(
-        _ table: RawSpan, _ key: RawSpan,
-        where visit: (UInt64) -> Bool
-    ) -> Bool {
+    public func hasTopic(_ table: RawSpan, _ key: RawSpan, where visit: (UInt64) -> Bool) -> Bool {
         var hash = Self.mix(seed, table)
         guard has(Self.number(hash, Self.wholeTable)) else { return false }
         for length in 0...key.count {

@@ -116,8 +116,7 @@ public struct Loading: Sendable {
             let writer = try makeWriter(for: number, files)
             let parts = loader.take()
             let shard = LoadedShard(
-                keyspace: parts.keyspace, writer: writer,
-                accounts: number == 0 ? accounts : [])
+                keyspace: parts.keyspace, writer: writer, accounts: number == 0 ? accounts : [])
             loaded.append(MoveBox(shard))
         }
         let journalBytes = verdicts.joined().reduce(0) { $0 + $1.bytesRead }

@@ -117,9 +117,7 @@ public struct ShardLoader: ~Copyable {
         return unsafe Key(lastTable, record.key, keyspace.hashing)
     }
 
-    private func isNamed(
-        _ table: TableNumber, _ space: Space, _ name: RawSpan
-    ) -> Bool {
+    private func isNamed(_ table: TableNumber, _ space: Space, _ name: RawSpan) -> Bool {
         guard tables[table].space == space, let known = unsafe tables.name(table) else {
             return false
         }
@@ -162,9 +160,7 @@ public struct ShardLoader: ~Copyable {
             _ = loader.owners.number(adding: id, name: name)
         }
         forEach(ReservedTable.logins, at: nowMs) { loader, key, value in
-            if let id = Identifier(key),
-                let end = EndedLogins.End(id, encoded: value)
-            {
+            if let id = Identifier(key), let end = EndedLogins.End(id, encoded: value) {
                 loader.found.endedLogins.append(end)
             }
         }
@@ -216,8 +212,7 @@ public struct ShardLoader: ~Copyable {
     }
 
     private mutating func forEach(
-        _ table: TableNumber, at nowMs: Int64,
-        _ body: (inout ShardLoader, RawSpan, RawSpan) -> Void
+        _ table: TableNumber, at nowMs: Int64, _ body: (inout ShardLoader, RawSpan, RawSpan) -> Void
     ) {
         var page = keyspace.list(table, prefix: RawSpan(), after: RawSpan(), steps: .max)
         while let record = keyspace.next(&page, at: nowMs) {

@@ -112,8 +112,7 @@ public import Wire
         }
         if let record {
             writer.write(Self.valueName)
-            unsafe RecordText.write(
-                record, owner: owner.bytes, detail, into: &writer)
+            unsafe RecordText.write(record, owner: owner.bytes, detail, into: &writer)
         } else {
             writer.write(Self.versionName)
             writer.write(decimal: version)

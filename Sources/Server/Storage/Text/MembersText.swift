@@ -72,9 +72,7 @@ enum MembersText {
 
     /// Writes `{"name":V}` for each added or changed member. V is a field's value, a score, or
     /// `true`. For a removed member it is `null`.
-    static func writeChanges(
-        _ edits: RawSpan, _ kind: ValueKind, into writer: inout ByteWriter
-    ) {
+    static func writeChanges(_ edits: RawSpan, _ kind: ValueKind, into writer: inout ByteWriter) {
         writer.write(byte: UInt8(ascii: "{"))
         var place = 0
         while let edit = MemberEdits.edit(edits, kind, at: &place) {
@@ -127,14 +125,10 @@ enum MembersText {
     }
 
     static func stringCount(_ bytes: RawSpan, _ isText: Bool) -> Int {
-        isText
-            ? JSONString.encodedCount(bytes)
-            : Base64.encodedCount(bytes.count, .standard) + 2
+        isText ? JSONString.encodedCount(bytes) : Base64.encodedCount(bytes.count, .standard) + 2
     }
 
-    static func writeString(
-        _ bytes: RawSpan, _ isText: Bool, into writer: inout ByteWriter
-    ) {
+    static func writeString(_ bytes: RawSpan, _ isText: Bool, into writer: inout ByteWriter) {
         if isText { return JSONString.write(bytes, into: &writer) }
         writer.write(byte: 0x22)
         Base64.write(bytes, .standard, into: &writer)

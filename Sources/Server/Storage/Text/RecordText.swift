@@ -59,8 +59,7 @@ public enum RecordText {
     }
 
     public static func write(
-        _ record: Record, owner: RawSpan, _ detail: Detail = .whole,
-        into writer: inout ByteWriter
+        _ record: Record, owner: RawSpan, _ detail: Detail = .whole, into writer: inout ByteWriter
     ) {
         var hasLabel = false
         if detail != .whole {
@@ -211,9 +210,7 @@ public enum RecordText {
     }
 
     @inline(never)
-    static func writeBytes(
-        _ bytes: RawSpan, into writer: inout ByteWriter
-    ) -> Bool {
+    static func writeBytes(_ bytes: RawSpan, into writer: inout ByteWriter) -> Bool {
         let isText = UTF8Text.isValid(bytes)
         MembersText.writeString(bytes, isText, into: &writer)
         return !isText
@@ -266,9 +263,7 @@ public enum RecordText {
     }
 
     @inline(never)
-    private static func writeList(
-        _ value: RawSpan, into writer: inout ByteWriter
-    ) -> Bool {
+    private static func writeList(_ value: RawSpan, into writer: inout ByteWriter) -> Bool {
         let list = unsafe ListForm(value.unsafeBuffer)
         let isText = isText(list)
         writer.write(byte: UInt8(ascii: "["))

@@ -152,9 +152,7 @@ struct EventStreamReader {
     }
 
     /// The offset of the field's value in the line; nil if the line is not the field `name`.
-    private static func valuePlace(
-        _ line: RawSpan, _ name: StaticString
-    ) -> Int? {
+    private static func valuePlace(_ line: RawSpan, _ name: StaticString) -> Int? {
         let nameCount = name.utf8CodeUnitCount
         guard line.begins(with: name) else {
             return nil

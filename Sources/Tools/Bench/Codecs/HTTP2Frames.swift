@@ -116,9 +116,7 @@ struct HTTP2Reader {
     var pingPayload: [UInt8] { (0..<8).map { carry[HTTP2Frames.headerBytes + $0] } }
 
     /// Reads up to the end of one frame.
-    mutating func next(
-        _ bytes: RawSpan
-    ) -> Step {
+    mutating func next(_ bytes: RawSpan) -> Step {
         let header = HTTP2Frames.headerBytes
         // This may copy bytes of the next frame too, which nothing reads.
         if place < carry.count {

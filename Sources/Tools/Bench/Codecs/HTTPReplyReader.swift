@@ -65,10 +65,7 @@ struct HTTPReplyReader {
 
     /// Continues parsing.
     @inline(__always)
-    mutating func next(
-        _ bytes: RawSpan,
-        known: inout KnownHead
-    ) -> ReplyStep {
+    mutating func next(_ bytes: RawSpan, known: inout KnownHead) -> ReplyStep {
         if phase == .head, kept.isEmpty, known.count > 0,
             bytes.count >= known.count + known.bodyCount,
             bytes.begins(with: known.text.bytes.extracting(first: known.count))
@@ -82,10 +79,7 @@ struct HTTPReplyReader {
     }
 
     @inline(never)
-    private mutating func slowly(
-        _ bytes: RawSpan,
-        known: inout KnownHead
-    ) -> ReplyStep {
+    private mutating func slowly(_ bytes: RawSpan, known: inout KnownHead) -> ReplyStep {
         var used = 0
         while used < bytes.count {
             let rest = bytes.extracting(droppingFirst: used)
@@ -160,9 +154,7 @@ struct HTTPReplyReader {
         return nil
     }
 
-    private mutating func understand(
-        _ head: RawSpan, known: inout KnownHead
-    ) -> Bool {
+    private mutating func understand(_ head: RawSpan, known: inout KnownHead) -> Bool {
         guard head.count >= 14, head.begins(with: "HTTP/1."),
             head[8] == 0x20,
             let code = Self.number(head.extracting(9..<12), radix: 10)

@@ -23,9 +23,7 @@ struct RESPReplyReader {
     var isAtRest: Bool { isFirst && kept.isEmpty && bulkRemaining == 0 }
 
     /// Continues parsing.
-    mutating func next(
-        _ bytes: RawSpan
-    ) -> ReplyStep {
+    mutating func next(_ bytes: RawSpan) -> ReplyStep {
         var used = 0
         while used < bytes.count {
             if bulkRemaining > 0 {

@@ -71,9 +71,7 @@ struct WebSocketReader {
     }
 
     /// Continues buffering a split frame. Its head comes first and gives the remaining length.
-    private mutating func gather(
-        _ bytes: RawSpan, used: inout Int
-    ) -> Found {
+    private mutating func gather(_ bytes: RawSpan, used: inout Int) -> Found {
         while true {
             switch Self.head(kept.bytes) {
             case .wrong: return .wrong
@@ -129,9 +127,7 @@ struct WebSocketReader {
 
     /// Handles the frame that `bytes` end with. A fragment that does not complete its message needs
     /// more input.
-    private mutating func understand(
-        _ head: Head, _ bytes: RawSpan, consumed: Int
-    ) -> Step {
+    private mutating func understand(_ head: Head, _ bytes: RawSpan, consumed: Int) -> Step {
         let payload = bytes.count - head.payloadBytes..<bytes.count
         var step = Step(kind: .message, consumed: consumed, data: payload)
         switch head.opcode {

@@ -118,9 +118,7 @@ extension ListenerLoop {
     // MARK: Replies
 
     /// Takes a socket's next bytes, after TLS.
-    mutating func read(
-        _ link: Int, _ buffer: RawSpan, _ moment: Moment
-    ) {
+    mutating func read(_ link: Int, _ buffer: RawSpan, _ moment: Moment) {
         if plan.http2Streams == nil {
             readReply(link, buffer, moment)
         } else {
@@ -128,9 +126,7 @@ extension ListenerLoop {
         }
     }
 
-    private mutating func readReply(
-        _ link: Int, _ buffer: RawSpan, _ moment: Moment
-    ) {
+    private mutating func readReply(_ link: Int, _ buffer: RawSpan, _ moment: Moment) {
         var used = 0
         while used < buffer.count {
             let bytes = buffer.extracting(droppingFirst: used)
@@ -143,20 +139,15 @@ extension ListenerLoop {
             if slots[link].phase == .open {
                 hear(link, bytes.extracting(step.body), moment)
                 if step.kind == .reply { return lost(link) }
-            } else if slots[link].phase == .refused, step.kind != .needMore,
-                stats.refusal == nil
-            {
-                let body = Array(
-                    bytes.extracting(step.body))
+            } else if slots[link].phase == .refused, step.kind != .needMore, stats.refusal == nil {
+                let body = Array(bytes.extracting(step.body))
                 stats.refusal = Refusal(status: Int(status), body: body)
             }
             used += step.consumed
         }
     }
 
-    private mutating func readFrames(
-        _ link: Int, _ buffer: RawSpan, _ moment: Moment
-    ) {
+    private mutating func readFrames(_ link: Int, _ buffer: RawSpan, _ moment: Moment) {
         var used = 0
         while used < buffer.count {
             let bytes = buffer.extracting(droppingFirst: used)

@@ -255,8 +255,7 @@ import Synchronization
                 stats.startNs = fromNs
                 cpuStartNs = Clock.processorNs()
             }
-            let count =
-                plan.isStorm ? stats.back.count : stats.received
+            let count = plan.isStorm ? stats.back.count : stats.received
             status.progress.store(count, ordering: .relaxed)
             let isInterrupted = control.interrupted.load(ordering: .relaxed)
             if stats.endNs == 0, nowNs >= untilNs || isInterrupted {
@@ -404,9 +403,7 @@ import Synchronization
     }
 
     /// Takes the next bytes of a listener's stream.
-    mutating func hear(
-        _ index: Int, _ bytes: RawSpan, _ moment: Moment
-    ) {
+    mutating func hear(_ index: Int, _ bytes: RawSpan, _ moment: Moment) {
         var used = 0
         while used < bytes.count {
             let rest = bytes.extracting(droppingFirst: used)
@@ -483,9 +480,7 @@ import Synchronization
         }
     }
 
-    private mutating func note(
-        _ index: Int, _ message: LiveMessage, _ moment: Moment
-    ) {
+    private mutating func note(_ index: Int, _ message: LiveMessage, _ moment: Moment) {
         if !message.id.isEmpty { keep(message.id, index) }
         switch message.kind {
         case .change:
@@ -517,10 +512,7 @@ import Synchronization
     }
 
     @inline(__always)
-    private mutating func account(
-        _ index: Int, _ stamp: Stamp?, isState: Bool,
-        _ moment: Moment
-    ) {
+    private mutating func account(_ index: Int, _ stamp: Stamp?, isState: Bool, _ moment: Moment) {
         guard let log, let stamp, stamp.run == log.run, stamp.key == slots[index].key else {
             stats.foreign += 1
             return
@@ -562,8 +554,7 @@ import Synchronization
             // Staleness: the time since the first change after the previously received event.
             let sinceNs = newestBefore > 0 ? log.behindSinceNs(event: newestBefore - 1) : nil
             let sinceOrSentNs = sinceNs ?? stamp.sentNs
-            stats.behind.record(
-                nowNs > sinceOrSentNs ? nowNs - sinceOrSentNs : 0)
+            stats.behind.record(nowNs > sinceOrSentNs ? nowNs - sinceOrSentNs : 0)
         }
         var kernelNs = tookNs
         if arrivedNs > 0 {

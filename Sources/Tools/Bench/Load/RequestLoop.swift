@@ -268,9 +268,7 @@ struct RequestLoop: ~Copyable {
         driver.recycle(completion.buffer)
     }
 
-    private mutating func take(
-        _ index: Int, _ bytes: RawSpan
-    ) {
+    private mutating func take(_ index: Int, _ bytes: RawSpan) {
         let nowNs = Clock.monotonicNs()
         stats.bytesIn &+= UInt64(bytes.count)
         var used = 0
@@ -278,8 +276,7 @@ struct RequestLoop: ~Copyable {
             let rest = bytes.extracting(droppingFirst: used)
             let step: ReplyStep
             if plan.language == .http {
-                step = slots[index].http.next(
-                    rest, known: &known)
+                step = slots[index].http.next(rest, known: &known)
             } else {
                 step = slots[index].resp.next(rest)
             }
@@ -313,16 +310,13 @@ struct RequestLoop: ~Copyable {
             plan.language == .http ? status != 429 && (status < 500 || status == 507) : !hasWritten
         guard lasts, stats.failure == nil else { return }
         let hint = status == 401 ? "; give --user or --header" : ""
-        stats.failure =
-            "a write was \(Refusal(status: status, body: text).text)" + hint
+        stats.failure = "a write was \(Refusal(status: status, body: text).text)" + hint
         control.interrupted.store(true, ordering: .relaxed)
     }
 
     /// Returns false if the request was refused.
     @inline(__always)
-    private mutating func answered(
-        _ index: Int, _ nowNs: UInt64
-    ) -> Bool {
+    private mutating func answered(_ index: Int, _ nowNs: UInt64) -> Bool {
         let request = pending[index * plan.pipeline + Int(slots[index].next)]
         slots[index].next &+= 1
         slots[index].owed &-= 1
@@ -344,8 +338,7 @@ struct RequestLoop: ~Copyable {
             }
         }
         guard request.isWrite else {
-            return digit == 2 || slots[index].http.status == 404
-                || slots[index].http.status == 304
+            return digit == 2 || slots[index].http.status == 404 || slots[index].http.status == 304
         }
         events?.answered(request.event, isSuccess: digit == 2)
         if digit == 2 { hasWritten = true }
@@ -382,13 +375,9 @@ struct RequestLoop: ~Copyable {
 
     /// Sends the next events of a closed loop, unless they would be too far ahead of the listeners.
     private mutating func sendPaced(_ nowNs: UInt64) {
-        while idleCount > 0, let sent = events?.count,
-            sent + plan.pipeline < EventLog.eventsMax
-        {
+        while idleCount > 0, let sent = events?.count, sent + plan.pipeline < EventLog.eventsMax {
             let index = Int(idle[idleCount - 1])
-            if let threads = plan.pacingThreads,
-                nowNs < slots[index].freeNs + Self.paceNsMax
-            {
+            if let threads = plan.pacingThreads, nowNs < slots[index].freeNs + Self.paceNsMax {
                 let ahead = sent - control.reached.load(ordering: .relaxed) / threads
                 guard ahead <= (plan.connections * plan.threads - 1) * plan.pipeline else { return }
             }
@@ -464,9 +453,7 @@ struct RequestLoop: ~Copyable {
         }
     }
 
-    private mutating func render(
-        _ index: Int, _ count: Int, at start: Int
-    ) -> Int {
+    private mutating func render(_ index: Int, _ count: Int, at start: Int) -> Int {
         var used = 0
         for place in 0..<count {
             let request = index * plan.pipeline + place
@@ -520,9 +507,7 @@ struct RequestLoop: ~Copyable {
     /// no length.
     private mutating func ended(_ index: Int) {
         guard slots[index].state == .open else { return }
-        if plan.language == .http, slots[index].http.endsWithConnection,
-            slots[index].owed > 0
-        {
+        if plan.language == .http, slots[index].http.endsWithConnection, slots[index].owed > 0 {
             _ = answered(index, Clock.monotonicNs())
         }
         stats.disconnects += 1

@@ -89,8 +89,7 @@ struct ServerStats: Equatable {
     private static func memoryGroup(ofProcess pid: Int) -> String? {
         guard let groups = FileBytes.text("/proc/\(pid)/cgroup") else { return nil }
         for line in groups.split(separator: "\n") {
-            let fields = line.split(
-                separator: ":", maxSplits: 2, omittingEmptySubsequences: false)
+            let fields = line.split(separator: ":", maxSplits: 2, omittingEmptySubsequences: false)
             guard fields.count == 3, fields[2] != "/" else { continue }
             let controllers = fields[1].split(separator: ",")
             if fields[0] == "0" || controllers.contains("memory") { return String(fields[2]) }

@@ -101,8 +101,7 @@ extension Report {
     }
 
     mutating func addGenerator(
-        _ senders: borrowing Senders, _ stats: ThreadStats, settings: Settings,
-        watch: Watch
+        _ senders: borrowing Senders, _ stats: ThreadStats, settings: Settings, watch: Watch
     ) {
         let busiest = senders.busiest
         add("generator.cpu", busiest * 100, .percent, "of its busiest thread's processor")

@@ -6,8 +6,7 @@ extension Report {
     private static let readDelayShareMax = 0.2
 
     mutating func add(
-        _ heard: ListenerStats, log: EventLog?, listeners: borrowing Listeners,
-        settings: Settings
+        _ heard: ListenerStats, log: EventLog?, listeners: borrowing Listeners, settings: Settings
     ) {
         add(Latency("delivery", heard.delivery))
         add(Latency("by the kernel", heard.kernelDelivery))

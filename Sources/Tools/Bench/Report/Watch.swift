@@ -30,9 +30,7 @@ struct Watch {
     }
 
     /// Returns when all senders are done.
-    mutating func follow(
-        _ control: RunControl, threads: Int, progress: () -> UInt64
-    ) {
+    mutating func follow(_ control: RunControl, threads: Int, progress: () -> UInt64) {
         let untilNs =
             settings.requests == nil ? fromNs + UInt64(settings.durationMs) * 1_000_000 : .max
         var beganNs: UInt64?

@@ -280,9 +280,7 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
     /// Fast path for names of up to one word, which is nearly all. It reads the name with two
     /// overlapping loads and lowercases it at once.
     @inline(__always)
-    private static func packShort(
-        _ name: RawSpan
-    ) -> (low: UInt64, high: UInt64)? {
+    private static func packShort(_ name: RawSpan) -> (low: UInt64, high: UInt64)? {
         let count = name.count
         var word: UInt64
         if count >= 4 {

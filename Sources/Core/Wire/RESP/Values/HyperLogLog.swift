@@ -68,9 +68,7 @@ public struct HyperLogLog {
     }
 
     /// The runs of a sparse form: how many registers have which value.
-    public static func runs(
-        _ bytes: RawSpan, _ body: (_ count: Int, _ value: UInt8) -> Void
-    ) {
+    public static func runs(_ bytes: RawSpan, _ body: (_ count: Int, _ value: UInt8) -> Void) {
         var at = headBytes
         while at < bytes.count {
             let first = bytes[at]
@@ -127,8 +125,7 @@ public struct HyperLogLog {
         var hash = 0xADC8_3B19 ^ UInt64(bytes.count) &* mix
         let whole = bytes.count & ~7
         for at in stride(from: 0, to: whole, by: 8) {
-            var word = UInt64(
-                littleEndian: bytes.integer(at: at, as: UInt64.self))
+            var word = UInt64(littleEndian: bytes.integer(at: at, as: UInt64.self))
             word &*= mix
             word ^= word >> 47
             word &*= mix

@@ -171,8 +171,7 @@ extension Shard {
         let address = client(of: request, from: peer)
         let ticket = awaitAnswer(connection, shape)
         let isAsked = unsafe sendLogin(
-            store.owners.name(of: principal.owner), secret.bytes, from: address,
-            ticket: ticket,
+            store.owners.name(of: principal.owner), secret.bytes, from: address, ticket: ticket,
             onlyKnown: true, newSecret: newSecret.bytes)
         if !isAsked { deliverBusy(ticket) }
     }

@@ -54,8 +54,7 @@ extension Shard {
 
     private mutating func logIn(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
-        _ form: LoginForm,
-        _ read: ([UInt8]) throws(SignupRequest.Fault) -> SignupRequest
+        _ form: LoginForm, _ read: ([UInt8]) throws(SignupRequest.Fault) -> SignupRequest
     ) {
         guard
             var body = accountBody(connection, request, shape, bytesMax: Self.bodyBytesMax)
@@ -87,8 +86,7 @@ extension Shard {
         }
         let ticket = awaitAnswer(connection, shape)
         let isAsked = sendLogin(
-            name.bytes, password.bytes, from: address, ticket: ticket,
-            onlyKnown: form == .session,
+            name.bytes, password.bytes, from: address, ticket: ticket, onlyKnown: form == .session,
             isLocal: isNear, email: asked.email, form: form)
         if !isAsked { deliverBusy(ticket) }
     }
@@ -104,8 +102,7 @@ extension Shard {
             return replyError(
                 connection, shape, .badRequest, "The body needs one field, refresh_token, a string")
         }
-        let verdict = accounts.authenticator.refreshClaims(
-            token.bytes, nowS: turn.wallMs / 1000)
+        let verdict = accounts.authenticator.refreshClaims(token.bytes, nowS: turn.wallMs / 1000)
         guard case .valid(let claims) = verdict, claims.subject != .admin || settings.hasAdmin
         else {
             return replyError(

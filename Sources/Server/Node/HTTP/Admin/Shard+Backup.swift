@@ -85,8 +85,7 @@ extension Shard {
                 beginBackupReply(connection, owedHead, bytes: totalBytes, lost: backup.lostFiles)
                 snapshots.backups[connection.number]?.owedHead = nil
             }
-            guard append(connection, bytes.bytes, isNeeded: true)
-            else {
+            guard append(connection, bytes.bytes, isNeeded: true) else {
                 return close(connection)
             }
             if gathered != nil { backup.noteProgress() }
@@ -206,8 +205,7 @@ extension Shard {
                 connection, shape, .conflict, "A snapshot is being taken, or failed a moment ago")
         }
         http.snapshotWaiters.append(awaitAnswer(connection, shape))
-        http.snapshotsEnded = store.durability.signals.ended.load(
-            ordering: .relaxed)
+        http.snapshotsEnded = store.durability.signals.ended.load(ordering: .relaxed)
     }
 
     /// Replies to the requests that wait for a snapshot, once it has ended or waits for space.

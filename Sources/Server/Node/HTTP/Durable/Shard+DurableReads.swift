@@ -200,8 +200,7 @@ extension Shard {
         guard isEvents || (found.follows && mayWait), let table = table(named: call.name) else {
             return finish(call, found.reply, found.body)
         }
-        let wanted = Wanted(
-            table: table, isKey: true, key: call.name.key, from: .after(found.end))
+        let wanted = Wanted(table: table, isKey: true, key: call.name.key, from: .after(found.end))
         var listener = Listener(credential: call.credential, network: call.network)
         listener.needsToken = !found.isPublic
         resume(call) { shard, connection in

@@ -62,8 +62,7 @@ extension Shard {
     ///
     /// `run` checks access itself. `bytes` become its `work.value`. If the client has left, the call ends.
     mutating func step<Value>(
-        _ call: DurableCall, at name: LogName, writes: Bool,
-        bytes: RawSpan = RawSpan(),
+        _ call: DurableCall, at name: LogName, writes: Bool, bytes: RawSpan = RawSpan(),
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
     ) {
@@ -128,8 +127,7 @@ extension Shard {
 
     /// A step whose failure is the call's reply.
     mutating func step<Value>(
-        _ call: DurableCall, at name: LogName, writes: Bool,
-        bytes: RawSpan = RawSpan(),
+        _ call: DurableCall, at name: LogName, writes: Bool, bytes: RawSpan = RawSpan(),
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         next: @escaping (inout Shard, Value) -> Void
     ) {
@@ -217,8 +215,7 @@ extension Shard {
     /// `isEndless`: events follow the body, which has its own framing.
     mutating func send(
         _ reply: DurableReply, _ body: SharedBytes? = nil, on connection: Connection,
-        _ shape: ReplyShape,
-        by caller: Caller = .nobody, isEndless: Bool = false
+        _ shape: ReplyShape, by caller: Caller = .nobody, isEndless: Bool = false
     ) {
         var writer = unsafe beginReply(connection, shape, reply.status)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)

@@ -59,8 +59,7 @@ extension Shard {
 
     mutating func admit(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
-        _ name: LogName,
-        _ credential: Credential, makesTable: Bool = true
+        _ name: LogName, _ credential: Credential, makesTable: Bool = true
     ) throws(DurableReply) -> DurableCall {
         let writes = request.method != .get && request.method != .head
         if writes, !credential.hasSignedIn {
@@ -69,8 +68,7 @@ extension Shard {
         guard let consistency = request.consistency else { throw .bad(.badConsistency) }
         let call = DurableCall(
             name, try DurableRequest(request, table: name.table), credential, consistency,
-            connection,
-            writes && store.isInCluster ? shape.union(.withToken) : shape)
+            connection, writes && store.isInCluster ? shape.union(.withToken) : shape)
         if request.method == .put || request.method == .post {
             guard let options = AppendOptions(request.queryItems, request.span) else {
                 throw .bad(.badRetention)

@@ -242,8 +242,7 @@ extension Shard {
         let joined = own + type + note
         next.end = try unsafe joined.span.withUnsafeBytes { all throws(DurableReply) in
             if record == nil {
-                unsafe write.contentType = .init(
-                    rebasing: all[own.count...].prefix(type.count))
+                unsafe write.contentType = .init(rebasing: all[own.count...].prefix(type.count))
                 unsafe write.note = .init(rebasing: all.suffix(note.count))
             }
             return try unsafe change(write, places, of: all.bytes)

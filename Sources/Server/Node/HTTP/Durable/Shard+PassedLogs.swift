@@ -64,9 +64,7 @@ extension Shard {
     func pathKind(_ raw: RawSpan) -> TablePath.Kind {
         let range = http.head.path
         let path = raw.slice(range)
-        return TablePath.parse(
-            path, scratch: http.scratch
-        ).kind
+        return TablePath.parse(path, scratch: http.scratch).kind
     }
 
     // MARK: The first node

@@ -70,8 +70,7 @@ extension Shard {
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, message: ErrorText)? {
         do throws(RequestRefusal) {
-            guard let text = try LogFrom.text(in: request.queryItems, request.span)
-            else {
+            guard let text = try LogFrom.text(in: request.queryItems, request.span) else {
                 return nil
             }
             work.form = .place

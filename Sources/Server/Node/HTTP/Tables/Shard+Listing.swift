@@ -105,8 +105,7 @@ extension Shard {
 
     /// A reply that has begun ends with its connection, so that no client takes it for complete.
     private mutating func fail(
-        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus,
-        _ why: ErrorText
+        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus, _ why: ErrorText
     ) {
         guard listing.stage != .streaming else { return close(connection) }
         refuseListing(connection, listing, status, why)
@@ -124,10 +123,7 @@ extension Shard {
             }
             let caller = listing.credential.caller(atMs: shard.turn.wallMs)
             let prefix = listing.prefix
-            guard
-                let refusal = shard.refusal(
-                    ofPrefix: prefix.bytes, in: table, to: caller)
-            else {
+            guard let refusal = shard.refusal(ofPrefix: prefix.bytes, in: table, to: caller) else {
                 return shard.startListing(connection, listing, of: table)
             }
             shard.refuseListing(connection, listing, refusal.status, ErrorText(refusal.message))
@@ -136,8 +132,7 @@ extension Shard {
     }
 
     private mutating func gatherPage(
-        _ connection: Connection, _ listing: Listing, part: Int, of groups: GroupSet,
-        after: [UInt8]
+        _ connection: Connection, _ listing: Listing, part: Int, of groups: GroupSet, after: [UInt8]
     ) {
         listing.isAsked[part] = true
         guard replyMemory.admits(ListingPage.bytesMax) else {
@@ -149,10 +144,8 @@ extension Shard {
             return self.after(ms: 20) { again(&$0, .success(())) }
         }
         let job = PageJob(
-            table: listing.table,
-            caller: listing.credential.caller(atMs: turn.wallMs),
-            prefix: listing.prefix, after: after,
-            withRecords: listing.withRecords)
+            table: listing.table, caller: listing.credential.caller(atMs: turn.wallMs),
+            prefix: listing.prefix, after: after, withRecords: listing.withRecords)
         let take = Self.resuming(connection, listing) {
             (shard, connection, listing, page: GatheredPage) in
             listing.freshness.remove(.heard)
@@ -186,8 +179,7 @@ extension Shard {
 
     /// Ends a listing with an error, before any of its reply was sent.
     private mutating func refuseListing(
-        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus,
-        _ message: ErrorText
+        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus, _ message: ErrorText
     ) {
         let shape = listing.shape
         let question = listing.question
@@ -199,8 +191,7 @@ extension Shard {
 
     /// Continues as far as the pages and the client's reading allow.
     mutating func continueListing(_ connection: Connection, _ listing: Listing) {
-        guard listing.stage != .awaitsAgreement, fillPages(connection, listing)
-        else { return }
+        guard listing.stage != .awaitsAgreement, fillPages(connection, listing) else { return }
         // The reply to a WebSocket is gathered first, so it needs no room in the connection's
         // output yet.
         let isMessage = listing.question != nil
@@ -212,9 +203,7 @@ extension Shard {
         while isMessage || connection.blockCount < ShardSettings.streamBlocksMax {
             guard isMessage || hasReplyRoom(connection) else { return makeRunnable(connection) }
             guard fillPages(connection, listing) else { return }
-            guard let source = listing.nextSource, listing.left > 0,
-                !isFull(listing)
-            else {
+            guard let source = listing.nextSource, listing.left > 0, !isFull(listing) else {
                 return endListing(connection, listing)
             }
             let page = listing.pages[source]
@@ -230,28 +219,22 @@ extension Shard {
     }
 
     /// Requests the next page of every shard whose last page is used up. True: no page is missing.
-    private mutating func fillPages(
-        _ connection: Connection, _ listing: Listing
-    ) -> Bool {
+    private mutating func fillPages(_ connection: Connection, _ listing: Listing) -> Bool {
         var isComplete = true
         for shard in 0..<listing.pages.count {
             // An empty page that is not the last one had only records that are expired or hidden.
-            while listing.pages[shard].isEmpty,
-                !listing.pages[shard].isLast
-            {
+            while listing.pages[shard].isEmpty, !listing.pages[shard].isLast {
                 if listing.isAsked[shard] {
                     isComplete = false
                     break
                 }
                 // Without its token's rights, the rest of the list would lack records in silence.
                 guard turn.wallMs < listing.credential.endsAtMs else {
-                    fail(
-                        connection, listing, .unauthorized, "The token expired during the request")
+                    fail(connection, listing, .unauthorized, "The token expired during the request")
                     return false
                 }
                 let before = listing.pages[shard].lastKey
-                let after =
-                    before.isEmpty ? listing.after : before
+                let after = before.isEmpty ? listing.after : before
                 if let groups = listing.parts?[shard] {
                     gatherPage(connection, listing, part: shard, of: groups, after: after)
                 } else if store.lacksGroups(of: listing.table) {
@@ -259,8 +242,7 @@ extension Shard {
                     return false
                 } else if shard == number {
                     let made = makePage(
-                        listing.table,
-                        prefix: listing.prefix,
+                        listing.table, prefix: listing.prefix,
                         after: after, withRecords: listing.withRecords,
                         caller: listing.credential.caller(atMs: turn.wallMs))
                     guard let next = made else {
@@ -303,9 +285,7 @@ extension Shard {
 
     /// Checks that the table exists, and writes the head if the reply is streamed. False: there is
     /// nothing more to send.
-    private mutating func answerBegins(
-        _ connection: Connection, _ listing: Listing
-    ) -> Bool {
+    private mutating func answerBegins(_ connection: Connection, _ listing: Listing) -> Bool {
         let shape = listing.shape
         var total = 0
         for page in listing.pages { total += page.tableCount }
@@ -334,15 +314,11 @@ extension Shard {
             return false
         }
         let opening: StaticString = listing.withRecords ? "{" : "["
-        return sendPart(
-            connection, listing,
-            opening.bytes)
+        return sendPart(connection, listing, opening.bytes)
     }
 
     /// Decides whether a streamed list is compressed, and writes the matching header fields.
-    private mutating func beginCompression(
-        _ listing: Listing, into writer: inout ByteWriter
-    ) {
+    private mutating func beginCompression(_ listing: Listing, into writer: inout ByteWriter) {
         guard listing.isCompressible else { return }
         HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer)
         let coding = listing.shape.coding
@@ -363,8 +339,7 @@ extension Shard {
 
     /// Sends the text that was collected for a compressed list.
     private mutating func sendCoded(
-        _ connection: Connection, _ listing: Listing, _ reply: CodedReply,
-        endsReply: Bool
+        _ connection: Connection, _ listing: Listing, _ reply: CodedReply, endsReply: Bool
     ) -> Bool {
         let text = listing.gathered
         listing.gathered = LongText()
@@ -372,8 +347,7 @@ extension Shard {
     }
 
     private mutating func sendPart(
-        _ connection: Connection, _ listing: Listing,
-        _ bytes: RawSpan, _ long: SharedBytes? = nil
+        _ connection: Connection, _ listing: Listing, _ bytes: RawSpan, _ long: SharedBytes? = nil
     ) -> Bool {
         if bytes.isEmpty { return true }
         if listing.stage == .collecting {
@@ -398,13 +372,10 @@ extension Shard {
         if let long, !append(connection, LongPart(long)) { return false }
         guard isFramed else { return true }
         let tail: StaticString = "\r\n"
-        return append(
-            connection, tail.bytes)
+        return append(connection, tail.bytes)
     }
 
-    private mutating func endListing(
-        _ connection: Connection, _ listing: Listing
-    ) {
+    private mutating func endListing(_ connection: Connection, _ listing: Listing) {
         let closing: StaticString = listing.withRecords ? "}" : "]"
         if let reply = listing.coded {
             listing.gathered.append(closing.bytes[0])
@@ -412,9 +383,7 @@ extension Shard {
             return dropListing(connection)
         }
         guard
-            sendPart(
-                connection, listing,
-                closing.bytes),
+            sendPart(connection, listing, closing.bytes),
             hasReplyRoom(connection)
         else { return close(connection) }
         if listing.stage == .collecting {
@@ -428,9 +397,7 @@ extension Shard {
     }
 
     /// Sends a page with its length, and with a link to the next page if there is one.
-    private mutating func sendGathered(
-        _ connection: Connection, _ listing: Listing
-    ) -> Bool {
+    private mutating func sendGathered(_ connection: Connection, _ listing: Listing) -> Bool {
         if let question = listing.question {
             let last = listing.nextSource == nil ? nil : listing.lastKey
             return sendKeys(question, listing.gathered.text, last: last)
@@ -462,9 +429,7 @@ extension Shard {
         return append(connection, listing.gathered)
     }
 
-    private mutating func appendLink(
-        _ connection: Connection, _ listing: Listing
-    ) -> Bool {
+    private mutating func appendLink(_ connection: Connection, _ listing: Listing) -> Bool {
         let prefix = listing.prefix
         let path = listing.path
         let last = listing.lastKey
@@ -472,10 +437,8 @@ extension Shard {
         var query = ListQuery()
         query.prefix = prefix.bytes
         query.limit = listing.limit
-        query.writeLink(
-            path: path.bytes, last: last.bytes, into: &writer)
-        return append(connection, writer.bytes())
-            && hasReplyRoom(connection)
+        query.writeLink(path: path.bytes, last: last.bytes, into: &writer)
+        return append(connection, writer.bytes()) && hasReplyRoom(connection)
     }
 
     /// Whether a listing is in progress and has sent nothing yet.
@@ -524,8 +487,7 @@ extension Shard {
         var page = ListingPage()
         page.tableCount = store.keyspace.count(of: table)
         var scan = store.keyspace.list(
-            table, prefix: prefix.bytes, after: after.bytes,
-            steps: ListingPage.stepsMax)
+            table, prefix: prefix.bytes, after: after.bytes, steps: ListingPage.stepsMax)
         var last: Record?
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
             if isAsked?(record) != false, unsafe access.covers(record),

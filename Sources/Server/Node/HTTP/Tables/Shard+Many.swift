@@ -57,8 +57,7 @@ final class ManyKeysRequest {
 extension Shard {
     mutating func routeMany(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
-        kind: ManyKeysRequest.Kind,
-        table name: RawSpan
+        kind: ManyKeysRequest.Kind, table name: RawSpan
     ) {
         let sender = identify(request)
         var work = unsafe TableWork(kind: kind == .read ? .get : .check, caller: sender ?? .nobody)
@@ -159,10 +158,7 @@ extension Shard {
         return ask(request, key: key.bytes, value: body.bytes.extracting(item.value))
     }
 
-    private mutating func ask(
-        _ request: ManyKeysRequest,
-        key: RawSpan, value: RawSpan
-    ) -> Bool {
+    private mutating func ask(_ request: ManyKeysRequest, key: RawSpan, value: RawSpan) -> Bool {
         var work = request.work
         if request.kind == .store {
             work.kind = request.isChecking ? .check : .put
@@ -183,9 +179,7 @@ extension Shard {
         if store.isInCluster, isPassed(work, of: request) {
             request.window.append(LongText(text(request, key)))
             let ticket = awaitPart(slot, of: request)
-            pass(
-                work, inUnknown: request.unknownTable, token: request.token,
-                ticket: ticket)
+            pass(work, inUnknown: request.unknownTable, token: request.token, ticket: ticket)
             return true
         }
         if store.isInCluster, needsAgreement(work) {
@@ -208,8 +202,7 @@ extension Shard {
                 waitForRoom(work, ticket: awaitPart(slot, of: request))
                 return true
             }
-            request.position = max(
-                request.position, outcome.position)
+            request.position = max(request.position, outcome.position)
             let count = unsafe outcome.bodyCount(store.owners)
             if work.kind == .get, let long = sharedText(outcome, count: count) {
                 partReplied(request, slot, outcome.status, nil, long.span, long)
@@ -226,27 +219,21 @@ extension Shard {
     }
 
     /// The ticket for a key whose answer comes later.
-    private mutating func awaitPart(
-        _ slot: Int, of request: ManyKeysRequest
-    ) -> UInt64 {
+    private mutating func awaitPart(_ slot: Int, of request: ManyKeysRequest) -> UInt64 {
         request.inFlight += 1
         let id = http.awaitedKeys.insertWithinLimit(request)
         return mail.pending.ticket(for: .manyKeys(id, slot: UInt32(slot)))
     }
 
     @inline(never)
-    private mutating func isPassed(
-        _ work: TableWork, of request: ManyKeysRequest
-    ) -> Bool {
+    private mutating func isPassed(_ work: TableWork, of request: ManyKeysRequest) -> Bool {
         if request.unknownTable != nil || isPassed(work) { return true }
         // A reply that waited for this shard's disk would get this node's token.
         return store.isSpread(work.table) && store.commitPoint.waitsForDisk && work.kind == .put
     }
 
     /// The `"key":` that precedes a record in the reply to a read. Empty for a store.
-    private mutating func text(
-        _ request: ManyKeysRequest, _ key: RawSpan
-    ) -> [UInt8] {
+    private mutating func text(_ request: ManyKeysRequest, _ key: RawSpan) -> [UInt8] {
         guard request.kind == .read else { return [] }
         let count = JSONString.encodedCount(key)
         return unsafe Array(unsafeUninitializedCapacity: count + 1) { place, initialized in
@@ -259,8 +246,7 @@ extension Shard {
 
     /// Another shard has answered the request for one key.
     mutating func manyKeysReplied(
-        _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: WorkAnswer,
-        _ long: SharedBytes?
+        _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: WorkAnswer, _ long: SharedBytes?
     ) {
         let request = http.awaitedKeys.remove(id)
         invariant(request.inFlight > 0, "an answer for a key that was not asked for")
@@ -299,15 +285,11 @@ extension Shard {
 
     /// Counts text of the reply. False: the node may not hold more for clients, and the reply will
     /// say so.
-    private mutating func count(_ request: ManyKeysRequest, _ bytes: Int)
-        -> Bool
-    {
+    private mutating func count(_ request: ManyKeysRequest, _ bytes: Int) -> Bool {
         replyMemory.dropUnusedTexts(for: bytes)
         guard request.held.grow(by: bytes) else {
             replyMemory.callForRoom()
-            request.refusal = (
-                .serviceUnavailable, ErrorText(Outcome.tooMuchHeld)
-            )
+            request.refusal = (.serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
             return false
         }
         return true
@@ -319,8 +301,7 @@ extension Shard {
         let failure = request.stored == 0 ? request.failure : nil
         let refusal = request.refusal ?? failure
         if request.kind == .store {
-            request.answer = LongText(
-                Array("{\"stored\":\(request.stored)}".utf8))
+            request.answer = LongText(Array("{\"stored\":\(request.stored)}".utf8))
         } else {
             request.answer.append(UInt8(ascii: "}"))
         }

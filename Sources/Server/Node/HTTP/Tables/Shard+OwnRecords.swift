@@ -24,8 +24,7 @@ extension Shard {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         _ path: TablePath
     ) {
-        var work = unsafe TableWork(
-            kind: .get, form: .value, key: path.key.unsafeBuffer)
+        var work = unsafe TableWork(kind: .get, form: .value, key: path.key.unsafeBuffer)
         switch request.method {
         case .get, .head: work.kind = .get
         case .put: work.kind = .put
@@ -79,8 +78,7 @@ extension Shard {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
         if let type = request.value(of: .contentType) {
-            guard let number = store.contentTypes.number(of: type, for: work.caller)
-            else {
+            guard let number = store.contentTypes.number(of: type, for: work.caller) else {
                 return (
                     .unsupportedMediaType,
                     "The content type is over 255 bytes, or you already use 256 content types"

@@ -32,12 +32,9 @@ extension Shard {
         }
         // The query is decoded into the memory that has the table's name.
         let table = store.table(path.table, adding: false)
-        let name =
-            table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+        let name = table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         let query: ListQuery
-        switch ListQuery.parse(
-            request.queryItems, request.span,
-            scratch: http.scratch)
+        switch ListQuery.parse(request.queryItems, request.span, scratch: http.scratch)
         {
         case .malformed(let message):
             return replyError(connection, shape, .badRequest, ErrorText(message))

@@ -12,20 +12,17 @@ extension Shard {
     /// Lists a table's keys, or its records.
     mutating func routeListing(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
-        _ path: TablePath,
-        withRecords: Bool
+        _ path: TablePath, withRecords: Bool
     ) {
         let table = store.table(path.table, adding: false)
-        let name =
-            table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+        let name = table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         listTable(connection, request, shape, table, withRecords: withRecords, name: name)
     }
 
     /// `isOwn`: the table is the user's private space, which exists even if it is empty.
     mutating func listTable(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
-        _ table: TableNumber?,
-        withRecords: Bool, isOwn: Bool = false, name: [UInt8]? = nil
+        _ table: TableNumber?, withRecords: Bool, isOwn: Bool = false, name: [UInt8]? = nil
     ) {
         let shape = request.shapeOfLongReply(shape)
         guard let consistency = request.consistency else {
@@ -34,9 +31,7 @@ extension Shard {
         let credential = credential(connection, request, token: nil)
         let caller = credential.caller(atMs: turn.wallMs)
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
-        switch ListQuery.parse(
-            request.queryItems, request.span,
-            scratch: http.scratch)
+        switch ListQuery.parse(request.queryItems, request.span, scratch: http.scratch)
         {
         case .malformed(let message):
             if isOwn { countUse(by: caller, isServed: false) }
@@ -116,8 +111,7 @@ extension Shard {
 
     /// Why a caller may not read, or delete, the keys with a prefix.
     mutating func refusal(
-        ofPrefix prefix: RawSpan, in table: TableNumber, to caller: Caller,
-        deletes: Bool = false
+        ofPrefix prefix: RawSpan, in table: TableNumber, to caller: Caller, deletes: Bool = false
     ) -> (status: HTTPStatus, message: StaticString)? {
         let access = deletes ? store.writing(table, caller) : store.reading(table, caller)
         if unsafe access.admits(prefix: prefix) { return nil }
@@ -149,8 +143,7 @@ extension Shard {
         var writer = http.scratch
         let name = unsafe store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
         unsafe TableSettingsBody.write(
-            name.bytes,
-            rules: store.tables[table].rules,
+            name.bytes, rules: store.tables[table].rules,
             consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
             logs: store.logsRule(of: table),
             into: &writer)

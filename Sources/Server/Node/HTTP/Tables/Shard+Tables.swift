@@ -45,12 +45,9 @@ extension Shard {
             return replyError(connection, shape, refusal.status, refusal.message)
         }
         guard
-            let table = store.table(
-                path.table, for: work.caller, writes: work.kind == .put)
+            let table = store.table(path.table, for: work.caller, writes: work.kind == .put)
         else {
-            if work.kind != .put,
-                pass(work, inUnknown: path.table, connection, request, shape)
-            {
+            if work.kind != .put, pass(work, inUnknown: path.table, connection, request, shape) {
                 return
             }
             if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
@@ -91,8 +88,7 @@ extension Shard {
         _ work: TableWork, inUnknown table: RawSpan, _ connection: Connection,
         _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
-        guard store.mapView != nil, case let name = Array(table), isSpread(named: name)
-        else {
+        guard store.mapView != nil, case let name = Array(table), isSpread(named: name) else {
             return false
         }
         var work = work
@@ -159,9 +155,7 @@ extension Shard {
             case .found(let place):
                 unsafe work.value = request.bodySpan.extracting(place).unsafeBuffer
             case .refused(let fault):
-                return (
-                    .badRequest, BodyMember.value.message(fault, in: request.bodySpan)
-                )
+                return (.badRequest, BodyMember.value.message(fault, in: request.bodySpan))
             }
         }
         let count = work.valueCount

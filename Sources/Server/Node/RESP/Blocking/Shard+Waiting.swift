@@ -209,8 +209,7 @@ extension Shard {
         if isServed {
             let reply = unsafe resp.out.written.bytes.extracting(droppingFirst: start)
             postReply(
-                reply, Self.parts(resp.out, from: start),
-                telling: store.revealedWrite,
+                reply, Self.parts(resp.out, from: start), telling: store.revealedWrite,
                 to: client.caller, ticket: client.ticket)
         }
         store.commandClient = commandClient
@@ -257,13 +256,11 @@ extension Shard {
             block(
                 WaitingClients.Client(
                     caller: Int(caller), ticket: ticket, keys: keys,
-                    kind: waitedKind(facts.command),
-                    untilMs: 0, command: nil,
+                    kind: waitedKind(facts.command), untilMs: 0, command: nil,
                     group: facts.command == .xreadgroup ? Array(words[0]) : nil))
             out.ok()
         case .leave:
-            endWaiting(
-                ticket, of: Int(caller), error: words.count > 3 ? Array(words[3]) : nil)
+            endWaiting(ticket, of: Int(caller), error: words.count > 3 ? Array(words[3]) : nil)
         default: resp.called.append(ticket)
         }
     }

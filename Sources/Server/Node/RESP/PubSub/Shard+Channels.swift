@@ -58,13 +58,11 @@ extension Shard {
     }
 
     private mutating func addSubscription(
-        _ connection: Connection, _ session: RESPSessionID,
-        _ name: RawSpan, _ kind: Channels.Kind
+        _ connection: Connection, _ session: RESPSessionID, _ name: RawSpan, _ kind: Channels.Kind
     ) {
         var own = subscriptions(of: session, kind)
         let isCompared = kind == .pattern && !Channels.isBeginning(name)
-        let cost = resp.channels.cost(
-            of: own.subscriber, name, kind: kind)
+        let cost = resp.channels.cost(of: own.subscriber, name, kind: kind)
         if let cost {
             let count = sessions[session].subscriptionCount
             guard count < Self.subscriptionsMax, own.compared < Self.comparedMax || !isCompared
@@ -104,12 +102,10 @@ extension Shard {
     }
 
     private mutating func removeSubscription(
-        _ session: RESPSessionID, _ name: RawSpan,
-        _ kind: Channels.Kind
+        _ session: RESPSessionID, _ name: RawSpan, _ kind: Channels.Kind
     ) {
         var own = subscriptions(of: session, kind)
-        let freed = resp.channels.unsubscribe(
-            own.subscriber, from: name, kind: kind)
+        let freed = resp.channels.unsubscribe(own.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
         sessions[session].subscriptionMemory?.shrink(by: freed)
         own.count -= 1
@@ -127,9 +123,7 @@ extension Shard {
         }
     }
 
-    private func subscriptions(
-        of session: RESPSessionID, _ kind: Channels.Kind
-    ) -> Channels.Own {
+    private func subscriptions(of session: RESPSessionID, _ kind: Channels.Kind) -> Channels.Own {
         switch kind {
         case .channel: sessions[session].channels
         case .pattern: sessions[session].patterns
@@ -157,8 +151,7 @@ extension Shard {
     }
 
     private mutating func confirm(
-        _ session: RESPSessionID, _ command: RESPCommand,
-        _ name: RawSpan?
+        _ session: RESPSessionID, _ command: RESPCommand, _ name: RawSpan?
     ) {
         resp.out.version = sessions[session].context.version
         resp.out.push(3)
@@ -217,9 +210,7 @@ extension Shard {
     }
 
     /// Delivers a message that was published on another node.
-    mutating func deliverPublished(
-        _ channel: RawSpan, _ message: RawSpan, isSharded: Bool
-    ) {
+    mutating func deliverPublished(_ channel: RawSpan, _ message: RawSpan, isSharded: Bool) {
         // A node of an earlier version has not checked the sender's rights.
         guard isSharded || !Self.isTopicChannel(channel) else { return }
         if isSharded {
@@ -238,9 +229,7 @@ extension Shard {
         }
     }
 
-    private mutating func deliverSharded(
-        _ channel: RawSpan, _ message: RawSpan
-    ) -> Int {
+    private mutating func deliverSharded(_ channel: RawSpan, _ message: RawSpan) -> Int {
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
         var delivered = 0
@@ -338,8 +327,7 @@ extension Shard {
         else { return }
         // A subscriber sends no command that could notice the end of its key.
         guard turn.wallMs < sessions[session].apiKeyEndsAtMs else { return close(connection) }
-        guard connection.blockCount < Self.waitingBlocksMax, hasReplyRoom(connection)
-        else {
+        guard connection.blockCount < Self.waitingBlocksMax, hasReplyRoom(connection) else {
             recordEnding(connection, because: "The client was too slow for its Redis channels")
             return abort(connection)
         }
@@ -372,8 +360,7 @@ extension Shard {
             out.array((words.count - 2) * 2)
             for place in 2..<max(2, words.count) {
                 out.bulk(words[place])
-                out.integer(
-                    resp.channels.listenerCount(of: words[place], kind: kind))
+                out.integer(resp.channels.listenerCount(of: words[place], kind: kind))
             }
         case "numpat":
             guard nodeState.shardCount > 1 else {

@@ -17,8 +17,7 @@ extension Shard {
 
     static func topic(ofChannel channel: RawSpan) -> RecordPath? {
         guard isTopicChannel(channel) else { return nil }
-        return RecordPath(
-            Array(channel.extracting(droppingFirst: topicPrefix.utf8CodeUnitCount)))
+        return RecordPath(Array(channel.extracting(droppingFirst: topicPrefix.utf8CodeUnitCount)))
     }
 
     /// Runs a client's PUBLISH once its topic has room, or has had none for a second. False: the
@@ -132,9 +131,7 @@ extension Shard {
             waiting += 1
             if isPattern { hasPattern = true }
         }
-        _ = deliverToSubscribers(
-            channel.bytes, message.value.bytes, visit: countWaiting
-        ) {
+        _ = deliverToSubscribers(channel.bytes, message.value.bytes, visit: countWaiting) {
             unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
         }
         guard waiting > 0 else { return }

@@ -94,9 +94,7 @@ extension Shard {
     // MARK: Reads
 
     /// Remembers the keys that a command or a transaction is about to read.
-    mutating func trackReads(
-        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
-    ) {
+    mutating func trackReads(_ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords) {
         guard let tracking = sessions[session].tracking, facts.command != .client,
             facts.command != .multi
         else { return }
@@ -352,8 +350,7 @@ extension Shard {
     private func countTrackers(_ change: Int) {
         let redisAdmin = nodeState.redisAdmin
         redisAdmin.clients.withLock { _ in
-            let count = store.shared.trackers.add(
-                change, ordering: .sequentiallyConsistent)
+            let count = store.shared.trackers.add(change, ordering: .sequentiallyConsistent)
             redisAdmin.set(.trackers, count.newValue > 0)
         }
     }
@@ -410,10 +407,7 @@ extension Shard {
     }
 
     /// CLIENT CACHING says whether the next command's reads are tracked.
-    mutating func cache(
-        _ session: RESPSessionID, _ words: RESPWords,
-        into out: inout RESPWriter
-    ) {
+    mutating func cache(_ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter) {
         let tracking = sessions[session].tracking
         let mode = tracking?.options.mode
         guard mode == .optIn || mode == .optOut else {
@@ -436,9 +430,7 @@ extension Shard {
         }
     }
 
-    mutating func trackingInfo(
-        _ session: RESPSessionID, into out: inout RESPWriter
-    ) {
+    mutating func trackingInfo(_ session: RESPSessionID, into out: inout RESPWriter) {
         let tracking = sessions[session].tracking
         var flags: [String] = [tracking == nil ? "off" : "on"]
         switch tracking?.options.mode {

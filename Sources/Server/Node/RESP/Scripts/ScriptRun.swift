@@ -30,8 +30,7 @@ final class ScriptRun {
 
     init(
         _ machine: ScriptMachine, _ text: ScriptText, _ context: RESPContext, mayWrite: Bool,
-        mayAdminister: Bool, atMs startedMs: UInt64,
-        state: Immortal<NodeState>
+        mayAdminister: Bool, atMs startedMs: UInt64, state: Immortal<NodeState>
     ) {
         self.machine = machine
         self.text = text

@@ -62,15 +62,12 @@ extension Shard {
 
     /// Whether a script may run without locks. It must be able to become a transaction at any
     /// moment, and neither MONITOR nor CLIENT TRACKING may be watching it.
-    private mutating func allowsDirectRun(
-        _ session: RESPSessionID, _ words: RESPWords
-    ) -> Bool {
+    private mutating func allowsDirectRun(_ session: RESPSessionID, _ words: RESPWords) -> Bool {
         guard words.count <= Self.directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
             mail.pending.hasFreeForRequest, !store.commitPoint.waitsForDisk, !hasOverdueScript,
             !transactions.blocksLongWriters
         else { return false }
-        return sessions[session].tracking == nil
-            && !nodeState.redisAdmin.hooks.contains(.monitors)
+        return sessions[session].tracking == nil && !nodeState.redisAdmin.hooks.contains(.monitors)
     }
 
     /// Runs a script until it ends, or until the first event that only a transaction can handle.
@@ -139,8 +136,7 @@ extension Shard {
     /// written. Its keys were free when it began, and no other request has run since.
     private mutating func continueWithLocks(
         _ run: ScriptRun, _ connection: Connection, _ queue: CommandQueue,
-        _ lockSet: KeyLocks.LockSet,
-        reservedBytes: Int
+        _ lockSet: KeyLocks.LockSet, reservedBytes: Int
     ) {
         let range = store.journalRange
         store.journalRange = JournalRange()

@@ -22,8 +22,7 @@ extension Shard {
             guard words.count == 3 || replaces else {
                 return out.error("ERR Unknown option given")
             }
-            switch FunctionLibrary.read(
-                Array(words[words.count - 1]), countedIn: clientMemory)
+            switch FunctionLibrary.read(Array(words[words.count - 1]), countedIn: clientMemory)
             {
             case .success(let library):
                 guard changeLibraries(into: &out, { $0.add(library, replaces: replaces) }) else {

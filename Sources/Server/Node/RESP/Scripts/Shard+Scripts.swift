@@ -193,9 +193,7 @@ extension Shard {
     }
 
     /// Restarts the script with everything locked. It has written nothing yet.
-    private mutating func lockEverything(
-        _ transaction: RESPTransaction
-    ) {
+    private mutating func lockEverything(_ transaction: RESPTransaction) {
         transaction.script = nil
         // It is admitted anew, and may then have to wait for a snapshot.
         endWriter(transaction)
@@ -446,8 +444,7 @@ extension Shard {
         }
         if facts.command == .select {
             // SELECT applies only to the rest of the script, not to the connection.
-            switch table(
-                selectedBy: words[1], run.context, mayCreate: run.mayWrite)
+            switch table(selectedBy: words[1], run.context, mayCreate: run.mayWrite)
             {
             case .refused(let why): return .answer(RESPText.error(why))
             case .table(let table): run.context.table = table
@@ -465,8 +462,7 @@ extension Shard {
 
     /// Sends the script's command, or the next part of it. False: sending must continue later.
     private mutating func sendCommand(
-        _ facts: CommandFacts, of run: ScriptRun,
-        _ transaction: RESPTransaction, _ number: Int
+        _ facts: CommandFacts, of run: ScriptRun, _ transaction: RESPTransaction, _ number: Int
     ) -> Bool {
         let words = unsafe run.machine.words
         var context = run.context
@@ -483,9 +479,7 @@ extension Shard {
     }
 
     /// Takes the reply to the script's command, and releases its client memory.
-    private mutating func takeReply(
-        _ transaction: RESPTransaction, _ number: Int
-    ) -> [UInt8] {
+    private mutating func takeReply(_ transaction: RESPTransaction, _ number: Int) -> [UInt8] {
         let held = transaction.heldReplies
         var reply = transaction.replies[number]
         transaction.replies[number] = []

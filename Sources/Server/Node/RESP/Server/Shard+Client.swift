@@ -7,9 +7,7 @@ import Wire
 
 /// CLIENT and its subcommands.
 extension Shard {
-    mutating func client(
-        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
-    ) {
+    mutating func client(_ connection: Connection, _ session: RESPSessionID, _ words: RESPWords) {
         let state = respState
         let name = words[1]
         guard let row = resp.out.subcommand(of: .client, words) else { return }
@@ -67,8 +65,7 @@ extension Shard {
     }
 
     private mutating func setInfo(
-        _ session: RESPSessionID, _ words: RESPWords,
-        into out: inout RESPWriter
+        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter
     ) {
         guard Self.isName(words[3]) else {
             let isName = words[2].isOption("lib-name")
@@ -87,9 +84,7 @@ extension Shard {
         out.ok()
     }
 
-    mutating func clientLine(_ connection: Connection, _ session: RESPSessionID)
-        -> String
-    {
+    mutating func clientLine(_ connection: Connection, _ session: RESPSessionID) -> String {
         let age = (turn.nowMs - sessions[session].createdMs) / 1000
         let idle = (turn.nowMs - sessions[session].lastMs) / 1000
         let queued = sessions[session].queue.map { $0.entries.count } ?? -1

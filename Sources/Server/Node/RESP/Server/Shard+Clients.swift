@@ -15,8 +15,7 @@ extension Shard {
 
     /// CLIENT LIST and CLIENT KILL on a node with one shard.
     mutating func listOrKillClients(
-        _ session: RESPSessionID, _ words: RESPWords,
-        into out: inout RESPWriter
+        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter
     ) {
         guard let filter = ClientFilter.read(words, into: &out) else { return }
         filter.reply(to: [clients(filter, caller: sessions[session].id)], into: &out)

@@ -36,8 +36,7 @@ extension Shard {
                 )
             } else {
                 breakQueue(session)
-                resp.out.error(
-                    RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
+                resp.out.error(RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
             }
             return .isAnswered
         }
@@ -53,9 +52,7 @@ extension Shard {
 
     // MARK: CONFIG SET maxmemory
 
-    private func writesMore(
-        _ session: RESPSessionID, _ facts: CommandFacts
-    ) -> Bool {
+    private func writesMore(_ session: RESPSessionID, _ facts: CommandFacts) -> Bool {
         if facts.flags.contains(.denyoom) { return true }
         guard facts.command == .exec, let queue = sessions[session].queue else { return false }
         return !queue.isBroken && queue.entries.contains { $0.facts.flags.contains(.denyoom) }

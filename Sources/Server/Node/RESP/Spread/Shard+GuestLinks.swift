@@ -184,8 +184,7 @@ extension Shard {
     private mutating func pace(_ guest: GuestLink, _ passing: PassedCommands) {
         guard let flow = guest.flow else { return }
         let connection = transport.connection(passing.connection)
-        guard connection.isSending, connection.blockCount >= ShardSettings.outputBlocksMax
-        else {
+        guard connection.isSending, connection.blockCount >= ShardSettings.outputBlocksMax else {
             if flow.isPaused { resume(flow) }
             return
         }

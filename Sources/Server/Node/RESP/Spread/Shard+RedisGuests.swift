@@ -35,8 +35,7 @@ extension Shard {
         sessions[session].context.version = from.take(UInt8.self)
         sessions[session].readsLocally = from.takeFlag()
         if from.takeFlag() {
-            nodeState.redisAdmin.hasSelectedByName.store(
-                true, ordering: .sequentiallyConsistent)
+            nodeState.redisAdmin.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)
         }
         sessions[session].isTrusted = from.takeFlag()
         sessions[session].address = from.takeText()

@@ -55,9 +55,7 @@ extension Shard {
     }
 
     /// Answers a command with an error, and ends the transaction if the command is EXEC.
-    mutating func refuse(_ session: RESPSessionID, _ reply: [UInt8])
-        -> HookVerdict
-    {
+    mutating func refuse(_ session: RESPSessionID, _ reply: [UInt8]) -> HookVerdict {
         if sessions[session].queue != nil { sessions[session].discardTransaction() }
         resp.out.add(reply: reply.bytes)
         return .isAnswered

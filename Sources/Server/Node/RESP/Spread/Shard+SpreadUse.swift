@@ -82,9 +82,7 @@ extension Shard {
         if facts.command == .exec { return spreadUse(ofTransaction: session) }
         let context = sessions[session].context
         // Only a replica knows the owner of the topic's record.
-        guard facts.command == .publish,
-            let path = Self.topic(ofChannel: words[1])
-        else {
+        guard facts.command == .publish, let path = Self.topic(ofChannel: words[1]) else {
             return spreadUse(facts, words, context)
         }
         let table = store.table(path.table.bytes, for: context.caller, writes: true)
@@ -92,9 +90,7 @@ extension Shard {
         return .slot(tableSlot(of: path.key.bytes, in: table))
     }
 
-    private mutating func spreadUse(ofTransaction session: RESPSessionID)
-        -> SpreadUse
-    {
+    private mutating func spreadUse(ofTransaction session: RESPSessionID) -> SpreadUse {
         guard var queue = sessions[session].queue, !queue.isBroken else { return .none }
         assignContexts(&queue, session)
         var slots = [TableSlot]()

@@ -176,8 +176,7 @@ extension Shard {
             words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
         guard words.count == 1 || hasOption else { return refuseCommand(RedisError.syntax) }
         let everyKey = RawSpan()
-        guard unsafe store.reading(context.table, context.caller).admits(prefix: everyKey)
-        else {
+        guard unsafe store.reading(context.table, context.caller).admits(prefix: everyKey) else {
             return refuseCommand(RedisError.noPermission)
         }
         // A walk goes on after its client has left, so connections do not bound their number.

@@ -18,26 +18,22 @@ extension Shard {
             // transaction's steps use keys.
             for place in 1..<words.count
             where context.ownsLocks && words[place].count <= Key.bytesMax {
-                lockSet.keys.insert(
-                    store.keyspace.hashing.hash(context.table, words[place]))
+                lockSet.keys.insert(store.keyspace.hashing.hash(context.table, words[place]))
             }
         case .flushdb, .flushall: lockSet.isAll = true
         case .object:
             if words.count == 3 {
-                lockSet.keys.insert(
-                    store.keyspace.hashing.hash(context.table, words[2]))
+                lockSet.keys.insert(store.keyspace.hashing.hash(context.table, words[2]))
             }
         default:
             for place in facts.keys(words) {
                 let table =
                     facts.command == .copy && place == 2
                     ? targetTable(facts, words, context) ?? context.table : context.table
-                lockSet.keys.insert(
-                    store.keyspace.hashing.hash(table, words[place]))
+                lockSet.keys.insert(store.keyspace.hashing.hash(table, words[place]))
             }
             if facts.command == .move, let table = targetTable(facts, words, context) {
-                lockSet.keys.insert(
-                    store.keyspace.hashing.hash(table, words[1]))
+                lockSet.keys.insert(store.keyspace.hashing.hash(table, words[1]))
             }
         }
         return lockSet
@@ -60,8 +56,7 @@ extension Shard {
         for place in facts.keys(words) {
             let target =
                 facts.command == .copy && place == 2 ? targetTable(facts, words, context) : nil
-            guard mayLock(words[place], target ?? context.table, context.caller)
-            else {
+            guard mayLock(words[place], target ?? context.table, context.caller) else {
                 return false
             }
         }

@@ -168,8 +168,7 @@ extension Shard {
         _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
         if facts.command.runsScript,
-            !locksDeclaredKeys(
-                facts, words, isAlone: transaction.kind == .single)
+            !locksDeclaredKeys(facts, words, isAlone: transaction.kind == .single)
         {
             for shard in transaction.lockSets.indices {
                 transaction.lockSets[shard].lockSet.isAll = true
@@ -214,16 +213,14 @@ extension Shard {
     }
 
     private mutating func addLock(
-        _ key: RawSpan, _ table: TableNumber,
-        _ transaction: RESPTransaction
+        _ key: RawSpan, _ table: TableNumber, _ transaction: RESPTransaction
     ) {
         let user = transaction.caller
         let number = transaction.scanned.command
         if user.isOrdinaryUser, !mayLock(key, table, user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
             if number < transaction.queue.entries.count {
-                transaction.queue.entries[number].context.caller = user.adding(
-                    .writesNothing)
+                transaction.queue.entries[number].context.caller = user.adding(.writesNothing)
             }
             return
         }
@@ -240,23 +237,18 @@ extension Shard {
         guard mail.pending.hasFree(PendingReplies.keptForLockOwners + 1) else {
             return stall(transaction)
         }
-        guard
-            let ticket = takePlace(transaction, RESPTransaction.grantSlot)
-        else { return }
+        guard let ticket = takePlace(transaction, RESPTransaction.grantSlot) else { return }
         let (shard, lockSet) = transaction.lockSets[lockedCount]
         // All transactions lock the shards in one order, which rules out a deadlock.
         invariant(
             lockedCount == 0 || transaction.lockSets[lockedCount - 1].shard < shard,
             "a transaction locks shards out of order")
         requestLocks(
-            lockSet, for: transaction.id, of: shard, ticket: ticket,
-            user: transaction.caller)
+            lockSet, for: transaction.id, of: shard, ticket: ticket, user: transaction.caller)
     }
 
     /// Reserves a slot for a pending reply. If none is free, the transaction tries again next turn.
-    mutating func takePlace(
-        _ transaction: RESPTransaction, _ slot: Int
-    ) -> UInt64? {
+    mutating func takePlace(_ transaction: RESPTransaction, _ slot: Int) -> UInt64? {
         guard mail.pending.hasFree else {
             stall(transaction)
             return nil
@@ -267,8 +259,7 @@ extension Shard {
     /// Pauses a transaction until the next reply arrives, or until the next turn if no reply is
     /// pending.
     mutating func stall(_ transaction: RESPTransaction) {
-        guard transaction.pending == 0, !transaction.isStalled
-        else { return }
+        guard transaction.pending == 0, !transaction.isStalled else { return }
         transaction.isStalled = true
         resp.stalled.append(transaction)
     }
@@ -346,8 +337,7 @@ extension Shard {
     /// Stores a short reply until the transaction ends. If client memory is full, an error takes
     /// the place of the reply.
     mutating func keep(
-        _ bytes: RawSpan, of transaction: RESPTransaction,
-        isNeeded: Bool
+        _ bytes: RawSpan, of transaction: RESPTransaction, isNeeded: Bool
     ) -> [UInt8] {
         if bytes.isEmpty { return [] }
         // The shortest replies are always stored: there is at most one for each queued command, and
@@ -385,9 +375,7 @@ extension Shard {
         }
     }
 
-    private mutating func askStamps(
-        _ transaction: RESPTransaction, _ watched: [WatchedKey]
-    ) {
+    private mutating func askStamps(_ transaction: RESPTransaction, _ watched: [WatchedKey]) {
         transaction.parts = watched.map {
             RESPTransaction.Part(shard: shard(of: $0), words: [])
         }
@@ -408,9 +396,7 @@ extension Shard {
             context.transaction = transaction.id
             context.step = .stamp
             PackedCommand([Array("watch".utf8), watched[number].key]).withWords { words in
-                post(
-                    facts, words, context, to: transaction.parts[number].shard,
-                    ticket: ticket)
+                post(facts, words, context, to: transaction.parts[number].shard, ticket: ticket)
             }
         }
         transaction.isSending = false
@@ -471,18 +457,14 @@ extension Shard {
             // Otherwise all parts ran on this shard, and their replies have already arrived.
         }
         transaction.isSending = false
-        if transaction.next == count, transaction.pending == 0,
-            !transaction.isStalled
-        {
+        if transaction.next == count, transaction.pending == 0, !transaction.isStalled {
             finish(transaction)
         }
     }
 
     /// Whether the client is gone before the transaction has written anything. The remaining
     /// commands are then skipped, so that others get the locks.
-    private mutating func isAbandoned(
-        _ transaction: RESPTransaction
-    ) -> Bool {
+    private mutating func isAbandoned(_ transaction: RESPTransaction) -> Bool {
         if transaction.hasBegunWriting { return false }
         guard let connection = connection(of: transaction.ticket) else { return true }
         return connection.flags.contains(.peerEnded)
@@ -513,8 +495,7 @@ extension Shard {
     ) -> Bool {
         var context = entry.context
         context.transaction = transaction.id
-        context.isWeighed =
-            transaction.kind == .exec && !transaction.queue.runsScripts
+        context.isWeighed = transaction.kind == .exec && !transaction.queue.runsScripts
         if entry.facts.flags.contains(.write) {
             transaction.hasBegunWriting = true
         }
@@ -588,9 +569,7 @@ extension Shard {
         switch entry.facts.command {
         case .unwatch: resp.out.ok()
         case .select, .client, .hello, .acl:
-            if let connection = connection(of: transaction.ticket),
-                let session = connection.resp
-            {
+            if let connection = connection(of: transaction.ticket), let session = connection.resp {
                 sessionCommand(connection, session, entry.facts, words)
             } else {
                 resp.out.ok()
@@ -603,8 +582,7 @@ extension Shard {
         let reply = unsafe resp.out.written.bytes.extracting(droppingFirst: start)
         let parts = Self.parts(resp.out, from: start)
         if parts.isEmpty {
-            transaction.replies[number] = keep(
-                reply, of: transaction, isNeeded: false)
+            transaction.replies[number] = keep(reply, of: transaction, isNeeded: false)
         } else {
             transaction.longReplies[number] = LongText(Array(reply), parts)
         }
@@ -615,9 +593,7 @@ extension Shard {
 
     /// Handles the stamps of the watched keys: WATCH stores them, EXEC compares them. False: a key
     /// has changed, and the transaction was aborted.
-    private mutating func handleStamps(
-        _ transaction: RESPTransaction
-    ) -> Bool {
+    private mutating func handleStamps(_ transaction: RESPTransaction) -> Bool {
         let watched = transaction.watched
         let stamps = transaction.parts.map { part in
             RESPText.bulkNumber(part.reply)
@@ -674,9 +650,7 @@ extension Shard {
 
     /// Releases the locks, frees the transaction and replies to the client. Without `reply`, the
     /// replies to the single commands are sent.
-    mutating func end(
-        _ transaction: RESPTransaction, _ reply: [UInt8]?
-    ) {
+    mutating func end(_ transaction: RESPTransaction, _ reply: [UInt8]?) {
         invariant(!transaction.hasEnded, "a transaction ends twice")
         invariant(transaction.pending == 0, "a transaction ends before its replies have arrived")
         invariant(!transaction.isStalled, "a transaction ends while it waits for the next turn")
@@ -684,9 +658,7 @@ extension Shard {
         endWriter(transaction)
         if transaction.leaseRound != 0 { unpinLease(for: transaction) }
         let waitsOn = transaction.waitsOn
-        let isParked =
-            transaction.isParked
-            && connection(of: transaction.ticket) != nil
+        let isParked = transaction.isParked && connection(of: transaction.ticket) != nil
         if isParked { park(transaction) }
         for (shard, _) in transaction.lockSets {
             askRelease(transaction.id, of: shard)

@@ -56,8 +56,7 @@ extension Shard {
             sessions[session].queue?.selectsByName += 1
             if sessions[session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
                 sessions[session].queue?.isBroken = true
-                resp.out.error(
-                    "ERR a transaction selects at most 1024 tables by name")
+                resp.out.error("ERR a transaction selects at most 1024 tables by name")
                 return true
             }
         default: break
@@ -157,9 +156,7 @@ extension Shard {
 
     // MARK: EXEC
 
-    private mutating func exec(
-        _ connection: Connection, _ session: RESPSessionID
-    ) -> Bool {
+    private mutating func exec(_ connection: Connection, _ session: RESPSessionID) -> Bool {
         let state = respState
         guard var queue = sessions[session].queue else {
             resp.out.error("ERR EXEC without MULTI")
@@ -169,8 +166,7 @@ extension Shard {
         let watchedBytes = sessions[session].watchedBytes
         sessions[session].discardTransaction()
         if queue.isBroken {
-            resp.out.error(
-                "EXECABORT Transaction discarded because of previous errors.")
+            resp.out.error("EXECABORT Transaction discarded because of previous errors.")
             return true
         }
         assignContexts(&queue, session)
@@ -219,8 +215,7 @@ extension Shard {
                 case .unwatch: resp.out.ok()
                 default:
                     resp.out.version = sessions[session].context.version
-                    execute(
-                        facts, words, sessions[session].context, into: &state.value.out)
+                    execute(facts, words, sessions[session].context, into: &state.value.out)
                 }
             }
             if !resp.out.isPlain { countWrittenError(connection, of: facts.command) }
@@ -255,9 +250,7 @@ extension Shard {
 
     /// Sets the context of each queued command. A SELECT in the queue applies to the commands after
     /// it.
-    mutating func assignContexts(
-        _ queue: inout CommandQueue, _ session: RESPSessionID
-    ) {
+    mutating func assignContexts(_ queue: inout CommandQueue, _ session: RESPSessionID) {
         var context = sessions[session].context
         for number in queue.entries.indices {
             queue.entries[number].context = context

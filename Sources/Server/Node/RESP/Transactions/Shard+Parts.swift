@@ -119,8 +119,7 @@ extension Shard {
         let shard = transaction.parts[part].shard
         transaction.parts[part].reply = []
         guard mail.pending.hasFree else {
-            transaction.parts[part].reply = RESPText.error(
-                "ERR the server is too busy")
+            transaction.parts[part].reply = RESPText.error("ERR the server is too busy")
             return
         }
         let slot = UInt32(RESPTransaction.partSlot + part)
@@ -129,15 +128,11 @@ extension Shard {
         PackedCommand(words).withWords { post(facts, $0, context, to: shard, ticket: ticket) }
     }
 
-    mutating func firstError(
-        _ transaction: RESPTransaction
-    ) -> [UInt8]? {
+    mutating func firstError(_ transaction: RESPTransaction) -> [UInt8]? {
         transaction.parts.first { RESPText.kind(of: $0.reply) == .error }?.reply
     }
 
-    private mutating func firstRefusal(
-        _ transaction: RESPTransaction
-    ) -> [UInt8]? {
+    private mutating func firstRefusal(_ transaction: RESPTransaction) -> [UInt8]? {
         transaction.parts.first { RESPText.kind(of: $0.reply) != .simple }?.reply
     }
 
@@ -236,9 +231,7 @@ extension Shard {
 
     /// Prepares one request for each shard, made of the command's arguments at these positions.
     /// The transaction's next step handles the replies.
-    private func addressEveryShard(
-        _ transaction: RESPTransaction, words: [Int]
-    ) {
+    private func addressEveryShard(_ transaction: RESPTransaction, words: [Int]) {
         transaction.parts = (0..<nodeState.shardCount).map {
             RESPTransaction.Part(shard: $0, words: words)
         }
@@ -253,8 +246,7 @@ extension Shard {
         let start = resp.out.count
         resp.out.version = version
         write(&self, &state.value.out)
-        let bytes = unsafe Array(
-            resp.out.written.bytes.extracting(droppingFirst: start))
+        let bytes = unsafe Array(resp.out.written.bytes.extracting(droppingFirst: start))
         resp.out.rewind(to: start)
         return bytes
     }
@@ -262,8 +254,7 @@ extension Shard {
     // MARK: CLIENT LIST and KILL
 
     private mutating func sendClients(
-        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext,
-        _ words: RESPWords
+        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         if transaction.step > 0 {
             return answered(transaction, number, transaction.parts[0].reply)
@@ -288,9 +279,7 @@ extension Shard {
     }
 
     /// The client's id; 0 if the client is gone.
-    private mutating func clientNumber(
-        _ transaction: RESPTransaction
-    ) -> UInt64 {
+    private mutating func clientNumber(_ transaction: RESPTransaction) -> UInt64 {
         guard let session = connection(of: transaction.ticket)?.resp else { return 0 }
         return sessions[session].id
     }
@@ -298,8 +287,7 @@ extension Shard {
     // MARK: RANDOMKEY
 
     private mutating func sendRandomKey(
-        _ transaction: RESPTransaction, _ number: Int,
-        _ facts: CommandFacts, _ context: RESPContext
+        _ transaction: RESPTransaction, _ number: Int, _ facts: CommandFacts, _ context: RESPContext
     ) -> Bool {
         guard let sizes = resp.facts(of: .dbsize) else { return true }
         let null = RESPText.null(version: context.version)

@@ -133,8 +133,7 @@ extension Shard {
     // MARK: SMOVE
 
     mutating func sendMember(
-        _ transaction: RESPTransaction, _ number: Int,
-        _ context: RESPContext, _ words: RESPWords
+        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         let source = Array(words[1])
         let target = Array(words[2])

@@ -41,8 +41,7 @@ extension Shard {
             }
             transaction.kept = transaction.parts[0].reply
             guard let named = namedKeys(transaction.kept, context, words) else {
-                return answered(
-                    transaction, number, RESPText.error(SortBudget.refusal))
+                return answered(transaction, number, RESPText.error(SortBudget.refusal))
             }
             transaction.parts = named.map {
                 RESPTransaction.Part(shard: $0.shard, words: [])
@@ -52,8 +51,7 @@ extension Shard {
                 sendPart(transaction, part, facts, asked, [name] + named[part].keys)
             }
             // If the patterns name no keys, no reply is pending, so run the next step now.
-            return named.isEmpty
-                ? sendSorting(transaction, number, facts, context, words) : false
+            return named.isEmpty ? sendSorting(transaction, number, facts, context, words) : false
         case 2:
             if let refusal = firstError(transaction) {
                 return answered(transaction, number, refusal)

@@ -53,13 +53,10 @@ extension Shard {
 
     /// Commits a transaction after all its commands have run: its end record goes into the journal. The
     /// client gets the reply when that record is safe.
-    mutating func decide(
-        _ transaction: RESPTransaction, _ reply: [UInt8]?
-    ) {
+    mutating func decide(_ transaction: RESPTransaction, _ reply: [UInt8]?) {
         let others = transaction.lasts.filter { $0.shard != number }
         transaction.reply = reply
-        transaction.decided = store.journalEnd(
-            TransactionEnd(id: transaction.id, others: others))
+        transaction.decided = store.journalEnd(TransactionEnd(id: transaction.id, others: others))
         if mayEndAtOnce(transaction) {
             if let connection = connection(of: transaction.ticket) {
                 connection.revealedTurn = turn.number

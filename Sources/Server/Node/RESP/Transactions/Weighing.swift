@@ -54,16 +54,13 @@ extension Shard {
             transaction.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
         {
             let window = transaction.weighing?.target == nil ? Self.windowMax : 1
-            guard transaction.pending < window,
-                mail.pending.hasFree(nodeState.shardCount)
-            else {
+            guard transaction.pending < window, mail.pending.hasFree(nodeState.shardCount) else {
                 stall(transaction)
                 return false
             }
             let entry = queue.entries[number]
             let isAsked = queue.withWords(number) { words in
-                let isAsked =
-                    countWork(entry, words, &transaction.weighing!, of: queue)
+                let isAsked = countWork(entry, words, &transaction.weighing!, of: queue)
                 if isAsked { askWeight(transaction, entry, words) }
                 return isAsked
             }
@@ -151,8 +148,7 @@ extension Shard {
     }
 
     private mutating func askWeight(
-        _ transaction: RESPTransaction, _ entry: CommandQueue.Entry,
-        _ words: RESPWords
+        _ transaction: RESPTransaction, _ entry: CommandQueue.Entry, _ words: RESPWords
     ) {
         var context = entry.context
         context.transaction = transaction.id
@@ -197,14 +193,11 @@ extension Shard {
             return false
         }
         // A script's commands are not known yet.
-        if weighing.effortUs + weighing.doubtUs > Weighing.longUs
-            || transaction.queue.runsScripts
-        {
+        if weighing.effortUs + weighing.doubtUs > Weighing.longUs || transaction.queue.runsScripts {
             transaction.isLong = true
         }
         let user = transaction.caller.principal
-        let waitsIfLong =
-            transactions.blocksLongWriters || resp.longUsers.contains(user)
+        let waitsIfLong = transactions.blocksLongWriters || resp.longUsers.contains(user)
         guard transaction.writes,
             transactions.blocksAllWriters || transaction.isLong && waitsIfLong
         else {
