@@ -130,17 +130,3 @@ private func resized<Value: ~Copyable>(
     }
     return unsafe memory.bindMemory(to: Value.self, capacity: count)
 }
-
-/// For code that still has bare numbers.
-extension Slab where Element: BitwiseCopyable {
-    @inlinable public static var none: UInt32 { UInt32.max }
-
-    public mutating func take(_ element: Element) -> UInt32? { insert(element)?.rawValue }
-
-    public mutating func give(_ number: UInt32) { remove(ID(rawValue: number)) }
-
-    @inlinable @inline(__always)
-    public func place(_ number: UInt32) -> UnsafeMutablePointer<Element> {
-        unsafe elements + Int(number)
-    }
-}
