@@ -19,7 +19,7 @@ import Testing
                     if stamp <= 100 { sums[Int(bucket)] = sum }
                     rows[[7]] = .init(bucket: bucket, stamp: Stamp(rawValue: stamp), sum: sum)
                 }
-                let answer = question == .sums ? Audit.Answer.sums(sums) : .rows(rows)
+                let answer = question == .sums ? Audit.Response.sums(sums) : .rows(rows)
                 let sent = AuditMessage.answer(id: 1, answer)
                 #expect(AuditMessage.unpack(sent.packed(from: member))?.message == sent)
                 step = audit.take(answer, from: member) ?? step

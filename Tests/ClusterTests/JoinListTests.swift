@@ -2,10 +2,10 @@ import Cluster
 import Testing
 
 @Suite struct JoinListTests {
-    private let empty = JoinList.Answer.empty(first: "a")
-    private let silent = JoinList.Answer.unknown(why: "silent")
+    private let empty = JoinList.Verdict.empty(first: "a")
+    private let silent = JoinList.Verdict.unknown(why: "silent")
 
-    private func step(_ answers: JoinList.Answer..., hasData: Bool = false) -> JoinList.Step {
+    private func step(_ answers: JoinList.Verdict..., hasData: Bool = false) -> JoinList.Step {
         JoinList(zip(["a", "b", "c"], answers).map { ($0, $1) }).step(hasData: hasData)
     }
 

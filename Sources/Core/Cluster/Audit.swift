@@ -37,7 +37,7 @@ public struct Audit: Sendable {
         case mend([Mend])
     }
 
-    public enum Answer: Equatable, Sendable {
+    public enum Response: Equatable, Sendable {
         case sums([UInt64])
         case rows([[UInt8]: Row])
         case tooManyRows
@@ -63,7 +63,7 @@ public struct Audit: Sendable {
     public let map: Placement?
     /// Newer records may still be on their way, so they are not compared.
     public let horizon: Stamp
-    private var answers: [Origin: Answer] = [:]
+    private var answers: [Origin: Response] = [:]
     private var suspects: [UInt16]?
     private var examined: [UInt16] = []
 
@@ -81,7 +81,7 @@ public struct Audit: Sendable {
 
     /// Takes a member's answer to the last question, which at first is `sums`. nil: other answers
     /// are missing.
-    public mutating func take(_ answer: Answer, from member: Origin) -> Step? {
+    public mutating func take(_ answer: Response, from member: Origin) -> Step? {
         guard members.contains(member) else { return nil }
         answers[member] = answer
         guard answers.count == members.count else { return nil }
@@ -159,7 +159,7 @@ public enum AuditMessage: Equatable, Sendable {
     }
 
     case ask(id: UInt64, Scope, Audit.Question)
-    case answer(id: UInt64, Audit.Answer)
+    case answer(id: UInt64, Audit.Response)
     /// The right record. Its sender had every write up to `complete` before it read the record.
     case record(Entry, seen: Stamp, complete: Stamp, map: UInt64)
 
@@ -235,7 +235,7 @@ extension Packer {
         }
     }
 
-    fileprivate mutating func put(_ answer: Audit.Answer) {
+    fileprivate mutating func put(_ answer: Audit.Response) {
         switch answer {
         case .sums(let sums):
             put(UInt8(1))
@@ -271,7 +271,7 @@ extension Unpacker {
         }
     }
 
-    fileprivate mutating func takeAnswer() -> Audit.Answer? {
+    fileprivate mutating func takeAnswer() -> Audit.Response? {
         switch take(UInt8.self) {
         case 1: return .sums((0..<takeCount(bytesMin: 8)).map { _ in take(UInt64.self) })
         case 2:

@@ -3,7 +3,7 @@
 /// A silent node may hold the cluster's data. So a cluster is founded only when every node has
 /// answered, and a first node that has lost its disk never founds a second one.
 public struct JoinList: Sendable {
-    public enum Answer: Equatable, Sendable {
+    public enum Verdict: Equatable, Sendable {
         /// The address is that of the node which asks.
         case me
         /// The node has no data. `first` begins its own list.
@@ -24,10 +24,10 @@ public struct JoinList: Sendable {
         case refuse
     }
 
-    private let nodes: [(address: String, answer: Answer)]
+    private let nodes: [(address: String, answer: Verdict)]
 
     /// The nodes are in the order of the list.
-    public init(_ nodes: [(address: String, answer: Answer)]) { self.nodes = nodes }
+    public init(_ nodes: [(address: String, answer: Verdict)]) { self.nodes = nodes }
 
     public var ownAddress: String? { addresses(.me).first }
 
@@ -74,7 +74,7 @@ public struct JoinList: Sendable {
         return silent.isEmpty ? nil : .wait(for: silent, why: reasons.joined(separator: "; "))
     }
 
-    private func addresses(_ answer: Answer) -> [String] {
+    private func addresses(_ answer: Verdict) -> [String] {
         nodes.filter { $0.answer == answer }.map(\.address)
     }
 }

@@ -50,7 +50,7 @@ final class AuditScan {
         }
     }
 
-    var answer: Audit.Answer? {
+    var answer: Audit.Response? {
         if !sums.isEmpty { return .sums(sums) }
         if buckets.isEmpty { return nil }
         return rowBytes > Self.rowBytesMax ? .tooManyRows : .rows(rows)

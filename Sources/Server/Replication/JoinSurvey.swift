@@ -38,7 +38,7 @@ struct JoinSurvey {
         }
     }
 
-    private func ask(_ address: Address) -> JoinList.Answer {
+    private func ask(_ address: Address) -> JoinList.Verdict {
         if address == advertise { return .me }
         guard (try? SocketAddress.resolve(host: address.host, port: address.port)) != nil else {
             return .unknown(why: "the name \(address.host) does not resolve")
