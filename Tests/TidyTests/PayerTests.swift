@@ -3,7 +3,7 @@ import Testing
 /// The files that count a buffer without asking: its work was admitted before, or a connection refers
 /// to it. **This list may only shrink.** New code names a payer, with `HeldBytes` or `SharedBytes.make`.
 private let filesWithBuffers = """
-    CodedPart Flow KeyLocks ListingPage Publisher Shard Shard+Commit Shard+Feeds Shard+GuestLinks
+    CodedPart EventPage Flow KeyLocks ListingPage Shard Shard+Commit Shard+Feeds Shard+GuestLinks
     Shard+Input Shard+LongOutput Shard+LongReplies Shard+Mail Shard+Payers Shard+PendingReplies
     Shard+Publish Shard+StreamForms Shard+StrongWork TransferMemory
     """
