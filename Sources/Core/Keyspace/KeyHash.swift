@@ -36,7 +36,6 @@ public struct KeyHash: Sendable, BitwiseCopyable {
         let count = key.count
         var state = KeyHash.fold(
             secret0 ^ UInt64(table), secret2 ^ UInt64(truncatingIfNeeded: count))
-        guard count > 0 else { return state }
         let first: UInt64
         let last: UInt64
         if count >= 8 {
@@ -52,9 +51,12 @@ public struct KeyHash: Sendable, BitwiseCopyable {
         } else if count >= 4 {
             first = UInt64(key.integer(at: 0, as: UInt32.self))
             last = UInt64(key.integer(at: count - 4, as: UInt32.self))
-        } else {
+        } else if count > 0 {
             first = UInt64(key[0])
             last = UInt64(key[count >> 1]) << 8 | UInt64(key[count - 1])
+        } else {
+            first = 0
+            last = 0
         }
         state = KeyHash.fold(first ^ secret1, last ^ state)
         return KeyHash.fold(state ^ secret2, secret0)
