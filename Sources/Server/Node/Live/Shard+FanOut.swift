@@ -414,7 +414,7 @@ extension Shard {
     }
 
     private mutating func deliverEvent(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
-        let frame = event.frame
+        let frame: EventFrame = event.frame
         if frame.logHead != nil {
             return deliverEntry(event, to: subscription)
         }
@@ -475,7 +475,7 @@ extension Shard {
     mutating func wants(
         _ subscription: SubscriptionID, _ state: SubscriptionState, _ event: TopicQueue.Event
     ) -> Bool {
-        let frame = event.frame
+        let frame: EventFrame = event.frame
         let stream = subscribers.topics[subscription].stream
         // The client takes "now" to be the reply's head, and another node's answer comes much later.
         if state.missing == .fromNow,

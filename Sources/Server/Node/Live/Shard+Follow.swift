@@ -108,7 +108,7 @@ extension Shard {
 
     @inline(never)
     mutating func deliverEntry(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
-        let frame = event.frame
+        let frame: EventFrame = event.frame
         guard let logHead = frame.logHead else { return }
         let stream = subscribers.topics[subscription].stream
         let state = subscribers.topics[subscription].state

@@ -13,7 +13,8 @@ import Storage
 /// ```
 final class TopicQueue {
     struct Event {
-        fileprivate(set) var frame: EventFrame
+        /// nil once all subscribers have the event, while it waits to be removed.
+        fileprivate(set) var frame: EventFrame!
         let order: EventOrder
         var queuedMs: UInt64
         /// Another topic's queue has the frame too.
@@ -169,9 +170,9 @@ final class TopicQueue {
             events.removeFirst(first)
             taken = max(0, taken - first)
             first = 0
-        } else if let last = events.last {
+        } else {
             // Removing moves all later events, so it is put off. But the frames are released now.
-            for place in ended { events[place].frame = last.frame }
+            for place in ended { events[place].frame = nil }
         }
     }
 
@@ -208,8 +209,8 @@ final class TopicQueue {
     }
 
     private func replace(_ event: Event, by later: Int) -> Bool {
-        let old = event.frame
-        let new = events[later].frame
+        let old: EventFrame = event.frame
+        let new: EventFrame = events[later].frame
         let logHead = old.logHead
         guard old.topic.key == new.topic.key,
             (logHead == nil) == (new.logHead == nil),
