@@ -18,6 +18,17 @@ import Testing
         #expect(reused == ids[7])
     }
 
+    @Test func `a slab returns the memory of a burst once it is empty`() {
+        var slab = Slab<Int>(countMax: 1000)
+        var spare: [Int] = []
+        for id in (0..<1000).compactMap({ slab.insert($0) }) {
+            slab.remove(id)
+            slab.shrinkIfEmpty()
+            spare.append(slab.spareBytes)
+        }
+        #expect(spare.suffix(2) == [999 * 8, 0])
+    }
+
     @Test func `a slab releases what it holds`() {
         weak var left: Token?
         do {

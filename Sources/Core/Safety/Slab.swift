@@ -62,6 +62,16 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
     /// The number of slots in use.
     @inlinable public var count: Int { usedCount }
 
+    /// The memory of the slots that were used once, and are free now.
+    @inlinable public var spareBytes: Int {
+        (Int(untouched) - usedCount) * MemoryLayout<Element>.stride
+    }
+
+    /// Returns the memory that a burst has left. Otherwise a slab never shrinks.
+    public mutating func shrinkIfEmpty() {
+        if usedCount == 0, capacity > 256 { self = Slab(countMax: countMax) }
+    }
+
     @inlinable @inline(always)
     public func contains(_ id: ID) -> Bool {
         guard id.rawValue < untouched else { return false }

@@ -34,6 +34,8 @@ struct ShardChecks {
     var restDueMs: UInt64? = nil
     /// The longest sleep that the shard has planned since a test last asked.
     var longestSleepMs: UInt64 = 0
+    /// This shard's part of `NodeState.spareSlotBytes`.
+    var spareSlotBytes = 0
 }
 
 /// What a shard still holds for requests.

@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 import Monitoring
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -52,6 +53,15 @@ extension Shard {
         return (nextMs, check.isOverMargin)
     }
 
+    /// Call when a session has begun or ended. The check would take its free slot for a leak.
+    mutating func countSpareSlots() {
+        sessions.shrinkIfEmpty()
+        http.sockets.shrinkIfEmpty()
+        let bytes = sessions.spareBytes + http.sockets.spareBytes
+        nodeState.spareSlotBytes.add(bytes - metrics.checks.spareSlotBytes, ordering: .relaxed)
+        metrics.checks.spareSlotBytes = bytes
+    }
+
     /// What the accounts explain: the records, which have mappings of their own, and the heap.
     private mutating func explainedBytes() -> (records: Int, heap: Int) {
         typealias Allowance = MemoryCheck.Allowance
@@ -59,7 +69,7 @@ extension Shard {
         var records = 0
         var heap = Allowance.base + ShardMemory.bytes(shards: shards) + clientMemory.heldBytes
         heap += nodeState.activity.withLock { $0.byteCount }
-        heap += nodeState.redisAdmin.spareSessionBytes.load(ordering: .relaxed)
+        heap += nodeState.spareSlotBytes.load(ordering: .relaxed)
         for shard in 0..<shards {
             let counters = nodeState.metrics[shard].counters
             records += Int(counters.keyspaceBytes)

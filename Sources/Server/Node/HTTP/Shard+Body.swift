@@ -155,6 +155,7 @@ extension Shard {
     private mutating func complete(_ connection: Connection, _ id: ArrivingRequestID) {
         // A route that refuses the request calls `dropArriving`, and the request is read after that.
         let request = http.arriving.remove(id)
+        http.arriving.shrinkIfEmpty()
         connection.arriving = nil
         connection.phase = .head
         connection.deadlineMeaning = .idle
@@ -168,6 +169,7 @@ extension Shard {
         connection.arriving = nil
         if connection.phase == .body { connection.phase = .head }
         let request = http.arriving.remove(id)
+        http.arriving.shrinkIfEmpty()
         releaseMemory(of: request)
     }
 

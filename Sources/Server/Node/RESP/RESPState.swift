@@ -32,8 +32,6 @@ import Wire
     var ratedCommands: UInt64 = 0
     /// Connections of this shard that have a session, for CLIENT LIST.
     var sessionConnections: [UInt32] = []
-    /// The slots of `Shard.sessions` that were used, and are free again.
-    var spareSessionCount = 0
     var nextID: UInt64
     var channels: Channels
     /// A buffer to write a subscriber's message in.

@@ -44,7 +44,7 @@ extension Shard {
                 isTrusted: isTrusted, address: peer?.text ?? "?:0",
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: turn.nowMs))
         guard let session = inserted else { invariantBroken("more sessions than connections") }
-        if resp.spareSessionCount > 0 { countSpareSessions(-1) }
+        countSpareSlots()
         sessions[session].limits.allowsInline = allowsInline
         sessions[session].logsRefusals = logsRefusals
         applyLogin(connection, session)
@@ -87,21 +87,12 @@ extension Shard {
         if let passing = sessions[session].passing { endPassing(passing) }
         connection.session = .unknown
         sessions.remove(session)
-        // A slab never shrinks, so this returns the memory of a burst of connections.
-        if sessions.count == 0 { sessions = Slab(countMax: sessions.countMax) }
-        countSpareSessions(sessions.count == 0 ? -resp.spareSessionCount : 1)
+        countSpareSlots()
         if let place = resp.sessionConnections.firstIndex(of: connection.number) {
             let last = resp.sessionConnections.count - 1
             resp.sessionConnections.swapAt(place, last)
             resp.sessionConnections.removeLast()
         }
-    }
-
-    /// Tells the memory check about free slots, which it would otherwise take for a leak.
-    private func countSpareSessions(_ change: Int) {
-        resp.spareSessionCount += change
-        let bytes = change * MemoryLayout<RESPSession>.stride
-        nodeState.redisAdmin.spareSessionBytes.add(bytes, ordering: .relaxed)
     }
 
     // MARK: Bytes

@@ -56,6 +56,8 @@ import Synchronization
     let hasWarnedOfPeerUser = Atomic<Bool>(false)
     /// Redis clients that are blocked in a command such as BLPOP.
     let blockedClients = Atomic<Int>(0)
+    /// The memory of free slots for sessions, on all shards.
+    let spareSlotBytes = Atomic<Int>(0)
     let refusalLines = Guarded(LineAllowance())
     /// The last minute in which the log named a page of a foreign origin.
     let originWarningMinute = Atomic<UInt64>(0)

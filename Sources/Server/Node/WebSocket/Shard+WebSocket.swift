@@ -95,6 +95,7 @@ extension Shard {
             purpose, serial: http.socketSerial, credential: credential, address: address,
             beatMs: firstBeatMs(connection))
         let session = http.sockets.insertWithinLimit(opened)
+        countSpareSlots()
         connection.session = .webSocket(session)
         // `Connection: close` applied only to HTTP.
         connection.flags.remove(.closeAfterReply)
@@ -370,5 +371,6 @@ extension Shard {
         metrics.counters.webSocketsOpen &-= 1
         dropMessage(session)
         http.sockets.remove(session)
+        countSpareSlots()
     }
 }

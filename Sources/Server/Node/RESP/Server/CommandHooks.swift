@@ -37,8 +37,6 @@ final class RedisAdminState: Sendable {
     let busyMs = Atomic<Int>(5000)
     /// The connections that CLIENT TRACKING may redirect to, by id.
     let clients = Guarded([UInt64: ClientPlace]())
-    /// The memory that the shards keep from sessions that have ended.
-    let spareSessionBytes = Atomic<Int>(0)
     let subscribedNames = SubscribedNames()
     /// A client has selected a table by name. See `Shard.mayBeCached`.
     let hasSelectedByName = Atomic<Bool>(false)
