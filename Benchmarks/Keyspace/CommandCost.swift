@@ -22,17 +22,17 @@ enum CommandCost {
         switch kind {
         case .nothing:
             for _ in 0..<commands {
-                seen &+= Int(truncatingIfNeeded: load.named(load.roll(records)).hash & 1)
+                unsafe seen &+= Int(truncatingIfNeeded: load.named(load.roll(records)).hash & 1)
             }
         case .get:
             for _ in 0..<commands {
-                let key = load.named(load.roll(records))
-                if load.space.get(key, at: Load.start) != nil { seen += 1 }
+                let key = unsafe load.named(load.roll(records))
+                if unsafe load.space.get(key, at: Load.start) != nil { seen += 1 }
             }
         case .miss:
             for _ in 0..<commands {
-                let key = load.named(records + load.roll(records))
-                if load.space.get(key, at: Load.start) != nil { seen += 1 }
+                let key = unsafe load.named(records + load.roll(records))
+                if unsafe load.space.get(key, at: Load.start) != nil { seen += 1 }
             }
         case .overwrite:
             for _ in 0..<commands {
@@ -49,7 +49,7 @@ enum CommandCost {
                 let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
                 var page = unsafe load.space.list(
                     0, prefix: empty.bytes, after: empty.bytes, steps: commands)
-                while load.space.next(&page, at: Load.start) != nil { seen += 1 }
+                while unsafe load.space.next(&page, at: Load.start) != nil { seen += 1 }
             }
         }
         return seen
@@ -80,14 +80,16 @@ enum CommandCost {
         for _ in 0..<commands / 16 {
             for place in 0..<16 {
                 numbers[place] = load.roll(load.records)
-                hashes[place] = load.named(numbers[place]).hash
+                hashes[place] = unsafe load.named(numbers[place]).hash
             }
             if isPrefetched {
                 for place in 0..<16 { load.space.prepare(hashes[place]) }
                 for place in 0..<16 { load.space.fetch(hashes[place]) }
             }
             for place in 0..<16
-            where load.space.get(load.named(numbers[place]), at: Load.start) != nil { seen += 1 }
+            where unsafe load.space.get(load.named(numbers[place]), at: Load.start) != nil {
+                seen += 1
+            }
         }
         if seen == 0 { print("nothing was found") }
         return (nanoseconds() - start) / commands

@@ -26,7 +26,7 @@ enum ExpiryCost {
             _ = load.space.runUpkeep(at: now, budget: budget)
             for _ in 0..<getsPerTurn {
                 let number = records + load.roll(10_000)
-                if load.space.get(load.named(number), at: now) != nil { hits += 1 }
+                if unsafe load.space.get(load.named(number), at: now) != nil { hits += 1 }
             }
             turns.append(nanoseconds() - start)
         }

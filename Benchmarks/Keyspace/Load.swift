@@ -2,8 +2,9 @@ import Glibc
 import Keyspace
 
 /// A keyspace with records in it: ten-byte keys, values of the size the project measures with.
-@safe
-struct Load: ~Copyable {
+///
+/// It is safe because it owns its buffers, and lends them only in unsafe types.
+@safe struct Load: ~Copyable {
     static let valueBytes = 348
     static let keyBytes = 10
     static let start: Int64 = 1_700_000_000_000

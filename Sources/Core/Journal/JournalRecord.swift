@@ -108,7 +108,7 @@ public struct JournalRecord {
         table: UnsafeRawBufferPointer,
         contentType: UnsafeRawBufferPointer = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     ) {
-        let record = change.record
+        let record = unsafe change.record
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let isUpdate = change.kind == .updated
         kind =
@@ -117,12 +117,12 @@ public struct JournalRecord {
             case .evicted: .evicted
             case .deleted, .expired: .deleted
             }
-        valueKind = isUpdate ? record.kind : .json
+        valueKind = unsafe isUpdate ? record.kind : .json
         self.slot = slot
         stamp = change.stamp
-        created = isUpdate ? record.created : change.stamp
+        created = unsafe isUpdate ? record.created : change.stamp
         version = change.version
-        expiresAt = isUpdate ? record.expiresAt : 0
+        expiresAt = unsafe isUpdate ? record.expiresAt : 0
         self.owner = owner
         self.space = space
         unsafe self.table = table
@@ -132,7 +132,7 @@ public struct JournalRecord {
     }
 
     /// Stores the splice instead of the resulting value.
-    @inlinable
+    @unsafe @inlinable
     public mutating func narrow(to spliced: SplicedChange) {
         kind = .spliced
         base = spliced.base
@@ -157,13 +157,13 @@ public struct JournalRecord {
         contentType: UnsafeRawBufferPointer = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     ) {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        kind = record.isTombstone ? .deleted : .updated
-        valueKind = record.kind
+        kind = unsafe record.isTombstone ? .deleted : .updated
+        valueKind = unsafe record.kind
         self.slot = slot
-        stamp = record.stamp
-        created = record.created
-        version = record.version
-        expiresAt = record.expiresAt
+        stamp = unsafe record.stamp
+        created = unsafe record.created
+        version = unsafe record.version
+        expiresAt = unsafe record.expiresAt
         self.owner = owner
         self.space = space
         unsafe self.table = table
@@ -209,7 +209,7 @@ extension JournalRecord {
         kind.rawValue <= Kind.evicted.rawValue || kind == .spliced
     }
 
-    @inline(__always)
+    @unsafe @inline(__always)
     private var hasDefaultTable: Bool {
         // Compare with "default" using two overlapping four-byte loads.
         guard unsafe table.count == 7, let start = unsafe table.baseAddress else { return false }
@@ -231,7 +231,7 @@ extension JournalRecord {
         if type > 0 { bytes += 2 + type }
         if transaction != 0 { bytes += 8 }
         if kind == .spliced { bytes += JournalRecord.spliceBytes }
-        if !hasDefaultTable { bytes += unsafe table.count }
+        if unsafe !hasDefaultTable { bytes += unsafe table.count }
         return unsafe bytes + key.count + value.count
     }
 
@@ -287,7 +287,7 @@ extension JournalRecord {
             offset += JournalRecord.spliceBytes
         }
         var tableCount = 0
-        if !hasDefaultTable {
+        if unsafe !hasDefaultTable {
             tableCount = unsafe table.count
             unsafe base.put(table, at: offset)
             offset += tableCount

@@ -11,8 +11,11 @@ public import Keyspace
 ///   journaled.
 /// - The record was evicted.
 /// - Otherwise something is wrong, and the result is `changed`.
-public struct Replay {
-    private struct Passed {
+///
+/// It is safe because it keeps copies of the bytes, and each call that applies a record needs an
+/// `unsafe` mark.
+@safe public struct Replay {
+    @unsafe private struct Passed {
         var record: Incoming
         var splice: ListSplice?
         var base: Stamp
@@ -21,7 +24,7 @@ public struct Replay {
     }
 
     /// Records of uncommitted transactions, by key hash, in journal order.
-    private var passed: [UInt64: [Passed]] = [:]
+    private var passed: [UInt64: [Passed]] = unsafe [:]
 
     public init() {}
 
@@ -40,7 +43,7 @@ public struct Replay {
             record: Replay.incoming(record, key, owner, contentType),
             splice: isSplice ? record.splice : nil,
             base: record.base, key: Array(record.key), value: Array(record.value))
-        passed[key.hash, default: []].append(one)
+        unsafe passed[key.hash, default: []].append(one)
     }
 
     /// Applies a record to the keyspace. `contentType` is this run's number for the record's
@@ -50,26 +53,26 @@ public struct Replay {
         at now: Int64, into keyspace: inout Keyspace
     ) -> Keyspace.Applied {
         if record.kind == .evicted {
-            keyspace.forget(key, upTo: record.stamp)
+            unsafe keyspace.forget(key, upTo: record.stamp)
             return .taken
         }
-        var incoming = Replay.incoming(record, key, owner, contentType)
+        var incoming = unsafe Replay.incoming(record, key, owner, contentType)
         let isExpired = record.isExpired(at: now)
         // A later record may extend the expiry of any value but a short string without repeating
         // the value. So an expired one is still loaded: it is invisible, and the keyspace removes
         // it later.
-        if isExpired, record.isShortString { incoming.expire() }
-        guard record.kind == .spliced, !incoming.isTombstone else {
-            return keyspace.apply(incoming, at: now, isJournaled: false)
+        if isExpired, record.isShortString { unsafe incoming.expire() }
+        guard record.kind == .spliced, unsafe !incoming.isTombstone else {
+            return unsafe keyspace.apply(incoming, at: now, isJournaled: false)
         }
         let splice = record.splice
-        var applied = keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
-        if applied == .changed, bringBack(key, to: record.base, at: now, into: &keyspace) {
-            applied = keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
+        var applied = unsafe keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
+        if applied == .changed, unsafe bringBack(key, to: record.base, at: now, into: &keyspace) {
+            applied = unsafe keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
         }
         if applied == .changed, isExpired {
-            incoming.expire()
-            return keyspace.apply(incoming, at: now, isJournaled: false)
+            unsafe incoming.expire()
+            return unsafe keyspace.apply(incoming, at: now, isJournaled: false)
         }
         if applied == .changed, record.isOvertaken || keyspace.evicts { return .stale }
         return applied
@@ -90,27 +93,28 @@ public struct Replay {
     private mutating func bringBack(
         _ key: Key, to stamp: Stamp, at now: Int64, into keyspace: inout Keyspace
     ) -> Bool {
-        guard let all = passed[key.hash] else { return false }
+        guard let all = unsafe passed[key.hash] else { return false }
         var steps: [Int] = []
         var wanted = stamp
-        for place in all.indices.reversed() where all[place].record.stamp == wanted {
-            guard all[place].record.key.table == key.table,
+        for place in unsafe all.indices.reversed() where unsafe all[place].record.stamp == wanted {
+            guard unsafe all[place].record.key.table == key.table,
                 unsafe all[place].key.elementsEqual(key.bytes)
             else { continue }
             steps.append(place)
-            if all[place].splice == nil { break }
-            wanted = all[place].base
+            if unsafe all[place].splice == nil { break }
+            wanted = unsafe all[place].base
         }
         for place in steps.reversed() {
-            var record = all[place].record
-            record.key = key
+            var record = unsafe all[place].record
+            unsafe record.key = key
             unsafe all[place].value.withUnsafeBytes { bytes in
-                if var splice = all[place].splice {
+                if var splice = unsafe all[place].splice {
                     unsafe splice.inserted = bytes
-                    _ = keyspace.apply(record, splicing: splice, on: all[place].base, at: now)
+                    _ = unsafe keyspace.apply(
+                        record, splicing: splice, on: all[place].base, at: now)
                 } else {
                     unsafe record.value.bytes = bytes
-                    _ = keyspace.apply(record, at: now, isJournaled: false)
+                    _ = unsafe keyspace.apply(record, at: now, isJournaled: false)
                 }
             }
         }
@@ -128,10 +132,10 @@ extension JournalRecord {
 extension Incoming {
     /// Turns an expired record into the tombstone that the keyspace would have left.
     fileprivate mutating func expire() {
-        value = .none
-        version += 1
-        created = Record.expiry(of: stamp, atMs: expiresAt)
-        expiresAt = 0
-        isTombstone = true
+        unsafe value = .none
+        unsafe version += 1
+        unsafe created = Record.expiry(of: stamp, atMs: expiresAt)
+        unsafe expiresAt = 0
+        unsafe isTombstone = true
     }
 }

@@ -8,8 +8,10 @@ import Safety
 /// This bounds fragmentation for any mix of sizes, which free lists by size cannot do: holes of the
 /// wrong size stay unusable. It also makes loading sequential in memory. A very large record gets
 /// its own segments, which are freed when the record dies.
-@safe
-struct Arena: ~Copyable {
+///
+/// It is safe because only unsafe code can give it memory, and each call that trusts a `Ref` or the
+/// contents of a block needs an `unsafe` mark.
+@safe struct Arena: ~Copyable {
     enum State: UInt8 {
         case free, freeWarm, open, closed, large, largeRest
     }
@@ -158,7 +160,7 @@ struct Arena: ~Copyable {
     }
 
     /// Whether a block can grow in place without exceeding `limit` resident bytes.
-    func canExtend(_ ref: Ref, from old: Int, to new: Int, limit: Int) -> Bool {
+    @unsafe func canExtend(_ ref: Ref, from old: Int, to new: Int, limit: Int) -> Bool {
         if new == old { return true }
         let segment = (Int(ref) << 3) >> shift
         if unsafe segments[segment].state == .large {
@@ -172,8 +174,8 @@ struct Arena: ~Copyable {
     }
 
     /// Extends a block in place, if possible.
-    mutating func extend(_ ref: Ref, from old: Int, to new: Int, limit: Int) -> Bool {
-        guard canExtend(ref, from: old, to: new, limit: limit) else { return false }
+    @unsafe mutating func extend(_ ref: Ref, from old: Int, to new: Int, limit: Int) -> Bool {
+        guard unsafe canExtend(ref, from: old, to: new, limit: limit) else { return false }
         let segment = (Int(ref) << 3) >> shift
         guard unsafe segments[segment].state == .large else {
             unsafe segments[segment].fill += UInt32(truncatingIfNeeded: new - old)
@@ -201,15 +203,15 @@ struct Arena: ~Copyable {
             deadLarge = UInt32(truncatingIfNeeded: segment)
             live -= Int(unsafe segments[segment].live)
         } else {
-            let bytes = record.blockBytes
+            let bytes = unsafe record.blockBytes
             unsafe segments[segment].live -= UInt32(truncatingIfNeeded: bytes)
             live -= bytes
         }
-        record.markDead()
+        unsafe record.markDead()
     }
 
     /// Records that the block at `ref` has shrunk. The unused rest becomes garbage.
-    mutating func shrink(_ ref: Ref, from old: Int, to new: Int) {
+    @unsafe mutating func shrink(_ ref: Ref, from old: Int, to new: Int) {
         guard new < old else { return }
         let segment = (Int(ref) << 3) >> shift
         unsafe segments[segment].live -= UInt32(truncatingIfNeeded: old - new)
@@ -217,7 +219,7 @@ struct Arena: ~Copyable {
         unsafe Record(at: base + Int(ref) << 3 + new).writeFiller(old - new)
     }
 
-    @inline(__always)
+    @unsafe @inline(__always)
     func isLarge(_ ref: Ref) -> Bool {
         unsafe segments[(Int(ref) << 3) &>> shift].state == .large
     }
@@ -280,16 +282,18 @@ struct Arena: ~Copyable {
 
     /// Returns the next live block of the segment being cleaned (ref 0 if none was found), and the
     /// bytes skipped to find it. It skips little more than `budget` bytes.
-    mutating func nextSurvivor(budget: Int) -> (ref: Ref, passed: Int) {
+    @unsafe mutating func nextSurvivor(budget: Int) -> (ref: Ref, passed: Int) {
         let end = Int(unsafe segments[victim].fill)
         if unsafe segments[victim].live == 0 { victimOffset = end }
         var passed = 0
         while victimOffset < end, passed <= budget {
             let offset = victim << shift + victimOffset
             let record = unsafe Record(at: base + offset)
-            let bytes = record.blockBytes
+            let bytes = unsafe record.blockBytes
             victimOffset += bytes
-            if !record.isDead { return (Ref(truncatingIfNeeded: offset >> 3), passed + bytes) }
+            if unsafe !record.isDead {
+                return (Ref(truncatingIfNeeded: offset >> 3), passed + bytes)
+            }
             // Skipping a dead block has a fixed cost, whatever its size.
             passed += 32
         }
@@ -297,11 +301,11 @@ struct Arena: ~Copyable {
     }
 
     /// Steps back over a live block that could not be moved, so `nextSurvivor` returns it again.
-    mutating func stepBack(over bytes: Int) { victimOffset -= bytes }
+    @unsafe mutating func stepBack(over bytes: Int) { victimOffset -= bytes }
 
     var isVictimEmpty: Bool { victimOffset >= Int(unsafe segments[victim].fill) }
 
-    mutating func releaseVictim() {
+    @unsafe mutating func releaseVictim() {
         invariant(unsafe segments[victim].live == 0, "a segment was given back with live records")
         giveSegment(victim)
         victim = -1
@@ -437,8 +441,10 @@ extension Arena {
             let last = place + end
             while place < last {
                 let record = unsafe Record(at: base + place)
-                if !record.isDead { visit(Ref(truncatingIfNeeded: place >> 3), record) }
-                place += record.blockBytes
+                if unsafe !record.isDead {
+                    unsafe visit(Ref(truncatingIfNeeded: place >> 3), record)
+                }
+                unsafe place += record.blockBytes
             }
         }
     }
@@ -467,7 +473,8 @@ extension Arena {
                 large += Int(entry.live)
                 guard !dead.contains(segment) else { break }
                 liveSeen += Int(entry.live)
-                visit(Ref((segment << shift) >> 3), unsafe Record(at: base + segment << shift))
+                unsafe visit(
+                    Ref((segment << shift) >> 3), unsafe Record(at: base + segment << shift))
             case .open, .closed:
                 held += 1
                 var offset = 0
@@ -475,11 +482,11 @@ extension Arena {
                 while offset < Int(entry.fill) {
                     let place = segment << shift + offset
                     let record = unsafe Record(at: base + place)
-                    let bytes = record.blockBytes
+                    let bytes = unsafe record.blockBytes
                     invariant(bytes >= 8 && bytes & 7 == 0, "a block of impossible length")
-                    if !record.isDead {
+                    if unsafe !record.isDead {
                         alive += bytes
-                        visit(Ref(place >> 3), record)
+                        unsafe visit(Ref(place >> 3), record)
                     }
                     offset += bytes
                 }

@@ -4,25 +4,25 @@ import Safety
 extension Keyspace {
     /// Stops the process when index, arena, listings, wheel or counters disagree.
     public func audit() {
-        let records = records
+        let records = unsafe records
         var inArena = Set<Ref>()
         var alive = Set<Ref>()
         var expiring = Set<Ref>()
-        arena.audit { ref, record in
+        unsafe arena.audit { ref, record in
             inArena.insert(ref)
-            guard !record.isTombstone else { return }
+            guard unsafe !record.isTombstone else { return }
             alive.insert(ref)
-            if record.expiresAt != 0 { expiring.insert(ref) }
-            invariant(record.created <= record.stamp, "a record is older than its creation")
-            if record.kind.hasMembers { unsafe Members(record.value).reader.audit() }
+            if unsafe record.expiresAt != 0 { expiring.insert(ref) }
+            unsafe invariant(record.created <= record.stamp, "a record is older than its creation")
+            if unsafe record.kind.hasMembers { unsafe Members(record.value).reader.audit() }
         }
         var inIndex = Set<Ref>()
         var cursor: UInt64 = 0
         var isMore = true
         while isMore {
-            isMore = index.walk(&cursor) { ref in
+            isMore = unsafe index.walk(&cursor) { ref in
                 invariant(inIndex.insert(ref).inserted, "the index names a record twice")
-                let record = records[ref]
+                let record = unsafe records[ref]
                 let found = unsafe index.find(index.hash(record), record.table, record.key)
                 invariant(found == ref, "a record of the index can't be found by its key")
             }
@@ -31,9 +31,9 @@ extension Keyspace {
         invariant(inIndex.count == index.count, "the index is miscounted")
         let cleared = clearings.reduce(0) { $0 + $1.count }
         invariant(alive.count == count + cleared, "the live records are miscounted")
-        if let quota = settings.quota { audit(quota, alive) }
+        if let quota = settings.quota { unsafe audit(quota, alive) }
 
-        let indexPages = index.audit()
+        let indexPages = unsafe index.audit()
         invariant(indexPages == pages.wholePagesInUse, "a page of the index was lost")
 
         var listed = Set<Ref>()
@@ -43,11 +43,12 @@ extension Keyspace {
             var expiring = 0
             var endsSum: Int64 = 0
             blocks += unsafe tables[table].listing.audit(records, pages) { ref in
-                invariant(Int(records[ref].table) == table, "a record is in another's listing")
+                unsafe invariant(
+                    Int(records[ref].table) == table, "a record is in another's listing")
                 listed.insert(ref)
-                guard records[ref].expiresAt != 0 else { return }
+                guard unsafe records[ref].expiresAt != 0 else { return }
                 expiring += 1
-                endsSum &+= min(records[ref].expiresAt / 1000, Keyspace.endsSecondsMax)
+                unsafe endsSum &+= min(records[ref].expiresAt / 1000, Keyspace.endsSecondsMax)
             }
             let ends = ends(of: TableNumber(table))
             invariant(
@@ -58,8 +59,8 @@ extension Keyspace {
         }
         for (place, clearing) in clearings.enumerated() {
             let before = listed.count
-            blocks += clearing.listing.audit(records, pages) { ref in
-                invariant(
+            unsafe blocks += clearing.listing.audit(records, pages) { ref in
+                unsafe invariant(
                     clearings.place(of: records[ref]) == place, "a record was cleared by chance")
                 listed.insert(ref)
             }
@@ -69,7 +70,7 @@ extension Keyspace {
         invariant(listed == alive, "the listings and the arena hold different records")
 
         var linked = Set<Ref>()
-        wheel.audit(records) { linked.insert($0) }
+        unsafe wheel.audit(records) { linked.insert($0) }
         invariant(linked == expiring, "the wheel and the arena hold different expiries")
         if settings.memoryBytesMax > 0, !isOverfull {
             invariant(memoryBytes <= settings.memoryBytesMax, "the memory limit is exceeded")

@@ -5,34 +5,35 @@ import Glibc
 extension Keyspace {
     /// Applies `command.splice` to the key's byte value. The caller has checked that the value
     /// exists and that the splice is in range.
-    mutating func spliceBytes(_ command: borrowing Command, at now: Int64) -> Reply {
+    @unsafe mutating func spliceBytes(_ command: borrowing Command, at now: Int64) -> Reply {
         let splice = command.splice
-        let before = get(command.key, at: now)?.valueCount ?? 0
+        let before = unsafe get(command.key, at: now)?.valueCount ?? 0
         guard unsafe before - splice.removed + splice.inserted.count <= writtenBytesMax
-        else { return Reply(.grownTooLarge) }
-        begin(expecting: roomExpected(splice, before: before))
-        let ref = liveOrTombstone(command.key, at: now)
-        guard ref != 0, case let live = records[ref], !live.isTombstone, live.kind == .bytes
-        else { return Reply(.missing) }
-        if let refusal = refusal(command, live) { return refusal }
-        var head = live.head
-        head.version = min(live.version + 1, Record.versionMax)
+        else { return unsafe Reply(.grownTooLarge) }
+        unsafe begin(expecting: roomExpected(splice, before: before))
+        let ref = unsafe liveOrTombstone(command.key, at: now)
+        guard ref != 0, case let live = unsafe records[ref], unsafe !live.isTombstone,
+            unsafe live.kind == .bytes
+        else { return unsafe Reply(.missing) }
+        if let refusal = unsafe refusal(command, live) { return refusal }
+        var head = unsafe live.head
+        head.version = unsafe min(live.version + 1, Record.versionMax)
         head.stamp = clock.next(at: now)
-        let base = live.stamp
-        guard let record = makeBytes(splice, head, command.key, over: ref, live)
-        else { return Reply(.outOfMemory) }
-        let position = note(.updated, record, version: head.version, stamp: head.stamp)
+        let base = unsafe live.stamp
+        guard let record = unsafe makeBytes(splice, head, command.key, over: ref, live)
+        else { return unsafe Reply(.outOfMemory) }
+        let position = unsafe note(.updated, record, version: head.version, stamp: head.stamp)
         // Replay drops a short string that has expired, so a later expiry must not depend on one.
         // Therefore the change that makes a string roomy is journaled whole.
-        if head.isRoomy(before) == head.isRoomy(record.valueCount) {
+        if unsafe head.isRoomy(before) == head.isRoomy(record.valueCount) {
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
-        return Reply(.updated, record, position: position)
+        return unsafe Reply(.updated, record, position: position)
     }
 
     /// How many bytes cleaning should free before a change. A long value usually grows in place; if
     /// it cannot, the write requests room again.
-    func roomExpected(_ splice: ListSplice, before: Int) -> Int {
+    @unsafe func roomExpected(_ splice: ListSplice, before: Int) -> Int {
         let inserted = unsafe splice.inserted.count
         return Record.fixedBytes + 32 + Key.bytesMax + inserted
             + (before > arena.largeFrom ? 0 : before)
@@ -45,24 +46,24 @@ extension Keyspace {
     ) -> Record? {
         let inserted = unsafe splice.inserted.count
         let growth = inserted - splice.removed
-        let count = live.valueCount + growth
-        let old = live.blockBytes
+        let count = unsafe live.valueCount + growth
+        let old = unsafe live.blockBytes
         let new = unsafe head.blockBytes(key.bytes.count, count)
         // A record that was never updated has no creation stamp field, so it cannot change in
         // place. Nor can one that now needs an expiry field.
         let mayStay =
-            growth >= 0 && live.has(Record.Flag.created)
+            unsafe growth >= 0 && live.has(Record.Flag.created)
             && live.has(Record.Flag.expires) == (head.expiresAt != 0 || head.isRoomy(count))
         // Cleaning frees memory that this call's changes point to, so it must run before the first
         // change. It moves no large block, so `live` stays valid.
-        if settings.memoryBytesMax > 0, arena.isLarge(ref),
-            !mayStay || !arena.canExtend(ref, from: old, to: new, limit: writeLimit)
+        if settings.memoryBytesMax > 0, unsafe arena.isLarge(ref),
+            unsafe !mayStay || !arena.canExtend(ref, from: old, to: new, limit: writeLimit)
         {
             cleanForRoom(new)
         }
         // Make room before extending: `makeRoom` may put a tombstone right after the block.
-        guard makeRoom(new - old, in: live.table, sparing: ref) else { return nil }
-        if mayStay, extend(ref, from: old, to: new) {
+        guard unsafe makeRoom(new - old, in: live.table, sparing: ref) else { return nil }
+        if mayStay, unsafe extend(ref, from: old, to: new) {
             let tail = count - splice.place - inserted
             let place = unsafe UnsafeMutableRawPointer(
                 mutating: live.value.baseAddress.unsafelyUnwrapped + splice.place)
@@ -72,11 +73,11 @@ extension Keyspace {
             if let bytes = unsafe splice.inserted.baseAddress {
                 unsafe memcpy(place, bytes, inserted)
             }
-            settings.quota?.replace(live, owner: live.owner, valueBytes: count)
-            live.write(0, UInt32(truncatingIfNeeded: count))
-            live.renew(head.stamp, head.version, recency)
+            unsafe settings.quota?.replace(live, owner: live.owner, valueBytes: count)
+            unsafe live.write(0, UInt32(truncatingIfNeeded: count))
+            unsafe live.renew(head.stamp, head.version, recency)
             age(inserted + Record.fixedBytes)
-            return live
+            return unsafe live
         }
         let copy: Ref
         if isLarge(head, keyBytes: unsafe key.bytes.count, valueBytes: count) {
@@ -89,14 +90,14 @@ extension Keyspace {
             if let start = room.baseAddress { unsafe live.copyValue(with: splice, to: start) }
             copy = unsafe store(head, key.hash, key.bytes, UnsafeRawBufferPointer(room), over: ref)
         }
-        return copy == 0 ? nil : records[copy]
+        return unsafe copy == 0 ? nil : records[copy]
     }
 
     /// Extends a record's block in place. Returns false if that is not possible.
-    private mutating func extend(_ ref: Ref, from old: Int, to new: Int) -> Bool {
+    @unsafe private mutating func extend(_ ref: Ref, from old: Int, to new: Int) -> Bool {
         // Only a large block uses more resident memory as it grows.
-        let limit = arena.isLarge(ref) ? writeLimit : Int.max
-        return arena.extend(ref, from: old, to: new, limit: limit)
+        let limit = unsafe arena.isLarge(ref) ? writeLimit : Int.max
+        return unsafe arena.extend(ref, from: old, to: new, limit: limit)
     }
 }
 

@@ -52,17 +52,17 @@ extension Keyspace {
         let place = unsafe first.listing.seek(
             UnsafeRawBufferPointer(start: nil, count: 0), past: false, records, pages)
         invariant(place.block != 0, "a cleared table's count and its listing disagree")
-        let ref = Listing.entry(place.block, place.place, pages).ref
-        takeOut(ref, index.hash(records[ref]), at: now)
+        let ref = unsafe Listing.entry(place.block, place.place, pages).ref
+        unsafe takeOut(ref, index.hash(records[ref]), at: now)
         return true
     }
 
     /// Deletes a record without checking its owner, and records the change.
-    mutating func takeOut(_ ref: Ref, _ hash: UInt64, at now: Int64) {
+    @unsafe mutating func takeOut(_ ref: Ref, _ hash: UInt64, at now: Int64) {
         let stamp = clock.next(at: now)
-        let version = min(records[ref].version + 1, Record.versionMax)
-        let tombstone = bury(ref, hash, version: version, stamp: stamp, at: now)
-        note(.deleted, tombstone, version: version, stamp: stamp)
+        let version = unsafe min(records[ref].version + 1, Record.versionMax)
+        let tombstone = unsafe bury(ref, hash, version: version, stamp: stamp, at: now)
+        unsafe note(.deleted, tombstone, version: version, stamp: stamp)
     }
 
     /// Drops the records of a cleared table that were not yet removed when the node stopped. Logs
@@ -77,18 +77,18 @@ extension Keyspace {
         let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var gone: [Ref] = []
         var page = unsafe list(table, prefix: nothing.bytes, after: nothing.bytes, steps: .max)
-        while let record = next(&page, at: .min) {
-            guard record.stamp <= stamp, isMeant(record) else { continue }
+        while let record = unsafe next(&page, at: .min) {
+            guard unsafe record.stamp <= stamp, unsafe isMeant(record) else { continue }
             unsafe gone.append(index.find(index.hash(record), table, record.key))
         }
         for ref in gone {
-            let hash = index.hash(records[ref])
+            let hash = unsafe index.hash(records[ref])
             guard settings.origin > 0 else {
-                letGo(ref, hash)
+                unsafe letGo(ref, hash)
                 continue
             }
-            let version = min(records[ref].version + 1, Record.versionMax)
-            _ = bury(ref, hash, version: version, stamp: stamp, at: clock.last.milliseconds)
+            let version = unsafe min(records[ref].version + 1, Record.versionMax)
+            _ = unsafe bury(ref, hash, version: version, stamp: stamp, at: clock.last.milliseconds)
         }
     }
 }
@@ -97,6 +97,6 @@ extension [Clearing] {
     /// The index of the earliest clearing of the record's table that happened after its last write.
     @inline(never)
     func place(of record: Record) -> Int? {
-        firstIndex { $0.table == record.table && record.stamp <= $0.upTo }
+        firstIndex { unsafe $0.table == record.table && record.stamp <= $0.upTo }
     }
 }

@@ -28,17 +28,16 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
 ///
 /// The caller owns the bytes and must keep them valid during the call. The hash comes from
 /// `KeyHash`, so that a pipeline can prefetch its records and no key is hashed twice.
-///
-/// It is safe because its bytes can be reached only through a pointer, and each use of that is
-/// marked.
-@safe
-public struct Key {
-    public var table: TableNumber
-    public var hash: UInt64
+@unsafe public struct Key {
+    /// It is safe because it is plain data.
+    @safe public var table: TableNumber
+    /// It is safe because it is plain data.
+    @safe public var hash: UInt64
     public var bytes: UnsafeRawBufferPointer
 
     /// A key has 1 to 1024 bytes (docs/reference/differences-from-redis.md).
-    public static let bytesMax = 1024
+    /// It is safe because it is a constant.
+    @safe public static let bytesMax = 1024
 
     @inlinable @inline(__always)
     public init(_ table: TableNumber, _ bytes: UnsafeRawBufferPointer, _ hashing: KeyHash) {
@@ -57,12 +56,9 @@ public struct Key {
 }
 
 /// A value to be stored. Its bytes are the caller's and must not lie in the arena.
-///
-/// It is safe because its bytes can be reached only through a pointer, and each use of that is
-/// marked.
-@safe
-public struct Value {
-    public var kind: ValueKind
+@unsafe public struct Value {
+    /// It is safe because it is plain data.
+    @safe public var kind: ValueKind
     /// The number of the content type of a `.bytes` value.
     public var contentType: UInt16
     public var bytes: UnsafeRawBufferPointer
@@ -70,7 +66,7 @@ public struct Value {
     @inlinable
     public init(_ kind: ValueKind, _ bytes: UnsafeRawBufferPointer, contentType: UInt16 = 0) {
         self.kind = kind
-        self.contentType = contentType
+        unsafe self.contentType = contentType
         unsafe self.bytes = bytes
     }
 
@@ -107,7 +103,9 @@ public enum Condition: Equatable, Sendable, BitwiseCopyable {
 ///
 /// PATCH, INCR, APPEND and their like are a `get` and a `put` in the same turn of the shard:
 /// nothing runs between the two calls.
-public struct Command {
+///
+/// It is safe because each call that reads its borrowed bytes needs an `unsafe` mark.
+@safe public struct Command {
     public enum Kind: UInt8, Sendable {
         /// Reads a record.
         case get
@@ -142,14 +140,14 @@ public struct Command {
     @inlinable
     public init(
         _ kind: Kind, _ key: Key, by principal: Principal = .anonymous, reach: OwnerSet? = nil,
-        value: Value = .none, expiry: Expiry = .never, condition: Condition = .none
+        value: Value = unsafe .none, expiry: Expiry = .never, condition: Condition = .none
     ) {
         self.kind = kind
-        self.key = key
+        unsafe self.key = key
         self.principal = principal
         self.reach =
             reach ?? TableRules().writing(Caller(principal, [.ownerless, .writesAsNobody]))
-        self.value = value
+        unsafe self.value = value
         self.expiry = expiry
         self.condition = condition
     }
@@ -160,7 +158,9 @@ public struct Command {
 public typealias CommitPosition = UInt64
 
 /// A shard's result for a command, as plain data.
-public struct Reply {
+///
+/// It is safe because each call that reads its record needs an `unsafe` mark.
+@safe public struct Reply {
     public enum Status: UInt8, Sendable {
         /// The result is in `record`, or in `number` for `count`.
         case found
@@ -193,7 +193,7 @@ public struct Reply {
     }
 
     /// The reply to a write that the journal cannot accept.
-    public static var unwritable: Reply { Reply(.unwritable) }
+    public static var unwritable: Reply { unsafe Reply(.unwritable) }
 
     public var status: Status
     /// Valid until the next call that changes the keyspace.
@@ -207,7 +207,7 @@ public struct Reply {
         _ status: Status, _ record: Record? = nil, position: CommitPosition = 0, number: Int = 0
     ) {
         self.status = status
-        self.record = record
+        unsafe self.record = record
         self.position = position
         self.number = number
     }
@@ -217,7 +217,9 @@ public struct Reply {
 ///
 /// Changes are results, not commands: applying one by its stamp, once or twice, gives the same
 /// record.
-public struct Change {
+///
+/// It is safe because each call that reads its record needs an `unsafe` mark.
+@safe public struct Change {
     public enum Kind: UInt8, Sendable, BitwiseCopyable {
         case updated, deleted, expired, evicted
     }
@@ -233,9 +235,9 @@ public struct Change {
     public var record: Record
 
     /// Whether the key had no record before. An update without a position only removes expired fields.
-    @inlinable @inline(__always)
+    @unsafe @inlinable @inline(__always)
     public var isCreation: Bool {
-        kind == .updated && record.created == record.stamp && position > 0
+        unsafe kind == .updated && record.created == record.stamp && position > 0
     }
 
     @inlinable
@@ -248,6 +250,6 @@ public struct Change {
         self.version = version
         self.stamp = stamp
         self.position = position
-        self.record = record
+        unsafe self.record = record
     }
 }

@@ -15,31 +15,31 @@ extension Keyspace {
     public mutating func lastVersion(of key: Key) -> Record? {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0 else { return nil }
-        let record = records[ref]
-        return isClearing && !record.isTombstone && clearings.place(of: record) != nil
+        let record = unsafe records[ref]
+        return unsafe isClearing && !record.isTombstone && clearings.place(of: record) != nil
             ? nil : record
     }
 
     /// Copies a key into this draft. The copy counts for the owner's quota in place of the original.
     /// False: the draft is full.
     public mutating func borrow(_ key: Key, from source: inout Keyspace, at now: Int64) -> Bool {
-        guard let record = source.lastVersion(of: key) else { return true }
-        let head = record.head
+        guard let record = unsafe source.lastVersion(of: key) else { return true }
+        let head = unsafe record.head
         let copy = unsafe Incoming(
             key, Value(head.kind, record.written, contentType: head.contentType),
             version: head.version, stamp: head.stamp, created: head.created, owner: head.owner,
             expiresAt: head.expiresAt, isTombstone: record.isTombstone)
-        guard apply(copy, at: now, isJournaled: false) == .taken else { return false }
-        if !record.isTombstone { settings.quota?.remove(record) }
+        guard unsafe apply(copy, at: now, isJournaled: false) == .taken else { return false }
+        if unsafe !record.isTombstone { unsafe settings.quota?.remove(record) }
         return true
     }
 
     /// Undoes `borrow`. The key must not have changed in `source` since.
     public mutating func giveBack(_ key: Key, to source: inout Keyspace) {
-        if let record = source.lastVersion(of: key), !record.isTombstone {
-            settings.quota?.add(record)
+        if let record = unsafe source.lastVersion(of: key), unsafe !record.isTombstone {
+            unsafe settings.quota?.add(record)
         }
-        forget(key, upTo: Stamp(rawValue: .max))
+        unsafe forget(key, upTo: Stamp(rawValue: .max))
     }
 
     /// Frees the draft's memory, after all keys were given back.

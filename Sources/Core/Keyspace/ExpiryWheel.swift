@@ -7,8 +7,10 @@ import Safety
 /// A million records due at once share one list, which is processed a few records at a time. Four
 /// levels of 256 lists: ticks of 16 ms, then 4 s, 17 min and 3 days; a record due in more than two
 /// years waits in the last list and is rescheduled later.
-@safe
-struct ExpiryWheel: ~Copyable {
+///
+/// It is safe because it owns the heads of its lists, and reaches records only in calls that take
+/// the unsafe `RecordSpace`.
+@safe struct ExpiryWheel: ~Copyable {
     static let tickShift: Int64 = 4
     static let levels = 4
     static let listsPerLevel = 256
@@ -33,44 +35,44 @@ struct ExpiryWheel: ~Copyable {
     /// Puts a record with an expiry into the list it belongs to.
     mutating func link(_ ref: Ref, _ records: RecordSpace) {
         // An empty wheel's tick may be stale, so restart it at the record's timestamp.
-        if count == 0 { tick = records[ref].timestamp >> ExpiryWheel.tickShift }
-        enlist(ref, records)
+        if count == 0 { tick = unsafe records[ref].timestamp >> ExpiryWheel.tickShift }
+        unsafe enlist(ref, records)
     }
 
     private mutating func enlist(_ ref: Ref, _ records: RecordSpace) {
-        let list = list(for: records[ref].expiresAt >> ExpiryWheel.tickShift)
-        let record = records[ref]
+        let list = unsafe list(for: records[ref].expiresAt >> ExpiryWheel.tickShift)
+        let record = unsafe records[ref]
         let next = unsafe heads[list]
-        record.wheelNext = next
-        record.wheelPrevious = ExpiryWheel.mark(list)
-        if next != 0 { records[next].wheelPrevious = ref }
+        unsafe record.wheelNext = next
+        unsafe record.wheelPrevious = ExpiryWheel.mark(list)
+        if next != 0 { unsafe records[next].wheelPrevious = ref }
         unsafe heads[list] = ref
         count += 1
     }
 
     mutating func unlink(_ ref: Ref, _ records: RecordSpace) {
-        let record = records[ref]
-        let next = record.wheelNext
-        let previous = record.wheelPrevious
-        if next != 0 { records[next].wheelPrevious = previous }
+        let record = unsafe records[ref]
+        let next = unsafe record.wheelNext
+        let previous = unsafe record.wheelPrevious
+        if next != 0 { unsafe records[next].wheelPrevious = previous }
         if let list = ExpiryWheel.list(previous) {
             unsafe heads[list] = next
         } else {
-            records[previous].wheelNext = next
+            unsafe records[previous].wheelNext = next
         }
         count -= 1
     }
 
     /// Updates the neighbours' links after a record has moved.
     mutating func moved(_ new: Ref, _ records: RecordSpace) {
-        let record = records[new]
-        let next = record.wheelNext
-        let previous = record.wheelPrevious
-        if next != 0 { records[next].wheelPrevious = new }
+        let record = unsafe records[new]
+        let next = unsafe record.wheelNext
+        let previous = unsafe record.wheelPrevious
+        if next != 0 { unsafe records[next].wheelPrevious = new }
         if let list = ExpiryWheel.list(previous) {
             unsafe heads[list] = new
         } else {
-            records[previous].wheelNext = new
+            unsafe records[previous].wheelNext = new
         }
     }
 
@@ -99,8 +101,8 @@ struct ExpiryWheel: ~Copyable {
                 guard budget > 0 else { return 0 }
                 budget -= 1
                 let ref = unsafe heads[list]
-                if records[ref].expiresAt <= now { return ref }
-                relink(ref, records)
+                if unsafe records[ref].expiresAt <= now { return ref }
+                unsafe relink(ref, records)
             }
             guard budget > 0 else { return 0 }
             budget -= 1
@@ -134,8 +136,8 @@ struct ExpiryWheel: ~Copyable {
     // MARK: Private parts
 
     private mutating func relink(_ ref: Ref, _ records: RecordSpace) {
-        unlink(ref, records)
-        enlist(ref, records)
+        unsafe unlink(ref, records)
+        unsafe enlist(ref, records)
     }
 
     private func list(for due: Int64) -> Int {
@@ -180,11 +182,12 @@ struct ExpiryWheel: ~Copyable {
             var previous = ExpiryWheel.mark(list)
             var ref = unsafe heads[list]
             while ref != 0 {
-                invariant(records[ref].wheelPrevious == previous, "the wheel's links are broken")
+                unsafe invariant(
+                    records[ref].wheelPrevious == previous, "the wheel's links are broken")
                 seen += 1
                 visit(ref)
                 previous = ref
-                ref = records[ref].wheelNext
+                ref = unsafe records[ref].wheelNext
             }
         }
         invariant(seen == count, "the wheel's records are miscounted")

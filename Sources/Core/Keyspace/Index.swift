@@ -15,8 +15,10 @@ import Safety
 ///
 /// A key whose bucket is full goes to the next one with room; each bucket counts how many went
 /// past it, so a miss knows where to stop and removal leaves no markers behind.
-@safe
-struct Index: ~Copyable {
+///
+/// It is safe because each call that gives it pages or a `Ref`, or reads a record, needs an `unsafe`
+/// mark. The pages must outlive it.
+@safe struct Index: ~Copyable {
     static let bucketsPerPage = 64
     static let slotsPerBucket = 12
     /// A page splits at 90 % of its 768 slots: beyond, runs of full buckets get long.
@@ -36,7 +38,7 @@ struct Index: ~Copyable {
 
     init(pages: inout Pages, records: RecordSpace, hashing: KeyHash) {
         unsafe pagesBase = pages.base
-        self.records = records
+        unsafe self.records = records
         self.hashing = hashing
         unsafe directory = .allocate(capacity: 2)
         unsafe scratch = .allocate(byteCount: Pages.pageBytes, alignment: 64)
@@ -95,11 +97,11 @@ struct Index: ~Copyable {
         // Prefetch enough cache lines for most records, as many as the processor can have in
         // flight. It prefetches the rest of a longer record by itself, but only once that record is
         // read.
-        fetch(ref)
+        unsafe fetch(ref)
         return ref
     }
 
-    @inline(__always)
+    @unsafe @inline(__always)
     private func fetch(_ ref: Ref) {
         let start = unsafe records[ref].base
         for line in 0..<Index.linesFetched { unsafe nt_prefetch(start + line &<< 6) }
@@ -116,8 +118,8 @@ struct Index: ~Copyable {
             var hits = unsafe Index.hits(line, tag)
             while hits != 0 {
                 let ref = unsafe Index.ref(line, Index.slot(hits))
-                let record = records[ref]
-                if self.hash(record) == hash, accept(record) { return ref }
+                let record = unsafe records[ref]
+                if unsafe self.hash(record) == hash, unsafe accept(record) { return ref }
                 hits &= hits &- 1
             }
             if unsafe line.load(fromByteOffset: 12, as: UInt8.self) == 0 { return 0 }
@@ -135,7 +137,7 @@ struct Index: ~Copyable {
 
     /// Preallocates the minimum number of pages for `records` records, to avoid repeated splits.
     /// Has an effect only on an empty index.
-    mutating func expect(_ records: Int, _ pages: inout Pages) {
+    @unsafe mutating func expect(_ records: Int, _ pages: inout Pages) {
         guard count == 0, depth == 1 else { return }
         var wanted = depth
         while records >> wanted > Index.splitAt, wanted < Index.depthMax { wanted += 1 }
@@ -152,19 +154,19 @@ struct Index: ~Copyable {
     }
 
     /// Inserts a record that is not in the index yet. Its page may split first.
-    mutating func insert(_ hash: UInt64, _ ref: Ref, _ pages: inout Pages) {
-        while unsafe Index.filled(page(of: hash)) >= Index.splitAt { split(hash, &pages) }
+    @unsafe mutating func insert(_ hash: UInt64, _ ref: Ref, _ pages: inout Pages) {
+        while unsafe Index.filled(page(of: hash)) >= Index.splitAt { unsafe split(hash, &pages) }
         unsafe Index.place(page(of: hash), hash, ref)
         count += 1
     }
 
     /// Updates the ref of a record that has moved.
-    mutating func replace(_ hash: UInt64, _ old: Ref, with new: Ref) {
+    @unsafe mutating func replace(_ hash: UInt64, _ old: Ref, with new: Ref) {
         let place = unsafe locate(hash, old)
         unsafe place.storeBytes(of: new, as: Ref.self)
     }
 
-    mutating func remove(_ hash: UInt64, _ ref: Ref, _ pages: inout Pages) {
+    @unsafe mutating func remove(_ hash: UInt64, _ ref: Ref, _ pages: inout Pages) {
         let page = unsafe page(of: hash)
         var bucket = Index.home(hash)
         while true {
@@ -177,7 +179,7 @@ struct Index: ~Copyable {
                     unsafe Index.passBack(page, from: Index.home(hash), to: bucket)
                     unsafe Index.setFilled(page, Index.filled(page) - 1)
                     count -= 1
-                    joinIfSparse(hash, &pages)
+                    unsafe joinIfSparse(hash, &pages)
                     return
                 }
                 hits &= hits &- 1
@@ -199,7 +201,8 @@ struct Index: ~Copyable {
     ///
     /// Pages that split or join between two steps never hide a record from a walk; joined ones
     /// may be visited twice. With `bytesMax`, a step ends within its page once its values have so many.
-    func walk(_ cursor: inout UInt64, bytesMax: Int? = nil, _ visit: (Ref) -> Void) -> Bool {
+    @unsafe func walk(_ cursor: inout UInt64, bytesMax: Int? = nil, _ visit: (Ref) -> Void) -> Bool
+    {
         let page = unsafe page(of: cursor)
         var refs = InlineArray<768, Ref>(repeating: 0)
         var count = 0
@@ -207,8 +210,8 @@ struct Index: ~Copyable {
             refs[count] = $0
             count += 1
         }
-        if let bytesMax, valueBytes(of: refs.span.extracting(0..<count)) > bytesMax {
-            let left = (0..<count).map { (hash: hash(records[refs[$0]]), ref: refs[$0]) }
+        if let bytesMax, unsafe valueBytes(of: refs.span.extracting(0..<count)) > bytesMax {
+            let left = (0..<count).map { unsafe (hash: hash(records[refs[$0]]), ref: refs[$0]) }
                 .filter { $0.hash >= cursor }.sorted { $0.hash < $1.hash }
             var bytes = 0
             for (hash, ref) in left {
@@ -216,13 +219,15 @@ struct Index: ~Copyable {
                 let isOver = bytes >= bytesMax && hash > cursor
                 cursor = hash
                 if isOver { return true }
-                bytes += records[ref].valueCount
+                unsafe bytes += records[ref].valueCount
                 visit(ref)
             }
         } else {
             // The records are scattered: without prefetching, each would be a cache miss.
             for place in 0..<count {
-                if place + Index.fetchedAhead < count { fetch(refs[place + Index.fetchedAhead]) }
+                if place + Index.fetchedAhead < count {
+                    unsafe fetch(refs[place + Index.fetchedAhead])
+                }
                 visit(refs[place])
             }
         }
@@ -233,15 +238,15 @@ struct Index: ~Copyable {
         return !end.overflow
     }
 
-    private func valueBytes(of refs: Span<Ref>) -> Int {
+    @unsafe private func valueBytes(of refs: Span<Ref>) -> Int {
         var bytes = 0
-        for place in refs.indices { bytes += records[refs[place]].valueCount }
+        for place in refs.indices { unsafe bytes += records[refs[place]].valueCount }
         return bytes
     }
 
     /// Checks each page's counts against its contents and returns the number of pages. For the
     /// audit.
-    func audit() -> Int {
+    @unsafe func audit() -> Int {
         var pageCount = 0
         var cursor: UInt64 = 0
         var isMore = true
@@ -254,7 +259,7 @@ struct Index: ~Copyable {
                 for slot in 0..<Index.slotsPerBucket
                 where unsafe line.load(fromByteOffset: slot, as: UInt8.self) != 0 {
                     filled += 1
-                    var home = Index.home(hash(records[unsafe Index.ref(line, slot)]))
+                    var home = unsafe Index.home(hash(records[unsafe Index.ref(line, slot)]))
                     while home != bucket {
                         passed[home] += 1
                         home = (home + 1) & (Index.bucketsPerPage - 1)
@@ -270,7 +275,7 @@ struct Index: ~Copyable {
                     "a bucket miscounts the records that went past it")
             }
             pageCount += 1
-            isMore = walk(&cursor) { _ in }
+            isMore = unsafe walk(&cursor) { _ in }
         }
         return pageCount
     }
@@ -290,7 +295,7 @@ struct Index: ~Copyable {
 
     // MARK: Splitting and joining
 
-    private mutating func split(_ hash: UInt64, _ pages: inout Pages) {
+    @unsafe private mutating func split(_ hash: UInt64, _ pages: inout Pages) {
         let old = unsafe directory[Int(hash >> UInt64(64 - depth))]
         let page = unsafe pages.page(old)
         let pageDepth = unsafe Index.depth(page)
@@ -301,9 +306,9 @@ struct Index: ~Copyable {
         unsafe Index.clear(page, depth: pageDepth + 1)
         unsafe Index.clear(upper, depth: pageDepth + 1)
         let bit = UInt64(1) << UInt64(63 - pageDepth)
-        warmScratch()
+        unsafe warmScratch()
         unsafe Index.each(scratch) { ref in
-            let hash = self.hash(records[ref])
+            let hash = unsafe self.hash(records[ref])
             unsafe Index.place(hash & bit == 0 ? page : upper, hash, ref)
         }
         // The directory entries of the upper half: all that begin with the page's bits and a 1.
@@ -324,7 +329,7 @@ struct Index: ~Copyable {
         depth += 1
     }
 
-    private mutating func joinIfSparse(_ hash: UInt64, _ pages: inout Pages) {
+    @unsafe private mutating func joinIfSparse(_ hash: UInt64, _ pages: inout Pages) {
         let entry = Int(hash >> UInt64(64 - depth))
         let mine = unsafe directory[entry]
         let page = unsafe pages.page(mine)
@@ -339,20 +344,20 @@ struct Index: ~Copyable {
             unsafe Index.filled(page) + Index.filled(other) <= Index.joinAt
         else { return }
         unsafe scratch.copyMemory(from: page, byteCount: Pages.pageBytes)
-        warmScratch()
+        unsafe warmScratch()
         unsafe Index.each(scratch) { ref in
             unsafe Index.place(other, self.hash(records[ref]), ref)
         }
         unsafe Index.setDepth(other, pageDepth - 1)
         for entry in first..<first + width { unsafe directory[entry] = buddy }
-        pages.givePage(mine)
+        unsafe pages.givePage(mine)
     }
 
     /// Rehashing a page reads hundreds of records from all over the arena. Touching them all first
     /// lets the cache misses overlap.
-    private func warmScratch() {
+    @unsafe private func warmScratch() {
         var seen: UInt8 = 0
-        unsafe Index.each(scratch) { seen &+= records[$0].recency }
+        unsafe Index.each(scratch) { unsafe seen &+= records[$0].recency }
         withExtendedLifetime(seen) {}
     }
 

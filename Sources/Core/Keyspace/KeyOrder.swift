@@ -3,7 +3,7 @@
 /// Reading a key is a cache miss, so the sort reads as few as possible. Each entry holds a ref and
 /// the eight key bytes after the common prefix. An in-place radix sort orders the entries by these
 /// bytes. Only keys that tie are read again, for their next eight bytes.
-struct KeyOrder {
+@unsafe struct KeyOrder {
     struct Entry {
         /// The sort key. While records are collected: the first eight bytes of the key.
         var head: UInt64
@@ -18,7 +18,7 @@ struct KeyOrder {
 
     private let records: RecordSpace
 
-    init(_ records: RecordSpace) { self.records = records }
+    init(_ records: RecordSpace) { unsafe self.records = unsafe records }
 
     /// Sorts entries as they were collected.
     func sort(_ entries: UnsafeMutableBufferPointer<Entry>) {
@@ -46,10 +46,10 @@ struct KeyOrder {
     /// The length of the keys' common prefix: at least sixteen bytes, counting zero padding.
     private func shared(_ entries: UnsafeMutableBufferPointer<Entry>) -> Int {
         let first = unsafe records[entries[0].ref]
-        var count = max(16, first.keyCount)
+        var count = unsafe max(16, first.keyCount)
         for place in entries.indices {
             let record = unsafe records[entries[place].ref]
-            count = max(16, record.keyPrefix(sharedWith: first, atMost: count))
+            count = unsafe max(16, record.keyPrefix(sharedWith: first, atMost: count))
         }
         return count
     }
@@ -100,12 +100,12 @@ struct KeyOrder {
         return ended
     }
 
-    private func keyCount(_ entry: Entry) -> Int { records[entry.ref].keyCount }
+    private func keyCount(_ entry: Entry) -> Int { unsafe records[entry.ref].keyCount }
 
     /// Sorts by the head's byte at `shift` and all lower bytes. The higher bytes are already equal.
     private func sortByHeads(_ entries: UnsafeMutableBufferPointer<Entry>, shift start: UInt64) {
         var shift = start
-        while entries.count > KeyOrder.fewMax {
+        while unsafe entries.count > KeyOrder.fewMax {
             var ends = InlineArray<256, Int>(repeating: 0)
             for place in entries.indices {
                 ends[unsafe KeyOrder.digit(entries[place], shift)] += 1
@@ -128,14 +128,14 @@ struct KeyOrder {
                     // cycle returns here.
                     let place = next[digit]
                     var entry = unsafe entries[place]
-                    var home = KeyOrder.digit(entry, shift)
+                    var home = unsafe KeyOrder.digit(entry, shift)
                     while home != digit {
                         let target = next[home]
                         next[home] += 1
                         let displaced = unsafe entries[target]
                         unsafe entries[target] = entry
                         entry = displaced
-                        home = KeyOrder.digit(entry, shift)
+                        home = unsafe KeyOrder.digit(entry, shift)
                     }
                     unsafe entries[place] = entry
                     next[digit] += 1

@@ -33,8 +33,10 @@ public struct ReservationRefused: Error, CustomStringConvertible {
 /// shard's loop calls once a turn.
 ///
 /// GET and overwriting PUT allocate nothing.
-@safe
-public struct Keyspace: ~Copyable {
+///
+/// It is safe because it owns its memory, and each call that takes borrowed bytes, a cursor or a
+/// `Ref` needs an `unsafe` mark, as does each use of a `Record`.
+@safe public struct Keyspace: ~Copyable {
     public struct Settings: Sendable {
         /// Secret and random, the same for all shards of a node: keys are hashed with it.
         public var seed: UInt64
@@ -198,13 +200,13 @@ public struct Keyspace: ~Copyable {
         self.settings = settings
         unsafe region = Region(owning: base, bytes: layout.total)
         hashing = KeyHash(seed: settings.seed)
-        records = unsafe RecordSpace(base)
+        unsafe records = RecordSpace(base)
         pages = unsafe Pages(
             base: base + layout.pages, pagesMax: layout.pagesMax, notes: base + layout.notes)
         arena = unsafe Arena(
             base: base, segmentBytes: settings.segmentBytes, segmentsMax: layout.segments,
             table: base + layout.table)
-        index = Index(pages: &pages, records: records, hashing: hashing)
+        index = unsafe Index(pages: &pages, records: records, hashing: hashing)
         tombstones = Tombstones(
             entriesMax: settings.tombstonesMax, bytesMax: settings.tombstoneBytesMax)
         tombstoneLifeMs = settings.tombstoneLifeMs
@@ -237,10 +239,10 @@ public struct Keyspace: ~Copyable {
     public mutating func get(_ key: Key, at now: Int64) -> Record? {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0 else { return nil }
-        let record = records[ref]
-        guard isVisible(record, at: now) else { return nil }
-        if tracksRecency { record.touch(recency) }
-        return record
+        let record = unsafe records[ref]
+        guard unsafe isVisible(record, at: now) else { return nil }
+        if tracksRecency { unsafe record.touch(recency) }
+        return unsafe record
     }
 
     /// Like `get(_:at:)`, for a key whose hash is not known yet.
@@ -250,8 +252,8 @@ public struct Keyspace: ~Copyable {
 
     /// The record whose key has this hash.
     public mutating func record(withHash hash: UInt64, at now: Int64) -> Record? {
-        let ref = index.find(hash: hash) { !$0.isTombstone }
-        return ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
+        let ref = unsafe index.find(hash: hash) { unsafe !$0.isTombstone }
+        return unsafe ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
     }
 
     /// The state of a key. It remains available after a deletion, as long as the tombstone is kept.
@@ -265,9 +267,9 @@ public struct Keyspace: ~Copyable {
     public mutating func trace(of key: Key, at now: Int64) -> Trace? {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
         guard ref != 0 else { return nil }
-        let record = records[ref]
-        let isThere = isVisible(record, at: now)
-        return Trace(
+        let record = unsafe records[ref]
+        let isThere = unsafe isVisible(record, at: now)
+        return unsafe Trace(
             number: isThere ? record.revision : ~record.stamp.rawValue, owner: record.owner,
             isThere: isThere)
     }
@@ -277,12 +279,12 @@ public struct Keyspace: ~Copyable {
     public mutating func get(_ key: Key, near: FetchedRecord, at now: Int64) -> Record? {
         let ref = near.ref
         guard ref != 0, unsafe records[ref].isNamed(key.table, key.bytes) else {
-            return get(key, at: now)
+            return unsafe get(key, at: now)
         }
-        let record = records[ref]
-        guard isVisible(record, at: now) else { return nil }
-        if tracksRecency { record.touch(recency) }
-        return record
+        let record = unsafe records[ref]
+        guard unsafe isVisible(record, at: now) else { return nil }
+        if tracksRecency { unsafe record.touch(recency) }
+        return unsafe record
     }
 
     /// Prefetches the index bucket of this hash.
@@ -348,29 +350,35 @@ public struct Keyspace: ~Copyable {
     // MARK: The entry point for protocols
 
     /// Carries out a command now.
-    public mutating func run(_ command: borrowing Command, at now: Int64) -> Reply {
+    @unsafe public mutating func run(_ command: borrowing Command, at now: Int64) -> Reply {
         // Reset here, not in each command. A command that is refused early would otherwise leave
         // the previous call's changes, and they would be journaled twice.
         forgetChanges()
-        if let quota = settings.quota, exceeds(quota, command, at: now) { return Reply(.overQuota) }
+        if let quota = settings.quota, unsafe exceeds(quota, command, at: now) {
+            return unsafe Reply(.overQuota)
+        }
         switch command.kind {
         case .get:
-            guard let record = get(command.key, at: now) else { return Reply(.missing) }
-            return Reply(.found, record)
-        case .put: return put(command, at: now)
-        case .delete: return delete(command, at: now)
-        case .expire: return expire(command, at: now)
+            guard let record = unsafe get(command.key, at: now) else {
+                return unsafe Reply(.missing)
+            }
+            return unsafe Reply(.found, record)
+        case .put: return unsafe put(command, at: now)
+        case .delete: return unsafe delete(command, at: now)
+        case .expire: return unsafe expire(command, at: now)
         case .splice:
-            switch command.value.kind {
-            case .hash, .set, .sortedSet: return edit(command, at: now)
-            case .bytes: return spliceBytes(command, at: now)
-            case .json, .list: return splice(command, at: now)
-            case .log: return editLog(command, at: now)
+            switch unsafe command.value.kind {
+            case .hash, .set, .sortedSet: return unsafe edit(command, at: now)
+            case .bytes: return unsafe spliceBytes(command, at: now)
+            case .json, .list: return unsafe splice(command, at: now)
+            case .log: return unsafe editLog(command, at: now)
             }
         case .touch:
-            guard let record = get(command.key, at: now) else { return Reply(.missing) }
-            return Reply(.found, record)
-        case .count: return Reply(.found, number: count(of: command.key.table))
+            guard let record = unsafe get(command.key, at: now) else {
+                return unsafe Reply(.missing)
+            }
+            return unsafe Reply(.found, record)
+        case .count: return unsafe Reply(.found, number: count(of: command.key.table))
         }
     }
 
@@ -378,17 +386,17 @@ public struct Keyspace: ~Copyable {
 
     @inline(__always)
     func isVisible(_ record: Record, at now: Int64) -> Bool {
-        let flags = record.read(4, UInt16.self)
-        if isClearing, clearings.place(of: record) != nil { return false }
+        let flags = unsafe record.read(4, UInt16.self)
+        if isClearing, unsafe clearings.place(of: record) != nil { return false }
         if flags & (Record.Flag.tombstone | Record.Flag.expires) == 0 { return true }
         if flags & Record.Flag.tombstone != 0 { return false }
-        let end = record.expiresAt
+        let end = unsafe record.expiresAt
         return end > now || end == 0
     }
 
     /// Schedules the expiry of a live record.
-    mutating func awaitEnd(of ref: Ref) {
-        wheel.link(ref, records)
+    @unsafe mutating func awaitEnd(of ref: Ref) {
+        unsafe wheel.link(ref, records)
         let state = unsafe tables + Int(records[ref].table)
         unsafe state.pointee.expiring += 1
         unsafe state.pointee.endsSum &+= min(
@@ -396,9 +404,9 @@ public struct Keyspace: ~Copyable {
     }
 
     /// Undoes `awaitEnd`. The record must not have changed since.
-    mutating func dropEnd(of ref: Ref) {
-        wheel.unlink(ref, records)
-        if isClearing, clearings.place(of: records[ref]) != nil { return }
+    @unsafe mutating func dropEnd(of ref: Ref) {
+        unsafe wheel.unlink(ref, records)
+        if isClearing, unsafe clearings.place(of: records[ref]) != nil { return }
         let state = unsafe tables + Int(records[ref].table)
         unsafe state.pointee.expiring -= 1
         unsafe state.pointee.endsSum &-= min(
@@ -421,7 +429,7 @@ public struct Keyspace: ~Copyable {
         invariant(
             changeCount < Keyspace.removalsPerCallMax + 2, "one call made more changes than may be")
         if journaled { position += 1 }
-        let change = Change(
+        let change = unsafe Change(
             kind: kind, table: record.table, version: version, stamp: stamp,
             position: journaled ? position : 0, record: record)
         unsafe (changes + changeCount).initialize(to: change)

@@ -4,10 +4,8 @@ import Safety
 /// A change to part of a value: it replaces a range of bytes. In a list, the old and the new bytes
 /// are whole elements.
 ///
-/// It is safe because its bytes can be reached only through a pointer, and each use of that is
-/// marked.
-@safe
-public struct ListSplice {
+/// It is safe because each call that reads its borrowed bytes needs an `unsafe` mark.
+@safe public struct ListSplice {
     public var place: Int
     public var removed: Int
     /// The new bytes, which must not lie in the arena. List elements are encoded by
@@ -52,42 +50,43 @@ public struct SplicedChange {
 extension Keyspace {
     /// Applies `command.splice` to the key's list. Creates a missing list, and deletes a list that
     /// loses its last element. The caller has checked that the key holds no other kind of value.
-    mutating func splice(_ command: borrowing Command, at now: Int64) -> Reply {
+    @unsafe mutating func splice(_ command: borrowing Command, at now: Int64) -> Reply {
         let splice = command.splice
         let keyCount = unsafe command.key.bytes.count
-        guard keyCount > 0, keyCount <= Key.bytesMax else { return Reply(.tooLarge) }
-        let before = get(command.key, at: now).map { unsafe ListForm($0.value) }
+        guard keyCount > 0, keyCount <= Key.bytesMax else { return unsafe Reply(.tooLarge) }
+        let before = unsafe get(command.key, at: now).map { unsafe ListForm($0.value) }
         let inserted = unsafe splice.inserted.count
         let used = (before?.used ?? 0) - splice.removed + inserted
         let count = (before?.count ?? 0) + splice.countChange
-        if count == 0 { return delete(command, at: now) }
-        guard used <= writtenBytesMax / 2 else { return Reply(.grownTooLarge) }
+        if count == 0 { return unsafe delete(command, at: now) }
+        guard used <= writtenBytesMax / 2 else { return unsafe Reply(.grownTooLarge) }
 
         begin(expecting: Record.fixedBytes + 32 + keyCount + 2 * used)
-        let ref = liveOrTombstone(command.key, at: now)
-        let live = ref == 0 || records[ref].isTombstone ? nil : records[ref]
-        if let refusal = refusal(command, live) { return refusal }
+        let ref = unsafe liveOrTombstone(command.key, at: now)
+        let live = unsafe ref == 0 || records[ref].isTombstone ? nil : records[ref]
+        if let refusal = unsafe refusal(command, live) { return refusal }
         // The list may have been evicted since the caller measured it.
-        let usedNow = live.map { unsafe $0.kind == .list ? ListForm($0.value).used : -1 } ?? 0
-        guard splice.place + splice.removed <= usedNow else { return Reply(.outOfMemory) }
-        let old = ref == 0 ? nil : records[ref]
+        let usedNow =
+            unsafe live.map { unsafe $0.kind == .list ? ListForm($0.value).used : -1 } ?? 0
+        guard splice.place + splice.removed <= usedNow else { return unsafe Reply(.outOfMemory) }
+        let old = unsafe ref == 0 ? nil : records[ref]
         var head = Record.Head()
         head.kind = .list
-        head.version = min((old?.version ?? 0) + 1, Record.versionMax)
+        head.version = unsafe min((old?.version ?? 0) + 1, Record.versionMax)
         head.owner = command.principal
-        if let live { head.owner = live.owner }
-        head.table = command.key.table
-        head.expiresAt = live?.expiresAt ?? 0
+        if let live = unsafe live { head.owner = unsafe live.owner }
+        head.table = unsafe command.key.table
+        head.expiresAt = unsafe live?.expiresAt ?? 0
         head.stamp = clock.next(at: now)
-        head.created = live?.created ?? head.stamp
-        let base = live?.stamp
-        guard let record = make(splice, head, command.key, over: ref, live)
-        else { return Reply(.outOfMemory) }
-        let position = note(.updated, record, version: head.version, stamp: head.stamp)
+        head.created = unsafe live?.created ?? head.stamp
+        let base = unsafe live?.stamp
+        guard let record = unsafe make(splice, head, command.key, over: ref, live)
+        else { return unsafe Reply(.outOfMemory) }
+        let position = unsafe note(.updated, record, version: head.version, stamp: head.stamp)
         if let base {
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
-        return Reply(base == nil ? .created : .updated, record, position: position)
+        return unsafe Reply(base == nil ? .created : .updated, record, position: position)
     }
 
     /// Updates a list or byte value by a splice, ignoring `incoming.value`. Returns `changed` if
@@ -96,55 +95,56 @@ extension Keyspace {
         _ incoming: borrowing Incoming, splicing splice: ListSplice, on base: Stamp, at now: Int64,
         isJournaled: Bool = false
     ) -> Applied {
-        let key = incoming.key
-        let before = get(key, at: now)?.valueCount ?? 0
-        let kind = incoming.value.kind
+        let key = unsafe incoming.key
+        let before = unsafe get(key, at: now)?.valueCount ?? 0
+        let kind = unsafe incoming.value.kind
         let isOfBytes = kind.isString
         let inserted = unsafe splice.inserted.count
         let room =
             switch kind {
-            case .bytes, .json: roomExpected(splice, before: before)
+            case .bytes, .json: unsafe roomExpected(splice, before: before)
             case .list: unsafe Record.fixedBytes + 32 + key.bytes.count + 2 * (before + inserted)
-            case .log: roomForLogEdit(splice)
+            case .log: unsafe roomForLogEdit(splice)
             default: roomForEdits(inserted, before: before)
             }
         begin(expecting: room)
-        clock.restore(incoming.stamp)
+        unsafe clock.restore(incoming.stamp)
         var ref = unsafe index.find(key.hash, key.table, key.bytes)
-        if ref != 0, records[ref].stamp >= incoming.stamp { return .stale }
-        guard ref != 0, !records[ref].isTombstone, records[ref].stamp == base,
-            records[ref].kind == kind
+        if ref != 0, unsafe records[ref].stamp >= incoming.stamp { return .stale }
+        guard ref != 0, unsafe !records[ref].isTombstone, unsafe records[ref].stamp == base,
+            unsafe records[ref].kind == kind
         else { return .changed }
-        if records[ref].expiresAt != incoming.expiresAt {
-            ref = end(ref, of: key, at: incoming.expiresAt)
+        if unsafe records[ref].expiresAt != incoming.expiresAt {
+            ref = unsafe end(ref, of: key, at: incoming.expiresAt)
             guard ref != 0 else { return .outOfMemory }
         }
         if kind == .log {
-            return applyLogEdit(incoming, splice, over: ref, isJournaled: isJournaled)
+            return unsafe applyLogEdit(incoming, splice, over: ref, isJournaled: isJournaled)
         }
         if kind.hasMembers {
             return unsafe applyEdits(
                 incoming, splice.inserted.bytes, over: ref, isJournaled: isJournaled)
         }
-        let live = records[ref]
+        let live = unsafe records[ref]
         let fits =
-            isOfBytes
+            unsafe isOfBytes
             ? splice.place + splice.removed <= live.valueCount
             : unsafe ListForm(live.value).fits(splice)
         guard fits else { return .changed }
-        var head = live.head
-        let wasRoomy = head.isRoomy(live.valueCount)
-        head.stamp = incoming.stamp
-        head.version = min(incoming.version, Record.versionMax)
+        var head = unsafe live.head
+        let wasRoomy = unsafe head.isRoomy(live.valueCount)
+        head.stamp = unsafe incoming.stamp
+        head.version = unsafe min(incoming.version, Record.versionMax)
         let made =
-            isOfBytes
+            unsafe isOfBytes
             ? makeBytes(splice, head, key, over: ref, live)
             : make(splice, head, key, over: ref, live)
-        guard let record = made else { return .outOfMemory }
-        if isOfBytes, !wasRoomy, head.isRoomy(record.valueCount) {
+        guard let record = unsafe made else { return .outOfMemory }
+        if isOfBytes, !wasRoomy, unsafe head.isRoomy(record.valueCount) {
             grownInOldJournal.insert(key.hash)
         }
-        note(.updated, record, version: head.version, stamp: head.stamp, journaled: isJournaled)
+        unsafe note(
+            .updated, record, version: head.version, stamp: head.stamp, journaled: isJournaled)
         return .taken
     }
 
@@ -152,15 +152,15 @@ extension Keyspace {
     private mutating func make(
         _ splice: ListSplice, _ head: Record.Head, _ key: Key, over ref: Ref, _ live: Record?
     ) -> Record? {
-        if let live {
-            invariant(live.kind == .list, "a splice into something that is no list")
-            if live.has(Record.Flag.created), shift(live, splice) {
-                live.renew(head.stamp, head.version, recency)
+        if let live = unsafe live {
+            unsafe invariant(live.kind == .list, "a splice into something that is no list")
+            if unsafe live.has(Record.Flag.created), unsafe shift(live, splice) {
+                unsafe live.renew(head.stamp, head.version, recency)
                 age(unsafe splice.inserted.count + Record.fixedBytes)
-                return live
+                return unsafe live
             }
         }
-        return rebuild(splice, head, key, over: ref, live)
+        return unsafe rebuild(splice, head, key, over: ref, live)
     }
 
     /// Applies the splice in place by moving the shorter side. Returns false if the block is too
@@ -170,7 +170,7 @@ extension Keyspace {
         let inserted = unsafe splice.inserted.count
         let growth = inserted - splice.removed
         let used = form.used + growth
-        let capacity = record.valueCount
+        let capacity = unsafe record.valueCount
         let spareMax = 1024
         if capacity > spareMax, used < capacity / 4 { return false }
         let head = splice.place
@@ -236,7 +236,7 @@ extension Keyspace {
             unsafe form.lay(splice, front: front, to: start)
             new = unsafe store(head, key.hash, key.bytes, UnsafeRawBufferPointer(room), over: ref)
         }
-        return new == 0 ? nil : records[new]
+        return unsafe new == 0 ? nil : records[new]
     }
 }
 

@@ -44,49 +44,50 @@ struct Listing {
 
     mutating func insert(_ ref: Ref, _ records: RecordSpace, _ pages: inout Pages) {
         if root == 0 {
-            root = Listing.makeBlock(level: 0, &pages)
-            Block(root, pages).insertRef(ref, at: 0)
+            root = unsafe Listing.makeBlock(level: 0, &pages)
+            unsafe Block(root, pages).insertRef(ref, at: 0)
             return
         }
         var path = unsafe descend(to: records[ref].key, records, pages)
-        let leaf = Block(path.blocks[0], pages)
+        let leaf = unsafe Block(path.blocks[0], pages)
         let place = unsafe leaf.lowerBound(records[ref].key, records)
         path.places[0] = place
-        if leaf.count < Listing.leafMax {
-            leaf.insertRef(ref, at: place)
+        if unsafe leaf.count < Listing.leafMax {
+            unsafe leaf.insertRef(ref, at: place)
         } else {
-            let right = splitLeaf(path, pages: &pages)
-            if place > leaf.count || (place == leaf.count && Block(right, pages).count == 0) {
-                Block(right, pages).insertRef(ref, at: place - leaf.count)
+            let right = unsafe splitLeaf(path, pages: &pages)
+            if unsafe place > leaf.count || (place == leaf.count && Block(right, pages).count == 0)
+            {
+                unsafe Block(right, pages).insertRef(ref, at: place - leaf.count)
             } else {
-                leaf.insertRef(ref, at: place)
+                unsafe leaf.insertRef(ref, at: place)
             }
-            addSibling(right, above: 0, path, records, &pages)
+            unsafe addSibling(right, above: 0, path, records, &pages)
         }
-        mendFirsts(path, records, pages)
+        unsafe mendFirsts(path, records, pages)
     }
 
     mutating func remove(_ ref: Ref, _ records: RecordSpace, _ pages: inout Pages) {
         var path = unsafe descend(to: records[ref].key, records, pages)
-        let leaf = Block(path.blocks[0], pages)
-        let place = leaf.find(ref)
+        let leaf = unsafe Block(path.blocks[0], pages)
+        let place = unsafe leaf.find(ref)
         invariant(place >= 0, "a record to remove is not in its table's listing")
         path.places[0] = place
-        leaf.removeRef(at: place)
-        mendFirsts(path, records, pages)
-        mendSparse(path, records, &pages)
+        unsafe leaf.removeRef(at: place)
+        unsafe mendFirsts(path, records, pages)
+        unsafe mendSparse(path, records, &pages)
     }
 
     /// Updates the ref of a record that has moved. Both the old and the new block must still hold
     /// the key.
     func replace(_ old: Ref, with new: Ref, _ records: RecordSpace, _ pages: borrowing Pages) {
         var path = unsafe descend(to: records[new].key, records, pages)
-        let leaf = Block(path.blocks[0], pages)
-        let place = leaf.find(old)
+        let leaf = unsafe Block(path.blocks[0], pages)
+        let place = unsafe leaf.find(old)
         invariant(place >= 0, "a record that moved is not in its table's listing")
         path.places[0] = place
-        leaf.setRef(new, at: place)
-        mendFirsts(path, records, pages)
+        unsafe leaf.setRef(new, at: place)
+        unsafe mendFirsts(path, records, pages)
     }
 
     /// Bulk loads the tree of an empty table from sorted records.
@@ -97,7 +98,7 @@ struct Listing {
         invariant(root == 0, "a listing that has records was to be filled anew")
         var blocks: [UInt32] = []
         Listing.spread(sorted.count, Listing.leafFill) { range in
-            let number = Listing.makeBlock(level: 0, &pages)
+            let number = unsafe Listing.makeBlock(level: 0, &pages)
             unsafe Block(number, pages).takeRefs(sorted, range)
             blocks.append(number)
         }
@@ -107,8 +108,8 @@ struct Listing {
             let below = blocks
             blocks.removeAll(keepingCapacity: true)
             Listing.spread(below.count, Listing.innerFill) { range in
-                let number = Listing.makeBlock(level: level, &pages)
-                Block(number, pages).takeChildren(below[range], records, pages)
+                let number = unsafe Listing.makeBlock(level: level, &pages)
+                unsafe Block(number, pages).takeChildren(below[range], records, pages)
                 blocks.append(number)
             }
         }
@@ -130,21 +131,21 @@ struct Listing {
     mutating func relocate(
         _ old: UInt32, to new: UInt32, _ records: RecordSpace, _ pages: borrowing Pages
     ) {
-        let block = Block(old, pages)
+        let block = unsafe Block(old, pages)
         let path = unsafe descend(to: records[block.first].key, records, pages)
-        let level = block.level
+        let level = unsafe block.level
         invariant(path.blocks[level] == old, "a block to relocate is not in its table's listing")
-        Block(new, pages).copy(block)
+        unsafe Block(new, pages).copy(block)
         if level + 1 == path.height {
             root = new
         } else {
-            Block(path.blocks[level + 1], pages).setChild(new, at: path.places[level + 1])
+            unsafe Block(path.blocks[level + 1], pages).setChild(new, at: path.places[level + 1])
         }
     }
 
     /// Returns a record in or below a block. That record identifies the table that owns the block.
-    static func firstRecord(_ block: UInt32, _ pages: borrowing Pages) -> Ref {
-        Block(block, pages).first
+    @unsafe static func firstRecord(_ block: UInt32, _ pages: borrowing Pages) -> Ref {
+        unsafe Block(block, pages).first
     }
 
     // MARK: Reading
@@ -156,20 +157,24 @@ struct Listing {
     ) -> (block: UInt32, place: Int) {
         guard root != 0 else { return (0, 0) }
         var path = unsafe descend(to: key, records, pages)
-        let leaf = Block(path.blocks[0], pages)
+        let leaf = unsafe Block(path.blocks[0], pages)
         var place = unsafe leaf.lowerBound(key, records)
-        if isPast, place < leaf.count, unsafe records[leaf.ref(place)].compareKey(with: key) == 0 {
+        if isPast, unsafe place < leaf.count,
+            unsafe records[leaf.ref(place)].compareKey(with: key) == 0
+        {
             place += 1
         }
-        if place < leaf.count { return (path.blocks[0], place) }
+        if unsafe place < leaf.count { return (path.blocks[0], place) }
         // The next leaf: up to the first block with a later child, then down its first children.
         var level = 1
         while level < path.height {
-            let block = Block(path.blocks[level], pages)
-            if path.places[level] + 1 < block.count {
+            let block = unsafe Block(path.blocks[level], pages)
+            if unsafe path.places[level] + 1 < block.count {
                 path.places[level] += 1
-                var below = block.child(path.places[level])
-                while Block(below, pages).level > 0 { below = Block(below, pages).child(0) }
+                var below = unsafe block.child(path.places[level])
+                while unsafe Block(below, pages).level > 0 {
+                    below = unsafe Block(below, pages).child(0)
+                }
                 return (below, 0)
             }
             level += 1
@@ -179,25 +184,25 @@ struct Listing {
 
     /// A random record, or 0 for an empty table. A block's children hold about equally many
     /// records.
-    func pick(_ random: UInt64, _ pages: borrowing Pages) -> Ref {
+    @unsafe func pick(_ random: UInt64, _ pages: borrowing Pages) -> Ref {
         guard root != 0 else { return 0 }
         var random = random
-        var block = Block(root, pages)
-        while block.level > 0 {
-            let (rest, place) = random.quotientAndRemainder(dividingBy: UInt64(block.count))
+        var block = unsafe Block(root, pages)
+        while unsafe block.level > 0 {
+            let (rest, place) = unsafe random.quotientAndRemainder(dividingBy: UInt64(block.count))
             random = rest
-            block = Block(block.child(Int(place)), pages)
+            unsafe block = Block(block.child(Int(place)), pages)
         }
-        return block.ref(Int(random % UInt64(block.count)))
+        return unsafe block.ref(Int(random % UInt64(block.count)))
     }
 
     /// The ref at a position in a leaf, and whether it is the leaf's last.
-    @inline(__always)
+    @unsafe @inline(__always)
     static func entry(
         _ block: UInt32, _ place: Int, _ pages: borrowing Pages
     ) -> (ref: Ref, isLast: Bool) {
-        let leaf = Block(block, pages)
-        return (leaf.ref(place), place + 1 == leaf.count)
+        let leaf = unsafe Block(block, pages)
+        return unsafe (leaf.ref(place), place + 1 == leaf.count)
     }
 
     /// Checks the tree's order, counts and first records. Visits every ref and returns the number
@@ -207,7 +212,7 @@ struct Listing {
     ) -> Int {
         guard root != 0 else { return 0 }
         var previous: Ref = 0
-        return audit(root, records, pages) { ref in
+        return unsafe audit(root, records, pages) { ref in
             if previous != 0 {
                 invariant(
                     unsafe records[previous].compareKey(with: records[ref].key) < 0,
@@ -222,31 +227,31 @@ struct Listing {
         _ number: UInt32, _ records: RecordSpace, _ pages: borrowing Pages,
         _ visit: (Ref) -> Void
     ) -> Int {
-        let block = Block(number, pages)
+        let block = unsafe Block(number, pages)
         var blocks = 1
-        invariant(block.count > 0, "a block of a listing is empty")
-        for place in 0..<block.count {
-            if block.level == 0 {
-                visit(block.ref(place))
+        unsafe invariant(block.count > 0, "a block of a listing is empty")
+        for place in unsafe 0..<block.count {
+            if unsafe block.level == 0 {
+                unsafe visit(block.ref(place))
             } else {
-                let child = Block(block.child(place), pages)
-                invariant(child.level == block.level - 1, "a listing's levels are mixed up")
-                invariant(
+                let child = unsafe Block(block.child(place), pages)
+                unsafe invariant(child.level == block.level - 1, "a listing's levels are mixed up")
+                unsafe invariant(
                     child.first == block.firstBelow(place), "a listing's first record is stale")
-                blocks += audit(block.child(place), records, pages, visit)
+                unsafe blocks += audit(block.child(place), records, pages, visit)
             }
         }
-        if block.level > 0 {
-            invariant(block.headsAreRight(records), "a listing's heads are stale")
+        if unsafe block.level > 0 {
+            unsafe invariant(block.headsAreRight(records), "a listing's heads are stale")
         }
         return blocks
     }
 
     // MARK: Private parts
 
-    private static func makeBlock(level: Int, _ pages: inout Pages) -> UInt32 {
+    @unsafe private static func makeBlock(level: Int, _ pages: inout Pages) -> UInt32 {
         let number = pages.takeBlock()
-        Block(number, pages).start(level: level)
+        unsafe Block(number, pages).start(level: level)
         return number
     }
 
@@ -256,15 +261,15 @@ struct Listing {
     ) -> Path {
         var path = Path()
         var number = root
-        var block = Block(number, pages)
-        var level = block.level
+        var block = unsafe Block(number, pages)
+        var level = unsafe block.level
         path.height = level + 1
         path.blocks[level] = number
         while level > 0 {
             let place = unsafe block.childFor(key, records)
             path.places[level] = place
-            number = block.child(place)
-            block = Block(number, pages)
+            number = unsafe block.child(place)
+            unsafe block = Block(number, pages)
             level -= 1
             path.blocks[level] = number
         }
@@ -273,18 +278,20 @@ struct Listing {
 
     /// Splits a full leaf and returns the right half. At the end of the table no entries move, so
     /// keys inserted in order leave full leaves.
-    private func splitLeaf(_ path: Path, pages: inout Pages) -> UInt32 {
-        let right = Listing.makeBlock(level: 0, &pages)
-        let leaf = Block(path.blocks[0], pages)
-        let isAtEnd = path.places[0] == leaf.count && isRightmost(path, pages)
-        leaf.moveTail(from: isAtEnd ? leaf.count : leaf.count / 2, to: Block(right, pages))
+    @unsafe private func splitLeaf(_ path: Path, pages: inout Pages) -> UInt32 {
+        let right = unsafe Listing.makeBlock(level: 0, &pages)
+        let leaf = unsafe Block(path.blocks[0], pages)
+        let isAtEnd = unsafe path.places[0] == leaf.count && isRightmost(path, pages)
+        unsafe leaf.moveTail(from: isAtEnd ? leaf.count : leaf.count / 2, to: Block(right, pages))
         return right
     }
 
-    private func isRightmost(_ path: Path, _ pages: borrowing Pages) -> Bool {
+    @unsafe private func isRightmost(_ path: Path, _ pages: borrowing Pages) -> Bool {
         var level = 1
         while level < path.height {
-            if path.places[level] + 1 != Block(path.blocks[level], pages).count { return false }
+            if unsafe path.places[level] + 1 != Block(path.blocks[level], pages).count {
+                return false
+            }
             level += 1
         }
         return true
@@ -295,33 +302,33 @@ struct Listing {
         _ sibling: UInt32, above level: Int, _ path: Path, _ records: RecordSpace,
         _ pages: inout Pages
     ) {
-        let first = Block(sibling, pages).first
+        let first = unsafe Block(sibling, pages).first
         if level + 1 == path.height {
             let left = path.blocks[level]
-            root = Listing.makeBlock(level: level + 1, &pages)
-            let top = Block(root, pages)
-            top.insertChild(left, first: Block(left, pages).first, at: 0, records)
-            top.insertChild(sibling, first: first, at: 1, records)
+            root = unsafe Listing.makeBlock(level: level + 1, &pages)
+            let top = unsafe Block(root, pages)
+            unsafe top.insertChild(left, first: Block(left, pages).first, at: 0, records)
+            unsafe top.insertChild(sibling, first: first, at: 1, records)
             return
         }
-        let parent = Block(path.blocks[level + 1], pages)
+        let parent = unsafe Block(path.blocks[level + 1], pages)
         let place = path.places[level + 1] + 1
-        if parent.count < Listing.innerMax {
-            parent.insertChild(sibling, first: first, at: place, records)
+        if unsafe parent.count < Listing.innerMax {
+            unsafe parent.insertChild(sibling, first: first, at: place, records)
             return
         }
-        let right = Listing.makeBlock(level: level + 1, &pages)
-        let rightBlock = Block(right, pages)
-        let isAtEnd = place == parent.count
-        parent.moveTail(from: isAtEnd ? parent.count - 1 : parent.count / 2, to: rightBlock)
-        parent.findHeads(records)
-        rightBlock.findHeads(records)
-        if place > parent.count {
-            rightBlock.insertChild(sibling, first: first, at: place - parent.count, records)
+        let right = unsafe Listing.makeBlock(level: level + 1, &pages)
+        let rightBlock = unsafe Block(right, pages)
+        let isAtEnd = unsafe place == parent.count
+        unsafe parent.moveTail(from: isAtEnd ? parent.count - 1 : parent.count / 2, to: rightBlock)
+        unsafe parent.findHeads(records)
+        unsafe rightBlock.findHeads(records)
+        if unsafe place > parent.count {
+            unsafe rightBlock.insertChild(sibling, first: first, at: place - parent.count, records)
         } else {
-            parent.insertChild(sibling, first: first, at: place, records)
+            unsafe parent.insertChild(sibling, first: first, at: place, records)
         }
-        addSibling(right, above: level + 1, path, records, &pages)
+        unsafe addSibling(right, above: level + 1, path, records, &pages)
     }
 
     /// Updates the first-record entries in the path's inner blocks.
@@ -330,13 +337,15 @@ struct Listing {
     ) {
         var level = 0
         while level + 1 < path.height {
-            let block = Block(path.blocks[level], pages)
-            let parent = Block(path.blocks[level + 1], pages)
+            let block = unsafe Block(path.blocks[level], pages)
+            let parent = unsafe Block(path.blocks[level + 1], pages)
             let place = path.places[level + 1]
             // A split may have moved the path's child into the new sibling, which already
             // carries the right first record.
-            if block.count > 0, place < parent.count, parent.child(place) == path.blocks[level] {
-                parent.setFirst(block.first, at: place, records)
+            if unsafe block.count > 0, unsafe place < parent.count,
+                unsafe parent.child(place) == path.blocks[level]
+            {
+                unsafe parent.setFirst(block.first, at: place, records)
             }
             level += 1
         }
@@ -349,29 +358,29 @@ struct Listing {
         var level = 0
         while level + 1 < path.height {
             let number = path.blocks[level]
-            let block = Block(number, pages)
-            let parent = Block(path.blocks[level + 1], pages)
+            let block = unsafe Block(number, pages)
+            let parent = unsafe Block(path.blocks[level + 1], pages)
             let place = path.places[level + 1]
-            if block.count == 0 {
-                parent.removeChild(at: place)
-                pages.giveBlock(number)
+            if unsafe block.count == 0 {
+                unsafe parent.removeChild(at: place)
+                unsafe pages.giveBlock(number)
             } else {
                 let limit = level == 0 ? Listing.leafJoin : Listing.innerJoin
-                guard block.count <= limit / 2 else { break }
-                if place + 1 < parent.count {
-                    let right = parent.child(place + 1)
-                    guard block.count + Block(right, pages).count <= limit else { break }
-                    Block(right, pages).moveTail(from: 0, to: block)
-                    if level > 0 { block.findHeads(records) }
-                    parent.removeChild(at: place + 1)
-                    pages.giveBlock(right)
+                guard unsafe block.count <= limit / 2 else { break }
+                if unsafe place + 1 < parent.count {
+                    let right = unsafe parent.child(place + 1)
+                    guard unsafe block.count + Block(right, pages).count <= limit else { break }
+                    unsafe Block(right, pages).moveTail(from: 0, to: block)
+                    if level > 0 { unsafe block.findHeads(records) }
+                    unsafe parent.removeChild(at: place + 1)
+                    unsafe pages.giveBlock(right)
                 } else if place > 0 {
-                    let left = Block(parent.child(place - 1), pages)
-                    guard block.count + left.count <= limit else { break }
-                    block.moveTail(from: 0, to: left)
-                    if level > 0 { left.findHeads(records) }
-                    parent.removeChild(at: place)
-                    pages.giveBlock(number)
+                    let left = unsafe Block(parent.child(place - 1), pages)
+                    guard unsafe block.count + left.count <= limit else { break }
+                    unsafe block.moveTail(from: 0, to: left)
+                    if level > 0 { unsafe left.findHeads(records) }
+                    unsafe parent.removeChild(at: place)
+                    unsafe pages.giveBlock(number)
                 } else {
                     break
                 }
@@ -380,22 +389,22 @@ struct Listing {
             // A block's first record may have changed, so update its ancestors.
             var above = level
             while above + 1 < path.height {
-                let child = Block(path.blocks[above], pages)
-                guard child.count > 0 else { break }
-                Block(path.blocks[above + 1], pages).setFirst(
+                let child = unsafe Block(path.blocks[above], pages)
+                guard unsafe child.count > 0 else { break }
+                unsafe Block(path.blocks[above + 1], pages).setFirst(
                     child.first, at: path.places[above + 1], records)
                 above += 1
             }
         }
         // A root with one child is replaced by that child. An empty root leaves the table empty.
         while root != 0 {
-            let top = Block(root, pages)
-            if top.count == 0 {
-                pages.giveBlock(root)
+            let top = unsafe Block(root, pages)
+            if unsafe top.count == 0 {
+                unsafe pages.giveBlock(root)
                 root = 0
-            } else if top.level > 0, top.count == 1 {
-                let child = top.child(0)
-                pages.giveBlock(root)
+            } else if unsafe top.level > 0, unsafe top.count == 1 {
+                let child = unsafe top.child(0)
+                unsafe pages.giveBlock(root)
                 root = child
             } else {
                 break
@@ -405,8 +414,7 @@ struct Listing {
 }
 
 /// One block of a listing, read and changed in place.
-@safe
-private struct Block {
+@unsafe private struct Block {
     private let base: UnsafeMutableRawPointer
 
     @inline(__always)
@@ -426,17 +434,17 @@ private struct Block {
     }
 
     func start(level: Int) {
-        setCount(0)
+        unsafe setCount(0)
         unsafe base.storeBytes(
             of: UInt8(truncatingIfNeeded: level), toByteOffset: 2, as: UInt8.self)
-        setSkip(0)
+        unsafe setSkip(0)
     }
 
     func copy(_ other: Block) {
         unsafe base.copyMemory(from: other.base, byteCount: Pages.blockBytes)
     }
 
-    private var entryBytes: Int { level == 0 ? 4 : 16 }
+    private var entryBytes: Int { unsafe level == 0 ? 4 : 16 }
 
     @inline(__always)
     private func entry(_ place: Int) -> UnsafeMutableRawPointer {
@@ -448,23 +456,23 @@ private struct Block {
 
     /// Moves the entries from `place` on to the end of `other`, a block of the same level.
     func moveTail(from place: Int, to other: Block) {
-        let moved = count - place
+        let moved = unsafe count - place
         unsafe other.entry(other.count).copyMemory(
             from: entry(place), byteCount: moved * entryBytes)
-        other.setCount(other.count + moved)
-        setCount(place)
+        unsafe other.setCount(other.count + moved)
+        unsafe setCount(place)
     }
 
     private func openGap(at place: Int) {
-        let bytes = (count - place) * entryBytes
+        let bytes = unsafe (count - place) * entryBytes
         unsafe (entry(place) + entryBytes).copyMemory(from: entry(place), byteCount: bytes)
-        setCount(count + 1)
+        unsafe setCount(count + 1)
     }
 
     private func closeGap(at place: Int) {
-        let bytes = (count - place - 1) * entryBytes
+        let bytes = unsafe (count - place - 1) * entryBytes
         unsafe entry(place).copyMemory(from: entry(place + 1), byteCount: bytes)
-        setCount(count - 1)
+        unsafe setCount(count - 1)
     }
 
     // MARK: Leaves
@@ -479,31 +487,31 @@ private struct Block {
     }
 
     func insertRef(_ ref: Ref, at place: Int) {
-        openGap(at: place)
-        setRef(ref, at: place)
+        unsafe openGap(at: place)
+        unsafe setRef(ref, at: place)
     }
 
-    func removeRef(at place: Int) { closeGap(at: place) }
+    func removeRef(at place: Int) { unsafe closeGap(at: place) }
 
     /// Fills an empty leaf with refs.
     func takeRefs(_ sorted: UnsafeBufferPointer<KeyOrder.Entry>, _ range: Range<Int>) {
-        setCount(range.count)
+        unsafe setCount(range.count)
         for place in range {
-            setRef(unsafe sorted[place].ref, at: place - range.lowerBound)
+            unsafe setRef(unsafe sorted[place].ref, at: place - range.lowerBound)
         }
     }
 
     /// The position of this ref, or -1 if it is absent.
     func find(_ ref: Ref) -> Int {
-        let count = count
-        for place in 0..<count where self.ref(place) == ref { return place }
+        let count = unsafe count
+        for place in 0..<count where unsafe self.ref(place) == ref { return place }
         return -1
     }
 
     /// The first position whose key is not less than `key`.
     func lowerBound(_ key: UnsafeRawBufferPointer, _ records: RecordSpace) -> Int {
         var low = 0
-        var high = count
+        var high = unsafe count
         while low < high {
             let middle = (low + high) >> 1
             if unsafe records[ref(middle)].compareKey(with: key) < 0 {
@@ -552,9 +560,9 @@ private struct Block {
     }
 
     func setFirst(_ ref: Ref, at place: Int, _ records: RecordSpace) {
-        guard firstBelow(place) != ref else { return }
-        writeFirst(ref, at: place)
-        findHead(at: place, records)
+        guard unsafe firstBelow(place) != ref else { return }
+        unsafe writeFirst(ref, at: place)
+        unsafe findHead(at: place, records)
     }
 
     private func writeFirst(_ ref: Ref, at place: Int) {
@@ -562,39 +570,39 @@ private struct Block {
     }
 
     func insertChild(_ child: UInt32, first: Ref, at place: Int, _ records: RecordSpace) {
-        openGap(at: place)
-        writeFirst(first, at: place)
-        setChild(child, at: place)
+        unsafe openGap(at: place)
+        unsafe writeFirst(first, at: place)
+        unsafe setChild(child, at: place)
         // Recompute all heads now and then, because the common prefix may have grown.
-        if count & (count - 1) == 0 {
-            findHeads(records)
+        if unsafe count & (count - 1) == 0 {
+            unsafe findHeads(records)
         } else {
-            findHead(at: place, records)
+            unsafe findHead(at: place, records)
         }
     }
 
-    func removeChild(at place: Int) { closeGap(at: place) }
+    func removeChild(at place: Int) { unsafe closeGap(at: place) }
 
     /// Fills an empty inner block with children.
     func takeChildren(
         _ children: ArraySlice<UInt32>, _ records: RecordSpace, _ pages: borrowing Pages
     ) {
-        setCount(children.count)
+        unsafe setCount(children.count)
         var place = 0
         for number in children {
-            writeFirst(Block(number, pages).first, at: place)
-            setChild(number, at: place)
-            setHead(0, at: place)
+            unsafe writeFirst(Block(number, pages).first, at: place)
+            unsafe setChild(number, at: place)
+            unsafe setHead(0, at: place)
             place += 1
         }
-        findHeads(records)
+        unsafe findHeads(records)
     }
 
     /// The child under which `key` belongs: the last whose first key is not greater than `key`.
     func childFor(_ key: UnsafeRawBufferPointer, _ records: RecordSpace) -> Int {
-        let count = count
+        let count = unsafe count
         guard count > 1 else { return 0 }
-        let skip = skip
+        let skip = unsafe skip
         if skip > 0 {
             let order = unsafe Block.order(key, against: records[firstBelow(1)].key, first: skip)
             if order != 0 { return order < 0 ? 0 : count - 1 }
@@ -604,7 +612,7 @@ private struct Block {
         var high = count
         while low < high {
             let middle = (low + high) >> 1
-            let head = head(middle)
+            let head = unsafe head(middle)
             let isBehind =
                 head == wanted
                 ? unsafe records[firstBelow(middle)].compareKey(with: key) > 0 : head > wanted
@@ -619,17 +627,17 @@ private struct Block {
 
     /// Recomputes the keys' common prefix and the heads that follow it.
     func findHeads(_ records: RecordSpace) {
-        let count = count
-        setSkip(0)
+        let count = unsafe count
+        unsafe setSkip(0)
         guard count > 1 else { return }
         // The keys are sorted, so a prefix of both the first and the last is common to all.
         if count > 2 {
-            setSkip(
+            unsafe setSkip(
                 unsafe Block.shared(
                     records[firstBelow(1)].key, records[firstBelow(count - 1)].key))
         }
         for place in 1..<count {
-            setHead(
+            unsafe setHead(
                 unsafe Record.head(of: records[firstBelow(place)].key, behind: skip), at: place)
         }
     }
@@ -638,15 +646,15 @@ private struct Block {
     private func findHead(at place: Int, _ records: RecordSpace) {
         guard place > 0 else { return }
         let key = unsafe records[firstBelow(place)].key
-        if skip > 0 {
+        if unsafe skip > 0 {
             let other = unsafe records[firstBelow(place == 1 ? count - 1 : 1)].key
-            if unsafe Block.shared(key, other) < skip { return findHeads(records) }
+            if unsafe Block.shared(key, other) < skip { return unsafe findHeads(records) }
         }
-        setHead(unsafe Record.head(of: key, behind: skip), at: place)
+        unsafe setHead(unsafe Record.head(of: key, behind: skip), at: place)
     }
 
     func headsAreRight(_ records: RecordSpace) -> Bool {
-        for place in 1..<max(1, count) {
+        for place in unsafe 1..<max(1, count) {
             let key = unsafe records[firstBelow(place)].key
             guard unsafe Block.shared(key, records[firstBelow(1)].key) >= skip,
                 unsafe Record.head(of: key, behind: skip) == head(place)

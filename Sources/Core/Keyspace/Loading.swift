@@ -18,7 +18,7 @@ extension Keyspace {
             most = min(most, settings.memoryBytesMax / 16 / Pages.pageBytes)
         }
         let believed = min(expected, most * Index.splitAt)
-        index.expect(believed, &pages)
+        unsafe index.expect(believed, &pages)
         // The journal may add an unknown number of records to those of the snapshot.
         arrivals = Arrivals(most: min(believed + believed / 4, Arrivals.mostMax))
     }
@@ -29,8 +29,8 @@ extension Keyspace {
     /// Takes all records out of their owners' quotas, before this keyspace is dropped.
     public mutating func releaseQuota() {
         guard let quota = settings.quota else { return }
-        arena.each { _, record in
-            if !record.isTombstone { quota.remove(record) }
+        unsafe arena.each { _, record in
+            if unsafe !record.isTombstone { unsafe quota.remove(record) }
         }
     }
 
@@ -51,7 +51,7 @@ extension Keyspace {
         arena.fillsAhead = false
         if arrivals.count != count { arrivals = collect() }
         let parts = unsafe arrivals.parted(tablesCapacity) { unsafe tables[$0].count }
-        let order = KeyOrder(records)
+        let order = unsafe KeyOrder(records)
         for table in unsafe parts.indices {
             let part = unsafe parts[table]
             guard !part.isEmpty else { continue }
@@ -64,8 +64,8 @@ extension Keyspace {
     /// All live records, in the order in which they lie in memory.
     private mutating func collect() -> Arrivals {
         var all = Arrivals(most: count)
-        arena.each { ref, record in
-            if !record.isTombstone { all.note(ref, record) }
+        unsafe arena.each { ref, record in
+            if unsafe !record.isTombstone { unsafe all.note(ref, record) }
         }
         invariant(all.count == count, "the live records are not as many as were counted")
         return all
@@ -74,27 +74,27 @@ extension Keyspace {
     // MARK: Listings, now or at the end of loading
 
     /// Adds a live record to its table's listing.
-    @inline(__always)
+    @unsafe @inline(__always)
     mutating func enlist(_ ref: Ref, in table: Int) {
         if isLoading {
             promisedBytes += unsafe tables[table].count == 0 ? Pages.blockBytes : Keyspace.promised
-            arrivals.note(ref, records[ref])
+            unsafe arrivals.note(ref, records[ref])
         } else {
             unsafe tables[table].listing.insert(ref, records, &pages)
         }
     }
 
-    @inline(__always)
+    @unsafe @inline(__always)
     mutating func relist(_ old: Ref, as new: Ref, in table: Int) {
         if isLoading { return arrivals.giveUp() }
-        if isClearing, let place = clearings.place(of: records[new]) {
-            return clearings[place].listing.replace(old, with: new, records, pages)
+        if isClearing, let place = unsafe clearings.place(of: records[new]) {
+            return unsafe clearings[place].listing.replace(old, with: new, records, pages)
         }
         unsafe tables[table].listing.replace(old, with: new, records, pages)
     }
 
     /// Removes a live record from its table's listing.
-    @inline(__always)
+    @unsafe @inline(__always)
     mutating func delist(_ ref: Ref, in table: Int) {
         if isLoading {
             promisedBytes -= unsafe tables[table].count == 1 ? Pages.blockBytes : Keyspace.promised

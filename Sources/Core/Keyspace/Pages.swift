@@ -4,8 +4,10 @@ import Safety
 ///
 /// Both structures grow one piece at a time, so nothing is ever copied into something twice its
 /// size. Unused pages are returned to the kernel.
-@safe
-struct Pages: ~Copyable {
+///
+/// It is safe because only unsafe code can give it memory, and each call that trusts the number of
+/// a page or a block needs an `unsafe` mark.
+@safe struct Pages: ~Copyable {
     static let pageBytes = 4096
     static let blockBytes = 512
     static let blocksPerPage = pageBytes / blockBytes
@@ -84,7 +86,7 @@ struct Pages: ~Copyable {
         return UInt32(truncatingIfNeeded: used - 1)
     }
 
-    mutating func givePage(_ number: UInt32) {
+    @unsafe mutating func givePage(_ number: UInt32) {
         inUse -= 1
         if freeCount == freeCapacity {
             let larger = UnsafeMutablePointer<UInt32>.allocate(capacity: freeCapacity * 2)
@@ -104,21 +106,21 @@ struct Pages: ~Copyable {
             let page = takePage()
             cutPages += 1
             for place in (0..<UInt32(Pages.blocksPerPage)).reversed() {
-                putFree(page << 3 | place)
+                unsafe putFree(page << 3 | place)
             }
         }
         let taken = firstFreeBlock
-        dropFree(taken)
+        unsafe dropFree(taken)
         return taken
     }
 
-    mutating func giveBlock(_ number: UInt32) {
-        putFree(number)
+    @unsafe mutating func giveBlock(_ number: UInt32) {
+        unsafe putFree(number)
         let page = number >> 3
         guard unsafe freeBlocks[Int(page)] == 0xFF else { return }
-        for place in 0..<UInt32(Pages.blocksPerPage) { dropFree(page << 3 | place) }
+        for place in 0..<UInt32(Pages.blocksPerPage) { unsafe dropFree(page << 3 | place) }
         cutPages -= 1
-        givePage(page)
+        unsafe givePage(page)
     }
 
     /// Whether more than a fifth of all blocks are unused. Compacting the blocks then pays off,
@@ -141,7 +143,7 @@ struct Pages: ~Copyable {
             else { continue }
             let page = UInt32(truncatingIfNeeded: sparseCursor)
             for place in 0..<UInt32(Pages.blocksPerPage) where free & (1 << UInt8(place)) != 0 {
-                dropFree(page << 3 | place)
+                unsafe dropFree(page << 3 | place)
             }
             return (page, ~free)
         }
@@ -150,12 +152,12 @@ struct Pages: ~Copyable {
 
     static let sparseSearchMax = 64
 
-    mutating func giveEmptied(_ page: UInt32) {
+    @unsafe mutating func giveEmptied(_ page: UInt32) {
         cutPages -= 1
-        givePage(page)
+        unsafe givePage(page)
     }
 
-    private mutating func putFree(_ number: UInt32) {
+    @unsafe private mutating func putFree(_ number: UInt32) {
         let links = unsafe block(number)
         unsafe links.storeBytes(of: firstFreeBlock, as: UInt32.self)
         unsafe links.storeBytes(of: 0, toByteOffset: 4, as: UInt32.self)
@@ -167,7 +169,7 @@ struct Pages: ~Copyable {
         unsafe freeBlocks[Int(number >> 3)] |= 1 << UInt8(number & 7)
     }
 
-    private mutating func dropFree(_ number: UInt32) {
+    @unsafe private mutating func dropFree(_ number: UInt32) {
         let links = unsafe block(number)
         let next = unsafe links.load(as: UInt32.self)
         let previous = unsafe links.load(fromByteOffset: 4, as: UInt32.self)

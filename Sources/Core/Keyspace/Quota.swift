@@ -77,13 +77,13 @@ import Safety
 
     @inline(never)
     func add(_ record: Record) {
-        count(
+        unsafe count(
             Amount(keys: 1, bytes: record.keyCount + record.valueCount), for: record.owner, record)
     }
 
     @inline(never)
     func remove(_ record: Record) {
-        count(
+        unsafe count(
             Amount(keys: -1, bytes: -record.keyCount - record.valueCount), for: record.owner, record
         )
     }
@@ -92,17 +92,18 @@ import Safety
     /// shard sees free quota in between.
     @inline(never)
     func replace(_ old: Record, owner: Principal, valueBytes: Int) {
-        if !old.isTombstone, old.owner == owner {
-            return count(Amount(keys: 0, bytes: valueBytes - old.valueCount), for: owner, old)
+        if unsafe !old.isTombstone, unsafe old.owner == owner {
+            return unsafe count(
+                Amount(keys: 0, bytes: valueBytes - old.valueCount), for: owner, old)
         }
-        if !old.isTombstone { remove(old) }
-        count(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner, old)
+        if unsafe !old.isTombstone { unsafe remove(old) }
+        unsafe count(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner, old)
     }
 
     /// The parts of a log count with their bytes, but not as keys.
     private func count(_ more: Amount, for owner: Principal, _ record: Record) {
         guard let place = unsafe place(of: owner) else { return }
-        if more.keys != 0, record.table != LogParts.table {
+        if more.keys != 0, unsafe record.table != LogParts.table {
             unsafe keyspace_counter_add(place, more.keys)
         }
         if more.bytes != 0 { unsafe keyspace_counter_add(place + 1, more.bytes) }
@@ -118,33 +119,33 @@ extension Keyspace {
     public var quota: Quota? { settings.quota }
 
     /// Whether a command would take the record's owner over the quota.
-    @inline(never)
+    @unsafe @inline(never)
     mutating func exceeds(_ quota: Quota, _ command: borrowing Command, at now: Int64) -> Bool {
         let kind = command.kind
         guard kind == .put || kind == .splice, !command.isSequel else {
             return false
         }
-        let live = get(command.key, at: now)
+        let live = unsafe get(command.key, at: now)
         // Other refusals take priority, so that another user cannot learn the owner's usage.
-        guard refusal(command, live) == nil else { return false }
+        guard unsafe refusal(command, live) == nil else { return false }
         var more = Quota.Amount(keys: 0, bytes: 0)
         if kind == .put {
             more.bytes = unsafe command.value.bytes.count - (live?.valueCount ?? 0)
         } else {
-            more.bytes = Self.growth(command.splice, command.value.kind)
+            more.bytes = unsafe Self.growth(command.splice, command.value.kind)
             if more.bytes <= 0 { return false }
         }
-        if live == nil {
-            more.keys = command.key.table == LogParts.table ? 0 : 1
+        if unsafe live == nil {
+            more.keys = unsafe command.key.table == LogParts.table ? 0 : 1
             more.bytes += unsafe command.key.bytes.count
         }
         var owner = command.principal
-        if let live, !owner.isPartOfNode { owner = live.owner }
+        if let live = unsafe live, !owner.isPartOfNode { owner = unsafe live.owner }
         return !quota.allows(more, for: owner, by: writer)
     }
 
     /// The bytes that a splice may add. Every written member counts as new.
-    private static func growth(_ splice: ListSplice, _ kind: ValueKind) -> Int {
+    @unsafe private static func growth(_ splice: ListSplice, _ kind: ValueKind) -> Int {
         guard kind.hasMembers else { return unsafe splice.inserted.count - splice.removed }
         var place = 0
         var bytes = 0
@@ -156,14 +157,14 @@ extension Keyspace {
 
     /// Stops the process if the counters differ from these records. Valid only if no other keyspace
     /// shares the quota.
-    func audit(_ quota: Quota, _ alive: Set<Ref>) {
+    @unsafe func audit(_ quota: Quota, _ alive: Set<Ref>) {
         var owned: [Principal: Quota.Amount] = [:]
         for ref in alive {
-            let record = records[ref]
-            var amount = owned[record.owner] ?? Quota.Amount(keys: 0, bytes: 0)
-            if record.table != LogParts.table { amount.keys += 1 }
-            amount.bytes += record.keyCount + record.valueCount
-            owned[record.owner] = amount
+            let record = unsafe records[ref]
+            var amount = unsafe owned[record.owner] ?? Quota.Amount(keys: 0, bytes: 0)
+            if unsafe record.table != LogParts.table { amount.keys += 1 }
+            unsafe amount.bytes += record.keyCount + record.valueCount
+            unsafe owned[record.owner] = amount
         }
         for (owner, amount) in owned {
             invariant(quota.used(by: owner) ?? amount == amount, "an owner's quota is miscounted")

@@ -5,10 +5,8 @@ extension Keyspace {
     /// A cursor over part of a table. It is valid until the keyspace changes. To continue in a
     /// later turn, a reader must remember the last key instead.
     ///
-    /// It is safe because its bytes can be reached only through a pointer, and each use of that is
-    /// marked.
-    @safe
-    public struct Page {
+    /// It is safe because each call that reads the keyspace through it needs an `unsafe` mark.
+    @safe public struct Page {
         public let table: TableNumber
         /// The prefix, within the key of the first record; nil if that key lacks it.
         var prefix: UnsafeRawBufferPointer?
@@ -39,7 +37,7 @@ extension Keyspace {
         page.place = place.place
         page.isAtEnd = place.block == 0
         guard !page.isAtEnd else { return page }
-        let (first, _) = Listing.entry(page.block, page.place, pages)
+        let (first, _) = unsafe Listing.entry(page.block, page.place, pages)
         let key = unsafe records[first].key
         if unsafe key.bytes.begins(with: prefix) {
             unsafe page.prefix = .init(rebasing: key[..<prefix.count])
@@ -50,14 +48,14 @@ extension Keyspace {
     /// The next visible record of the page; nil when the page has no step left or is at its end.
     public func next(_ page: inout Page, at now: Int64) -> Record? {
         while !page.isAtEnd, page.stepsLeft > 0 {
-            let (ref, isLast) = Listing.entry(page.block, page.place, pages)
-            let record = records[ref]
+            let (ref, isLast) = unsafe Listing.entry(page.block, page.place, pages)
+            let record = unsafe records[ref]
             guard let prefix = unsafe page.prefix, unsafe record.key.starts(with: prefix) else {
                 page.isAtEnd = true
                 return nil
             }
             page.stepsLeft -= 1
-            page.last = record
+            unsafe page.last = record
             page.place += 1
             if isLast {
                 let next = unsafe tables[Int(page.table)].listing.seek(
@@ -66,7 +64,7 @@ extension Keyspace {
                 page.place = next.place
                 page.isAtEnd = next.block == 0
             }
-            if isVisible(record, at: now) { return record }
+            if unsafe isVisible(record, at: now) { return unsafe record }
         }
         return nil
     }
@@ -75,7 +73,7 @@ extension Keyspace {
     public mutating func pick(from table: TableNumber, _ random: UInt64) -> Record? {
         guard Int(table) < tablesCapacity else { return nil }
         let ref = unsafe tables[Int(table)].listing.pick(random, pages)
-        return ref == 0 ? nil : records[ref]
+        return unsafe ref == 0 ? nil : records[ref]
     }
 
     /// Visits a few hundred records, including tombstones, and advances `cursor`, which starts at
@@ -91,14 +89,16 @@ extension Keyspace {
     )
         -> Bool
     {
-        let records = records
+        let records = unsafe records
         guard isClearing, !withCleared else {
-            return index.walk(&cursor, bytesMax: bytesMax) { visit(records[$0]) }
+            return unsafe index.walk(&cursor, bytesMax: bytesMax) { unsafe visit(records[$0]) }
         }
         let clearings = clearings
-        return index.walk(&cursor, bytesMax: bytesMax) { ref in
-            let record = records[ref]
-            if record.isTombstone || clearings.place(of: record) == nil { visit(record) }
+        return unsafe index.walk(&cursor, bytesMax: bytesMax) { ref in
+            let record = unsafe records[ref]
+            if unsafe record.isTombstone || clearings.place(of: record) == nil {
+                unsafe visit(record)
+            }
         }
     }
 
@@ -108,7 +108,7 @@ extension Keyspace {
     /// The version of a deleted key, as long as its tombstone is kept.
     public mutating func tombstoneVersion(of key: Key) -> UInt64? {
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
-        guard ref != 0, records[ref].isTombstone else { return nil }
-        return records[ref].version
+        guard ref != 0, unsafe records[ref].isTombstone else { return nil }
+        return unsafe records[ref].version
     }
 }

@@ -52,8 +52,7 @@ typealias Ref = UInt32
 /// Every record has 26 bytes of header; optional fields take space only where they are used.
 /// Nothing is aligned, so all access is by unaligned loads, which cost the same on the machines we
 /// serve.
-@safe
-public struct Record: Equatable {
+@unsafe public struct Record: Equatable {
     @usableFromInline let base: UnsafeMutableRawPointer
 
     @inlinable @inline(__always)
@@ -76,69 +75,71 @@ public struct Record: Equatable {
         }
     }
 
-    @inlinable public var valueCount: Int { Int(read(0, UInt32.self)) }
-    @inlinable public var keyCount: Int { Int(read(4, UInt16.self) & 0x7FF) }
+    @inlinable public var valueCount: Int { unsafe Int(read(0, UInt32.self)) }
+    @inlinable public var keyCount: Int { unsafe Int(read(4, UInt16.self) & 0x7FF) }
 
     /// The order of this write among all writes anywhere.
-    @inlinable public var stamp: Stamp { Stamp(rawValue: read(8, UInt64.self)) }
+    @inlinable public var stamp: Stamp { unsafe Stamp(rawValue: read(8, UInt64.self)) }
 
     /// A number that differs after every change of the value. The stamp alone is not enough,
     /// because a field's expiry does not change it.
     @inlinable public var revision: UInt64 {
-        stamp.rawValue &+ (kind == .hash ? version &* 0x9E37_79B9 : 0)
+        unsafe stamp.rawValue &+ (kind == .hash ? version &* 0x9E37_79B9 : 0)
     }
 
     /// When the record was written, in milliseconds since 1970, by the hybrid logical clock.
-    @inlinable public var timestamp: Int64 { stamp.milliseconds }
+    @inlinable public var timestamp: Int64 { unsafe stamp.milliseconds }
 
     /// 1, 2, 3… for each key. Stays at its maximum (2^38 - 1) should it ever get there.
     @inlinable public var version: UInt64 {
-        UInt64(read(16, UInt32.self)) | UInt64(read(6, UInt8.self) >> 2) << 32
+        unsafe UInt64(read(16, UInt32.self)) | UInt64(read(6, UInt8.self) >> 2) << 32
     }
 
     /// The interned number of the owner's name.
     @inlinable public var owner: Principal {
-        Principal(rawValue: read(20, UInt32.self) & 0xFF_FFFF)
+        unsafe Principal(rawValue: read(20, UInt32.self) & 0xFF_FFFF)
     }
 
-    @inlinable public var table: TableNumber { read(22, UInt32.self) >> 8 }
+    @inlinable public var table: TableNumber { unsafe read(22, UInt32.self) >> 8 }
 
     @inlinable public var kind: ValueKind {
         @inline(__always) get {
-            let kind = read(6, UInt8.self) & 3
-            return ValueKind(rawValue: kind < Record.membersKind ? kind : membersKind) ?? .json
+            let kind = unsafe read(6, UInt8.self) & 3
+            return unsafe ValueKind(rawValue: kind < Record.membersKind ? kind : membersKind)
+                ?? .json
         }
     }
 
     /// The collection's kind: hash, set or sorted set.
-    @inlinable var membersKind: UInt8 { read(keyOffset + keyCount, UInt8.self) & 15 }
+    @inlinable var membersKind: UInt8 { unsafe read(keyOffset + keyCount, UInt8.self) & 15 }
 
     /// The interned content type of bytes; 0 for the other kinds.
     @inlinable public var contentType: UInt16 {
-        read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue
+        unsafe read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue
             ? read(Record.fixedBytes, UInt16.self) : 0
     }
 
     /// When the record stops being visible, in milliseconds since 1970; 0 is never. A long value
     /// may have the field even without an expiry.
     @inlinable public var expiresAt: Int64 {
-        has(Flag.expires) ? read(expiryOffset, Int64.self) : 0
+        unsafe has(Flag.expires) ? read(expiryOffset, Int64.self) : 0
     }
 
     /// The stamp of the write that created the key. Ownership dates from that write.
     @inlinable public var created: Stamp {
         @inline(__always) get {
-            guard has(Flag.created) else { return stamp }
-            return Stamp(rawValue: read(expiryOffset + (has(Flag.expires) ? 16 : 0), UInt64.self))
+            guard unsafe has(Flag.created) else { return unsafe stamp }
+            return unsafe Stamp(
+                rawValue: read(expiryOffset + (has(Flag.expires) ? 16 : 0), UInt64.self))
         }
     }
 
     /// Whether the record marks a deleted key. It has no value, but keeps the key's version.
-    @inlinable public var isTombstone: Bool { has(Flag.tombstone) }
+    @inlinable public var isTombstone: Bool { unsafe has(Flag.tombstone) }
 
     /// For the tombstone of a record that has expired: when that was. The tombstone has the record's
     /// stamp, so this time is stored in place of the creation stamp.
-    public var expiry: Stamp? { isTombstone && created > stamp ? created : nil }
+    public var expiry: Stamp? { unsafe isTombstone && created > stamp ? created : nil }
 
     /// The `expiry` of a record with this stamp and `expiresAt`.
     public static func expiry(of stamp: Stamp, atMs expiresAt: Int64) -> Stamp {
@@ -154,15 +155,18 @@ public struct Record: Equatable {
         @usableFromInline static let created: UInt16 = 1 << 14
     }
 
-    @usableFromInline static let fixedBytes = 26
+    /// It is safe because it is a constant.
+    @safe @usableFromInline static let fixedBytes = 26
     /// The fourth kind: a collection of members. With the tombstone flag it marks a filler instead:
     /// the space left over where a record shrank.
     @usableFromInline static let membersKind: UInt8 = 3
     /// From this size on, a record's header always has room for an expiry and a creation stamp. So
     /// a new expiry neither rewrites the value nor journals it.
-    public static let roomyFrom = 2048
+    /// It is safe because it is a constant.
+    @safe public static let roomyFrom = 2048
     /// 38 bits hold the version.
-    public static let versionMax: UInt64 = 1 << 38 - 1
+    /// It is safe because it is a constant.
+    @safe public static let versionMax: UInt64 = 1 << 38 - 1
 
     @inlinable @inline(__always)
     func read<T: BitwiseCopyable>(_ offset: Int, _ type: T.Type) -> T {
@@ -170,19 +174,19 @@ public struct Record: Equatable {
     }
 
     @inlinable @inline(__always)
-    func has(_ flag: UInt16) -> Bool { read(4, UInt16.self) & flag != 0 }
+    func has(_ flag: UInt16) -> Bool { unsafe read(4, UInt16.self) & flag != 0 }
 
     @inlinable @inline(__always)
     var expiryOffset: Int {
-        Record.fixedBytes + (read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue ? 2 : 0)
+        unsafe Record.fixedBytes + (read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue ? 2 : 0)
     }
 
     @inlinable @inline(__always)
     var keyOffset: Int {
-        let flags = read(4, UInt16.self)
+        let flags = unsafe read(4, UInt16.self)
         let expiry = Int(flags >> 13 & 1) << 4
         let created = Int(flags >> 14 & 1) << 3
-        return expiryOffset + expiry + created
+        return unsafe expiryOffset + expiry + created
     }
 
     @inlinable
@@ -208,7 +212,7 @@ extension Record {
         @inline(__always)
         func blockBytes(_ keyCount: Int, _ valueCount: Int) -> Int {
             let isRoomy = isRoomy(valueCount)
-            return Record.rounded(
+            return unsafe Record.rounded(
                 Record.fixedBytes + (kind == .bytes ? 2 : 0) + (expiresAt != 0 || isRoomy ? 16 : 0)
                     + (created != stamp || isRoomy ? 8 : 0) + keyCount + valueCount)
         }
@@ -221,7 +225,7 @@ extension Record {
     static func rounded(_ bytes: Int) -> Int { (bytes + 7) & ~7 }
 
     var head: Head {
-        Head(
+        unsafe Head(
             kind: kind, contentType: contentType, stamp: stamp, created: created,
             version: version, owner: owner, table: table, expiresAt: expiresAt,
             isTombstone: isTombstone)
@@ -230,11 +234,13 @@ extension Record {
     /// The distance in bytes to the next block of the segment, for records and fillers alike.
     @inline(__always)
     public var blockBytes: Int {
-        if read(6, UInt8.self) & 3 == Record.membersKind, isTombstone { return valueCount }
-        return Record.rounded(keyOffset + keyCount + valueCount)
+        if unsafe read(6, UInt8.self) & 3 == Record.membersKind, unsafe isTombstone {
+            return unsafe valueCount
+        }
+        return unsafe Record.rounded(keyOffset + keyCount + valueCount)
     }
 
-    @inline(__always) var isDead: Bool { has(Flag.dead) }
+    @inline(__always) var isDead: Bool { unsafe has(Flag.dead) }
 
     @inline(__always)
     func write<T: BitwiseCopyable>(_ offset: Int, _ value: T) {
@@ -273,26 +279,26 @@ extension Record {
         } else if let start = key.baseAddress {
             unsafe nt_move(base + keyAt, start, key.count)
         }
-        write(0, UInt32(truncatingIfNeeded: value.count))
-        write(4, flags)
-        let kind = min(head.kind.rawValue, Record.membersKind)
-        write(6, kind | UInt8(truncatingIfNeeded: head.version >> 32) << 2)
-        write(7, recency)
-        write(8, head.stamp.rawValue)
-        write(16, UInt32(truncatingIfNeeded: head.version))
-        write(20, head.owner.rawValue & 0xFF_FFFF | head.table << 24)
-        write(24, UInt16(truncatingIfNeeded: head.table >> 8))
-        if head.kind == .bytes { write(Record.fixedBytes, head.contentType) }
+        unsafe write(0, UInt32(truncatingIfNeeded: value.count))
+        unsafe write(4, flags)
+        let kind = unsafe min(head.kind.rawValue, Record.membersKind)
+        unsafe write(6, kind | UInt8(truncatingIfNeeded: head.version >> 32) << 2)
+        unsafe write(7, recency)
+        unsafe write(8, head.stamp.rawValue)
+        unsafe write(16, UInt32(truncatingIfNeeded: head.version))
+        unsafe write(20, head.owner.rawValue & 0xFF_FFFF | head.table << 24)
+        unsafe write(24, UInt16(truncatingIfNeeded: head.table >> 8))
+        if head.kind == .bytes { unsafe write(Record.fixedBytes, head.contentType) }
         if hasExpiry {
-            write(expiryAt, head.expiresAt)
-            write(expiryAt + 8, UInt64(0))
+            unsafe write(expiryAt, head.expiresAt)
+            unsafe write(expiryAt + 8, UInt64(0))
         }
-        if hasCreated { write(createdAt, head.created.rawValue) }
+        if hasCreated { unsafe write(createdAt, head.created.rawValue) }
     }
 
     /// Makes room for a value in a record that was written without one.
     func leaveRoom(_ valueBytes: Int) -> UnsafeMutableRawPointer {
-        write(0, UInt32(truncatingIfNeeded: valueBytes))
+        unsafe write(0, UInt32(truncatingIfNeeded: valueBytes))
         return unsafe UnsafeMutableRawPointer(
             mutating: value.baseAddress.unsafelyUnwrapped)
     }
@@ -300,58 +306,58 @@ extension Record {
     /// Gives a record that was changed in place another stamp and version. The record must already
     /// store a creation stamp; otherwise the new stamp would count as its creation.
     func renew(_ stamp: Stamp, _ version: UInt64, _ recency: UInt8) {
-        write(6, read(6, UInt8.self) & 3 | UInt8(truncatingIfNeeded: version >> 32) << 2)
-        write(7, recency)
-        write(8, stamp.rawValue)
-        write(16, UInt32(truncatingIfNeeded: version))
+        unsafe write(6, read(6, UInt8.self) & 3 | UInt8(truncatingIfNeeded: version >> 32) << 2)
+        unsafe write(7, recency)
+        unsafe write(8, stamp.rawValue)
+        unsafe write(16, UInt32(truncatingIfNeeded: version))
     }
 
     /// Whether the header has fields for both an expiry and a creation stamp.
-    var hasRoomForExpiry: Bool { has(Flag.expires) && has(Flag.created) }
+    var hasRoomForExpiry: Bool { unsafe has(Flag.expires) && has(Flag.created) }
 
     /// Changes the expiry. The record must have an expiry field and must not be linked into the
     /// wheel.
-    func setExpiry(_ time: Int64) { write(expiryOffset, time) }
+    func setExpiry(_ time: Int64) { unsafe write(expiryOffset, time) }
 
     /// The used part of the value. The rest is spare room that need not be persisted.
     @inlinable public var written: UnsafeRawBufferPointer {
         @inline(__always) get {
             let value = unsafe value
-            guard read(6, UInt8.self) & 3 == Record.membersKind else { return unsafe value }
+            guard unsafe read(6, UInt8.self) & 3 == Record.membersKind else { return unsafe value }
             return unsafe UnsafeRawBufferPointer(rebasing: value[..<membersBytes])
         }
     }
 
     @usableFromInline var membersBytes: Int {
-        membersKind == ValueKind.log.rawValue
+        unsafe membersKind == ValueKind.log.rawValue
             ? Log(self).usedBytes : unsafe Members(value).usedBytes
     }
 
     /// Marks this block as unused space.
     func writeFiller(_ bytes: Int) {
-        write(0, UInt32(truncatingIfNeeded: bytes))
-        write(4, Flag.dead | Flag.tombstone)
-        write(6, Record.membersKind)
-        write(7, UInt8(0))
+        unsafe write(0, UInt32(truncatingIfNeeded: bytes))
+        unsafe write(4, Flag.dead | Flag.tombstone)
+        unsafe write(6, Record.membersKind)
+        unsafe write(7, UInt8(0))
     }
 
-    func markDead() { write(4, read(4, UInt16.self) | Flag.dead) }
+    func markDead() { unsafe write(4, read(4, UInt16.self) | Flag.dead) }
 
-    @inline(__always) var recency: UInt8 { read(7, UInt8.self) }
+    @inline(__always) var recency: UInt8 { unsafe read(7, UInt8.self) }
 
     @inline(__always)
     func touch(_ recency: UInt8) {
-        if self.recency != recency { write(7, recency) }
+        if unsafe self.recency != recency { unsafe write(7, recency) }
     }
 
     // The wheel's links are stored after the expiry.
     var wheelNext: Ref {
-        get { read(expiryOffset + 8, Ref.self) }
-        nonmutating set { write(expiryOffset + 8, newValue) }
+        get { unsafe read(expiryOffset + 8, Ref.self) }
+        nonmutating set { unsafe write(expiryOffset + 8, newValue) }
     }
     var wheelPrevious: Ref {
-        get { read(expiryOffset + 12, Ref.self) }
-        nonmutating set { write(expiryOffset + 12, newValue) }
+        get { unsafe read(expiryOffset + 12, Ref.self) }
+        nonmutating set { unsafe write(expiryOffset + 12, newValue) }
     }
 
     /// Orders keys by their bytes; negative when this record's key comes before `other`.
@@ -368,15 +374,15 @@ extension Record {
 
     @inline(__always)
     func isNamed(_ table: TableNumber, _ other: UnsafeRawBufferPointer) -> Bool {
-        guard self.table == table, keyCount == other.count, let start = other.baseAddress
+        guard unsafe self.table == table, unsafe keyCount == other.count,
+            let start = other.baseAddress
         else { return false }
         return unsafe nt_same(base + keyOffset, start, other.count)
     }
 }
 
 /// Turns a `Ref` into the record it names.
-@safe
-struct RecordSpace {
+@unsafe struct RecordSpace {
     let base: UnsafeMutableRawPointer
 
     init(_ base: UnsafeMutableRawPointer) {

@@ -1,6 +1,6 @@
 /// A record from the journal, a snapshot or another node. Its write was already accepted, earlier
 /// or elsewhere.
-public struct Incoming {
+@unsafe public struct Incoming {
     public var key: Key
     public var value: Value
     public var version: UInt64
@@ -15,14 +15,14 @@ public struct Incoming {
         _ key: Key, _ value: Value, version: UInt64, stamp: Stamp, created: Stamp,
         owner: Principal, expiresAt: Int64 = 0, isTombstone: Bool = false
     ) {
-        self.key = key
-        self.value = value
-        self.version = version
-        self.stamp = stamp
-        self.created = created
-        self.owner = owner
-        self.expiresAt = expiresAt
-        self.isTombstone = isTombstone
+        unsafe self.key = key
+        unsafe self.value = value
+        unsafe self.version = version
+        unsafe self.stamp = stamp
+        unsafe self.created = created
+        unsafe self.owner = owner
+        unsafe self.expiresAt = expiresAt
+        unsafe self.isTombstone = isTombstone
     }
 }
 
@@ -49,36 +49,36 @@ extension Keyspace {
     ) -> Applied {
         let bytes = unsafe incoming.key.bytes.count + incoming.value.bytes.count
         begin(expecting: Record.fixedBytes + 32 + bytes)
-        clock.restore(incoming.stamp)
-        let key = incoming.key
+        unsafe clock.restore(incoming.stamp)
+        let key = unsafe incoming.key
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
-        if ref != 0, records[ref].stamp >= incoming.stamp { return .stale }
-        if incoming.isTombstone {
-            guard let tombstone = placeTombstone(incoming, over: ref, at: now)
+        if ref != 0, unsafe records[ref].stamp >= incoming.stamp { return .stale }
+        if unsafe incoming.isTombstone {
+            guard let tombstone = unsafe placeTombstone(incoming, over: ref, at: now)
             else { return .outOfMemory }
-            note(
+            unsafe note(
                 .deleted, tombstone, version: incoming.version, stamp: incoming.stamp,
                 journaled: isJournaled)
             return .taken
         }
         var head = Record.Head()
-        head.kind = incoming.value.kind
-        head.contentType = incoming.value.contentType
-        head.stamp = incoming.stamp
-        head.created = incoming.created
-        head.version = min(incoming.version, Record.versionMax)
-        head.owner = incoming.owner
+        head.kind = unsafe incoming.value.kind
+        head.contentType = unsafe incoming.value.contentType
+        head.stamp = unsafe incoming.stamp
+        head.created = unsafe incoming.created
+        head.version = unsafe min(incoming.version, Record.versionMax)
+        head.owner = unsafe incoming.owner
         head.table = key.table
-        head.expiresAt = incoming.expiresAt
+        head.expiresAt = unsafe incoming.expiresAt
         if head.kind == .log {
             let isSame =
-                ref != 0 && records[ref].kind == .log && records[ref].created == head.created
-            remember(isSame ? Log(records[ref]) : nil)
+                unsafe ref != 0 && records[ref].kind == .log && records[ref].created == head.created
+            unsafe remember(isSame ? Log(records[ref]) : nil)
         }
         let new = unsafe store(head, key.hash, key.bytes, incoming.value.bytes, over: ref)
         guard new != 0 else { return .outOfMemory }
-        if head.kind == .hash { scheduleEarliestField(of: new, key.hash) }
-        note(
+        if head.kind == .hash { unsafe scheduleEarliestField(of: new, key.hash) }
+        unsafe note(
             .updated, records[new], version: head.version, stamp: head.stamp, journaled: isJournaled
         )
         if head.kind == .log { unsafe logNotes.pointee.before.position = position }
@@ -89,56 +89,59 @@ extension Keyspace {
     public mutating func forget(_ key: Key, upTo stamp: Stamp) {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
-        guard ref != 0, records[ref].stamp <= stamp, !records[ref].isTombstone else { return }
-        letGo(ref, key.hash)
+        guard ref != 0, unsafe records[ref].stamp <= stamp, unsafe !records[ref].isTombstone else {
+            return
+        }
+        unsafe letGo(ref, key.hash)
     }
 
     /// Removes a live record and leaves no tombstone.
-    mutating func letGo(_ ref: Ref, _ hash: UInt64) {
-        detach(ref)
-        index.remove(hash, ref, &pages)
-        cleaningDebt += records[ref].blockBytes * 2
-        arena.markDead(ref, records[ref])
+    @unsafe mutating func letGo(_ ref: Ref, _ hash: UInt64) {
+        unsafe detach(ref)
+        unsafe index.remove(hash, ref, &pages)
+        unsafe cleaningDebt += records[ref].blockBytes * 2
+        unsafe arena.markDead(ref, records[ref])
     }
 
     private mutating func placeTombstone(
         _ incoming: borrowing Incoming, over ref: Ref, at now: Int64
     ) -> Record? {
-        let key = incoming.key
+        let key = unsafe incoming.key
         var ref = ref
-        if ref != 0, incoming.created > incoming.stamp || records[ref].expiry != nil {
+        if ref != 0, unsafe incoming.created > incoming.stamp || records[ref].expiry != nil {
             // A tombstone with an expiry has another size.
-            if !records[ref].isTombstone { detach(ref) }
-            index.remove(key.hash, ref, &pages)
-            arena.markDead(ref, records[ref])
+            if unsafe !records[ref].isTombstone { unsafe detach(ref) }
+            unsafe index.remove(key.hash, ref, &pages)
+            unsafe arena.markDead(ref, records[ref])
             ref = 0
         }
-        if ref != 0, !records[ref].isTombstone {
-            return bury(
+        if ref != 0, unsafe !records[ref].isTombstone {
+            return unsafe bury(
                 ref, key.hash, version: incoming.version, stamp: incoming.stamp, at: now)
         }
         var head = Record.Head()
-        head.stamp = incoming.stamp
-        head.created = max(incoming.created, incoming.stamp)
-        head.version = min(incoming.version, Record.versionMax)
-        head.owner = incoming.owner
+        head.stamp = unsafe incoming.stamp
+        head.created = unsafe max(incoming.created, incoming.stamp)
+        head.version = unsafe min(incoming.version, Record.versionMax)
+        head.owner = unsafe incoming.owner
         head.table = key.table
         head.isTombstone = true
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         if ref != 0 {
             unsafe records[ref].write(head, recency: recency, key: records[ref].key, value: none)
-            remember(key.hash, incoming.stamp, keyBytes: records[ref].keyCount, at: now)
-            return records[ref]
+            unsafe remember(key.hash, incoming.stamp, keyBytes: records[ref].keyCount, at: now)
+            return unsafe records[ref]
         }
         open(key.table)
         let bytes = unsafe head.blockBytes(key.bytes.count, 0)
-        guard pages.canTake(Keyspace.pagesPerInsertion), makeRoom(bytes, in: key.table, sparing: 0)
+        guard pages.canTake(Keyspace.pagesPerInsertion),
+            unsafe makeRoom(bytes, in: key.table, sparing: 0)
         else { return nil }
         let new = arena.allocate(bytes, limit: writeLimit)
         guard new != 0 else { return nil }
         unsafe records[new].write(head, recency: recency, key: key.bytes, value: none)
-        index.insert(key.hash, new, &pages)
-        remember(key.hash, incoming.stamp, keyBytes: records[new].keyCount, at: now)
-        return records[new]
+        unsafe index.insert(key.hash, new, &pages)
+        unsafe remember(key.hash, incoming.stamp, keyBytes: records[new].keyCount, at: now)
+        return unsafe records[new]
     }
 }

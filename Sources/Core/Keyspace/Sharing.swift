@@ -42,7 +42,7 @@ extension Keyspace {
         isRestoring = true
         isOverfull = true
         defer { isRestoring = false }
-        return apply(incoming, at: now, isJournaled: true)
+        return unsafe apply(incoming, at: now, isJournaled: true)
     }
 
     /// Applies another node's splice, if the record here is the one that it was made on.
@@ -50,12 +50,12 @@ extension Keyspace {
         _ incoming: borrowing Incoming, splicing splice: ListSplice, on base: Stamp, at now: Int64
     ) -> Applied {
         begin(expecting: 0)
-        if lastVersion(of: incoming.key)?.hasExpiringFields == true { return .changed }
+        if unsafe lastVersion(of: incoming.key)?.hasExpiringFields == true { return .changed }
         isRestoring = true
         isOverfull = true
         defer { isRestoring = false }
-        let applied = apply(incoming, splicing: splice, on: base, at: now, isJournaled: true)
-        if applied == .taken, grownInOldJournal.remove(incoming.key.hash) == nil {
+        let applied = unsafe apply(incoming, splicing: splice, on: base, at: now, isJournaled: true)
+        if applied == .taken, unsafe grownInOldJournal.remove(incoming.key.hash) == nil {
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
         return applied
@@ -65,10 +65,12 @@ extension Keyspace {
     public mutating func evict(_ key: Key, upTo stamp: Stamp) {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
-        guard ref != 0, records[ref].stamp <= stamp, !records[ref].isTombstone else { return }
-        let record = records[ref]
-        letGo(ref, key.hash)
-        note(
+        guard ref != 0, unsafe records[ref].stamp <= stamp, unsafe !records[ref].isTombstone else {
+            return
+        }
+        let record = unsafe records[ref]
+        unsafe letGo(ref, key.hash)
+        unsafe note(
             .evicted, record, version: min(record.version + 1, Record.versionMax),
             stamp: record.stamp)
     }
@@ -83,12 +85,13 @@ extension Keyspace {
     public mutating func takeOutCleared(_ key: Key, at now: Int64) {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
-        guard ref != 0, !records[ref].isTombstone, let place = clearings.place(of: records[ref])
+        guard ref != 0, unsafe !records[ref].isTombstone,
+            let place = unsafe clearings.place(of: records[ref])
         else { return }
         let stamp = clearings[place].upTo
-        let version = min(records[ref].version + 1, Record.versionMax)
-        let tombstone = bury(ref, key.hash, version: version, stamp: stamp, at: now)
-        note(.deleted, tombstone, version: version, stamp: stamp)
+        let version = unsafe min(records[ref].version + 1, Record.versionMax)
+        let tombstone = unsafe bury(ref, key.hash, version: version, stamp: stamp, at: now)
+        unsafe note(.deleted, tombstone, version: version, stamp: stamp)
     }
 
     /// Drops at most `budget` tombstones that every node has: those up to `stamp`. Returns true if

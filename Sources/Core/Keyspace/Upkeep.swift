@@ -13,9 +13,9 @@ extension Keyspace {
         // Rescheduling a record in the wheel is cheaper than removing one, so allow more steps.
         var steps = left * 4
         while left > 0 {
-            let ref = wheel.due(at: now, records, budget: &steps)
+            let ref = unsafe wheel.due(at: now, records, budget: &steps)
             guard ref != 0 else { break }
-            takeOutExpired(ref, index.hash(records[ref]), at: now)
+            unsafe takeOutExpired(ref, index.hash(records[ref]), at: now)
             left -= 1
         }
         while left > 0, let oldest = tombstones.oldest,
@@ -28,7 +28,7 @@ extension Keyspace {
             // Evict ahead of need, so that a large write does not wait for thousands of small
             // evictions.
             let target = liveBytesMax - settings.memoryBytesMax / 32
-            while left > 0, arena.live > target, evictOne(sparing: 0) { left -= 1 }
+            while left > 0, arena.live > target, unsafe evictOne(sparing: 0) { left -= 1 }
         }
         gatherBlocks(left)
         let isCleaning = arena.wantsCleaning && !isCleanerStuck
@@ -45,16 +45,16 @@ extension Keyspace {
             guard page != 0 else { continue }
             for place in 0..<UInt32(Pages.blocksPerPage) where inUse & (1 << UInt8(place)) != 0 {
                 let block = page << 3 | place
-                let first = records[Listing.firstRecord(block, pages)]
+                let first = unsafe records[Listing.firstRecord(block, pages)]
                 let target = pages.takeBlock()
-                if isClearing, let place = clearings.place(of: first) {
-                    clearings[place].listing.relocate(block, to: target, records, pages)
+                if isClearing, let place = unsafe clearings.place(of: first) {
+                    unsafe clearings[place].listing.relocate(block, to: target, records, pages)
                 } else {
                     unsafe tables[Int(first.table)].listing.relocate(
                         block, to: target, records, pages)
                 }
             }
-            pages.giveEmptied(page)
+            unsafe pages.giveEmptied(page)
         }
     }
 
@@ -127,7 +127,7 @@ extension Keyspace {
     /// At startup everything fits, because acknowledged writes must be restored. They may exceed
     /// the limit: records are distributed and packed differently than before, and the limit may
     /// have been lowered.
-    mutating func makeRoom(_ bytes: Int, in table: TableNumber, sparing ref: Ref) -> Bool {
+    @unsafe mutating func makeRoom(_ bytes: Int, in table: TableNumber, sparing ref: Ref) -> Bool {
         guard settings.memoryBytesMax > 0, !isRestoring || evicts else { return true }
         let beyond = isOwn(table) ? ownBytesMax : -bytesKept(from: writer)
         var left = Keyspace.removalsPerCallMax - changeCount
@@ -139,7 +139,7 @@ extension Keyspace {
             }
             // Remove records of cleared tables before evicting live ones.
             let isFreed =
-                left > 0
+                unsafe left > 0
                 && (takeOutNextCleared(at: clock.last.milliseconds)
                     || (settings.eviction == .lru && evictOne(sparing: ref)))
             guard isFreed else { return isRestoring }
@@ -172,35 +172,35 @@ extension Keyspace {
                 isCleanerStuck = !arena.chooseVictim()
                 if isCleanerStuck { return }
             }
-            let (ref, passed) = arena.nextSurvivor(budget: left)
+            let (ref, passed) = unsafe arena.nextSurvivor(budget: left)
             left -= passed
             if ref != 0 {
-                isCleanerStuck = !move(ref)
+                isCleanerStuck = unsafe !move(ref)
                 if isCleanerStuck {
-                    arena.stepBack(over: records[ref].blockBytes)
+                    unsafe arena.stepBack(over: records[ref].blockBytes)
                     return
                 }
             } else if arena.isVictimEmpty {
-                arena.releaseVictim()
+                unsafe arena.releaseVictim()
                 left -= Pages.pageBytes
             }
         }
     }
 
     /// Copies a live record out of the segment being emptied and updates all references to it.
-    private mutating func move(_ ref: Ref) -> Bool {
-        let record = records[ref]
-        let bytes = record.blockBytes
+    @unsafe private mutating func move(_ ref: Ref) -> Bool {
+        let record = unsafe records[ref]
+        let bytes = unsafe record.blockBytes
         let new = arena.allocate(bytes, surviving: true, limit: cleaningLimit)
         guard new != 0 else { return false }
-        let moved = records[new]
+        let moved = unsafe records[new]
         unsafe moved.base.copyMemory(from: record.base, byteCount: bytes)
-        index.replace(index.hash(moved), ref, with: new)
-        if !moved.isTombstone {
-            relist(ref, as: new, in: Int(moved.table))
-            if moved.expiresAt != 0 { wheel.moved(new, records) }
+        unsafe index.replace(index.hash(moved), ref, with: new)
+        if unsafe !moved.isTombstone {
+            unsafe relist(ref, as: new, in: Int(moved.table))
+            if unsafe moved.expiresAt != 0 { unsafe wheel.moved(new, records) }
         }
-        arena.markDead(ref, record)
+        unsafe arena.markDead(ref, record)
         return true
     }
 
@@ -238,17 +238,17 @@ extension Keyspace {
 
     /// Evicts the least recently used of a few dozen randomly sampled records. An evicted record
     /// leaves no tombstone: the memory is needed.
-    mutating func evictOne(sparing ref: Ref) -> Bool {
+    @unsafe mutating func evictOne(sparing ref: Ref) -> Bool {
         var victim: Ref = 0
         var victimAge = -1
         var looked = 0
-        let space = records
+        let space = unsafe records
         let recency = recency
         let ownTables = settings.ownTables
         let keepsAllLogs = keepsAllLogs
         let tables = unsafe tables
-        func mayGo(_ candidate: Ref) -> Bool {
-            let record = space[candidate]
+        @unsafe func mayGo(_ candidate: Ref) -> Bool {
+            let record = unsafe space[candidate]
             return unsafe candidate != ref && !record.isTombstone && record.table >= ownTables
                 && !tables[Int(record.table)].isKept
                 && !(record.kind == .log && (keepsAllLogs || tables[Int(record.table)].keepsLogs))
@@ -259,9 +259,9 @@ extension Keyspace {
             random ^= random << 17
             let start = random &* 0x9E37_79B9_7F4A_7C15
             index.sample(start) { candidate in
-                guard mayGo(candidate) else { return }
+                guard unsafe mayGo(candidate) else { return }
                 looked += 1
-                let age = Int(recency &- space[candidate].recency)
+                let age = unsafe Int(recency &- space[candidate].recency)
                 if age > victimAge {
                     victim = candidate
                     victimAge = age
@@ -273,21 +273,21 @@ extension Keyspace {
             var cursor = random
             var steps = 0
             while victim == 0, steps < 64 {
-                let isMore = index.walk(&cursor) { candidate in
-                    if mayGo(candidate) { victim = candidate }
+                let isMore = unsafe index.walk(&cursor) { candidate in
+                    if unsafe mayGo(candidate) { victim = candidate }
                 }
                 if !isMore { cursor = 0 }
                 steps += 1
             }
         }
         guard victim != 0 else { return false }
-        let record = records[victim]
-        let hash = index.hash(record)
-        detach(victim)
-        index.remove(hash, victim, &pages)
-        cleaningDebt += record.blockBytes * 2
-        arena.markDead(victim, record)
-        note(
+        let record = unsafe records[victim]
+        let hash = unsafe index.hash(record)
+        unsafe detach(victim)
+        unsafe index.remove(hash, victim, &pages)
+        unsafe cleaningDebt += record.blockBytes * 2
+        unsafe arena.markDead(victim, record)
+        unsafe note(
             .evicted, record, version: min(record.version + 1, Record.versionMax),
             stamp: record.stamp)
         return true

@@ -2,7 +2,7 @@ public import Keyspace
 
 /// Long texts that a shard has made of its records a moment ago. The next client that reads the same
 /// record gets the same bytes. A text that no reply refers to any more is dropped at the next check.
-@safe public struct SharedTexts {
+public struct SharedTexts {
     /// What the text contains.
     public enum Form: UInt8 {
         /// The record's JSON, as HTTP shows it.

@@ -50,12 +50,12 @@ extension Store {
     /// It takes no group that a living node has not given up.
     mutating func hookGroups(under mapView: MapView, having present: GroupSet) -> GroupSet {
         var taken: GroupSet = []
-        let single = record(.checkpoint)?.stamp
+        let single = unsafe record(.checkpoint)?.stamp
         for other in mapView.living where other != mapView.me {
             taken.formUnion(hookAssignment(of: other)?.groups ?? [])
             // The node that sent for all groups before the map has not handed them over.
             if let single, single.origin == other,
-                record(.assignment(other)).map({ $0.stamp < single }) ?? true
+                unsafe record(.assignment(other)).map({ unsafe $0.stamp < single }) ?? true
             {
                 taken = .all
             }

@@ -54,8 +54,8 @@ public struct HookOrder: Sendable {
     /// Whether it needs the key for Web Push, and that is not made yet.
     public func lacksPushKey(_ store: inout Store) -> Bool {
         switch verb {
-        case .pushKey: store.record(.pushKey) == nil
-        case .put(let hook): hook.isPush && store.record(.pushKey) == nil
+        case .pushKey: unsafe store.record(.pushKey) == nil
+        case .put(let hook): unsafe hook.isPush && store.record(.pushKey) == nil
         default: false
         }
     }
@@ -85,7 +85,7 @@ public struct HookOrder: Sendable {
             guard offset > service.seen(name, &store)?.offset ?? .zero else {
                 return (.noContent, .json([]))
             }
-            if store.record(name) == nil { makeRoomForSeen(&store) }
+            if unsafe store.record(name) == nil { makeRoomForSeen(&store) }
             let status =
                 isFull(&store)
                 ? .outOfMemory
@@ -153,7 +153,7 @@ public struct HookOrder: Sendable {
         let keys = store.hookKeys(own.dropLast(), after: &after, count: Self.seenOfPrincipalMax)
         guard let keys, keys.count == Self.seenOfPrincipalMax else { return }
         let dated = keys.compactMap { HookRecord($0) }.compactMap { name in
-            store.record(name).map { (name: name, stamp: $0.stamp) }
+            unsafe store.record(name).map { unsafe (name: name, stamp: $0.stamp) }
         }
         if let oldest = dated.min(by: { $0.stamp < $1.stamp }) { store.write(oldest.name, nil) }
     }

@@ -33,31 +33,34 @@ public struct HookReading: Sendable {
     public var isUnwanted = false
 
     public func read(_ store: inout Store, _ key: Key?) -> Result {
-        guard let key, let record = store.keyspace.get(key, at: store.wallMs) else {
-            return readEnd(key.flatMap { store.keyspace.lastVersion(of: $0) })
+        guard let key = unsafe key, let record = unsafe store.keyspace.get(key, at: store.wallMs)
+        else {
+            return unsafe readEnd(key.flatMap { unsafe store.keyspace.lastVersion(of: $0) })
         }
-        guard store.shows(record, to: caller) else { return .outcome(.dropped(.all)) }
-        if record.kind != .log || hook.isForPusher { return readValue(record, &store) }
+        guard unsafe store.shows(record, to: caller) else { return .outcome(.dropped(.all)) }
+        if unsafe record.kind != .log || hook.isForPusher {
+            return unsafe readValue(record, &store)
+        }
         guard let entries = event.entries else {
             // The log's own note follows.
-            return event.kind == .updated ? .outcome(.dropped(.all)) : readEnd(nil)
+            return unsafe event.kind == .updated ? .outcome(.dropped(.all)) : readEnd(nil)
         }
-        return readEntry(of: record, entries, &store)
+        return unsafe readEntry(of: record, entries, &store)
     }
 
     private func readEnd(_ last: Record?) -> Result {
         var end = event
-        if isRestored, let last, last.isTombstone, event.kind == .updated {
-            end = HookEvent(
+        if isRestored, let last = unsafe last, unsafe last.isTombstone, event.kind == .updated {
+            end = unsafe HookEvent(
                 last.expiry == nil ? .deleted : .expired, revision: last.stamp.rawValue,
                 version: last.version)
-        } else if isRestored, last == nil, event.kind == .updated {
+        } else if isRestored, unsafe last == nil, event.kind == .updated {
             end.kind = .deleted
             end.version = event.version + 1
         }
         // If the key has changed again, the note of that change follows.
         guard !hook.isPush, !isUnwanted, end.kind != .updated,
-            isRestored || last?.stamp.rawValue ?? 0 <= end.revision
+            unsafe isRestored || last?.stamp.rawValue ?? 0 <= end.revision
         else { return .outcome(.dropped(.all)) }
         if hook.isForPusher { return pusherMessage(isHeld: false, .all) }
         let text = subject.withParts { table, key in
@@ -70,7 +73,7 @@ public struct HookReading: Sendable {
     }
 
     private func readValue(_ record: Record, _ store: inout Store) -> Result {
-        let part = DeliveryQueue.Part.value(revision: record.revision)
+        let part = unsafe DeliveryQueue.Part.value(revision: record.revision)
         if isUnwanted { return .outcome(.dropped(part)) }
         if hook.isForPusher { return pusherMessage(isHeld: true, part) }
         var text = unsafe EventText(
@@ -79,13 +82,14 @@ public struct HookReading: Sendable {
             version: record.version)
         var body: [UInt8]?
         if !hook.isPush {
-            switch store.render(text, record, of: record.table, .exactLength, mayWait: true) {
+            switch unsafe store.render(text, record, of: record.table, .exactLength, mayWait: true)
+            {
             case .length(let count) where store.hasRoom(forText: count): break
             case .tooLong: text.isTooLong = true
             case .length, .later, .text: return later(store.wallMs)
             }
             body = unsafe [UInt8](capacity: text.byteCount, writing: text.write)
-        } else if record.valueCount <= Self.pushedBytesMax {
+        } else if unsafe record.valueCount <= Self.pushedBytesMax {
             body =
                 unsafe record.kind == .bytes
                 ? Array(record.value)
@@ -93,20 +97,21 @@ public struct HookReading: Sendable {
                     .flatMap { Self.raw($0.bytes) }
         }
         return message(
-            fitting(body, "Updated"), "\(record.revision)", part, expiresAtMs: record.expiresAt)
+            fitting(body, "Updated"), unsafe "\(record.revision)", part,
+            expiresAtMs: unsafe record.expiresAt)
     }
 
     private func readEntry(of record: Record, _ entries: HookEvent.Entries, _ store: inout Store)
         -> Result
     {
-        let log = Log(record)
+        let log = unsafe Log(record)
         let after = max(entries.after, floor)
-        var cursor = store.seek(log, hook.isPush ? .end : .after(after))
+        var cursor = unsafe store.seek(log, hook.isPush ? .end : .after(after))
         var found: LogEntry?
         if hook.isPush {
             // Only the newest entries are pending.
             var left = entries.count
-            while left > 0, let entry = store.previous(&cursor), entry.offset > after {
+            while left > 0, let entry = unsafe store.previous(&cursor), entry.offset > after {
                 if entry.offset <= entries.end {
                     found = entry
                     left -= 1
@@ -115,14 +120,19 @@ public struct HookReading: Sendable {
         } else if after < entries.end {
             // Retention has dropped the entry at `after`, or the cluster has lost it.
             if cursor.state == .gone {
-                cursor = store.seek(log, .since(ms: after.stamp.milliseconds))
+                cursor = unsafe store.seek(log, .since(ms: after.stamp.milliseconds))
             }
-            repeat { found = store.next(&cursor) } while found.map({ $0.offset <= after }) == true
+            repeat {
+                found = unsafe store.next(&cursor)
+            } while found.map({ $0.offset <= after }) == true
         }
         if cursor.state == .missing { return later(store.wallMs) }
         guard let entry = found, entry.offset <= entries.end else {
-            guard entries.closes, log.isClosed, !isUnwanted else { return .outcome(.dropped(.all)) }
-            return message(text(.closed, nil, log), "\(record.created.rawValue) closed", .all)
+            guard entries.closes, unsafe log.isClosed, !isUnwanted else {
+                return .outcome(.dropped(.all))
+            }
+            return unsafe message(
+                text(.closed, nil, log), unsafe "\(record.created.rawValue) closed", .all)
         }
         let dueMs = entry.timeMs + hook.waitMs
         let part = DeliveryQueue.Part.entries(upTo: entry.offset)
@@ -133,13 +143,13 @@ public struct HookReading: Sendable {
             guard unsafe store.hasRoom(forText: entry.bytes.count) else {
                 return later(store.wallMs)
             }
-            body = text(.appended, entry, log)
+            body = unsafe text(.appended, entry, log)
         } else if unsafe entry.bytes.count <= Self.pushedBytesMax {
             body =
                 unsafe entry.kind == .data && !log.holdsJSON
                 ? Array(entry.bytes) : Self.raw(text(.appended, entry, log))
         }
-        return message(
+        return unsafe message(
             fitting(body, "Appended", offset: entry.offset), entry.offset.text, part,
             expiresAtMs: record.expiresAt, followsGap: !hook.isPush && after < log.start)
     }

@@ -53,7 +53,7 @@ extension HookService {
         var isSender = hasHooks || queue.hasUnsaved || !unsaved.isEmpty
         if isSender, store.isInCluster, let view = exchange.cluster.view.withLock({ $0 }) {
             let living = view.nodes.filter { $0.isAlive || $0.isMe }.map(\.origin)
-            let last = store.record(.checkpoint)?.stamp.origin
+            let last = unsafe store.record(.checkpoint)?.stamp.origin
             let sender = store.mapView?.me ?? living.first { $0 == last } ?? living.min()
             isSender =
                 sender == store.pendingChanges.origin && 2 * living.count >= view.nodes.count

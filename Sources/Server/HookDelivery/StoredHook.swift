@@ -25,7 +25,7 @@ extension Store {
     }
 
     mutating func value(_ name: HookRecord) -> [UInt8]? {
-        record(name).map { unsafe Array($0.value) }
+        unsafe record(name).map { unsafe Array($0.value) }
     }
 
     /// Writes a record; nil deletes it. One with an owner counts for their quota.
@@ -56,11 +56,12 @@ extension Store {
     mutating func hook(_ id: [UInt8]) -> StoredHook? { hook(number: hookNumber(id)) }
 
     mutating func hook(number: UInt64) -> StoredHook? {
-        guard let record = keyspace.record(withHash: number, at: wallMs),
-            record.table == ReservedTable.hooks, case .hook(let id) = unsafe HookRecord(record.key),
+        guard let record = unsafe keyspace.record(withHash: number, at: wallMs),
+            unsafe record.table == ReservedTable.hooks,
+            case .hook(let id) = unsafe HookRecord(record.key),
             let hook = unsafe Hook(encoded: Array(record.value))
         else { return nil }
-        return StoredHook(id: id, number: number, hook: hook, stamp: record.stamp)
+        return unsafe StoredHook(id: id, number: number, hook: hook, stamp: record.stamp)
     }
 
     mutating func ownerName(ofHook id: [UInt8]) -> [UInt8]? {
@@ -76,10 +77,10 @@ extension Store {
         let last = unsafe prefix.withUnsafeBytes { prefix in
             var page = unsafe keyspace.list(
                 ReservedTable.hooks, prefix: prefix.bytes, after: after.bytes, steps: count)
-            while let record = keyspace.next(&page, at: wallMs) {
+            while let record = unsafe keyspace.next(&page, at: wallMs) {
                 keys.append(unsafe Array(record.key))
             }
-            return page.last.map { unsafe Array($0.key) }
+            return unsafe page.last.map { unsafe Array($0.key) }
         }
         guard let last else { return nil }
         after = last
@@ -99,9 +100,9 @@ extension Store {
 
     public mutating func shows(_ subject: Subject, to caller: Caller) -> Bool {
         with(subject) { store, table, key in
-            let key = table.map { unsafe Key($0, key.unsafeBuffer, store.keyspace.hashing) }
-            let record = key.flatMap { store.keyspace.get($0, at: store.wallMs) }
-            return record.map { store.shows($0, to: caller) } ?? false
+            let key = unsafe table.map { unsafe Key($0, key.unsafeBuffer, store.keyspace.hashing) }
+            let record = unsafe key.flatMap { unsafe store.keyspace.get($0, at: store.wallMs) }
+            return unsafe record.map { unsafe store.shows($0, to: caller) } ?? false
         }
     }
 
@@ -132,7 +133,7 @@ extension Store {
 
     /// Makes the key for Web Push unless there is one. False: it could not be stored.
     public mutating func makePushKey() -> Bool {
-        while record(.pushKey) == nil {
+        while unsafe record(.pushKey) == nil {
             guard let key = WebPush.Key(secret: Randomness.bytes(WebPush.Key.secretBytes))
             else { continue }
             guard write(.pushKey, key.secret).isStored else { return false }

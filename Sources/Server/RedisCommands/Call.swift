@@ -90,7 +90,8 @@ public import Wire
 
     // MARK: Reading
 
-    public enum Found {
+    /// It is safe because each call that reads its record needs an `unsafe` mark.
+    @safe public enum Found {
         case record(Record)
         case missing
         /// The error has been written.
@@ -112,7 +113,7 @@ public import Wire
     /// The key's record, if the client may read it.
     @inlinable @inline(__always)
     public func look(_ key: RawSpan) -> Found {
-        guard let record = stored(key) else {
+        guard let record = unsafe stored(key) else {
             store.counts.misses &+= 1
             if unsafe store.reading(context.table, context.caller).admits(key) {
                 return .missing
@@ -120,16 +121,16 @@ public import Wire
             out.error(RedisError.noPermission)
             return .refused
         }
-        if !store.shows(record, to: context.caller) {
+        if unsafe !store.shows(record, to: context.caller) {
             out.error(RedisError.noPermission)
             return .refused
         }
         store.counts.hits &+= 1
         // A reply that reveals a record must wait until the record is on disk.
-        if store.commitPoint.waitsForDisk, record.stamp > store.commitPoint.syncedStamp {
+        if store.commitPoint.waitsForDisk, unsafe record.stamp > store.commitPoint.syncedStamp {
             store.revealedWrite = store.keyspace.position
         }
-        return .record(record)
+        return unsafe .record(record)
     }
 
     /// Whether the client may read from the table at all; if not, the error has been written.
@@ -148,7 +149,7 @@ public import Wire
     /// The same, and empty if there is no record.
     @unsafe @_lifetime(immortal)
     func text(orNothing record: Record?) -> RawSpan {
-        guard let record else { return RawSpan() }
+        guard let record = unsafe record else { return RawSpan() }
         return unsafe text(record)
     }
 
@@ -163,7 +164,7 @@ public import Wire
     /// A command for the store, on behalf of the client. It must not outlive `key`.
     @unsafe @inlinable @inline(__always)
     func command(
-        _ kind: Command.Kind, _ key: RawSpan, value: Value = .none,
+        _ kind: Command.Kind, _ key: RawSpan, value: Value = unsafe .none,
         expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
         let reach = unsafe store.writing(context.table, context.caller).reach(
@@ -175,9 +176,9 @@ public import Wire
 
     /// Changes a record, announces the event, and holds the reply back until the change is durable.
     /// False: the write was refused, and the error has replaced the reply so far.
-    @inlinable @inline(__always) @discardableResult
+    @unsafe @inlinable @inline(__always) @discardableResult
     func write(_ command: borrowing Command, event: KeyEvent?) -> Bool {
-        outcome(ofWriting: command, event: event) != nil
+        unsafe outcome(ofWriting: command, event: event) != nil
     }
 
     /// Stores `bytes` under a key, as `write` does.
@@ -198,9 +199,9 @@ public import Wire
     }
 
     /// `write`, for a command whose reply depends on what happened. nil: the write was refused.
-    @inlinable @inline(__always)
+    @unsafe @inlinable @inline(__always)
     func outcome(ofWriting command: borrowing Command, event: KeyEvent?) -> Reply? {
-        let reply = store.change(command)
+        let reply = unsafe store.change(command)
         switch reply.status {
         case .created, .updated, .deleted:
             store.revealedWrite = reply.position
@@ -231,7 +232,7 @@ public import Wire
         guard unsafe store.writing(context.table, context.caller).admits(key) else {
             return false
         }
-        return stored(key) != nil
+        return unsafe stored(key) != nil
     }
 
     /// Why the key at `place` can't be replaced or deleted. A command with several keys asks before
@@ -240,13 +241,13 @@ public import Wire
         guard mayOverwrite(words[place]) else { return .notOwner }
         guard store.agreesOnLogs, !store.isDrafting else { return nil }
         let key = unsafe storeKey(words[place])
-        return store.holdsStrongLog(key) ? .strongLog : nil
+        return unsafe store.holdsStrongLog(key) ? .strongLog : nil
     }
 
     public func mayOverwrite(_ key: RawSpan) -> Bool {
         let access = store.writing(context.table, context.caller)
         guard unsafe access.reach(at: key) != .nothing else { return false }
-        guard let record = stored(key) else { return true }
+        guard let record = unsafe stored(key) else { return true }
         return unsafe access.covers(record)
     }
 }

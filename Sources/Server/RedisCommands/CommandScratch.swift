@@ -43,7 +43,7 @@ public import Wire
 
     @inlinable @inline(__always)
     mutating func text(_ record: Record) -> UnsafeRawBufferPointer {
-        if record.kind != .json { return unsafe record.value }
+        if unsafe record.kind != .json { return unsafe record.value }
         return unsafe jsonText(record.value)
     }
 

@@ -50,16 +50,17 @@ extension Call {
         // Assume the worst case: an earlier command of the transaction may still write the strings.
         case .lcs: return 10_000
         case .copy, .rename, .renamenx:
-            return (stored(words[1])?.valueCount ?? 0) / 4096 + 2
+            return unsafe (stored(words[1])?.valueCount ?? 0) / 4096 + 2
         case .strlen, .getrange, .substr, .object:
             let name = words[facts.command == .object ? words.count - 1 : 1]
-            guard let record = stored(name), record.kind == .json else {
+            guard let record = unsafe stored(name), unsafe record.kind == .json else {
                 return 1
             }
             // A JSON string is decoded as a whole.
-            return record.valueCount / 256 + 1
+            return unsafe record.valueCount / 256 + 1
         case .hscan, .sscan, .zscan: return effortOfScan()
-        case .dump where peekStream(at: 1) != nil, .xrange, .xrevrange, .xread, .xreadgroup, .xtrim,
+        case .dump where unsafe peekStream(at: 1) != nil, .xrange, .xrevrange, .xread, .xreadgroup,
+            .xtrim,
             .xdel, .xinfo, .xgroup, .xack, .xpending, .xclaim, .xautoclaim:
             return effortOfStreams()
         case .hrandfield:
@@ -72,7 +73,7 @@ extension Call {
             if facts.hasOneKey, words.count == 2 { return 1 }
             return facts.effort(words, on: size()) + 1
         case .lmove, .rpoplpush, .blmove, .brpoplpush:
-            guard let value = peek(words[1], context.table), value.kind == .list else {
+            guard let value = unsafe peek(words[1], context.table), value.kind == .list else {
                 return 1
             }
             let list = unsafe ListForm(value.bytes)
@@ -102,7 +103,7 @@ extension Call {
         var size = ValueSize()
         let target = facts.targetPlace(words)
         for place in facts.keys(words) where place != target {
-            guard let value = peek(words[place], context.table) else { continue }
+            guard let value = unsafe peek(words[place], context.table) else { continue }
             size.bytes += unsafe value.bytes.count
             if value.kind == .list { size.count += unsafe ListForm(value.bytes).count }
             if value.kind.hasMembers { size.count += unsafe Members(value.bytes).count }
@@ -122,7 +123,7 @@ extension Call {
             // A reply or a result copies about 4 KiB per microsecond.
             let copyUs = members.bytes / 4096
             let isMany = members.count / speed + copyUs > Self.longEffortUs
-            let count = isMany && facts.hasOneKey ? reach(in: members) : nil
+            let count = unsafe isMany && facts.hasOneKey ? reach(in: members) : nil
             let visited = count ?? members.count
             effort += visited / speed + 1
             if copyUs > 0 { effort += copyUs * visited / max(1, members.count) }
@@ -132,7 +133,7 @@ extension Call {
     }
 
     private func effortOfWalk() -> Int {
-        guard let record = stored(words[1]), record.kind == .list else {
+        guard let record = unsafe stored(words[1]), unsafe record.kind == .list else {
             return 1
         }
         let count = unsafe ListForm(record.value).count

@@ -40,7 +40,7 @@ extension Call {
         case .refused: break
         case .missing: out.simple("none")
         case .record(let record):
-            switch record.kind {
+            switch unsafe record.kind {
             case .json, .bytes: out.simple("string")
             case .list: out.simple("list")
             case .hash: out.simple("hash")
@@ -68,28 +68,28 @@ extension Call {
         if name.isOption("refcount") {
             out.integer(1)
         } else if name.isOption("idletime") {
-            out.integer(max(0, (store.wallMs - record.timestamp) / 1000))
+            unsafe out.integer(max(0, (store.wallMs - record.timestamp) / 1000))
         } else if name.isOption("freq") {
             out.error(
                 "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust."
             )
         } else {
-            out.bulk(encoding(of: record))
+            unsafe out.bulk(encoding(of: record))
         }
     }
 
     /// The encoding that Redis would use for the value.
     func encoding(of record: Record) -> StaticString {
-        if record.kind == .list { return "quicklist" }
-        if record.kind == .log { return "stream" }
-        if record.kind.hasMembers { return unsafe encoding(of: Members(record.value)) }
+        if unsafe record.kind == .list { return "quicklist" }
+        if unsafe record.kind == .log { return "stream" }
+        if unsafe record.kind.hasMembers { return unsafe encoding(of: Members(record.value)) }
         let text = unsafe text(record)
         let embeddedMax = 44
         if RESPNumber.integer(text) != nil { return "int" }
         return text.count <= embeddedMax ? "embstr" : "raw"
     }
 
-    private func encoding(of members: Members) -> StaticString {
+    @unsafe private func encoding(of members: Members) -> StaticString {
         let kind = members.kind == .hash ? "hash" : "zset"
         let (packedMax, wordMax, numbersMax) = scratch.tunables.withLock {
             (
@@ -154,14 +154,14 @@ extension Call {
             // Both changes need journal space. With space for only one, the record would exist
             // under both keys.
             guard
-                copiesInSteps(walk, record)
+                unsafe copiesInSteps(walk, record)
                     || store.hasJournalRoom(changes: 2, valueBytes: record.valueCount)
             else {
                 refuse(.unwritable)
                 return true
             }
         }
-        switch copy(&walk, record, to: target, .renameTo) {
+        switch unsafe copy(&walk, record, to: target, .renameTo) {
         case .more: return false
         case .refused: return true
         case .done: break
@@ -210,12 +210,12 @@ extension Call {
     /// The parts of a log lie in the slot of its key, and cannot follow it. False: the error has been
     /// written.
     func mayLeaveKey(_ record: Record) -> Bool {
-        guard record.kind == .log else { return true }
-        if store.hasStrongLogs(record.table) {
+        guard unsafe record.kind == .log else { return true }
+        if unsafe store.hasStrongLogs(record.table) {
             refuse(.strongLog)
             return false
         }
-        guard Log(record).hasParts else { return true }
+        guard unsafe Log(record).hasParts else { return true }
         out.error(
             "ERR a stream cannot be renamed, moved or copied once it has had 16 KiB of entries, a group, a producer or keep_for"
         )
@@ -224,7 +224,7 @@ extension Call {
 
     /// Only lists and collections can be written in parts.
     private func copiesInSteps(_ walk: MembersWalk, _ record: Record) -> Bool {
-        guard record.kind == .list || record.kind.hasMembers else { return false }
+        guard unsafe record.kind == .list || record.kind.hasMembers else { return false }
         return storesInSteps(walk, valueBytes: unsafe record.written.count)
     }
 
@@ -232,18 +232,18 @@ extension Call {
     func copy(
         _ walk: inout MembersWalk, _ record: Record, to key: RawSpan, _ event: KeyEvent
     ) -> Storing {
-        guard mayLeaveKey(record) else { return .refused }
-        let expiry: Expiry = record.expiresAt == 0 ? .never : .at(record.expiresAt)
-        if copiesInSteps(walk, record) {
-            walk.sourceExpiresAt = record.expiresAt
-            if record.kind == .list {
+        guard unsafe mayLeaveKey(record) else { return .refused }
+        let expiry: Expiry = unsafe record.expiresAt == 0 ? .never : .at(record.expiresAt)
+        if unsafe copiesInSteps(walk, record) {
+            walk.sourceExpiresAt = unsafe record.expiresAt
+            if unsafe record.kind == .list {
                 return unsafe storeNext(&walk, ListForm(record.value), as: key, expiry, event)
             }
             return unsafe storeNext(&walk, Members(record.value), as: key, expiry, event)
         }
         // Copy the value out first: the value to store must not be inside the arena.
         let room: UnsafeMutableRawBufferPointer
-        if record.kind == .list {
+        if unsafe record.kind == .list {
             // Leaves out the free space at the list's ends, which may be as large as the list
             // itself.
             let list = unsafe ListForm(record.value)
@@ -261,7 +261,7 @@ extension Call {
         }
         let value = unsafe Value(
             record.kind, UnsafeRawBufferPointer(room), contentType: record.contentType)
-        return writeCopy(value, to: key, expiry, event) ? .done : .refused
+        return unsafe writeCopy(value, to: key, expiry, event) ? .done : .refused
     }
 
     /// Stores the whole value of another key. False: the error has been written.
@@ -291,7 +291,7 @@ extension Call {
             out.integer(0)
             return true
         }
-        switch target.copy(&walk, record, to: words[2], .copyTo) {
+        switch unsafe target.copy(&walk, record, to: words[2], .copyTo) {
         case .more: return false
         case .refused: break
         case .done: out.integer(1)
@@ -309,11 +309,11 @@ extension Call {
             return out.integer(0)
         }
         guard mayOverwrite(key) else { return out.error(RedisError.noPermission) }
-        guard store.hasJournalRoom(changes: 2, valueBytes: record.valueCount) else {
+        guard unsafe store.hasJournalRoom(changes: 2, valueBytes: record.valueCount) else {
             return refuse(.unwritable)
         }
         var walk = MembersWalk()
-        guard case .done = target.copy(&walk, record, to: key, .moveTo),
+        guard case .done = unsafe target.copy(&walk, record, to: key, .moveTo),
             delete(key, event: .moveFrom)
         else { return }
         out.integer(1)
@@ -398,7 +398,7 @@ extension Call {
         let found = look(words[1])
         if case .refused = found { return }
         guard case .record(let record) = found else { return out.integer(0) }
-        let current = record.expiresAt
+        let current = unsafe record.expiresAt
         if onlyWithout && current != 0 || onlyWith && current == 0
             || onlyLater && (current == 0 || time <= current)
             || onlyEarlier && current != 0 && time >= current
@@ -421,8 +421,8 @@ extension Call {
         let found = look(words[1])
         if case .refused = found { return }
         guard case .record(let record) = found else { return out.integer(-2) }
-        guard record.expiresAt != 0 else { return out.integer(-1) }
-        let time = isRelative ? max(0, record.expiresAt - store.wallMs) : record.expiresAt
+        guard unsafe record.expiresAt != 0 else { return out.integer(-1) }
+        let time = unsafe isRelative ? max(0, record.expiresAt - store.wallMs) : record.expiresAt
         // Rounds as Redis does. `UInt64` prevents an overflow at the latest possible expiry.
         out.integer(unitMs == 1 ? time : Int64((UInt64(time) + 500) / UInt64(unitMs)))
     }
@@ -430,7 +430,7 @@ extension Call {
     func persist() {
         let found = look(words[1])
         if case .refused = found { return }
-        guard case .record(let record) = found, record.expiresAt != 0 else {
+        guard case .record(let record) = found, unsafe record.expiresAt != 0 else {
             return out.integer(0)
         }
         let isDone = unsafe write(command(.expire, words[1], expiry: .never), event: .persist)
@@ -455,15 +455,16 @@ extension Call {
         let isAtEnd = unsafe walk.last.withUnsafeBytes { last in
             var page = unsafe store.keyspace.list(
                 context.table, prefix: prefix, after: last.bytes, steps: steps)
-            while let record = store.keyspace.next(&page, at: now) {
+            while let record = unsafe store.keyspace.next(&page, at: now) {
                 guard unsafe everything || Glob.matches(pattern, record.key.bytes) else { continue }
-                guard unsafe access.covers(record), primaryGroups?.has(record) != false else {
+                guard unsafe access.covers(record), unsafe primaryGroups?.has(record) != false
+                else {
                     continue
                 }
                 walk.found += 1
                 unsafe out.bulk(record.key)
             }
-            if !page.isAtEnd, let record = page.last { walk.next = unsafe Array(record.key) }
+            if !page.isAtEnd, let record = unsafe page.last { walk.next = unsafe Array(record.key) }
             return page.isAtEnd
         }
         guard isAtEnd else {
@@ -483,11 +484,12 @@ extension Call {
         let primaryGroups = store.primaryRecords(of: context.table)
         var generator = SystemRandomNumberGenerator()
         for _ in 0..<Self.randomTries {
-            guard let record = store.keyspace.pick(from: context.table, generator.next()) else {
+            guard let record = unsafe store.keyspace.pick(from: context.table, generator.next())
+            else {
                 break
             }
-            guard record.expiresAt == 0 || record.expiresAt > store.wallMs,
-                unsafe access.covers(record), primaryGroups?.has(record) != false
+            guard unsafe record.expiresAt == 0 || record.expiresAt > store.wallMs,
+                unsafe access.covers(record), unsafe primaryGroups?.has(record) != false
             else { continue }
             return unsafe out.bulk(record.key)
         }
@@ -495,8 +497,8 @@ extension Call {
         var page = store.keyspace.list(
             context.table, prefix: RawSpan(), after: RawSpan(), steps: 64 * Self.randomTries
         )
-        while let record = store.keyspace.next(&page, at: store.wallMs) {
-            guard unsafe access.covers(record), primaryGroups?.has(record) != false else {
+        while let record = unsafe store.keyspace.next(&page, at: store.wallMs) {
+            guard unsafe access.covers(record), unsafe primaryGroups?.has(record) != false else {
                 continue
             }
             return unsafe out.bulk(record.key)
@@ -557,13 +559,15 @@ extension Call {
                 pages == 0 || Clock.monotonicNs() &- startNs < Self.scanNs
             {
                 pages += 1
-                isMore = store.keyspace.walk(&cursor.place) { record in
-                    guard record.table == table, !record.isTombstone,
-                        record.expiresAt == 0 || record.expiresAt > now,
-                        primaryGroups?.has(record) != false
+                isMore = unsafe store.keyspace.walk(&cursor.place) { record in
+                    guard unsafe record.table == table, unsafe !record.isTombstone,
+                        unsafe record.expiresAt == 0 || record.expiresAt > now,
+                        unsafe primaryGroups?.has(record) != false
                     else { return }
                     seen += 1
-                    if let kind, record.kind != kind, !(kind == .bytes && record.kind == .json) {
+                    if let kind, unsafe record.kind != kind,
+                        unsafe !(kind == .bytes && record.kind == .json)
+                    {
                         return
                     }
                     if hasUnknownKind { return }

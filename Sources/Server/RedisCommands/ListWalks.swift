@@ -67,7 +67,8 @@ extension Call {
 
     /// Moves the cursor to an index, starting from the nearer end of the list. False: it is not
     /// there yet.
-    private func reach(_ index: Int, _ walk: inout ListWalk, _ list: ListForm, _ steps: Int) -> Bool
+    @unsafe private func reach(_ index: Int, _ walk: inout ListWalk, _ list: ListForm, _ steps: Int)
+        -> Bool
     {
         if !walk.hasBegun {
             walk.hasBegun = true
@@ -88,7 +89,7 @@ extension Call {
             out.null()
             return true
         }
-        guard reach(Int(index), &walk, list, steps) else { return false }
+        guard unsafe reach(Int(index), &walk, list, steps) else { return false }
         unsafe out.bulk(list.element(at: walk.cursor.place).bytes)
         return true
     }
@@ -97,7 +98,7 @@ extension Call {
     func listRange(_ walk: inout ListWalk, _ steps: Int) -> Bool {
         guard let (list, range) = rangeOfList() else { return true }
         if walk.first == nil {
-            guard reach(range.lowerBound, &walk, list, steps) else { return false }
+            guard unsafe reach(range.lowerBound, &walk, list, steps) else { return false }
             walk.first = walk.cursor.place
             walk.replyStart = out.count
             out.array(range.count)
@@ -111,7 +112,7 @@ extension Call {
             left -= 64
         }
         let places = from..<walk.cursor.place
-        return !longRange(list, places, from: walk.replyStart) || isDone
+        return unsafe !longRange(list, places, from: walk.replyStart) || isDone
     }
 
     func listSet(_ walk: inout ListWalk, _ steps: Int) -> Bool {
@@ -126,12 +127,12 @@ extension Call {
             out.error("ERR index out of range")
             return true
         }
-        guard reach(Int(index), &walk, list, steps) else { return false }
+        guard unsafe reach(Int(index), &walk, list, steps) else { return false }
         let place = walk.cursor.place
         let next = unsafe list.element(at: place).next
         let change = unsafe ListSplice(
             place: place, removed: next - place, inserted: encoded(words[3]), countChange: 0)
-        if splice(words[1], change, .lset) { out.ok() }
+        if unsafe splice(words[1], change, .lset) { out.ok() }
         return true
     }
 
@@ -149,26 +150,28 @@ extension Call {
         }
         guard start <= stop, start < count else {
             let change = ListSplice(place: 0, removed: list.used, countChange: -list.count)
-            if splice(words[1], change, .ltrim, isLast: true) {
+            if unsafe splice(words[1], change, .ltrim, isLast: true) {
                 out.ok()
             }
             return true
         }
         if walk.first == nil {
-            guard reach(Int(start), &walk, list, steps) else { return false }
+            guard unsafe reach(Int(start), &walk, list, steps) else { return false }
             walk.first = walk.cursor.place
             walk.hasBegun = false
         }
-        guard let from = walk.first, reach(Int(stop) + 1, &walk, list, steps) else { return false }
+        guard let from = walk.first, unsafe reach(Int(stop) + 1, &walk, list, steps) else {
+            return false
+        }
         let kept = from..<walk.cursor.place
-        if trim(words[1], list, to: kept, elements: Int(start)...Int(stop)) {
+        if unsafe trim(words[1], list, to: kept, elements: Int(start)...Int(stop)) {
             out.ok()
         }
         return true
     }
 
     /// Removes everything before and after a part of a list.
-    private func trim(
+    @unsafe private func trim(
         _ key: RawSpan, _ list: ListForm, to kept: Range<Int>, elements: ClosedRange<Int>
     ) -> Bool {
         let headCount = elements.lowerBound
@@ -183,14 +186,14 @@ extension Call {
             let tail = list.count - headCount - count
             change.countChange = -headCount
             let second = ListSplice(place: kept.count, removed: list.used - to, countChange: -tail)
-            return spliceTogether(key, change, second)
+            return unsafe spliceTogether(key, change, second)
         } else if to < list.used {
             let room = unsafe scratch.value.take(kept.count)
             unsafe list.copy(kept, to: room)
             change.removed = list.used
             unsafe change.inserted = UnsafeRawBufferPointer(room)
         }
-        return splice(key, change, .ltrim)
+        return unsafe splice(key, change, .ltrim)
     }
 
     /// Whether LTRIM cuts off each end, instead of copying and journaling the elements that stay.
@@ -201,13 +204,15 @@ extension Call {
     }
 
     /// Makes both cuts of LTRIM in one transaction.
-    private func spliceTogether(_ key: RawSpan, _ first: ListSplice, _ second: ListSplice) -> Bool {
+    @unsafe private func spliceTogether(_ key: RawSpan, _ first: ListSplice, _ second: ListSplice)
+        -> Bool
+    {
         let isAlone = store.journalRange.transaction == 0
         if isAlone { store.beginAtomicWrites() }
         var command = unsafe command(.splice, key)
         command.splice = first
-        var isDone = write(command, event: nil)
-        if isDone { isDone = splice(key, second, .ltrim) }
+        var isDone = unsafe write(command, event: nil)
+        if isDone { isDone = unsafe splice(key, second, .ltrim) }
         if isAlone { store.endAtomicWrites() }
         // A write to a strong table is durable only once the end record is synced.
         if isAlone, store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
@@ -240,7 +245,7 @@ extension Call {
         let change = unsafe ListSplice(
             place: isBefore ? pivot.lowerBound : pivot.upperBound, removed: 0,
             inserted: encoded(words[4]), countChange: 1)
-        if splice(words[1], change, .linsert) { out.integer(count) }
+        if unsafe splice(words[1], change, .linsert) { out.integer(count) }
         return true
     }
 
@@ -265,20 +270,22 @@ extension Call {
             out.integer(0)
             return true
         }
-        guard join(&walk, list, isForward, steps) else { return false }
+        guard unsafe join(&walk, list, isForward, steps) else { return false }
         let place = Int(min(first.start, last.start))
         let end = Int(max(first.end, last.end))
         let isDone = unsafe walk.kept.withUnsafeBytes { kept in
             let change = unsafe ListSplice(
                 place: place, removed: end - place, inserted: kept, countChange: -walk.removedCount)
-            return splice(words[1], change, .lrem, isLast: walk.removedCount == list.count)
+            return unsafe splice(words[1], change, .lrem, isLast: walk.removedCount == list.count)
         }
         if isDone { out.integer(walk.removedCount) }
         return true
     }
 
     /// Copies the elements that remain between the runs to remove. False: there are more to copy.
-    private func join(_ walk: inout ListWalk, _ list: ListForm, _ isForward: Bool, _ steps: Int)
+    @unsafe private func join(
+        _ walk: inout ListWalk, _ list: ListForm, _ isForward: Bool, _ steps: Int
+    )
         -> Bool
     {
         let runs = walk.removed.count

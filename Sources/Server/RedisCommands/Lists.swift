@@ -14,7 +14,7 @@ extension Call {
         case .refused: return nil
         case .missing: return unsafe ListForm(UnsafeRawBufferPointer(start: nil, count: 0))
         case .record(let record):
-            guard record.kind == .list else {
+            guard unsafe record.kind == .list else {
                 out.error(RedisError.wrongType)
                 return nil
             }
@@ -49,13 +49,13 @@ extension Call {
 
     // MARK: Changing
 
-    @discardableResult
+    @unsafe @discardableResult
     func splice(
         _ key: RawSpan, _ splice: ListSplice, _ event: KeyEvent, isLast: Bool = false
     ) -> Bool {
         var command = unsafe command(.splice, key)
         command.splice = splice
-        guard write(command, event: event) else { return false }
+        guard unsafe write(command, event: event) else { return false }
         if isLast { note(.del, key) }
         return true
     }
@@ -84,7 +84,7 @@ extension Call {
         let change = unsafe ListSplice(
             place: atFront ? 0 : list.used, removed: 0, inserted: UnsafeRawBufferPointer(room),
             countChange: words.count - 2)
-        if splice(words[1], change, atFront ? .lpush : .rpush) {
+        if unsafe splice(words[1], change, atFront ? .lpush : .rpush) {
             out.integer(count)
         }
     }
@@ -106,7 +106,7 @@ extension Call {
         if wanted == 0 { return out.array(0) }
         let taken = Int(min(wanted ?? 1, Int64(list.count)))
         if wanted != nil { out.array(taken) }
-        popIntoReply(taken, from: list, words[1], fromFront: fromFront)
+        unsafe popIntoReply(taken, from: list, words[1], fromFront: fromFront)
     }
 
     func moveElement() {
@@ -135,8 +135,8 @@ extension Call {
         let addition = unsafe ListSplice(
             place: toFront ? 0 : target.used, removed: 0, inserted: element, countChange: 1)
         let isLast = source.count == 1
-        guard splice(words[2], addition, toFront ? .lpush : .rpush) else { return }
-        splice(words[1], removal, fromFront ? .lpop : .rpop, isLast: isLast)
+        guard unsafe splice(words[2], addition, toFront ? .lpush : .rpush) else { return }
+        unsafe splice(words[1], removal, fromFront ? .lpop : .rpop, isLast: isLast)
     }
 
     /// Moves an element from one end of its list to the other.
@@ -145,13 +145,13 @@ extension Call {
         _ element: UnsafeRawBufferPointer, _ toFront: Bool
     ) {
         let left = list.used - removal.removed
-        guard splice(key, removal, toFront ? .rpop : .lpop) else { return }
+        guard unsafe splice(key, removal, toFront ? .rpop : .lpop) else { return }
         let addition = unsafe ListSplice(
             place: toFront ? 0 : left, removed: 0, inserted: element, countChange: 1)
         var command = unsafe command(.splice, key)
         command.splice = addition
         command.isSequel = true
-        write(command, event: toFront ? .lpush : .rpush)
+        unsafe write(command, event: toFront ? .lpush : .rpush)
     }
 
     // MARK: Reading
@@ -163,7 +163,7 @@ extension Call {
             let end = unsafe list.place(of: range.upperBound)
             if end - place > ReplyMemory.inlineBytesMax {
                 out.array(range.count)
-                _ = longRange(list, place..<end, from: replyStart)
+                _ = unsafe longRange(list, place..<end, from: replyStart)
                 return
             }
         }

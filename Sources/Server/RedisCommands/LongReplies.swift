@@ -10,7 +10,7 @@ extension Call {
     /// Writes list elements to a reply whose head is written. They are copied in their stored form,
     /// and become text as the client reads them. False: client memory is full, and the reply is an
     /// error.
-    func longRange(_ list: ListForm, _ places: Range<Int>, from start: Int) -> Bool {
+    @unsafe func longRange(_ list: ListForm, _ places: Range<Int>, from start: Int) -> Bool {
         store.replyMemory.dropUnusedTexts(for: places.count)
         let elements = SharedBytes.make(
             places.count, .elements, countedIn: store.replyMemory.client,
@@ -40,7 +40,7 @@ extension Call {
     }
 
     /// The same check for the names of the members in `ranks`.
-    func ensureRoomToCopy(_ ranks: Range<Int>, of members: Members) -> Bool {
+    @unsafe func ensureRoomToCopy(_ ranks: Range<Int>, of members: Members) -> Bool {
         guard ranks.count > 1, members.bytes > store.limits.valueBytesMax else { return true }
         var bytes = 0
         unsafe members.each(ranks) { bytes += $0.name.count }
@@ -59,7 +59,7 @@ extension CommandScratch {
         -> Bool
     {
         guard out.inserts.count < Self.insertsMax else {
-            guard store.replyMemory.admits(record.valueCount) else {
+            guard unsafe store.replyMemory.admits(record.valueCount) else {
                 out.error(RedisError.outOfRoom)
                 return false
             }

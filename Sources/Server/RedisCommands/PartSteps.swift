@@ -33,7 +33,7 @@ extension Call {
             let found = look(words[1])
             if case .refused = found { return }
             guard case .record(let record) = found else { return out.null() }
-            guard mayLeaveKey(record) else { return }
+            guard unsafe mayLeaveKey(record) else { return }
             if facts.command != .copy {
                 guard mayOverwrite(words[1]) else {
                     return out.error(RedisError.noPermission)
@@ -44,7 +44,7 @@ extension Call {
                     return refuse(.unwritable)
                 }
             }
-            writeBlock(record)
+            unsafe writeBlock(record)
         case .restore:
             if words[3][0] == UInt8(ascii: "0"), isThere(words[1]) {
                 return out.integer(0)
@@ -58,7 +58,7 @@ extension Call {
                 case .move: .moveTo
                 default: .renameTo
                 }
-            if writeCopy(value, to: words[1], expiry, event) { out.integer(1) }
+            if unsafe writeCopy(value, to: words[1], expiry, event) { out.integer(1) }
         default: invariant(false, "a step that needs the shard was given to a call")
         }
     }
@@ -77,7 +77,7 @@ extension Call {
             case .record(let record):
                 bytes += unsafe record.written.count
                 guard ensureRoomToCopy(bytes) else { return }
-                writeBlock(record)
+                unsafe writeBlock(record)
             }
         }
     }

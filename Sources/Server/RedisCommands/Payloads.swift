@@ -11,7 +11,7 @@ extension Call {
         case .refused: break
         case .missing: out.null()
         case .record(let record):
-            guard let value = store.redisValue(of: record) else {
+            guard let value = unsafe store.redisValue(of: record) else {
                 return out.error(Self.missingPage)
             }
             let payload = RDBPayload.make(value, dialect: store.durability.dumpDialect)
@@ -80,21 +80,21 @@ extension Call {
         var creation = logWrite(at: 1, creates: true)
         creation.expiry = expiry
         if isThere(words[1]),
-            let status = store.refusal(ofRestoring: stream, creation, by: context.caller)
+            let status = unsafe store.refusal(ofRestoring: stream, creation, by: context.caller)
         {
             return refuse(status)
         }
         let hasBegun = store.beginLogWrites()
         defer { store.endLogWrites(hasBegun) }
         let deletion = unsafe command(.delete, words[1])
-        guard write(deletion, event: nil) else { return }
+        guard unsafe write(deletion, event: nil) else { return }
         if case .at(let endMs) = expiry, endMs <= store.wallMs { return out.ok() }
-        let status = store.restore(stream, creation)
+        let status = unsafe store.restore(stream, creation)
         if status == .done {
             note(.restore, words[1])
             out.ok()
         } else {
-            write(deletion, event: nil)
+            unsafe write(deletion, event: nil)
             refuse(log: status)
         }
         store.revealedWrite = store.keyspace.position

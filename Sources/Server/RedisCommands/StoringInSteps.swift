@@ -49,7 +49,7 @@ extension Call {
     /// value, so a refusal must come before it. A growing value takes up to twice its size.
     private func canReplace(_ key: RawSpan, bytes: Int) -> Bool {
         guard !store.limits.evicts, isThere(key) else { return true }
-        let freed = stored(key)?.valueCount ?? 0
+        let freed = unsafe stored(key)?.valueCount ?? 0
         let kept = store.keyspace.bytesKept(from: context.caller)
         if store.keyspace.freeBytes - kept >= 2 * bytes - freed { return true }
         refuse(.outOfMemory)
@@ -59,7 +59,7 @@ extension Call {
     /// Whether the parts written so far are still there. A lock does not keep a record from being
     /// evicted.
     private func canContinue(_ key: RawSpan) -> Bool {
-        if stored(key) != nil { return true }
+        if unsafe stored(key) != nil { return true }
         refuse(.outOfMemory)
         return false
     }
@@ -70,7 +70,7 @@ extension Call {
     func deleteAfterParts(_ key: RawSpan) {
         var deletion = unsafe command(.delete, key)
         deletion.reach = .all
-        let reply = store.changeInReservedRoom(deletion)
+        let reply = unsafe store.changeInReservedRoom(deletion)
         if reply.status == .deleted { store.revealedWrite = reply.position }
     }
 
@@ -78,7 +78,7 @@ extension Call {
 
     /// Writes the next members of a collection under a key. `members` must not point into that
     /// key's record in the arena.
-    func storeNext(
+    @unsafe func storeNext(
         _ walk: inout MembersWalk, _ members: Members, as key: RawSpan,
         _ expiry: Expiry, _ event: KeyEvent
     ) -> Storing {
@@ -91,7 +91,7 @@ extension Call {
             walk.steps = max(1, min(walk.steps, MemberBuffer.flatCountMax))
             var first = MemberBuffer()
             first.begin(members.kind, seed: Randomness.word())
-            let isLast = walk.next(all, of: members) { member in
+            let isLast = unsafe walk.next(all, of: members) { member in
                 switch members.kind {
                 case .hash: first.put(member.name, value: member.value, endMs: member.endMs)
                 case .sortedSet: first.put(member.name, score: member.score)
@@ -100,11 +100,11 @@ extension Call {
             }
             let value = unsafe Value(members.kind, first.value)
             let command = unsafe command(.put, key, value: value, expiry: expiry)
-            guard write(command, event: isLast ? event : nil) else { return .refused }
+            guard unsafe write(command, event: isLast ? event : nil) else { return .refused }
             return isLast ? .done : .more
         }
         guard canContinue(key) else { return .refused }
-        walk.limitSteps(all, of: members, toBytes: Self.partBytes)
+        unsafe walk.limitSteps(all, of: members, toBytes: Self.partBytes)
         let (part, isLast) = walk.next(all)
         var bytes = 0
         unsafe members.each(part) { member in
@@ -130,7 +130,7 @@ extension Call {
     // MARK: Lists
 
     /// Writes the next elements of a list under another key.
-    func storeNext(
+    @unsafe func storeNext(
         _ walk: inout MembersWalk, _ list: ListForm, as key: RawSpan,
         _ expiry: Expiry, _ event: KeyEvent
     ) -> Storing {
@@ -159,7 +159,7 @@ extension Call {
             var command = unsafe command(.splice, key)
             command.splice = change
             command.isSequel = true
-            isWritten = write(command, event: isLast ? event : nil)
+            isWritten = unsafe write(command, event: isLast ? event : nil)
             if !isWritten { deleteAfterParts(key) }
         } else {
             walk.isChanging = true

@@ -18,12 +18,12 @@ extension Call {
         case .refused: return false
         case .missing: out.null()
         case .record(let record):
-            if !record.kind.isString {
+            if unsafe !record.kind.isString {
                 out.error(RedisError.wrongType)
                 return false
             }
-            if record.valueCount > ReplyMemory.inlineBytesMax {
-                return scratch.writeLong(record, of: &store, to: &out)
+            if unsafe record.valueCount > ReplyMemory.inlineBytesMax {
+                return unsafe scratch.writeLong(record, of: &store, to: &out)
             }
             unsafe out.bulk(text(record))
         }
@@ -39,12 +39,12 @@ extension Call {
             return nil
         case .missing: return nil
         case .record(let record):
-            guard record.kind.isString else {
+            guard unsafe record.kind.isString else {
                 out.error(RedisError.wrongType)
                 isRefused = true
                 return nil
             }
-            return record
+            return unsafe record
         }
     }
 
@@ -58,11 +58,11 @@ extension Call {
                 out.null()
             case .missing: out.null()
             case .record(let record):
-                if !record.kind.isString {
+                if unsafe !record.kind.isString {
                     out.null()
-                } else if record.valueCount <= ReplyMemory.inlineBytesMax {
+                } else if unsafe record.valueCount <= ReplyMemory.inlineBytesMax {
                     unsafe out.bulk(text(record))
-                } else if !scratch.writeLong(record, of: &store, to: &out) {
+                } else if unsafe !scratch.writeLong(record, of: &store, to: &out) {
                     return out.replace(from: replyStart, withError: RedisError.outOfRoom)
                 }
             }
@@ -71,18 +71,18 @@ extension Call {
 
     func stringLength() {
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        guard let record else { return out.integer(0) }
+        guard let record = unsafe record else { return out.integer(0) }
         unsafe out.integer(text(record).count)
     }
 
     func getRange() {
         guard var start = integer(words[2]), var end = integer(words[3]) else { return }
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        guard let record else { return out.bulk("") }
+        guard let record = unsafe record else { return out.bulk("") }
         let text = unsafe text(record)
         let count = Int64(text.count)
         if start < 0, end < 0, start > end { return out.bulk("") }
@@ -142,7 +142,7 @@ extension Call {
             command.expiry = .at(time)
         }
         if answersOld, !answerValue(words[1]) { return }
-        guard let reply = outcome(ofWriting: command, event: .set) else { return }
+        guard let reply = unsafe outcome(ofWriting: command, event: .set) else { return }
         let isSet = reply.status != .conditionFailed
         if isSet, lifetime != nil { note(.expire, words[1]) }
         if answersOld { return }
@@ -197,7 +197,7 @@ extension Call {
     func setIfAbsent() {
         let command = unsafe command(
             .put, words[1], value: Value(.bytes, words[2].unsafeBuffer), condition: .absent)
-        guard let reply = outcome(ofWriting: command, event: .set) else { return }
+        guard let reply = unsafe outcome(ofWriting: command, event: .set) else { return }
         out.boolean(reply.status != .conditionFailed)
     }
 
@@ -238,9 +238,9 @@ extension Call {
             place += 1
         }
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        guard let record else { return out.null() }
+        guard let record = unsafe record else { return out.null() }
         var expiry = Expiry.keep
         if let lifetime {
             guard let time = time(lifetime, words[lifetime.word]) else { return }
@@ -249,7 +249,7 @@ extension Call {
         unsafe out.bulk(text(record))
         if case .at(let time) = expiry {
             expire(words[1], at: time)
-        } else if persists, record.expiresAt != 0 {
+        } else if persists, unsafe record.expiresAt != 0 {
             unsafe write(command(.expire, words[1], expiry: .never), event: .persist)
         }
     }
@@ -292,13 +292,13 @@ extension Call {
             return nil
         }
         let isStored: Bool
-        if record?.kind == .bytes {
+        if unsafe record?.kind == .bytes {
             var command = unsafe command(.splice, key)
-            command.value.kind = .bytes
+            unsafe command.value.kind = .bytes
             command.splice = unsafe ListSplice(
                 place: removed.lowerBound, removed: removed.count, inserted: added.unsafeBuffer,
                 countChange: 0)
-            isStored = write(command, event: event)
+            isStored = unsafe write(command, event: event)
         } else {
             let room = unsafe scratch.value.take(count)
             var writer = unsafe ByteWriter(over: room)
@@ -312,10 +312,10 @@ extension Call {
 
     func append() {
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        let end = record.map { unsafe text($0).count } ?? 0
-        let count = replace(end..<end, of: record, with: words[2], words[1], .append)
+        let end = unsafe record.map { unsafe text($0).count } ?? 0
+        let count = unsafe replace(end..<end, of: record, with: words[2], words[1], .append)
         if let count { out.integer(count) }
     }
 
@@ -323,15 +323,15 @@ extension Call {
         guard let offset = integer(words[2]) else { return }
         guard offset >= 0 else { return out.error("ERR offset is out of range") }
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        let end = record.map { unsafe text($0).count } ?? 0
+        let end = unsafe record.map { unsafe text($0).count } ?? 0
         let added = words[3]
         if added.count == 0 { return out.integer(end) }
         guard offset <= Int64(store.limits.valueBytesMax - added.count) else {
             return out.error(Self.tooLong)
         }
-        let count = write(added, at: Int(offset), of: record, end: end, words[1], .setrange)
+        let count = unsafe write(added, at: Int(offset), of: record, end: end, words[1], .setrange)
         if let count { out.integer(count) }
     }
 
@@ -342,13 +342,13 @@ extension Call {
         _ key: RawSpan, _ event: KeyEvent
     ) -> Int? {
         if start <= end {
-            return replace(
+            return unsafe replace(
                 start..<max(start, min(end, start + added.count)), of: record, with: added, key,
                 event)
         }
         let zeros = [UInt8](repeating: 0, count: start - end)
         let padded = zeros + Array(added)
-        return replace(end..<end, of: record, with: padded.bytes, key, event)
+        return unsafe replace(end..<end, of: record, with: padded.bytes, key, event)
     }
 
     func incrementBy(isNegative: Bool) {
@@ -359,16 +359,18 @@ extension Call {
 
     func increment(by step: Int64) {
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
         var value: Int64 = 0
-        if let record {
+        if let record = unsafe record {
             guard let number = unsafe integer(text(record)) else { return }
             value = number
         }
         let (sum, overflows) = value.addingReportingOverflow(step)
         if overflows { return out.error("ERR increment or decrement would overflow") }
-        let isStored = RESPNumber.text(decimal: sum) { storeNumber($0, record, words[1], .incrby) }
+        let isStored = RESPNumber.text(decimal: sum) {
+            unsafe storeNumber($0, record, words[1], .incrby)
+        }
         if isStored { out.integer(sum) }
     }
 
@@ -377,7 +379,9 @@ extension Call {
         _ digits: RawSpan, _ record: Record?, _ key: RawSpan, _ event: KeyEvent
     ) -> Bool {
         var kind = ValueKind.bytes
-        if let record, record.kind == .json, unsafe record.value.first != UInt8(ascii: "\"") {
+        if let record = unsafe record, unsafe record.kind == .json,
+            unsafe record.value.first != UInt8(ascii: "\"")
+        {
             kind = .json
         }
         return put(key, kind, digits, expiry: .keep, event: event)
@@ -385,10 +389,10 @@ extension Call {
 
     func incrementByFloat() {
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
         var value: RESPNumber.Long = 0
-        if let record {
+        if let record = unsafe record {
             guard let number = unsafe RESPNumber.long(text(record)) else {
                 return out.error("ERR value is not a valid float")
             }
@@ -402,7 +406,7 @@ extension Call {
             return out.error("ERR increment would produce NaN or Infinity")
         }
         RESPNumber.text(value) { digits in
-            if storeNumber(digits, record, words[1], .incrbyfloat) {
+            if unsafe storeNumber(digits, record, words[1], .incrbyfloat) {
                 out.bulk(digits)
             }
         }

@@ -32,36 +32,37 @@ extension Store {
     private static let copiedBytesMax = 32 << 20
 
     /// Renders a change as text, if it has subscribers.
-    mutating func record(_ change: Change) {
+    @unsafe mutating func record(_ change: Change) {
         // Changes in the node's own tables are not published.
         if change.table < ReservedTable.count { return }
         let key = unsafe change.record.key
         let hash = unsafe keyspace.hashing.hash(change.table, key.bytes)
-        if !events.presences.isEmpty, notePresence(change, hash) { return }
+        if !events.presences.isEmpty, unsafe notePresence(change, hash) { return }
         let interest = unsafe events.interest.interest(in: change.table, hash, key.bytes)
         guard interest.isWanted, unsafe isServed(key.bytes, in: change.table) else {
             _ = events.recent.passOver()
             return
         }
-        if change.record.kind == .log, change.kind == .updated {
-            return recordEntries(of: change, hash, interest)
+        if unsafe change.record.kind == .log, change.kind == .updated {
+            return unsafe recordEntries(of: change, hash, interest)
         }
-        var text = eventText(change)
+        var text = unsafe eventText(change)
         let spliced = keyspace.spliced
         if change.kind == .updated, change.position == spliced.position,
-            change.record.kind.hasMembers
+            unsafe change.record.kind.hasMembers
         {
             unsafe text.edits = spliced.splice.inserted
-            text.editedKind = change.record.kind
+            text.editedKind = unsafe change.record.kind
         }
-        if change.kind == .updated, mustBeLate(change.record, text, hash),
+        if change.kind == .updated, unsafe mustBeLate(change.record, text, hash),
             unsafe events.late.add(change.table, hash, key.bytes, change.position)
         {
             _ = events.recent.passOver()
             return
         }
         let skipped = unsafe events.late.isEmpty ? nil : events.late.take(hash, key.bytes)
-        writeEvent(change, text, hash, interest, skipped: skipped.map { $0.skipped + 1 } ?? 0)
+        unsafe writeEvent(
+            change, text, hash, interest, skipped: skipped.map { $0.skipped + 1 } ?? 0)
     }
 
     /// The events of a key that this node copies, or has given up, come from a node that serves it.
@@ -96,7 +97,7 @@ extension Store {
         }
     }
 
-    private mutating func eventText(_ change: Change) -> EventText {
+    @unsafe private mutating func eventText(_ change: Change) -> EventText {
         learn(change.table)
         return unsafe EventText(
             change.kind, table: tableName(change.table), record: change.record,
@@ -109,22 +110,24 @@ extension Store {
         if events.recent.bytes > LateEvents.backlogBytesMax { return true }
         if unsafe text.edits.count > LateEvents.editsBytesMax { return true }
         // Changes alone would be of no use before the value that they change.
-        if text.detail == .withoutValue { return events.late.contains(hash) }
-        return record.valueCount
+        if unsafe text.detail == .withoutValue { return events.late.contains(hash) }
+        return unsafe record.valueCount
             >= (record.kind == .list ? LateEvents.collectionBytesMin : LateEvents.valueBytesMin)
     }
 
     /// Records an event. If it is long and can't be rendered now, it is recorded without text: its
     /// subscribers then ask for the record, as slow ones do, and share one copy of it.
-    private mutating func writeEvent(
+    @unsafe private mutating func writeEvent(
         _ change: Change, _ text: EventText, _ hash: UInt64,
         _ interest: InterestIndex.Interest, skipped: UInt32, mayWait: Bool = false
     ) {
         let key = unsafe change.record.key
         var text = text
         var textCount = 0
-        if change.kind == .updated, unsafe text.edits.isEmpty, change.record.mayBeLongText {
-            switch render(text, change.record, of: change.table, .exactLength, mayWait: mayWait) {
+        if change.kind == .updated, unsafe text.edits.isEmpty, unsafe change.record.mayBeLongText {
+            switch unsafe render(
+                text, change.record, of: change.table, .exactLength, mayWait: mayWait)
+            {
             case .length(let count): textCount = count - LongEvent.count(0)
             case .tooLong:
                 text.isTooLong = true
@@ -169,7 +172,7 @@ extension Store {
         _ text: EventText, _ record: Record, of table: TableNumber, _ wanted: Rendering,
         mayWait: Bool
     ) -> Rendered {
-        render(
+        unsafe render(
             text.isInitial ? .initialEvent : .event, record, of: table, wanted, mayWait: mayWait,
             measure: { unsafe LongEvent.count(text.byteCount) },
             write: { writer in LongEvent.write(into: &writer) { unsafe text.write(into: &$0) } })
@@ -212,11 +215,12 @@ extension Store {
                 let seq = events.recent.passOver()
                 return unsafe events.interest.passOver(late.table, late.hash, bytes.bytes, seq)
             }
-            let change = Change(
+            let change = unsafe Change(
                 kind: .updated, table: late.table, version: record.version, stamp: record.stamp,
                 position: late.position, record: record)
-            let text = eventText(change)
-            writeEvent(change, text, late.hash, interest, skipped: late.skipped, mayWait: mayWait)
+            let text = unsafe eventText(change)
+            unsafe writeEvent(
+                change, text, late.hash, interest, skipped: late.skipped, mayWait: mayWait)
         }
     }
 }

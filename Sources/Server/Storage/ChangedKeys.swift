@@ -129,21 +129,21 @@ extension Store {
 
     /// The same for a command that has changed only a side record of the key's log.
     public mutating func noteOfGroup(_ event: KeyEvent, _ key: Key) {
-        guard notifies, let head = keyspace.get(key, at: wallMs) else { return }
-        changedOwner = head.owner
+        guard notifies, let head = unsafe keyspace.get(key, at: wallMs) else { return }
+        changedOwner = unsafe head.owner
         unsafe queue(event, key.bytes.bytes, in: key.table)
     }
 
-    @inline(never)
+    @unsafe @inline(never)
     mutating func queue(_ change: Change) {
         let key = unsafe change.record.key
         let table = change.table
-        let owner = change.record.owner
+        let owner = unsafe change.record.owner
         if table == ReservedTable.logs { return }
-        if watchers.contains(.hooks) { queueForHooks(change) }
+        if watchers.contains(.hooks) { unsafe queueForHooks(change) }
         if table == fileOutlet?.table { fileOutlet?.take(change) }
-        if notifies { queueEvents(of: change) }
-        if hasBlockedClients, mayUnblock(change) {
+        if notifies { unsafe queueEvents(of: change) }
+        if hasBlockedClients, unsafe mayUnblock(change) {
             unsafe changedKeys.append(.filled, key.bytes, in: table, of: owner)
         }
         guard hasTrackers else { return }
@@ -153,13 +153,13 @@ extension Store {
         unsafe changedKeys.append(.changed(writer: writer), key.bytes, in: table, of: owner)
     }
 
-    private mutating func mayUnblock(_ change: Change) -> Bool {
+    @unsafe private mutating func mayUnblock(_ change: Change) -> Bool {
         // The key may have held a stream until now.
         if hasBlockedConsumers { return true }
         guard change.kind == .updated else { return false }
         // A client that blocked before its table became strong would pop without the cluster's
         // agreement.
-        let kind = change.record.kind
+        let kind = unsafe change.record.kind
         return kind == .log || (kind == .list || kind == .sortedSet) && !isStrong(change.table)
     }
 
@@ -171,11 +171,11 @@ extension Store {
 
     /// Notifies of a new key, and of a change that no Redis command will name: one made over another
     /// protocol, an expiry, or an eviction.
-    private mutating func queueEvents(of change: Change) {
-        changedOwner = change.record.owner
+    @unsafe private mutating func queueEvents(of change: Change) {
+        changedOwner = unsafe change.record.owner
         let lostFields = expiresFields && change.position == 0
         let first: KeyEvent? =
-            if lostFields { .hexpired } else if change.isCreation { .new } else { nil }
+            if lostFields { .hexpired } else if unsafe change.isCreation { .new } else { nil }
         let event: KeyEvent? =
             switch change.kind {
             case .updated where lostFields: nil

@@ -42,7 +42,9 @@ public struct CommitPoint {
     /// Whether a reply that shows this record's current value must wait beyond the end of this
     /// turn.
     @inlinable @inline(__always)
-    public func mustDelay(_ record: Record) -> Bool { waitsForDisk && record.stamp > syncedStamp }
+    public func mustDelay(_ record: Record) -> Bool {
+        unsafe waitsForDisk && record.stamp > syncedStamp
+    }
 
     /// The journal's file has the writes up to this position, and every record up to the stamp.
     mutating func wrote(_ position: CommitPosition, _ stamp: Stamp) {

@@ -79,7 +79,7 @@ import Safety
     /// The content type as journals and snapshots store it; empty if the type is unknown.
     @inline(__always)
     public func stored(_ record: Record) -> UnsafeRawBufferPointer {
-        let number = record.contentType
+        let number = unsafe record.contentType
         return unsafe number == Self.unknown
             ? UnsafeRawBufferPointer(start: nil, count: 0) : texts[Int(number)]
     }

@@ -9,5 +9,5 @@ public enum DurableStatus: UInt64 {
 }
 
 extension Log {
-    public var durableStatus: DurableStatus? { DurableStatus(rawValue: status) }
+    public var durableStatus: DurableStatus? { unsafe DurableStatus(rawValue: status) }
 }

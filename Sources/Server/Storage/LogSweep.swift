@@ -92,16 +92,16 @@ extension Store {
         var page = keyspace.list(
             LogParts.table, prefix: prefix.bytes, after: after.bytes,
             steps: LogSweep.anchorsPerSlice)
-        while let anchor = keyspace.next(&page, at: wallMs) {
+        while let anchor = unsafe keyspace.next(&page, at: wallMs) {
             unsafe found.append(LogParts(ofKey: anchor.key.bytes))
         }
-        logs.sweep.after = page.isAtEnd ? [] : page.last.map { unsafe Array($0.key) } ?? []
+        logs.sweep.after = unsafe page.isAtEnd ? [] : page.last.map { unsafe Array($0.key) } ?? []
         if !logs.sweep.after.isEmpty { keyspace.sweepDueMs = wallMs + LogSweep.slicePauseMs }
         return found.compactMap { chore(for: $0, hasEnded: false) }
     }
 
     private mutating func chore(for parts: LogParts, hasEnded: Bool) -> LogChore? {
-        guard let anchor = keyspace.firstPart(.anchor, of: parts) else { return nil }
+        guard let anchor = unsafe keyspace.firstPart(.anchor, of: parts) else { return nil }
         let value = unsafe RawSpan(unsafeBuffer: anchor.value)
         let keyAt = 9 + Int(value[8])
         let space = Space(rawValue: value.integer(at: 0))
@@ -109,35 +109,39 @@ extension Store {
         let key = unsafe Key(table, value.extracting(keyAt...).unsafeBuffer, keyspace.hashing)
         // A node that does not serve the log may have its parts and lack its head.
         guard unsafe place(of: key.bytes.bytes, in: table) == .here else { return nil }
-        let last = keyspace.lastVersion(of: key)
+        let last = unsafe keyspace.lastVersion(of: key)
         var trims = false
-        if let last, let log = log(last, with: parts) {
-            let dueMs = keyspace.trimDueMs(of: log)
+        if let last = unsafe last, let log = unsafe log(last, with: parts) {
+            let dueMs = unsafe keyspace.trimDueMs(of: log)
             logs.sweep.dueMs = min(logs.sweep.dueMs, dueMs)
             trims = dueMs <= wallMs
-            guard trims || keyspace.needlessPart(of: parts, before: log.firstPage) != nil else {
+            guard unsafe trims || keyspace.needlessPart(of: parts, before: log.firstPage) != nil
+            else {
                 return nil
             }
         }
         logs.sweep.dueMs = 0
         let isMine =
-            !isInCluster || last.map { $0.stamp.origin == pendingChanges.origin } ?? hasEnded
+            unsafe !isInCluster
+            || last.map { unsafe $0.stamp.origin == pendingChanges.origin } ?? hasEnded
         guard isMine || logs.sweep.round % LogSweep.patienceRounds == 0 else { return nil }
         let name = unsafe RecordName(table: table, key: Array(key.bytes))
-        let mayHaveExpired = last.map { $0.expiry != nil } ?? true
+        let mayHaveExpired = unsafe last.map { unsafe $0.expiry != nil } ?? true
         let chore = LogChore(
             head: name, trims: trims, needsMajority: trims || mayHaveExpired, parts: parts,
             hasEnded: hasEnded)
-        return last.flatMap { log($0, with: parts) } != nil || isOver(chore, last) ? chore : nil
+        return unsafe last.flatMap { unsafe log($0, with: parts) } != nil || isOver(chore, last)
+            ? chore : nil
     }
 
     private func log(_ record: Record, with parts: LogParts) -> Log? {
-        record.kind == .log && Log(record).parts == parts ? Log(record) : nil
+        unsafe record.kind == .log && Log(record).parts == parts ? Log(record) : nil
     }
 
     /// Whether a log whose head is not there has ended. In a cluster the head may be on its way.
     private mutating func isOver(_ chore: LogChore, _ last: Record?) -> Bool {
-        !isInCluster || chore.hasEnded || last.map { $0.stamp >= chore.parts.id } == true
+        unsafe !isInCluster || chore.hasEnded
+            || last.map { unsafe $0.stamp >= chore.parts.id } == true
             || keyspace.isSettled(chore.parts.id)
     }
 
@@ -148,7 +152,7 @@ extension Store {
                 Key(chore.head.table, bytes, keyspace.hashing), by: .system, reach: .all)
             write.creates = false
             write.renews = false
-            return !writeLog(write).isTrimUnfinished
+            return unsafe !writeLog(write).isTrimUnfinished
         }
     }
 
@@ -156,14 +160,14 @@ extension Store {
     public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
         let table = chore.head.table
         guard place(of: chore.head.key.bytes, in: table) == .here else { return true }
-        let last = lastVersion(of: chore.head)
-        let log = last.flatMap { self.log($0, with: chore.parts) }
-        guard log != nil || isOver(chore, last) else { return true }
-        return dropParts(chore.parts, before: log?.firstPage, budget: &budget)
+        let last = unsafe lastVersion(of: chore.head)
+        let log = unsafe last.flatMap { unsafe self.log($0, with: chore.parts) }
+        guard unsafe log != nil || isOver(chore, last) else { return true }
+        return unsafe dropParts(chore.parts, before: log?.firstPage, budget: &budget)
     }
 
     mutating func dropParts(_ parts: LogParts, before page: UInt64?, budget: inout Int) -> Bool {
-        while let part = keyspace.needlessPart(of: parts, before: page) {
+        while let part = unsafe keyspace.needlessPart(of: parts, before: page) {
             guard budget > 0 else { return false }
             budget -= 1
             let status = unsafe withUnsafeTemporaryAllocation(
@@ -171,7 +175,7 @@ extension Store {
             ) {
                 unsafe $0.copyMemory(from: part.key)
                 let key = unsafe Key(LogParts.table, .init($0), keyspace.hashing)
-                return change(Command(.delete, key, by: .system, reach: .all)).status
+                return unsafe change(Command(.delete, key, by: .system, reach: .all)).status
             }
             // On a full disk the next round tries again.
             guard status == .deleted else { break }

@@ -65,7 +65,7 @@ extension Store {
     }
 
     /// Queues a local change for replication. Expiries are skipped: each node detects them itself.
-    public mutating func share(_ change: Change) {
+    @unsafe public mutating func share(_ change: Change) {
         // An eviction that makes room for a merged record is a local change.
         if pendingChanges.isMerging, change.kind != .evicted { return }
         guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
@@ -74,18 +74,19 @@ extension Store {
             pendingChanges.newestStamp.value.max(change.stamp.rawValue, ordering: .relaxed)
         }
         // A deletion is never delayed, because its tombstone may be gone before a later transfer.
-        if change.kind == .updated, pendingChanges.isBacklogged { return shareLate(change) }
-        if change.kind == .updated, change.record.valueCount >= PendingChanges.shortLogBytesMax,
-            isLong(change)
+        if change.kind == .updated, pendingChanges.isBacklogged { return unsafe shareLate(change) }
+        if change.kind == .updated,
+            unsafe change.record.valueCount >= PendingChanges.shortLogBytesMax,
+            unsafe isLong(change)
         {
-            return shareLong(change)
+            return unsafe shareLong(change)
         }
         if !pendingChanges.late.isEmpty || !pendingChanges.spliced.isEmpty {
             let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
             pendingChanges.late[hash] = nil
             pendingChanges.spliced[hash] = nil
         }
-        let record = journalRecord(of: change)
+        let record = unsafe journalRecord(of: change)
         let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
         unsafe pendingChanges.changes.append(
             Entry(
@@ -93,45 +94,47 @@ extension Store {
                 isTombstone: change.kind != .updated))
     }
 
-    private mutating func isLong(_ change: Change) -> Bool {
-        let count = change.record.valueCount
+    @unsafe private mutating func isLong(_ change: Change) -> Bool {
+        let count = unsafe change.record.valueCount
         guard count < PendingChanges.longBytesMin else {
-            return change.table != ReservedTable.logs || !change.isCreation
+            return unsafe change.table != ReservedTable.logs || !change.isCreation
                 || count > PendingChanges.promptPageBytesMax
         }
-        return change.record.kind == .log && change.position == keyspace.spliced.position
+        return unsafe change.record.kind == .log && change.position == keyspace.spliced.position
             && pendingChanges.spliced.count < PendingChanges.splicedMax
     }
 
-    private mutating func shareLong(_ change: Change) {
+    @unsafe private mutating func shareLong(_ change: Change) {
         let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
         let isSplice = change.position == keyspace.spliced.position
         let splice = keyspace.spliced.splice
         // A member of an earlier version misreads a splice that only changes a string's expiry.
-        if change.record.kind.isString, unsafe splice.inserted.isEmpty { return shareLate(change) }
+        if unsafe change.record.kind.isString, unsafe splice.inserted.isEmpty {
+            return unsafe shareLate(change)
+        }
         // A record in `late` cannot be sent as a splice, because the members lack its previous
         // version.
-        guard isSplice, pendingChanges.late[hash] == nil, !change.record.hasExpiringFields,
+        guard isSplice, pendingChanges.late[hash] == nil, unsafe !change.record.hasExpiringFields,
             unsafe splice.inserted.count < change.record.valueCount,
             pendingChanges.spliced.count < PendingChanges.splicedMax
                 || pendingChanges.spliced[hash] != nil
-        else { return shareLate(change) }
-        var record = journalRecord(of: change)
-        record.narrow(to: keyspace.spliced)
+        else { return unsafe shareLate(change) }
+        var record = unsafe journalRecord(of: change)
+        unsafe record.narrow(to: keyspace.spliced)
         let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
         var entry = unsafe Entry(key: head, value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
         pendingChanges.changes.append(entry)
-        pendingChanges.spliced[hash] = RecordName(of: change)
+        pendingChanges.spliced[hash] = unsafe RecordName(of: change)
     }
 
     /// Notes the record's name. A later transfer sends the state that the record has then.
-    private mutating func shareLate(_ change: Change) {
+    @unsafe private mutating func shareLate(_ change: Change) {
         let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
         if pendingChanges.late.isEmpty, pendingChanges.lateDueMs < nowMs {
             pendingChanges.lateDueMs = nowMs
         }
-        pendingChanges.late[hash] = RecordName(of: change)
+        pendingChanges.late[hash] = unsafe RecordName(of: change)
         pendingChanges.spliced[hash] = nil
     }
 
@@ -140,8 +143,8 @@ extension Store {
         of record: Record, _ tables: borrowing Tables, _ owners: OwnerNumbers,
         _ types: ContentTypes, withValue: Bool = true
     ) -> Entry {
-        let info = tables[record.table]
-        let owner = owners.identifier(of: record.owner.rawValue)
+        let info = unsafe tables[record.table]
+        let owner = unsafe owners.identifier(of: record.owner.rawValue)
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var journaled = unsafe JournalRecord(
             walked: record, slot: Slot.of(record.key.bytes, offset: info.slotOffset),
@@ -162,9 +165,10 @@ extension Store {
     /// Encodes a record for replication, even if it has expired. Otherwise its former value would
     /// stay on the other nodes.
     public mutating func entry(of name: RecordName, withValue: Bool = true) -> Entry? {
-        guard let record = lastVersion(of: name) else { return nil }
-        learn(record.table)
-        var entry = Self.entry(of: record, tables, owners, contentTypes, withValue: withValue)
+        guard let record = unsafe lastVersion(of: name) else { return nil }
+        unsafe learn(record.table)
+        var entry = unsafe Self.entry(
+            of: record, tables, owners, contentTypes, withValue: withValue)
         entry.key = unsafe headTable(of: record.key.bytes, in: record.table)
         return entry
     }

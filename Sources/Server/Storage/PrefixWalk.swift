@@ -19,8 +19,10 @@ public struct PrefixWalk: Sendable {
     public mutating func advance(in store: inout Store, steps: Int, _ visit: (Record) -> Void) {
         var page = store.keyspace.list(
             table, prefix: prefix.bytes, after: after.bytes, steps: steps)
-        while let record = store.keyspace.next(&page, at: store.wallMs) { visit(record) }
-        if let last = page.last { after = unsafe Array(last.key) }
+        while let record = unsafe store.keyspace.next(&page, at: store.wallMs) {
+            unsafe visit(record)
+        }
+        if let last = unsafe page.last { after = unsafe Array(last.key) }
         isAtEnd = page.isAtEnd
     }
 }
@@ -36,9 +38,9 @@ extension Store {
         var walk = PrefixWalk(table)
         var seen = 0
         var bytes = 0
-        walk.advance(in: &self, steps: Self.sampleMax) {
+        unsafe walk.advance(in: &self, steps: Self.sampleMax) {
             seen += 1
-            bytes += $0.keyCount + $0.valueCount
+            unsafe bytes += $0.keyCount + $0.valueCount
         }
         if walk.isAtEnd { return (seen, bytes) }
         return (keys, Int(Double(bytes) / Double(max(1, seen)) * Double(keys)))

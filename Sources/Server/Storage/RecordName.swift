@@ -18,7 +18,7 @@ public struct RecordName: Hashable, Sendable {
 }
 
 extension RecordName {
-    public init(of change: Change) {
+    @unsafe public init(of change: Change) {
         self.init(table: change.table, key: unsafe Array(change.record.key))
     }
 }

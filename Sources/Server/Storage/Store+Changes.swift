@@ -10,34 +10,34 @@ extension Store {
     /// anything else can use the keyspace.
     ///
     /// If the journal has no room for a write, the write is refused before it is carried out.
-    @inlinable
+    @unsafe @inlinable
     public mutating func change(_ command: borrowing Command) -> Reply {
-        guard hasJournalRoom(for: command) else { return .unwritable }
-        if agreesOnLogs, bypassesAgreement(command) { return Reply(.strongLog) }
-        let reply = keyspace.run(command, at: wallMs)
+        guard unsafe hasJournalRoom(for: command) else { return .unwritable }
+        if agreesOnLogs, unsafe bypassesAgreement(command) { return unsafe Reply(.strongLog) }
+        let reply = unsafe keyspace.run(command, at: wallMs)
         if keyspace.changeCount > 0 { recordChanges() }
         if isJournalBehind || reply.status == .outOfMemory || reply.status == .overQuota {
-            countPressure(command, reply.status, hasWritten: reply.position > 0)
+            unsafe countPressure(command, reply.status, hasWritten: reply.position > 0)
         }
         return reply
     }
 
     /// Runs a command whose room in the journal was reserved before, so that nothing can refuse it.
-    public mutating func changeInReservedRoom(_ command: borrowing Command) -> Reply {
-        let reply = keyspace.run(command, at: wallMs)
+    @unsafe public mutating func changeInReservedRoom(_ command: borrowing Command) -> Reply {
+        let reply = unsafe keyspace.run(command, at: wallMs)
         if keyspace.changeCount > 0 { recordChanges() }
         return reply
     }
 
     /// Kept apart, so that `change` is small enough to be inlined.
-    @inline(never)
+    @unsafe @inline(never)
     @usableFromInline mutating func countPressure(
         _ command: borrowing Command, _ status: Reply.Status, hasWritten: Bool
     ) {
-        if isJournalBehind, hasWritten { countLateWrite(command) }
+        if isJournalBehind, hasWritten { unsafe countLateWrite(command) }
         if status == .overQuota {
             let writer = command.principal
-            let owner = keyspace.get(command.key, at: wallMs)?.owner
+            let owner = unsafe keyspace.get(command.key, at: wallMs)?.owner
             countRefusal(at: .quota, of: owner ?? writer)
         }
         guard status == .outOfMemory else { return }
@@ -51,14 +51,14 @@ extension Store {
         if isDrafting { return }
         for place in 0..<keyspace.changeCount {
             let change = keyspace.change(place)
-            if change.kind != .updated || change.isCreation {
+            if unsafe change.kind != .updated || change.isCreation {
                 countOwnSpace(change)
             }
-            if isWatched { queue(change) }
-            appendToJournal(change)
+            if isWatched { unsafe queue(change) }
+            unsafe appendToJournal(change)
             if hasStrongTables, change.position > 0 { syncIfStrong(change.table) }
-            if pendingChanges.isReplicating { share(change) }
-            if events.hasSubscribers { record(change) }
+            if pendingChanges.isReplicating { unsafe share(change) }
+            if events.hasSubscribers { unsafe record(change) }
         }
     }
 
@@ -70,7 +70,7 @@ extension Store {
         ownSpaceKeys = max(0, ownSpaceKeys + (change.kind == .updated ? 1 : -1))
     }
 
-    @inline(always)
+    @unsafe @inline(always)
     private mutating func appendToJournal(_ change: Change) {
         // An expiry is not journaled, because it follows from the record's own expiry time.
         guard change.position > 0, let journal else {
@@ -81,9 +81,9 @@ extension Store {
             counts.evicted &+= 1
             if !pendingChanges.isMergingEviction { reachMemoryLimit(for: 0) }
         }
-        var record = journalRecord(of: change)
+        var record = unsafe journalRecord(of: change)
         if change.position == keyspace.spliced.position {
-            record.narrow(to: keyspace.spliced)
+            unsafe record.narrow(to: keyspace.spliced)
         }
         // Evictions that made room do not belong to the transaction.
         if journalRange.transaction != 0, change.kind != .evicted {
@@ -95,11 +95,11 @@ extension Store {
     }
 
     /// Converts a change to a journal record, replacing the keyspace's numbers with names.
-    @inline(__always)
+    @unsafe @inline(__always)
     mutating func journalRecord(of change: Change) -> JournalRecord {
         learn(change.table)
         let info = tables[change.table]
-        let owner = owners.identifier(of: change.record.owner.rawValue)
+        let owner = unsafe owners.identifier(of: change.record.owner.rawValue)
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         return unsafe JournalRecord(
             change, slot: Slot.of(change.record.key.bytes, offset: info.slotOffset),
@@ -108,18 +108,18 @@ extension Store {
             contentType: contentTypes.stored(change.record))
     }
 
-    @usableFromInline mutating func hasJournalRoom(for command: borrowing Command) -> Bool {
+    @unsafe @usableFromInline mutating func hasJournalRoom(for command: borrowing Command) -> Bool {
         var bytes = unsafe command.key.bytes.count + command.value.bytes.count
         switch command.kind {
         case .get, .touch, .count: return true
-        case .put: if command.value.contentType != 0 { bytes += ContentTypes.bytesMax }
+        case .put: if unsafe command.value.contentType != 0 { bytes += ContentTypes.bytesMax }
         case .delete: break
-        case .expire: bytes += keyspace.get(command.key, at: wallMs)?.valueCount ?? 0
+        case .expire: unsafe bytes += keyspace.get(command.key, at: wallMs)?.valueCount ?? 0
         case .splice:
             // A new list is journaled as a whole, with its spare room, and a new collection with
             // its pages.
             let inserted = unsafe command.splice.inserted.count
-            bytes +=
+            unsafe bytes +=
                 command.value.kind.hasMembers && inserted > MemberBuffer.flatBytesMin
                 ? inserted * 6 + MemberBuffer.pagedBytesMin : inserted * 2 + ListForm.roomBytesMin
         }

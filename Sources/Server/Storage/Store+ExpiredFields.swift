@@ -27,10 +27,10 @@ extension Store {
         defer { unsafe room.deallocate() }
         var removals = unsafe MemberEdits(in: room)
         for place in unsafe fields.indices { unsafe removals.remove(fields[place].bytes) }
-        let table = record.table
+        let table = unsafe record.table
         let isDone = unsafe Array(record.key).withUnsafeBytes { name in
             let key = unsafe Key(table, name, keyspace.hashing)
-            return keyspace.expireFields(key, removals, at: wallMs)
+            return unsafe keyspace.expireFields(key, removals, at: wallMs)
         }
         expiresFields = true
         recordChanges()

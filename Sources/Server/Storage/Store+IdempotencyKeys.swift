@@ -17,7 +17,7 @@ public struct RememberedAppend {
     /// Only the writer could forge it, and would deceive only itself.
     let valueChecksum: UInt32
 
-    public func has(_ entry: NewLogEntry) -> Bool {
+    @unsafe public func has(_ entry: NewLogEntry) -> Bool {
         unsafe checksum(of: entry.bytes.bytes) == valueChecksum
     }
 }
@@ -64,48 +64,48 @@ extension Store {
 
     /// The earlier append with this idempotency key to the log, if there was one.
     public mutating func rememberedAppend(_ digest: Identifier, to log: Key) -> RememberedAppend? {
-        let name = name(of: digest, log)
-        guard let record = keyspace.lastPart(name.bytes),
-            record.expiresAt > wallMs
+        let name = unsafe name(of: digest, log)
+        guard let record = unsafe keyspace.lastPart(name.bytes),
+            unsafe record.expiresAt > wallMs
         else { return nil }
         let first = RememberedAppend(packed: unsafe Array(record.value))
         guard isInCluster, !isStrong(log.table), !hasStrongLogs(log.table) else { return first }
         // An eventual log may have lost the entry in a failover.
-        guard let head = keyspace.get(log, at: wallMs), head.kind == .log,
-            head.created == first.logCreated
+        guard let head = unsafe keyspace.get(log, at: wallMs), unsafe head.kind == .log,
+            unsafe head.created == first.logCreated
         else { return nil }
-        if first.offset <= Log(head).start { return first }
-        let state = seek(Log(head), .after(first.offset)).state
+        if unsafe first.offset <= Log(head).start { return first }
+        let state = unsafe seek(Log(head), .after(first.offset)).state
         return state == .gone || state == .ahead ? nil : first
     }
 
     /// Appends, and stores the idempotency key, as one transaction. The writer pays for the key.
-    @inline(never)
+    @unsafe @inline(never)
     public mutating func writeLog(
         _ write: LogWrite, _ entry: NewLogEntry, remembering digest: Identifier
     ) -> LogReply {
         // Nothing can undo the append, so whatever could refuse the key is checked before it.
-        let name = name(of: digest, write.key)
+        let name = unsafe name(of: digest, write.key)
         let writer = keyspace.writer
         let bytes = name.count + RememberedAppend.valueBytes
         guard fitsQuota(keys: 0, bytes: bytes, writer) else {
-            return LogReply(.refused(.overQuota))
+            return unsafe LogReply(.refused(.overQuota))
         }
         let keptBytes = keyspace.bytesKept(from: writer)
-        guard mayGrow(by: bytes + keptBytes) else { return LogReply(.refused(.outOfMemory)) }
+        guard mayGrow(by: bytes + keptBytes) else { return unsafe LogReply(.refused(.outOfMemory)) }
         let room = Self.journalBytes(changes: 1)
-        guard reserveJournal(room) else { return LogReply(.refused(.unwritable)) }
+        guard reserveJournal(room) else { return unsafe LogReply(.refused(.unwritable)) }
         let began = beginLogWrites()
-        var reply = writeLog(write, entry)
+        var reply = unsafe writeLog(write, entry)
         releaseJournalRoom(room)
-        if reply.status == .done, let head = reply.record.take() {
+        if reply.status == .done, let head = unsafe reply.record.take() {
             let append = unsafe RememberedAppend(
                 logCreated: head.created, offset: reply.end,
                 valueChecksum: checksum(of: entry.bytes.bytes))
             remember(append, as: name, for: writer.principal)
         }
         endLogWrites(began)
-        if hasStrongTables, !isDrafting { syncIfStrong(write.key.table) }
+        if hasStrongTables, !isDrafting { unsafe syncIfStrong(write.key.table) }
         reply.position = keyspace.position
         return reply
     }
@@ -116,7 +116,7 @@ extension Store {
     ) {
         unsafe name.withUnsafeBytes { name in
             let key = unsafe Key(LogParts.table, name, keyspace.hashing)
-            guard draftPart(key) else { return }
+            guard unsafe draftPart(key) else { return }
             var clock = keyspace.clock
             let stamp = clock.next(at: wallMs)
             let sharedCount = pendingChanges.changes.count
@@ -125,7 +125,7 @@ extension Store {
                     key, Value(.bytes, value), version: 1, stamp: stamp, created: stamp,
                     owner: owner,
                     expiresAt: wallMs + RememberedAppend.lifeMs)
-                _ = keyspace.merge(incoming, at: wallMs)
+                _ = unsafe keyspace.merge(incoming, at: wallMs)
                 recordChanges()
             }
             shareFirst(changeAfter: sharedCount)

@@ -84,7 +84,7 @@ extension Store {
         "TRYAGAIN writes arrive faster than snapshots can compact the journal: try again after this snapshot"
     }
 
-    @inline(never)
+    @unsafe @inline(never)
     mutating func countLateWrite(_ command: borrowing Command) {
         let user = command.principal
         guard user.rawValue >= Principal.firstNamed, !user.isHidden else { return }

@@ -9,7 +9,7 @@ extension Store {
     private static var eventsPerChangeMax: Int { 16 }
     private static var eventEntryBytesMax: Int { 1536 }
 
-    @inline(never)
+    @unsafe @inline(never)
     mutating func recordEntries(
         of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
     ) {
@@ -17,31 +17,33 @@ extension Store {
         let table = unsafe tableName(change.table)
         let key = unsafe change.record.key
         if !events.late.isEmpty { _ = unsafe events.late.take(hash, key.bytes) }
-        let log = Log(change.record)
-        let before = keyspace.log(before: change)
-        let closes = log.isClosed && !before.wasClosed
+        let log = unsafe Log(change.record)
+        let before = unsafe keyspace.log(before: change)
+        let closes = unsafe log.isClosed && !before.wasClosed
         var offset = before.end
-        if offset != log.end, events.recent.bytes <= LateEvents.backlogBytesMax {
-            var cursor = seek(log, .after(offset))
+        if unsafe offset != log.end, events.recent.bytes <= LateEvents.backlogBytesMax {
+            var cursor = unsafe seek(log, .after(offset))
             for _ in 0..<Self.eventsPerChangeMax {
-                guard let entry = next(&cursor), unsafe entry.bytes.count <= Self.eventEntryBytesMax
+                guard let entry = unsafe next(&cursor),
+                    unsafe entry.bytes.count <= Self.eventEntryBytesMax
                 else { break }
                 let text = unsafe LogEventText(
                     LogEventHead(.appended, before: offset, after: entry.offset), table: table,
                     key: key,
                     entry: entry, isJSON: log.holdsJSON)
-                record(text, of: change, hash, interest)
+                unsafe record(text, of: change, hash, interest)
                 offset = entry.offset
             }
         }
-        guard offset != log.end || closes else { return }
-        let logHead = LogEventHead(offset == log.end ? .closed : .wake, at: offset)
-        record(unsafe LogEventText(logHead, table: table, key: key), of: change, hash, interest)
+        guard unsafe offset != log.end || closes else { return }
+        let logHead = unsafe LogEventHead(offset == log.end ? .closed : .wake, at: offset)
+        unsafe record(
+            unsafe LogEventText(logHead, table: table, key: key), of: change, hash, interest)
         guard logHead.kind == .wake else { return }
         unsafe events.interest.passOver(change.table, hash, key.bytes, events.recent.lastSeq)
     }
 
-    private mutating func record(
+    @unsafe private mutating func record(
         _ text: LogEventText, of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
     ) {
         let key = unsafe change.record.key

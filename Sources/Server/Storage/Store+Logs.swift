@@ -36,39 +36,43 @@ extension Store {
     // MARK: Reading
 
     public mutating func seek(_ log: Log, _ place: LogPlace) -> LogCursor {
-        keyspace.seek(log, place)
+        unsafe keyspace.seek(log, place)
     }
 
-    public mutating func next(_ cursor: inout LogCursor) -> LogEntry? { keyspace.next(&cursor) }
-
-    public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
-        keyspace.previous(&cursor)
+    @unsafe public mutating func next(_ cursor: inout LogCursor) -> LogEntry? {
+        unsafe keyspace.next(&cursor)
     }
 
-    public mutating func copyLog(
+    @unsafe public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
+        unsafe keyspace.previous(&cursor)
+    }
+
+    @unsafe public mutating func copyLog(
         _ cursor: inout LogCursor, through last: LogOffset, bytesMax: Int
     ) -> [UInt8] {
-        keyspace.copyLog(&cursor, through: last, bytesMax: bytesMax)
+        unsafe keyspace.copyLog(&cursor, through: last, bytesMax: bytesMax)
     }
 
     // MARK: Writing
 
     /// Every write to a log reads first. In a cluster it must run at the leader, or in a draft.
-    public mutating func writeLog(_ write: LogWrite, _ entries: [NewLogEntry] = []) -> LogReply {
+    @unsafe public mutating func writeLog(_ write: LogWrite, _ entries: [NewLogEntry] = [])
+        -> LogReply
+    {
         unsafe entries.withUnsafeBufferPointer { unsafe carryOut(write, $0) }
     }
 
-    public mutating func writeLog(_ write: LogWrite, _ entry: NewLogEntry) -> LogReply {
+    @unsafe public mutating func writeLog(_ write: LogWrite, _ entry: NewLogEntry) -> LogReply {
         unsafe withUnsafePointer(to: entry) {
             unsafe carryOut(write, UnsafeBufferPointer(start: $0, count: 1))
         }
     }
 
-    public mutating func deleteLogEntry(_ id: LogID, _ write: LogWrite) -> LogReply {
+    @unsafe public mutating func deleteLogEntry(_ id: LogID, _ write: LogWrite) -> LogReply {
         var write = write
         write.deleted = id
         write.creates = false
-        return writeLog(write)
+        return unsafe writeLog(write)
     }
 
     /// Runs a command on a side record of the log at `key`. The caller has checked the access.
@@ -76,33 +80,33 @@ extension Store {
     public mutating func changeSide(
         _ name: RawSpan, of key: Key, _ command: Command, chargesGuest: Bool = false
     ) -> Reply {
-        guard name.count <= LogParts.sideNameBytesMax else { return Reply(.tooLarge) }
-        if !isDrafting, hasStrongLogs(key.table) { return Reply(.strongLog) }
-        guard var head = keyspace.get(key, at: wallMs), head.kind == .log,
-            Log(head).hasParts || command.kind != .delete
-        else { return Reply(.missing) }
-        if !Log(head).hasParts {
-            var write = LogWrite(key, by: .system, reach: .all)
+        guard name.count <= LogParts.sideNameBytesMax else { return unsafe Reply(.tooLarge) }
+        if !isDrafting, hasStrongLogs(key.table) { return unsafe Reply(.strongLog) }
+        guard var head = unsafe keyspace.get(key, at: wallMs), unsafe head.kind == .log,
+            unsafe Log(head).hasParts || command.kind != .delete
+        else { return unsafe Reply(.missing) }
+        if unsafe !Log(head).hasParts {
+            var write = unsafe LogWrite(key, by: .system, reach: .all)
             write.needsParts = true
-            let reply = writeLog(write)
-            if case .refused(let status) = reply.status { return Reply(status) }
-            head = reply.record ?? head
+            let reply = unsafe writeLog(write)
+            if case .refused(let status) = reply.status { return unsafe Reply(status) }
+            unsafe head = reply.record ?? head
         }
         var command = command
-        command.principal = head.owner
+        command.principal = unsafe head.owner
         command.reach = .all
         let writer = keyspace.writer
         if chargesGuest, writer.isSignedIn, !writer.isPrivileged {
             command.principal = writer.principal
         }
         let sharedCount = pendingChanges.changes.count
-        let reply = Log(head).parts?.withKey(.side, name) { side in
-            command.key = unsafe Key(LogParts.table, side.unsafeBuffer, keyspace.hashing)
-            return changePart(command)
+        let reply = unsafe Log(head).parts?.withKey(.side, name) { side in
+            unsafe command.key = Key(LogParts.table, side.unsafeBuffer, keyspace.hashing)
+            return unsafe changePart(command)
         }
         shareFirst(changeAfter: sharedCount)
         if hasStrongTables, !isDrafting { syncIfStrong(key.table) }
-        return reply ?? Reply(.missing)
+        return unsafe reply ?? Reply(.missing)
     }
 
     /// No node may have an append without the record that remembers it, or a retry would double it.
@@ -143,9 +147,10 @@ extension Store {
     public mutating func dropTrimmedPages() {
         var budget = Self.freedPagesPerDraftMax
         while let name = logs.trimmedInDraft.popFirst() {
-            guard let head = lastVersion(of: name), head.kind == .log, let parts = Log(head).parts
+            guard let head = unsafe lastVersion(of: name), unsafe head.kind == .log,
+                let parts = unsafe Log(head).parts
             else { continue }
-            _ = dropParts(parts, before: Log(head).firstPage, budget: &budget)
+            _ = unsafe dropParts(parts, before: Log(head).firstPage, budget: &budget)
         }
     }
 
@@ -153,25 +158,26 @@ extension Store {
     @inline(never)
     private mutating func noteDraftedEdit(formerExpiry: Int64) {
         let change = keyspace.change(keyspace.changeCount - 1)
-        if logs.plan.freesPages { logs.trimmedInDraft.insert(RecordName(of: change)) }
+        if logs.plan.freesPages { unsafe logs.trimmedInDraft.insert(RecordName(of: change)) }
         guard change.position == keyspace.spliced.position else { return }
         // A member that reads the renewal late would have dropped the head that it applies to.
-        let isRenewal = formerExpiry != 0 && formerExpiry != change.record.expiresAt
+        let isRenewal = unsafe formerExpiry != 0 && formerExpiry != change.record.expiresAt
         if isRenewal, formerExpiry < wallMs + Self.replayMsMax { return }
-        var record = journalRecord(of: change)
-        record.narrow(to: keyspace.spliced)
+        var record = unsafe journalRecord(of: change)
+        unsafe record.narrow(to: keyspace.spliced)
         var entry = unsafe Entry(key: [], value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
-        logs.draftedEdits[RecordName(of: change)] = DraftedEdit(base: record.base, entry: entry)
+        unsafe logs.draftedEdits[RecordName(of: change)] = DraftedEdit(
+            base: record.base, entry: entry)
     }
 
     @inline(never)
     private mutating func carryOut(
         _ write: LogWrite, _ entries: UnsafeBufferPointer<NewLogEntry>
     ) -> LogReply {
-        let key = write.key
+        let key = unsafe write.key
         if agreesOnLogs, !isDrafting, hasStrongLogs(key.table) {
-            return LogReply(.refused(.strongLog))
+            return unsafe LogReply(.refused(.strongLog))
         }
         learn(key.table)
         let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
@@ -181,29 +187,30 @@ extension Store {
         defer { logs.plan.end() }
         guard reply.status == .done, let head = logs.plan.head else { return reply }
         // Only the copy adds to an unfinished fork. It would fail, and delete the other's entry.
-        if write.status == nil, entries.count > 0, let live = reply.record,
-            Log(live).durableStatus == .unfinished
+        if write.status == nil, entries.count > 0, let live = unsafe reply.record,
+            unsafe Log(live).durableStatus == .unfinished
         {
-            return LogReply(.missingPage, live)
+            return unsafe LogReply(.missingPage, live)
         }
-        let formerExpiry = isDrafting ? reply.record?.expiresAt ?? 0 : 0
-        if let status = refusal(isCreation: reply.isCreated) ?? writeParts(of: key) {
-            return LogReply(.refused(status), keyspace.get(key, at: wallMs))
+        let formerExpiry = unsafe isDrafting ? reply.record?.expiresAt ?? 0 : 0
+        if let status = unsafe refusal(isCreation: reply.isCreated) ?? writeParts(of: key) {
+            return unsafe LogReply(.refused(status), keyspace.get(key, at: wallMs))
         }
-        let result = change(head)
-        guard result.status == .created || result.status == .updated, let record = result.record
+        let result = unsafe change(head)
+        guard result.status == .created || result.status == .updated,
+            let record = unsafe result.record
         else {
             undoPages(logs.plan.pageCount)
-            return LogReply(.refused(result.status), keyspace.get(key, at: wallMs))
+            return unsafe LogReply(.refused(result.status), keyspace.get(key, at: wallMs))
         }
-        reply.record = record
+        unsafe reply.record = record
         reply.position = result.position
         if isDrafting { noteDraftedEdit(formerExpiry: formerExpiry) }
         if logs.plan.pageCount > 0, !isDrafting { hastenSweep(afterPages: logs.plan.pageCount) }
-        if logs.plan.freesPages, !isDrafting, let parts = Log(record).parts {
+        if logs.plan.freesPages, !isDrafting, let parts = unsafe Log(record).parts {
             var budget = Self.freedPagesMax
-            _ = dropParts(parts, before: Log(record).firstPage, budget: &budget)
-            reply.record = keyspace.get(key, at: wallMs)
+            _ = unsafe dropParts(parts, before: Log(record).firstPage, budget: &budget)
+            unsafe reply.record = keyspace.get(key, at: wallMs)
         }
         return reply
     }
@@ -241,7 +248,7 @@ extension Store {
                         .put, Key(LogParts.table, name.unsafeBuffer, keyspace.hashing),
                         by: logs.plan.owner, value: Value(.bytes, value))
                     command.isSequel = true
-                    return changePart(command).status
+                    return unsafe changePart(command).status
                 }
             }
             guard status == .created else { return status }
@@ -264,19 +271,19 @@ extension Store {
         for _ in 0..<count {
             let page = unsafe logs.plan.page(at: &place, keyspace.hashing)
             if page.kind == .put {
-                _ = changePart(Command(.delete, page.key, by: .system, reach: .all))
+                _ = unsafe changePart(Command(.delete, page.key, by: .system, reach: .all))
             }
         }
     }
 
-    private mutating func changePart(_ command: Command) -> Reply {
-        draftPart(command.key) ? change(command) : Reply(.tooLarge)
+    @unsafe private mutating func changePart(_ command: Command) -> Reply {
+        unsafe draftPart(command.key) ? change(command) : Reply(.tooLarge)
     }
 
     /// Call before a part is written. False: the draft is full.
     mutating func draftPart(_ key: Key) -> Bool {
         guard isDrafting else { return true }
-        guard keyspace.borrowPart(key, at: wallMs) else { return false }
+        guard unsafe keyspace.borrowPart(key, at: wallMs) else { return false }
         unsafe logs.drafted.append(RecordName(table: LogParts.table, key: Array(key.bytes)))
         return true
     }

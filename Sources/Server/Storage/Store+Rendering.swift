@@ -38,22 +38,22 @@ extension Store {
         _ form: SharedTexts.Form, _ record: Record, of table: TableNumber, _ wanted: Rendering,
         mayWait: Bool, measure: () -> Int, write: (inout ByteWriter) -> Void
     ) -> Rendered {
-        guard record.mayBeLongText else { return .length(measure()) }
-        let name = textName(form, record, of: table)
+        guard unsafe record.mayBeLongText else { return .length(measure()) }
+        let name = unsafe textName(form, record, of: table)
         if wanted != .exactLength, let text = replyMemory.texts.find(name) {
             return wanted == .text ? .text(text) : .length(text.count)
         }
-        if hasTooManyParts(record) { return .tooLong }
-        let isCopied = record.kind == .json || (form == .value && record.kind == .bytes)
+        if unsafe hasTooManyParts(record) { return .tooLong }
+        let isCopied = unsafe record.kind == .json || (form == .value && record.kind == .bytes)
         let most = textBytesMax(isCopied: isCopied)
         if let count = replyMemory.texts.length(of: name) {
             if count > most { return .tooLong }
             if wanted == .lengthOnly { return .length(count) }
             if wanted == .text, !hasRoom(forText: count) { return .later }
         }
-        if !isCopied, record.valueCount > ReplyMemory.inlineBytesMax {
+        if !isCopied, unsafe record.valueCount > ReplyMemory.inlineBytesMax {
             if mayWait, replyMemory.hasMadeEnoughText() { return .later }
-            replyMemory.countRendering(record.valueCount)
+            unsafe replyMemory.countRendering(record.valueCount)
         } else if wanted == .text, mayWait, replyMemory.hasMadeEnoughText() {
             return .later
         }
@@ -73,9 +73,9 @@ extension Store {
 
     /// Whether a list or a collection is too large even to be measured.
     public func hasTooManyParts(_ record: Record) -> Bool {
-        if record.kind.isString || record.kind == .log { return false }
+        if unsafe record.kind.isString || record.kind == .log { return false }
         let most = textBytesMax(isCopied: false)
-        if record.kind == .list {
+        if unsafe record.kind == .list {
             let list = unsafe ListForm(record.value)
             return list.count > Self.elementsMax || list.used > most
         }
@@ -100,7 +100,7 @@ extension Record {
     /// Whether the JSON may be too long for a message. The longest escape, `\u0000`, has six bytes.
     @inlinable @inline(__always)
     public var mayBeLongText: Bool {
-        valueCount > ReplyMemory.inlineBytesMax / 6
+        unsafe valueCount > ReplyMemory.inlineBytesMax / 6
             && (kind != .json || valueCount > ReplyMemory.inlineBytesMax)
     }
 }

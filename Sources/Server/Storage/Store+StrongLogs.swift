@@ -24,17 +24,17 @@ extension Store {
     }
 
     public mutating func holdsStrongLog(_ key: Key) -> Bool {
-        hasStrongLogs(key.table) && keyspace.get(key, at: wallMs)?.kind == .log
+        unsafe hasStrongLogs(key.table) && keyspace.get(key, at: wallMs)?.kind == .log
     }
 
     /// Whether the command would make, change or replace a strong log without agreement.
-    @inline(never)
+    @unsafe @inline(never)
     @usableFromInline mutating func bypassesAgreement(_ command: borrowing Command) -> Bool {
         switch command.kind {
         case .get, .touch, .count: return false
         case .put, .delete, .expire, .splice:
             guard !isDrafting else { return false }
-            return command.value.kind == .log
+            return unsafe command.value.kind == .log
                 ? hasStrongLogs(command.key.table) : holdsStrongLog(command.key)
         }
     }

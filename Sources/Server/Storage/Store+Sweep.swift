@@ -12,7 +12,7 @@ extension Store {
         if key.first == LogParts.Kind.idempotencyKey.rawValue {
             return Array(key.extracting(droppingFirst: RememberedAppend.tableAt))
         }
-        guard let anchor = keyspace.anchor(of: LogParts(ofKey: key)) else {
+        guard let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key)) else {
             return []
         }
         return unsafe LogAnchor.table(in: anchor.value.bytes)
@@ -40,9 +40,9 @@ extension Store {
     ) {
         registry.update(&tables)
         var names: [RecordName] = []
-        let isMore = keyspace.walk(&cursor) { record in
-            guard !record.isTombstone,
-                record.table >= ReservedTable.count || record.table == ReservedTable.logs,
+        let isMore = unsafe keyspace.walk(&cursor) { record in
+            guard unsafe !record.isTombstone,
+                unsafe record.table >= ReservedTable.count || record.table == ReservedTable.logs,
                 unsafe groups.has(
                     slot: Slot.of(record.key.bytes, offset: tables[record.table].slotOffset))
             else { return }
@@ -54,15 +54,17 @@ extension Store {
     /// Removes a record up to a stamp. Only the journal learns of it, so that no restart brings the
     /// record back. Returns false if a newer record stays.
     public mutating func sweep(_ name: RecordName, upTo stamp: Stamp) -> Bool {
-        guard let record = lastVersion(of: name), !record.isTombstone else { return true }
-        guard record.stamp <= stamp else { return false }
+        guard let record = unsafe lastVersion(of: name), unsafe !record.isTombstone else {
+            return true
+        }
+        guard unsafe record.stamp <= stamp else { return false }
         unsafe name.key.withUnsafeBytes {
             unsafe keyspace.evict(Key(name.table, $0, keyspace.hashing), upTo: stamp)
         }
         for place in 0..<keyspace.changeCount {
             let change = keyspace.change(place)
             countOwnSpace(change)
-            let record = journalRecord(of: change)
+            let record = unsafe journalRecord(of: change)
             unsafe journal?.value.append(record)
         }
         return true

@@ -79,8 +79,8 @@ public enum DumpCommand {
             let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
             var page = unsafe loader.value.keyspace.list(
                 number, prefix: all.bytes, after: all.bytes, steps: .max)
-            while let record = loader.value.keyspace.next(&page, at: nowMs) {
-                try export.add(record, in: &loader.value.keyspace)
+            while let record = unsafe loader.value.keyspace.next(&page, at: nowMs) {
+                try unsafe export.add(record, in: &loader.value.keyspace)
             }
         }
         try export.end()

@@ -125,7 +125,7 @@ final class UnpackedBackup {
             _ table: TableNumber, _ prefix: [UInt8], _ body: (Record) throws -> Void
         ) throws {
             var page = keyspace.list(table, prefix: prefix.bytes, after: RawSpan(), steps: .max)
-            while let record = keyspace.next(&page, at: nowMs) { try body(record) }
+            while let record = unsafe keyspace.next(&page, at: nowMs) { try unsafe body(record) }
         }
 
         for table in 0..<TableNumber(tables.count)
@@ -137,12 +137,14 @@ final class UnpackedBackup {
                 && map.isSpread(info.space, table: name)
             guard isFirst || isSpread else { continue }
             func emit(_ record: Record, as value: [UInt8]? = nil) throws {
-                let bytes = Store.entry(of: record, tables, loading.owners, loading.contentTypes)
-                    .value
+                let bytes = unsafe Store.entry(
+                    of: record, tables, loading.owners, loading.contentTypes
+                )
+                .value
                 try visit(
                     info.space, name, value.map { BackupRecord(bytes).with(value: $0) } ?? bytes)
             }
-            try each(table, []) { record in
+            try unsafe each(table, []) { record in
                 if isSpread,
                     unsafe label?.groups.has(
                         slot: Slot.of(record.key.bytes, offset: info.slotOffset))
@@ -150,20 +152,20 @@ final class UnpackedBackup {
                 {
                     return
                 }
-                guard record.kind == .log, let parts = Log(record).parts else {
-                    return try emit(record)
+                guard unsafe record.kind == .log, let parts = unsafe Log(record).parts else {
+                    return try unsafe emit(record)
                 }
                 // The anchor tells a node where the pages belong. But from then on it trims the log
                 // by age, and would skip pages that have not arrived. So that limit comes last.
-                let isTrimmed = forRunningNode && Log(record).retention.ageMs > 0
-                try emit(record, as: isTrimmed ? Log(record).withoutAgeLimit : nil)
+                let isTrimmed = unsafe forRunningNode && Log(record).retention.ageMs > 0
+                try unsafe emit(record, as: isTrimmed ? Log(record).withoutAgeLimit : nil)
                 for kind in [LogParts.Kind.anchor, .page, .side] {
                     let prefix = parts.withKey(kind) { Array($0) }
-                    try each(ReservedTable.logs, prefix) { part in
-                        try emit(part)
+                    try unsafe each(ReservedTable.logs, prefix) { part in
+                        try unsafe emit(part)
                     }
                 }
-                if isTrimmed { try emit(record) }
+                if isTrimmed { try unsafe emit(record) }
             }
         }
     }

@@ -225,7 +225,7 @@ public struct FeedTrial {
             try deliver(key, from: former, to: stamp)
         case .page(let ticket, let page):
             guard let request = router.takePage(ticket, from: source, seq: nowMs) else { break }
-            try apply(page, request)
+            try unsafe apply(page, request)
         default: break
         }
         carryOut()
@@ -240,7 +240,7 @@ public struct FeedTrial {
         guard let here else { return }
         var request = request
         request.place = ListPlace(left: request.place.left, current: here)
-        try apply(page(for: request, on: Self.me), request)
+        try unsafe apply(page(for: request, on: Self.me), request)
     }
 
     // MARK: Subscribers
@@ -275,7 +275,7 @@ public struct FeedTrial {
                 after: listener.after))
     }
 
-    private mutating func apply(_ page: Page, _ request: Request) throws(Finding) {
+    @unsafe private mutating func apply(_ page: Page, _ request: Request) throws(Finding) {
         let number = request.listener
         guard listeners[number].serial == request.serial else { return }
         for (key, stamp) in page.records

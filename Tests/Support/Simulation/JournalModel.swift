@@ -58,7 +58,7 @@ struct JournalModel {
         var transactions: [Transaction] = []
     }
 
-    static func apply(_ change: Change, to state: inout [Int: Item]) {
+    @unsafe static func apply(_ change: Change, to state: inout [Int: Item]) {
         switch change.kind {
         case .put(let item):
             if let there = state[change.key], there.stamp >= item.stamp { return }
@@ -81,7 +81,7 @@ struct JournalModel {
                 {
                     continue
                 }
-                apply(change, to: &state)
+                unsafe apply(change, to: &state)
             }
         }
         return state
@@ -357,16 +357,16 @@ struct JournalModel {
             keyspace.beginLoading(expecting: JournalModel.keysMax)
         }
 
-        func take(_ record: borrowing JournalRecord) {
-            guard let owner = owner(record) else { return }
+        @unsafe func take(_ record: borrowing JournalRecord) {
+            guard let owner = unsafe owner(record) else { return }
             let applied = unsafe replay.take(
                 record, key(record), owner: owner, at: 0, into: &keyspace)
             if applied == .changed { wrong = "a list was changed that is not there" }
             if applied == .outOfMemory { wrong = "there was no memory for a record" }
         }
 
-        func passOver(_ record: borrowing JournalRecord) {
-            guard let owner = owner(record) else { return }
+        @unsafe func passOver(_ record: borrowing JournalRecord) {
+            guard let owner = unsafe owner(record) else { return }
             unsafe replay.passOver(record, key(record), owner: owner, at: 0)
         }
 
@@ -377,7 +377,7 @@ struct JournalModel {
         }
 
         /// The record's owner; nil if its key, slot, space and table do not match each other.
-        private func owner(_ record: borrowing JournalRecord) -> Principal? {
+        @unsafe private func owner(_ record: borrowing JournalRecord) -> Principal? {
             let key = unsafe JournalModel.keyNumber(record.key)
             guard key >= 0, key < JournalModel.keysMax, record.slot == JournalModel.slots[key],
                 record.space == JournalModel.space(key),
@@ -397,24 +397,24 @@ struct JournalModel {
             var cursor: UInt64 = 0
             var isMore = true
             while isMore {
-                isMore = keyspace.walk(&cursor) { record in
+                isMore = unsafe keyspace.walk(&cursor) { record in
                     let key = unsafe JournalModel.keyNumber(record.key)
-                    let seed = owners[Int(record.owner.rawValue) - 2]
-                    var item = Item(
+                    let seed = unsafe owners[Int(record.owner.rawValue) - 2]
+                    var item = unsafe Item(
                         stamp: record.stamp.rawValue, version: record.version, value: seed,
                         isTombstone: record.isTombstone, expiresAt: record.expiresAt, owner: seed)
-                    if record.isTombstone {
+                    if unsafe record.isTombstone {
                         // A tombstone keeps the deleted record's owner, while the journal has the
                         // deletion's owner.
                         item.value = 0
                         item.owner = 0
-                    } else if record.kind == .list {
+                    } else if unsafe record.kind == .list {
                         item.list = unsafe JournalModel.seeds(record.value)
                         if item.list == nil { wrong = "a list came back as none that was written" }
-                    } else if record.kind.hasMembers {
+                    } else if unsafe record.kind.hasMembers {
                         item.list = unsafe JournalModel.seeds(ofSet: record.value)
                         if item.list == nil { wrong = "a set came back as none that was written" }
-                    } else if record.kind == .bytes {
+                    } else if unsafe record.kind == .bytes {
                         item.list = unsafe JournalModel.seeds(ofBytes: record.value)
                     } else if unsafe !JournalModel.isSame(record.value, JournalModel.value(seed)) {
                         wrong = "a value came back as none that was written"

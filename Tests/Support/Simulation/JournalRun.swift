@@ -130,7 +130,7 @@ struct JournalRun {
         model.changes[shard].append(change)
         if transaction >= 0 { model.transactions[transaction].lasts[shard] = position }
         if splice != nil { trial.counts.splices += 1 }
-        JournalModel.apply(change, to: &state)
+        unsafe JournalModel.apply(change, to: &state)
         if position != CommitPosition(model.changes[shard].count) {
             fatalError("a change got another position than its own")
         }

@@ -241,11 +241,11 @@ public struct JournalTrial {
             var isElsewhere = false
             try recovery.read(
                 disk, for: shard, of: shards, verdicts: verdicts, undone: undone,
-                passedOver: { reader.passOver($0) }
+                passedOver: { unsafe reader.passOver($0) }
             ) { record in
                 let home = Slot.shard(ofGroup: Slot.group(record.slot), shards: shards)
                 if home != shard { isElsewhere = true }
-                reader.take(record)
+                unsafe reader.take(record)
             }
             let items = reader.items()
             if let wrong = reader.wrong { throw Finding(seed: seed, what: wrong) }

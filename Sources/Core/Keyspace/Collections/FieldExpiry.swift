@@ -11,7 +11,7 @@ extension Keyspace {
     /// The hash record whose key hashes to `keyHash`, if it is visible and has an expiring field.
     public mutating func expiringHash(_ keyHash: UInt64, at now: Int64) -> Record? {
         let ref = findExpiringHash(keyHash)
-        return ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
+        return unsafe ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
     }
 
     /// The hash of a key that may have expired fields. The same hash is returned until
@@ -23,7 +23,7 @@ extension Keyspace {
     /// Schedules a key for its earliest field, but not before `notBeforeMs`.
     public mutating func scheduleFields(_ keyHash: UInt64, notBeforeMs: Int64, at now: Int64) {
         let fieldSchedule = unsafe fieldSchedule
-        if let record = expiringHash(keyHash, at: now) {
+        if let record = unsafe expiringHash(keyHash, at: now) {
             let dueMs = max(notBeforeMs, unsafe Members(record.value).earliestEndMs)
             unsafe fieldSchedule.pointee.set(keyHash, dueMs: dueMs)
         } else {
@@ -39,18 +39,20 @@ extension Keyspace {
     ) -> Bool {
         begin(expecting: 0)
         let ref = unsafe index.find(key.hash, key.table, key.bytes)
-        invariant(ref != 0 && !records[ref].isTombstone, "fields expire in a hash that is missing")
-        var head = records[ref].head
+        unsafe invariant(
+            ref != 0 && !records[ref].isTombstone, "fields expire in a hash that is missing")
+        var head = unsafe records[ref].head
         head.version = min(head.version + UInt64(removals.count), Record.versionMax)
         let made = unsafe change(removals.bytes.bytes, head, key, over: ref, records[ref])
         guard made.ref != 0 else { return false }
         if made.isEmpty {
-            let tombstone = bury(
+            let tombstone = unsafe bury(
                 made.ref, key.hash, version: head.version, stamp: head.stamp, at: now)
-            note(.expired, tombstone, version: head.version, stamp: head.stamp, journaled: false)
+            unsafe note(
+                .expired, tombstone, version: head.version, stamp: head.stamp, journaled: false)
             return true
         }
-        note(
+        unsafe note(
             .updated, records[made.ref], version: head.version, stamp: head.stamp, journaled: false)
         var splice = ListSplice.none
         unsafe splice.inserted = removals.bytes
@@ -59,7 +61,7 @@ extension Keyspace {
     }
 
     /// Called after every write of a hash.
-    @inline(never)
+    @unsafe @inline(never)
     mutating func scheduleEarliestField(of ref: Ref, _ keyHash: UInt64) {
         let fieldSchedule = unsafe fieldSchedule
         let dueMs = unsafe Members(records[ref].value).earliestEndMs
@@ -81,7 +83,7 @@ extension Keyspace {
     }
 
     private mutating func findExpiringHash(_ keyHash: UInt64) -> Ref {
-        index.find(hash: keyHash) { $0.hasExpiringFields }
+        unsafe index.find(hash: keyHash) { unsafe $0.hasExpiringFields }
     }
 
     private mutating func measureSchedule() {

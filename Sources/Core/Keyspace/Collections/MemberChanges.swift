@@ -7,39 +7,39 @@ extension Keyspace {
     /// caller has checked that the key holds no other kind of value.
     ///
     /// The reply is `found`, and nothing is written, if a paged sorted set has all the scores already.
-    mutating func edit(_ command: borrowing Command, at now: Int64) -> Reply {
+    @unsafe mutating func edit(_ command: borrowing Command, at now: Int64) -> Reply {
         let keyCount = unsafe command.key.bytes.count
-        guard keyCount > 0, keyCount <= Key.bytesMax else { return Reply(.tooLarge) }
-        let before = get(command.key, at: now)?.valueCount ?? 0
+        guard keyCount > 0, keyCount <= Key.bytesMax else { return unsafe Reply(.tooLarge) }
+        let before = unsafe get(command.key, at: now)?.valueCount ?? 0
         unsafe begin(expecting: roomForEdits(command.splice.inserted.count, before: before))
-        let ref = liveOrTombstone(command.key, at: now)
-        let live = ref == 0 || records[ref].isTombstone ? nil : records[ref]
-        if let refusal = refusal(command, live) { return refusal }
+        let ref = unsafe liveOrTombstone(command.key, at: now)
+        let live = unsafe ref == 0 || records[ref].isTombstone ? nil : records[ref]
+        if let refusal = unsafe refusal(command, live) { return refusal }
         var head = Record.Head()
-        head.kind = command.value.kind
-        head.version = ref == 0 ? 1 : min(records[ref].version + 1, Record.versionMax)
+        head.kind = unsafe command.value.kind
+        head.version = unsafe ref == 0 ? 1 : min(records[ref].version + 1, Record.versionMax)
         head.owner = command.principal
-        if let live { head.owner = live.owner }
-        head.table = command.key.table
-        head.expiresAt = live?.expiresAt ?? 0
+        if let live = unsafe live { head.owner = unsafe live.owner }
+        head.table = unsafe command.key.table
+        head.expiresAt = unsafe live?.expiresAt ?? 0
         head.stamp = clock.next(at: now)
-        head.created = live?.created ?? head.stamp
-        let base = live?.stamp
+        head.created = unsafe live?.created ?? head.stamp
+        let base = unsafe live?.stamp
         let made = unsafe change(
             command.splice.inserted.bytes, head, command.key, over: ref, live,
             skipsUnchanged: head.kind == .sortedSet)
-        if made.isUnchanged { return Reply(.found, records[made.ref]) }
-        guard made.ref != 0 else { return Reply(made.isEmpty ? .missing : .outOfMemory) }
+        if made.isUnchanged { return unsafe Reply(.found, records[made.ref]) }
+        guard made.ref != 0 else { return unsafe Reply(made.isEmpty ? .missing : .outOfMemory) }
         if made.isEmpty {
-            let tombstone = bury(
+            let tombstone = unsafe bury(
                 made.ref, command.key.hash, version: head.version, stamp: head.stamp, at: now)
-            let position = note(
+            let position = unsafe note(
                 .deleted, tombstone, version: head.version, stamp: head.stamp)
-            return Reply(.deleted, tombstone, position: position)
+            return unsafe Reply(.deleted, tombstone, position: position)
         }
-        if head.kind == .hash { scheduleEarliestField(of: made.ref, command.key.hash) }
-        let record = records[made.ref]
-        let position = note(.updated, record, version: head.version, stamp: head.stamp)
+        if head.kind == .hash { unsafe scheduleEarliestField(of: made.ref, command.key.hash) }
+        let record = unsafe records[made.ref]
+        let position = unsafe note(.updated, record, version: head.version, stamp: head.stamp)
         if let base {
             var splice = ListSplice.none
             unsafe splice.inserted = UnsafeRawBufferPointer(
@@ -47,8 +47,8 @@ extension Keyspace {
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
         let isWhole = unsafe made.edited == command.splice.inserted.count
-        guard isWhole else { return Reply(.outOfMemory, record, position: position) }
-        return Reply(base == nil ? .created : .updated, record, position: position)
+        guard isWhole else { return unsafe Reply(.outOfMemory, record, position: position) }
+        return unsafe Reply(base == nil ? .created : .updated, record, position: position)
     }
 
     /// How many bytes cleaning should free before an edit. A small collection is rewritten whole.
@@ -61,21 +61,22 @@ extension Keyspace {
     mutating func applyEdits(
         _ incoming: borrowing Incoming, _ edits: RawSpan, over ref: Ref, isJournaled: Bool
     ) -> Applied {
-        let live = records[ref]
-        var head = live.head
-        head.stamp = incoming.stamp
-        head.version = min(incoming.version, Record.versionMax)
+        let live = unsafe records[ref]
+        var head = unsafe live.head
+        head.stamp = unsafe incoming.stamp
+        head.version = unsafe min(incoming.version, Record.versionMax)
         guard edits.count > 0 else {
             // The change affects only the expiry, which is already updated.
-            live.renew(head.stamp, head.version, recency)
-            note(.updated, live, version: head.version, stamp: head.stamp, journaled: isJournaled)
+            unsafe live.renew(head.stamp, head.version, recency)
+            unsafe note(
+                .updated, live, version: head.version, stamp: head.stamp, journaled: isJournaled)
             return .taken
         }
-        let made = change(edits, head, incoming.key, over: ref, live)
+        let made = unsafe change(edits, head, incoming.key, over: ref, live)
         guard made.ref != 0, made.edited == edits.count else { return .outOfMemory }
         guard !made.isEmpty else { return .changed }
-        if head.kind == .hash { scheduleEarliestField(of: made.ref, incoming.key.hash) }
-        note(
+        if head.kind == .hash { unsafe scheduleEarliestField(of: made.ref, incoming.key.hash) }
+        unsafe note(
             .updated, records[made.ref], version: head.version, stamp: head.stamp,
             journaled: isJournaled)
         return .taken
@@ -98,9 +99,9 @@ extension Keyspace {
         _ edits: RawSpan, _ head: Record.Head, _ key: Key, over ref: Ref,
         _ live: Record?, skipsUnchanged: Bool = false
     ) -> Made {
-        let old = live.map { unsafe Members($0.value) } ?? Members(none: head.kind)
+        let old = unsafe live.map { unsafe Members($0.value) } ?? Members(none: head.kind)
         invariant(old.kind == head.kind, "a change of another kind of collection than there is")
-        if old.isPaged { return changePages(edits, head, key, ref, skipsUnchanged) }
+        if old.isPaged { return unsafe changePages(edits, head, key, ref, skipsUnchanged) }
         unsafe members.begin(with: old.reader, seed: memberSeed(key))
         var place = 0
         while let edit = MemberEdits.edit(edits, head.kind, at: &place) {
@@ -111,7 +112,7 @@ extension Keyspace {
             }
         }
         if members.count == 0 {
-            return Made(ref: live == nil ? 0 : ref, isEmpty: true, edited: place)
+            return unsafe Made(ref: live == nil ? 0 : ref, isEmpty: true, edited: place)
         }
         guard unsafe members.value.count <= writtenBytesMax else { return Made(ref: 0, edited: 0) }
         let new = unsafe store(head, key.hash, key.bytes, members.value, over: ref)
@@ -127,7 +128,7 @@ extension Keyspace {
         // Members can be removed at the memory limit, too. An edit that needs more pages requests
         // them itself.
         let removes = edits.first == UInt8(MemberEdits.remove)
-        guard removes || makeRoom(edits.count, in: head.table, sparing: ref)
+        guard unsafe removes || makeRoom(edits.count, in: head.table, sparing: ref)
         else { return Made(ref: 0, edited: 0) }
         var place = 0
         var edited = 0
@@ -135,9 +136,9 @@ extension Keyspace {
         while let edit = MemberEdits.edit(edits, head.kind, at: &place) {
             var outcome = unsafe paged(ref).carryOut(edit)
             while case .needs(let pages) = outcome {
-                let wider = widen(ref, by: pages, key)
+                let wider = unsafe widen(ref, by: pages, key)
                 // The edits applied so far are kept.
-                guard wider != 0 else { return finish(ref, head, key, edited) }
+                guard wider != 0 else { return unsafe finish(ref, head, key, edited) }
                 ref = wider
                 outcome = unsafe paged(ref).carryOut(edit)
             }
@@ -145,7 +146,7 @@ extension Keyspace {
             edited = place
         }
         if isUnchanged { return Made(ref: ref, edited: edited, isUnchanged: true) }
-        return finish(ref, head, key, edited)
+        return unsafe finish(ref, head, key, edited)
     }
 
     /// A secret that stays the same for one key. So a scan's cursor stays valid when the collection
@@ -165,25 +166,26 @@ extension Keyspace {
     /// Adds `pages` pages or more, up to the size limit. The record may move. Returns 0 if it
     /// cannot grow.
     private mutating func widen(_ ref: Ref, by pages: Int, _ key: Key) -> Ref {
-        let record = records[ref]
-        let isLarge = arena.isLarge(ref)
+        let record = unsafe records[ref]
+        let isLarge = unsafe arena.isLarge(ref)
         // A large block usually grows in place, and then only its used part costs memory.
         let share = unsafe paged(ref).pages.capacity / (isLarge ? 16 : 4)
         // Every replica must be able to reach the same size limit, whatever its earlier growth
         // steps.
-        let pagesLeft = (writtenBytesMax - record.valueCount) / MemberPages.pageBytes
+        let pagesLeft = unsafe (writtenBytesMax - record.valueCount) / MemberPages.pageBytes
         guard pagesLeft > 0 else { return 0 }
-        let bytes = record.valueCount + min(max(pages, share), pagesLeft) * MemberPages.pageBytes
-        let head = record.head
-        let old = record.blockBytes
+        let bytes =
+            unsafe record.valueCount + min(max(pages, share), pagesLeft) * MemberPages.pageBytes
+        let head = unsafe record.head
+        let old = unsafe record.blockBytes
         let new = unsafe head.blockBytes(key.bytes.count, bytes)
-        guard makeRoom(new - old, in: head.table, sparing: ref) else { return 0 }
-        if arena.extend(ref, from: old, to: new, limit: isLarge ? writeLimit : Int.max) {
-            settings.quota?.replace(record, owner: record.owner, valueBytes: bytes)
-            record.write(0, UInt32(truncatingIfNeeded: bytes))
+        guard unsafe makeRoom(new - old, in: head.table, sparing: ref) else { return 0 }
+        if unsafe arena.extend(ref, from: old, to: new, limit: isLarge ? writeLimit : Int.max) {
+            unsafe settings.quota?.replace(record, owner: record.owner, valueBytes: bytes)
+            unsafe record.write(0, UInt32(truncatingIfNeeded: bytes))
             return ref
         }
-        if isLarge { return moveLarge(ref, key.hash, valueBytes: bytes) }
+        if isLarge { return unsafe moveLarge(ref, key.hash, valueBytes: bytes) }
         return unsafe storeFilled(head, key.hash, key.bytes, valueBytes: bytes, over: ref) {
             let used = unsafe record.written
             unsafe Ground($0, count: bytes).put(0, used.bytes)
@@ -198,7 +200,7 @@ extension Keyspace {
         if edited == 0 { return Made(ref: 0, edited: 0) }
         if paged.count == 0 { return Made(ref: ref, isEmpty: true, edited: edited) }
         age(edited + Record.fixedBytes)
-        records[ref].renew(head.stamp, head.version, recency)
+        unsafe records[ref].renew(head.stamp, head.version, recency)
         let left = unsafe Members(records[ref].value)
         var new: Ref = 0
         if left.count <= MemberBuffer.flatCountMax / 2, left.bytes <= MemberBuffer.flatBytesMax / 4

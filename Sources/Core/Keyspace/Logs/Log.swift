@@ -98,11 +98,11 @@ struct LogState: BitwiseCopyable {
 /// ```
 ///
 /// The tail holds the newest entries. Older ones are in pages; see `LogParts`.
-@safe public struct Log {
+@unsafe public struct Log {
     let value: UnsafeRawBufferPointer
 
     static var stateAt: Int { 12 }
-    static var fixedBytes: Int { stateAt + 8 * LogState.words }
+    static var fixedBytes: Int { unsafe stateAt + 8 * LogState.words }
     public static var contentTypeBytesMax: Int { 1024 }
     public static var noteBytesMax: Int { 2048 }
 
@@ -114,34 +114,34 @@ struct LogState: BitwiseCopyable {
     }
 
     /// The number of entries, and the sum of their lengths.
-    public var count: Int { state.count }
-    public var bytes: Int { state.bytes }
+    public var count: Int { unsafe state.count }
+    public var bytes: Int { unsafe state.bytes }
     /// The offset before the oldest entry.
-    public var start: LogOffset { state.start }
+    public var start: LogOffset { unsafe state.start }
     /// The offset after the newest entry.
-    public var end: LogOffset { state.end }
-    public var lastID: LogID { state.lastID }
+    public var end: LogOffset { unsafe state.end }
+    public var lastID: LogID { unsafe state.lastID }
     /// How many entries were ever appended.
-    public var addedCount: UInt64 { state.addedCount }
-    public var deletedIDMax: LogID { state.deletedIDMax }
-    public var isClosed: Bool { state.isClosed }
-    public var retention: LogRetention { state.retention }
+    public var addedCount: UInt64 { unsafe state.addedCount }
+    public var deletedIDMax: LogID { unsafe state.deletedIDMax }
+    public var isClosed: Bool { unsafe state.isClosed }
+    public var retention: LogRetention { unsafe state.retention }
     /// The log expires when nobody has used it for so long; 0 is never.
-    public var idleMs: Int64 { state.idleMs }
+    public var idleMs: Int64 { unsafe state.idleMs }
     /// `status` and `note` belong to the protocol that made the log.
-    public var status: UInt64 { state.status }
+    public var status: UInt64 { unsafe state.status }
     public var note: UnsafeRawBufferPointer { unsafe part(noteAt, length(at: 4)) }
     public var contentType: UnsafeRawBufferPointer { unsafe part(Self.fixedBytes, length(at: 2)) }
 
-    public var firstPage: UInt64 { state.firstPage }
-    public var parts: LogParts? { hasParts ? state.parts : nil }
+    public var firstPage: UInt64 { unsafe state.firstPage }
+    public var parts: LogParts? { unsafe hasParts ? state.parts : nil }
     /// Whether hidden records belong to the log. Such a log cannot move to another key.
-    public var hasParts: Bool { state.parts.id.rawValue != 0 }
+    public var hasParts: Bool { unsafe state.parts.id.rawValue != 0 }
 
     /// Whether a read should renew the sliding expiry. A write sets it a little too late, so that
     /// most reads need not.
     public func needsRenewal(_ expiresAt: Int64, at now: Int64) -> Bool {
-        idleMs > 0 && expiresAt - now < idleMs
+        unsafe idleMs > 0 && expiresAt - now < idleMs
     }
 
     static func expiry(idleMs: Int64, at now: Int64) -> Int64 {
@@ -150,13 +150,13 @@ struct LogState: BitwiseCopyable {
 
     /// About how much memory the pages take.
     public var pageBytes: Int {
-        state.firstPage == state.tailPage ? 0 : max(0, bytes + 16 * count - tailBytes)
+        unsafe state.firstPage == state.tailPage ? 0 : max(0, bytes + 16 * count - tailBytes)
     }
 
     /// A copy of the head that keeps entries of any age.
     public var withoutAgeLimit: [UInt8] {
         var head = unsafe Array(value)
-        var changed = state
+        var changed = unsafe state
         changed.retention.ageMs = 0
         unsafe head.withUnsafeMutableBytes {
             unsafe $0.storeBytes(of: changed, toByteOffset: Self.stateAt, as: LogState.self)
@@ -164,11 +164,11 @@ struct LogState: BitwiseCopyable {
         return head
     }
 
-    var noteAt: Int { Self.fixedBytes + length(at: 2) }
-    var tailAt: Int { noteAt + length(at: 4) }
+    var noteAt: Int { unsafe Self.fixedBytes + length(at: 2) }
+    var tailAt: Int { unsafe noteAt + length(at: 4) }
     var tailBytes: Int { Int(unsafe value.loadUnaligned(fromByteOffset: 8, as: UInt32.self)) }
     var tail: UnsafeRawBufferPointer { unsafe part(tailAt, tailBytes) }
-    var usedBytes: Int { tailAt + tailBytes }
+    var usedBytes: Int { unsafe tailAt + tailBytes }
 
     private func length(at place: Int) -> Int {
         Int(unsafe value.loadUnaligned(fromByteOffset: place, as: UInt16.self))

@@ -16,7 +16,9 @@ public enum LogPlace: Equatable, Sendable {
 
 /// A place between two entries of a log. It is valid until the keyspace changes; a reader that
 /// continues later keeps only `offset`.
-public struct LogCursor {
+///
+/// It is safe because each call that reads the log through it needs an `unsafe` mark.
+@safe public struct LogCursor {
     public enum State: Sendable {
         case ready
         /// The log has no such offset: its entry was trimmed or lost, or belongs to another log.
@@ -43,10 +45,10 @@ public struct LogCursor {
     var place: Int
 
     /// The place of the oldest entry in this page that is not trimmed.
-    var lowest: Int { page.number == log.state.firstPage ? log.state.firstPlace : 0 }
+    @unsafe var lowest: Int { unsafe page.number == log.state.firstPage ? log.state.firstPlace : 0 }
 
     /// This cursor, moved forward past the entries with smaller ids. nil: that leads to another page.
-    public func advanced(to id: LogID) -> LogCursor? {
+    @unsafe public func advanced(to id: LogID) -> LogCursor? {
         guard place < page.count, unsafe id <= page.entry(before: page.count).id else { return nil }
         var cursor = self
         while case let entry = unsafe page.entry(at: cursor.place), entry.id < id {
@@ -70,44 +72,47 @@ public struct LogCursor {
 /// Reading logs. Nothing here allocates.
 extension Keyspace {
     public mutating func seek(_ log: Log, _ place: LogPlace) -> LogCursor {
-        var cursor = LogCursor(offset: log.end, log: log, page: log.tailPage, place: log.tailBytes)
+        var cursor = unsafe LogCursor(
+            offset: log.end, log: log, page: log.tailPage, place: log.tailBytes)
         switch place {
-        case .end, .after(log.end): break
-        case .start, .after(log.start), .last(log.count...):
-            cursor.offset = log.start
-            guard let first = page(log.state.firstPage, of: log) else {
+        case .end, .after(unsafe log.end): break
+        case .start, .after(unsafe log.start), .last(unsafe log.count...):
+            cursor.offset = unsafe log.start
+            guard let first = unsafe page(log.state.firstPage, of: log) else {
                 cursor.state = .missing
                 break
             }
             cursor.page = first
-            cursor.place = log.state.firstPlace
+            cursor.place = unsafe log.state.firstPlace
         case .after(let offset):
-            if offset > log.start, offset < log.end { search(&cursor) { $0.offset <= offset } }
+            if unsafe offset > log.start, unsafe offset < log.end {
+                unsafe search(&cursor) { $0.offset <= offset }
+            }
             if cursor.state == .ready, cursor.offset != offset {
-                cursor.state = offset > log.end ? .ahead : .gone
+                cursor.state = unsafe offset > log.end ? .ahead : .gone
             }
             cursor.offset = offset
         case .last(let count):
             cursor.holesLeft = LogCursor.holesPerStep
-            for _ in 0..<max(0, count) { _ = previous(&cursor) }
+            for _ in 0..<max(0, count) { _ = unsafe previous(&cursor) }
             if cursor.state == .paused { cursor.state = .ready }
             cursor.holesLeft = .max
             var before = cursor
-            cursor.offset = stepBack(&before)?.offset ?? log.start
+            cursor.offset = unsafe stepBack(&before)?.offset ?? log.start
             cursor.state = before.state
         case .beyond(let offset):
-            if offset <= log.start { return seek(log, .start) }
-            search(&cursor) { $0.offset <= offset }
-        case .from(let id): search(&cursor) { $0.id < id }
-        case .since(let ms): search(&cursor) { $0.timeMs < ms }
-        case .through(let id): search(&cursor) { $0.id <= id }
+            if unsafe offset <= log.start { return unsafe seek(log, .start) }
+            unsafe search(&cursor) { $0.offset <= offset }
+        case .from(let id): unsafe search(&cursor) { $0.id < id }
+        case .since(let ms): unsafe search(&cursor) { $0.timeMs < ms }
+        case .through(let id): unsafe search(&cursor) { $0.id <= id }
         }
         return cursor
     }
 
     /// The next entry; nil at the end, or if the cursor's state is not `ready`.
-    public mutating func next(_ cursor: inout LogCursor) -> LogEntry? {
-        while let entry = step(&cursor) {
+    @unsafe public mutating func next(_ cursor: inout LogCursor) -> LogEntry? {
+        while let entry = unsafe step(&cursor) {
             if !entry.isHole { return entry }
             if let bound = cursor.boundID, entry.id >= bound { break }
             cursor.skipHole()
@@ -115,8 +120,8 @@ extension Keyspace {
         return nil
     }
 
-    public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
-        while let entry = stepBack(&cursor) {
+    @unsafe public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
+        while let entry = unsafe stepBack(&cursor) {
             if !entry.isHole { return entry }
             if let bound = cursor.boundID, entry.id <= bound { break }
             cursor.skipHole()
@@ -127,21 +132,23 @@ extension Keyspace {
     /// How many entries follow an offset. Counting walks over them, so it stops after about a
     /// millisecond, at 100,000. nil: a page has not reached this node.
     public mutating func count(in log: Log, after offset: LogOffset) -> Int? {
-        if offset <= log.start { return log.count }
-        var cursor = seek(log, .end)
+        if unsafe offset <= log.start { return unsafe log.count }
+        var cursor = unsafe seek(log, .end)
         cursor.holesLeft = LogCursor.holesPerStep
         var count = 0
-        while count < 100_000, let entry = previous(&cursor), entry.offset > offset { count += 1 }
+        while count < 100_000, let entry = unsafe previous(&cursor), entry.offset > offset {
+            count += 1
+        }
         return cursor.state == .missing ? nil : count
     }
 
     /// The next entries in the form that `LogWrite.copied` takes: at least one, if there is one up to
     /// `last`, and no more once `bytesMax` is reached.
-    public mutating func copyLog(
+    @unsafe public mutating func copyLog(
         _ cursor: inout LogCursor, through last: LogOffset, bytesMax: Int
     ) -> [UInt8] {
         var copy: [UInt8] = []
-        while copy.count < bytesMax, cursor.offset < last, let entry = step(&cursor) {
+        while copy.count < bytesMax, cursor.offset < last, let entry = unsafe step(&cursor) {
             unsafe copy.append(
                 contentsOf: cursor.page.entries[cursor.place - entry.size..<cursor.place])
         }
@@ -149,11 +156,11 @@ extension Keyspace {
     }
 
     /// Passes the next entry or hole.
-    mutating func step(_ cursor: inout LogCursor) -> LogEntry? {
+    @unsafe mutating func step(_ cursor: inout LogCursor) -> LogEntry? {
         guard cursor.state == .ready else { return nil }
         while cursor.place == cursor.page.count {
-            guard cursor.page.number < cursor.log.state.tailPage else { return nil }
-            guard let next = page(cursor.page.number + 1, of: cursor.log) else {
+            guard unsafe cursor.page.number < cursor.log.state.tailPage else { return nil }
+            guard let next = unsafe page(cursor.page.number + 1, of: cursor.log) else {
                 return cursor.stop(.missing)
             }
             cursor.page = next
@@ -165,11 +172,13 @@ extension Keyspace {
         return entry
     }
 
-    mutating func stepBack(_ cursor: inout LogCursor) -> LogEntry? {
+    @unsafe mutating func stepBack(_ cursor: inout LogCursor) -> LogEntry? {
         guard cursor.state == .ready else { return nil }
-        while cursor.place == cursor.lowest {
-            guard cursor.page.number > cursor.log.state.firstPage else { return nil }
-            guard let before = page(cursor.page.number - 1, cursor.page.previous, of: cursor.log)
+        while unsafe cursor.place == cursor.lowest {
+            guard unsafe cursor.page.number > cursor.log.state.firstPage else { return nil }
+            guard
+                let before = unsafe page(
+                    cursor.page.number - 1, cursor.page.previous, of: cursor.log)
             else { return cursor.stop(.missing) }
             cursor.page = before
             cursor.place = before.count
@@ -180,30 +189,31 @@ extension Keyspace {
     }
 
     /// Moves a cursor from the end back to the place after the last entry that `isBefore`.
-    private mutating func search(_ cursor: inout LogCursor, _ isBefore: (LogEntry) -> Bool) {
-        let log = cursor.log
-        let first = log.state.firstPage
-        func isTooLate(_ page: LogPage) -> Bool {
+    @unsafe private mutating func search(_ cursor: inout LogCursor, _ isBefore: (LogEntry) -> Bool)
+    {
+        let log = unsafe cursor.log
+        let first = unsafe log.state.firstPage
+        @unsafe func isTooLate(_ page: LogPage) -> Bool {
             unsafe page.number > first && (page.count == 0 || !isBefore(page.entry(at: 0)))
         }
-        while isTooLate(cursor.page) {
+        while unsafe isTooLate(cursor.page) {
             let late = cursor.page
-            if late.farNumber > first, let far = page(late.farNumber, late.far, of: log),
-                isTooLate(far)
+            if late.farNumber > first, let far = unsafe page(late.farNumber, late.far, of: log),
+                unsafe isTooLate(far)
             {
                 cursor.page = far
-            } else if let before = page(late.number - 1, late.previous, of: log) {
+            } else if let before = unsafe page(late.number - 1, late.previous, of: log) {
                 cursor.page = before
             } else {
                 return cursor.state = .missing
             }
         }
         cursor.place = cursor.page.count
-        while cursor.place > cursor.lowest {
+        while unsafe cursor.place > cursor.lowest {
             let entry = unsafe cursor.page.entry(before: cursor.place)
             if isBefore(entry) { return cursor.offset = entry.offset }
             cursor.place -= entry.size
         }
-        cursor.offset = log.start
+        cursor.offset = unsafe log.start
     }
 }

@@ -20,7 +20,7 @@ import Glibc
     private var entries: UnsafeRawBufferPointer
 
     /// The most bytes before the entries.
-    static var headBytesMax: Int { 4 + 8 * LogState.words + Log.noteBytesMax }
+    static var headBytesMax: Int { unsafe 4 + 8 * LogState.words + Log.noteBytesMax }
 
     /// nil: the splice does not fit the log.
     @unsafe init?(_ splice: ListSplice, of log: Log) {
@@ -30,8 +30,8 @@ import Glibc
         let noteAt = unsafe bytes.isEmpty ? 0 : 4 + 8 * mask.nonzeroBitCount
         let entriesAt = noteAt + max(0, splice.countChange - 1)
         guard entriesAt <= bytes.count, mask >> LogState.words == 0,
-            splice.countChange <= Log.noteBytesMax + 1,
-            max(splice.place, splice.removed) <= log.tailBytes
+            unsafe splice.countChange <= Log.noteBytesMax + 1,
+            unsafe max(splice.place, splice.removed) <= log.tailBytes
         else { return nil }
         unsafe note = UnsafeRawBufferPointer(rebasing: bytes[noteAt..<entriesAt])
         unsafe entries = UnsafeRawBufferPointer(rebasing: bytes[entriesAt...])
@@ -67,7 +67,7 @@ import Glibc
 
     /// The length of all entries of the log, which is word 1 of its state.
     @unsafe func bytes(after log: Log) -> Int {
-        guard mask & 2 != 0 else { return log.bytes }
+        guard mask & 2 != 0 else { return unsafe log.bytes }
         return unsafe splice.inserted.loadUnaligned(
             fromByteOffset: 4 + 8 * Int(mask & 1), as: Int.self)
     }
@@ -79,10 +79,10 @@ import Glibc
     /// Writes the changed head to `start`, which may be where it is.
     func write(_ log: Log, to start: UnsafeMutableRawPointer) {
         let old = unsafe log.value.baseAddress.unsafelyUnwrapped
-        let noteAt = log.noteAt
-        let noteBytes = noteBytes(after: log)
-        let kept = log.tailBytes - splice.removed
-        let keptAt = log.tailAt + splice.removed
+        let noteAt = unsafe log.noteAt
+        let noteBytes = unsafe noteBytes(after: log)
+        let kept = unsafe log.tailBytes - splice.removed
+        let keptAt = unsafe log.tailAt + splice.removed
         let tail = unsafe start + noteAt + noteBytes
         if unsafe old != UnsafeRawPointer(start) {
             unsafe memcpy(
@@ -122,28 +122,28 @@ extension UnsafeMutableRawPointer {
 /// The head of a log is changed in place while its block has room.
 extension Keyspace {
     /// Applies an edit that `plan` has made.
-    @inline(never)
+    @unsafe @inline(never)
     mutating func editLog(_ command: borrowing Command, at now: Int64) -> Reply {
-        begin(expecting: roomForLogEdit(command.splice))
-        let ref = liveOrTombstone(command.key, at: now)
+        unsafe begin(expecting: roomForLogEdit(command.splice))
+        let ref = unsafe liveOrTombstone(command.key, at: now)
         // Making room for a page may have evicted the head.
-        guard ref != 0, case let live = records[ref], live.kind == .log,
+        guard ref != 0, case let live = unsafe records[ref], unsafe live.kind == .log,
             let edit = unsafe LogEdit(command.splice, of: Log(live))
-        else { return Reply(.outOfMemory) }
-        var head = live.head
+        else { return unsafe Reply(.outOfMemory) }
+        var head = unsafe live.head
         let base = head.stamp
         head.version = min(head.version + 1, Record.versionMax)
         head.stamp = clock.next(at: now)
-        head.expiresAt = expiry(command.expiry, live)
-        guard let record = make(edit, head, command.key, over: ref)
-        else { return Reply(.outOfMemory) }
-        let position = note(.updated, record, version: head.version, stamp: head.stamp)
+        head.expiresAt = unsafe expiry(command.expiry, live)
+        guard let record = unsafe make(edit, head, command.key, over: ref)
+        else { return unsafe Reply(.outOfMemory) }
+        let position = unsafe note(.updated, record, version: head.version, stamp: head.stamp)
         unsafe logNotes.pointee.before.position = position
         spliced = SplicedChange(position: position, base: base, splice: command.splice)
-        return Reply(.updated, record, position: position)
+        return unsafe Reply(.updated, record, position: position)
     }
 
-    func roomForLogEdit(_ splice: ListSplice) -> Int {
+    @unsafe func roomForLogEdit(_ splice: ListSplice) -> Int {
         unsafe 2 * (LogPlan.pageBytes + splice.inserted.count)
     }
 
@@ -152,10 +152,12 @@ extension Keyspace {
         _ incoming: borrowing Incoming, _ splice: ListSplice, over ref: Ref, isJournaled: Bool
     ) -> Applied {
         guard let edit = unsafe LogEdit(splice, of: Log(records[ref])) else { return .changed }
-        var head = records[ref].head
-        head.stamp = incoming.stamp
-        head.version = min(incoming.version, Record.versionMax)
-        guard let record = make(edit, head, incoming.key, over: ref) else { return .outOfMemory }
+        var head = unsafe records[ref].head
+        head.stamp = unsafe incoming.stamp
+        head.version = unsafe min(incoming.version, Record.versionMax)
+        guard let record = unsafe make(edit, head, incoming.key, over: ref) else {
+            return .outOfMemory
+        }
         unsafe logNotes.pointee.before.position = note(
             .updated, record, version: head.version, stamp: head.stamp, journaled: isJournaled)
         return .taken
@@ -164,28 +166,28 @@ extension Keyspace {
     private mutating func make(
         _ edit: LogEdit, _ head: Record.Head, _ key: Key, over ref: Ref
     ) -> Record? {
-        let live = records[ref]
-        let log = Log(live)
-        remember(log)
-        let used = edit.usedBytes(after: log)
+        let live = unsafe records[ref]
+        let log = unsafe Log(live)
+        unsafe remember(log)
+        let used = unsafe edit.usedBytes(after: log)
         // A long log will soon fill its room again. A short one gives it back.
         let wanted = unsafe max(
             used + used / 2, min(edit.bytes(after: log) / 16, LogPlan.pageBytes))
-        let keepsExpiry = head.expiresAt == live.expiresAt
-        if used <= live.valueCount, live.valueCount <= 2 * wanted,
-            keepsExpiry ? live.has(Record.Flag.created) : live.hasRoomForExpiry
+        let keepsExpiry = unsafe head.expiresAt == live.expiresAt
+        if unsafe used <= live.valueCount, unsafe live.valueCount <= 2 * wanted,
+            unsafe keepsExpiry ? live.has(Record.Flag.created) : live.hasRoomForExpiry
         {
-            if !keepsExpiry { _ = end(ref, of: key, at: head.expiresAt) }
-            age(max(0, used - log.usedBytes) + Record.fixedBytes)
+            if !keepsExpiry { _ = unsafe end(ref, of: key, at: head.expiresAt) }
+            unsafe age(max(0, used - log.usedBytes) + Record.fixedBytes)
             unsafe edit.write(log, to: .init(mutating: live.value.baseAddress.unsafelyUnwrapped))
-            live.renew(head.stamp, head.version, recency)
-            return live
+            unsafe live.renew(head.stamp, head.version, recency)
+            return unsafe live
         }
-        let room = min(wanted, max(used + used / 8, log.tailAt + LogPlan.pageBytes))
+        let room = unsafe min(wanted, max(used + used / 8, log.tailAt + LogPlan.pageBytes))
         let new = unsafe storeFilled(head, key.hash, key.bytes, valueBytes: room, over: ref) {
             unsafe edit.write(log, to: $0)
         }
-        return new == 0 ? nil : records[new]
+        return unsafe new == 0 ? nil : records[new]
     }
 
     /// Remembers a log that is about to change, for `log(before:)`.
@@ -199,11 +201,11 @@ extension Keyspace {
     }
 
     /// The end of a log before the last change, which has updated it, and whether it was closed.
-    public mutating func log(before change: Change) -> (end: LogOffset, wasClosed: Bool) {
+    @unsafe public mutating func log(before change: Change) -> (end: LogOffset, wasClosed: Bool) {
         let before = unsafe logNotes.pointee.before
         if before.position == change.position { return (before.end, before.wasClosed) }
-        let log = Log(change.record)
+        let log = unsafe Log(change.record)
         let isCopy = unsafe logNotes.pointee.isCopying
-        return change.isCreation || isCopy ? (.zero, false) : (log.end, log.isClosed)
+        return unsafe change.isCreation || isCopy ? (.zero, false) : (log.end, log.isClosed)
     }
 }

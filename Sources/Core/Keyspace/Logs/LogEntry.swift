@@ -15,8 +15,7 @@ import Safety
 /// A number has 7 bits in a byte, lowest first. An entry refers to nothing outside itself, so it
 /// can be read from both ends, and copied to a page or to another log as it is.
 ///
-/// It is safe because its bytes can be reached only through a pointer, and each use of that is
-/// marked.
+/// It is safe because each call that reads its borrowed bytes needs an `unsafe` mark.
 @safe public struct LogEntry {
     public enum Kind: UInt8, Sendable {
         /// JSON or bytes, as the log's content type says.
@@ -134,8 +133,7 @@ import Safety
 
 /// An entry that is to be appended. Its bytes are the caller's, and must not lie in the arena.
 ///
-/// It is safe because its bytes can be reached only through a pointer, and each use of that is
-/// marked.
+/// It is safe because each call that reads its borrowed bytes needs an `unsafe` mark.
 @safe public struct NewLogEntry {
     public enum ID: Equatable, Sendable {
         /// The time of the append, or else the next id after the log's last.

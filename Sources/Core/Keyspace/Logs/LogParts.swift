@@ -146,23 +146,23 @@ extension Keyspace {
     }
 
     public mutating func anchor(of parts: LogParts) -> Record? {
-        let record = parts.withKey(.anchor) { lastPart($0) }
-        return record?.isTombstone == false ? record : nil
+        let record = unsafe parts.withKey(.anchor) { unsafe lastPart($0) }
+        return unsafe record?.isTombstone == false ? record : nil
     }
 
     public mutating func side(_ name: RawSpan, of log: Log) -> Record? {
         guard name.count <= LogParts.sideNameBytesMax else { return nil }
-        let record = log.parts?.withKey(.side, name) {
-            lastPart($0)
+        let record = unsafe log.parts?.withKey(.side, name) {
+            unsafe lastPart($0)
         }
-        return record?.isTombstone == false ? record : nil
+        return unsafe record?.isTombstone == false ? record : nil
     }
 
     mutating func page(_ number: UInt64, _ stamp: Stamp, of log: Log) -> LogPage? {
-        let record = log.state.parts.withKey(ofPage: number, stamp) {
-            lastPart($0)
+        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
+            unsafe lastPart($0)
         }
-        guard let record, !record.isTombstone else { return nil }
+        guard let record = unsafe record, unsafe !record.isTombstone else { return nil }
         let value = unsafe RawSpan(unsafeBuffer: record.value)
         return unsafe LogPage(
             number: number, stamp: stamp, previous: Stamp(rawValue: value.integer(at: 0)),
@@ -172,14 +172,14 @@ extension Keyspace {
 
     /// A page between the log's first page and its tail. nil: this node lacks a page on the way.
     mutating func page(_ number: UInt64, of log: Log) -> LogPage? {
-        var found = log.tailPage
-        if number < found.number, number == log.state.firstPage {
-            return page(number, log.state.firstPageStamp, of: log)
+        var found = unsafe log.tailPage
+        if number < found.number, unsafe number == log.state.firstPage {
+            return unsafe page(number, log.state.firstPageStamp, of: log)
         }
         while found.number > number {
             let isFar = found.far.rawValue != 0 && found.farNumber >= number
             guard
-                let next = page(
+                let next = unsafe page(
                     isFar ? found.farNumber : found.number - 1, isFar ? found.far : found.previous,
                     of: log)
             else { return nil }
@@ -199,10 +199,10 @@ extension Keyspace {
     /// Whether a page is gone for good. One side of a partition may have deleted it, while the
     /// other side wrote the head that has won.
     mutating func isLost(page number: UInt64, _ stamp: Stamp, of log: Log) -> Bool {
-        let record = log.state.parts.withKey(ofPage: number, stamp) {
-            lastPart($0)
+        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
+            unsafe lastPart($0)
         }
-        return record?.isTombstone ?? isSettled(stamp)
+        return unsafe record?.isTombstone ?? isSettled(stamp)
     }
 
     /// Makes a draft read the parts of logs from the keyspace that it stands for.
@@ -212,7 +212,7 @@ extension Keyspace {
 
     /// Copies a part into this draft before it is changed. False: the draft is full.
     public mutating func borrowPart(_ key: Key, at now: Int64) -> Bool {
-        guard let lender = unsafe logNotes.pointee.lender, lastVersion(of: key) == nil else {
+        guard let lender = unsafe logNotes.pointee.lender, unsafe lastVersion(of: key) == nil else {
             return true
         }
         return unsafe borrow(key, from: &lender.pointee, at: now)
@@ -233,7 +233,7 @@ extension Keyspace {
     mutating func noteEnd(of log: Log) {
         // Without the variable, here and below, Swift 6.3 crashes when it builds for ThreadSanitizer.
         let notes = unsafe logNotes
-        guard let parts = log.parts, unsafe notes.pointee.ended.count < LogNotes.endedMax
+        guard let parts = unsafe log.parts, unsafe notes.pointee.ended.count < LogNotes.endedMax
         else { return }
         unsafe notes.pointee.ended.append(parts)
         sweepDueMs = 0
@@ -250,18 +250,19 @@ extension Keyspace {
     /// The oldest part that a log no longer needs. A log that has ended has no `firstPage`, and
     /// needs none. The anchor comes last, so that a restart finds the rest.
     public mutating func needlessPart(of parts: LogParts, before firstPage: UInt64?) -> Record? {
-        if let page = firstPart(.page, of: parts),
+        if let page = unsafe firstPart(.page, of: parts),
             unsafe LogParts.pageNumber(ofKey: page.key.bytes) < firstPage ?? .max
         {
-            return page
+            return unsafe page
         }
-        return firstPage == nil ? firstPart(.side, of: parts) ?? firstPart(.anchor, of: parts) : nil
+        return unsafe firstPage == nil
+            ? firstPart(.side, of: parts) ?? firstPart(.anchor, of: parts) : nil
     }
 
     public mutating func firstPart(_ kind: LogParts.Kind, of parts: LogParts) -> Record? {
-        parts.withKey(kind) { prefix in
+        unsafe parts.withKey(kind) { prefix in
             var found = list(LogParts.table, prefix: prefix, after: RawSpan(), steps: 1)
-            return next(&found, at: .min)
+            return unsafe next(&found, at: .min)
         }
     }
 }

@@ -33,7 +33,9 @@ public struct LogPlan: ~Copyable {
     /// For each page: u32 length of the value, u32 1 + place of a hole or 0, key, value.
     var pages = Room()
 
-    static var entriesAt: Int { LogEdit.headBytesMax + Log.stateAt + Log.contentTypeBytesMax }
+    static var entriesAt: Int {
+        unsafe LogEdit.headBytesMax + Log.stateAt + Log.contentTypeBytesMax
+    }
 
     public init() {}
 
@@ -108,7 +110,7 @@ public struct LogPlan: ~Copyable {
 
 /// A log while a write is planned. Its tail is the stored tail, followed by the new entries.
 ///
-/// It is safe because `entry`, which reads the borrowed bytes, is marked.
+/// It is safe because each call that reads the stored log needs an `unsafe` mark.
 @safe private struct Planned {
     let log: Log?
     var state: LogState
@@ -116,7 +118,7 @@ public struct LogPlan: ~Copyable {
     var fresh = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The bytes at the front of the tail that leave it.
     var cut = 0
-    var reply = LogReply(.done)
+    var reply = unsafe LogReply(.done)
     /// A user writes to another's log.
     var isByGuest = false
 
@@ -130,7 +132,7 @@ public struct LogPlan: ~Copyable {
             : LogEntry(in: fresh.bytes, at: place - stored.count)
     }
 
-    mutating func count(_ entry: LogEntry, _ sign: Int) {
+    @unsafe mutating func count(_ entry: LogEntry, _ sign: Int) {
         guard !entry.isHole else { return }
         // After a partition, a page may have a hole that the head knows nothing of.
         state.count = max(0, state.count + sign)
@@ -164,14 +166,16 @@ extension Keyspace {
         plan.pageCount = 0
         plan.freesPages = false
         plan.end()
-        let live = get(write.key, at: now)
+        let live = unsafe get(write.key, at: now)
         let adds = unsafe entries.count + write.copied.count > 0
-        if let status = refusal(write, live, adds: adds) { return LogReply(status, live) }
-        let log = live.map { Log($0) }
+        if let status = unsafe refusal(write, live, adds: adds) {
+            return unsafe LogReply(status, live)
+        }
+        let log = unsafe live.map { unsafe Log($0) }
         var planned = unsafe Planned(log: log, state: log?.state ?? LogState())
-        if let log, let live {
+        if let log = unsafe log, let live = unsafe live {
             unsafe planned.stored = log.tail
-            planned.isByGuest = isGuest(write.command.principal, of: live)
+            planned.isByGuest = unsafe isGuest(write.command.principal, of: live)
         } else {
             planned.state.start = write.start
             planned.state.end = write.start
@@ -179,23 +183,24 @@ extension Keyspace {
         if let status = unsafe add(write.copied, entries, to: &planned, &plan, at: now)
             ?? set(write, in: &planned)
         {
-            return LogReply(status, live)
+            return unsafe LogReply(status, live)
         }
         var hole: (cursor: LogCursor, offset: LogOffset)?
-        if let id = write.deleted, let log {
-            var cursor = seek(log, .from(id))
-            if let entry = step(&cursor), entry.id == id, !entry.isHole {
-                planned.count(entry, -1)
+        if let id = write.deleted, let log = unsafe log {
+            var cursor = unsafe seek(log, .from(id))
+            if let entry = unsafe step(&cursor), entry.id == id, !entry.isHole {
+                unsafe planned.count(entry, -1)
                 planned.state.deletedIDMax = max(id, planned.state.deletedIDMax)
                 cursor.place -= entry.size
                 hole = (cursor, entry.offset)
             }
-            if cursor.state == .missing { return LogReply(.missingPage, live) }
+            if cursor.state == .missing { return unsafe LogReply(.missingPage, live) }
         }
-        if !trim(&planned, write.trim, hole: hole?.offset, at: now), !adds, write.trim != nil {
-            return LogReply(.missingPage, live)
+        if unsafe !trim(&planned, write.trim, hole: hole?.offset, at: now), !adds, write.trim != nil
+        {
+            return unsafe LogReply(.missingPage, live)
         }
-        let isSealed = adds && completesPage(planned, of: write.key)
+        let isSealed = unsafe adds && completesPage(planned, of: write.key)
         if planned.state.parts.id.rawValue == 0,
             isSealed || write.needsParts || planned.state.retention.ageMs > 0
         {
@@ -203,12 +208,12 @@ extension Keyspace {
                 tag: LogParts.tag(forCRC: crcOfParts()), id: nextStamp(at: now))
             plan.newParts = planned.state.parts
         }
-        if isSealed { seal(&planned, &plan, at: now) }
+        if isSealed { unsafe seal(&planned, &plan, at: now) }
         var holeInTail = 0
         if let (cursor, offset) = hole, offset > planned.state.start {
             let page = cursor.page
             let place = cursor.place
-            if page.number == cursor.log.state.tailPage {
+            if unsafe page.number == cursor.log.state.tailPage {
                 holeInTail = place + 1
             } else {
                 unsafe plan.addPage(
@@ -217,21 +222,21 @@ extension Keyspace {
                 ).storeBytes(of: page.entries[place] | LogEntry.Flag.hole, as: UInt8.self)
             }
         }
-        finish(write, &planned, holeInTail: holeInTail, live, &plan, at: now)
+        unsafe finish(write, &planned, holeInTail: holeInTail, live, &plan, at: now)
         planned.reply.end = planned.state.end
         planned.reply.lastID = planned.state.lastID
-        planned.reply.record = live
-        planned.reply.isCreated = live == nil
+        unsafe planned.reply.record = live
+        planned.reply.isCreated = unsafe live == nil
         return planned.reply
     }
 
     /// When the log's retention, or the loss of its first page, next asks for a write.
     public mutating func trimDueMs(of log: Log) -> Int64 {
-        let state = log.state
-        let kept = log.retention
-        var cursor = seek(log, .start)
-        guard let entry = step(&cursor) else {
-            return cursor.state == .missing
+        let state = unsafe log.state
+        let kept = unsafe log.retention
+        var cursor = unsafe seek(log, .start)
+        guard let entry = unsafe step(&cursor) else {
+            return unsafe cursor.state == .missing
                 && isLost(page: state.firstPage, state.firstPageStamp, of: log) ? 0 : .max
         }
         if unsafe Planned(log: log, state: state).mustGo(entry, nil, at: entry.timeMs) { return 0 }
@@ -240,7 +245,7 @@ extension Keyspace {
 
     /// The node's own writes have another principal than `writer`.
     private mutating func isGuest(_ principal: Principal, of head: Record) -> Bool {
-        principal != head.owner && principal == writer.principal && writer.isSignedIn
+        unsafe principal != head.owner && principal == writer.principal && writer.isSignedIn
             && !writer.isPrivileged
     }
 
@@ -275,10 +280,10 @@ extension Keyspace {
             unsafe write.contentType.count <= Log.contentTypeBytesMax,
             unsafe write.note?.count ?? 0 <= Log.noteBytesMax
         else { return .refused(.tooLarge) }
-        if let refusal = refusal(write.command, live) { return .refused(refusal.status) }
-        guard let live else { return write.creates ? nil : .refused(.missing) }
-        guard live.kind == .log else { return .wrongKind }
-        return adds && Log(live).isClosed ? .closed : nil
+        if let refusal = unsafe refusal(write.command, live) { return .refused(refusal.status) }
+        guard let live = unsafe live else { return write.creates ? nil : .refused(.missing) }
+        guard unsafe live.kind == .log else { return .wrongKind }
+        return unsafe adds && Log(live).isClosed ? .closed : nil
     }
 
     private mutating func add(
@@ -293,7 +298,7 @@ extension Keyspace {
             guard entry.offset > planned.state.end, entry.id > planned.state.lastID else {
                 return .idTooSmall
             }
-            planned.count(entry, 1)
+            unsafe planned.count(entry, 1)
             planned.state.end = entry.offset
             planned.state.lastID = entry.id
             planned.state.addedCount &+= 1
@@ -325,16 +330,16 @@ extension Keyspace {
         return nil
     }
 
-    private mutating func set(_ write: LogWrite, in planned: inout Planned) -> LogReply
+    @unsafe private mutating func set(_ write: LogWrite, in planned: inout Planned) -> LogReply
         .Status?
     {
         if let id = write.lastID {
             // Searches rely on ids that grow, those of holes included.
             if unsafe !planned.fresh.isEmpty {
                 guard id >= planned.state.lastID else { return .idTooSmall }
-            } else if let log = planned.log {
-                var cursor = seek(log, .end)
-                guard id >= stepBack(&cursor)?.id ?? .zero else { return .idTooSmall }
+            } else if let log = unsafe planned.log {
+                var cursor = unsafe seek(log, .end)
+                guard unsafe id >= stepBack(&cursor)?.id ?? .zero else { return .idTooSmall }
                 guard cursor.state == .ready else { return .missingPage }
             }
             planned.state.lastID = id
@@ -354,7 +359,7 @@ extension Keyspace {
     }
 
     /// Moves the start past the entries that must go, and past holes. False: a page is missing.
-    private mutating func trim(
+    @unsafe private mutating func trim(
         _ planned: inout Planned, _ trim: LogTrim?, hole: LogOffset?, at now: Int64
     ) -> Bool {
         let isInTail = { (state: LogState) in state.firstPage == state.tailPage }
@@ -362,9 +367,9 @@ extension Keyspace {
         guard trim != nil || planned.state.retention != LogRetention() || !planned.adds
         else { return true }
         var page: LogPage?
-        if let log = planned.log, !isInTail(planned.state) {
-            page = self.page(planned.state.firstPage, of: log)
-            guard page != nil else { return dropLostPages(of: log, &planned) }
+        if let log = unsafe planned.log, !isInTail(planned.state) {
+            page = unsafe self.page(planned.state.firstPage, of: log)
+            guard page != nil else { return unsafe dropLostPages(of: log, &planned) }
         }
         var work = 0
         while page != nil || planned.state.firstPlace < planned.tailBytes {
@@ -376,8 +381,8 @@ extension Keyspace {
                 planned.reply.isTrimUnfinished = true
                 return true
             }
-            if let ended = page, let log = planned.log, place + entry.size == ended.count {
-                guard let next = self.page(ended.number + 1, of: log) else { return false }
+            if let ended = page, let log = unsafe planned.log, place + entry.size == ended.count {
+                guard let next = unsafe self.page(ended.number + 1, of: log) else { return false }
                 planned.state.firstPage = next.number
                 planned.state.firstPageStamp = next.stamp
                 planned.state.firstPlace = 0
@@ -385,7 +390,7 @@ extension Keyspace {
             } else {
                 planned.state.firstPlace += entry.size
             }
-            if !isHole { planned.count(entry, -1) }
+            if !isHole { unsafe planned.count(entry, -1) }
             planned.state.start = entry.offset
             work += min(entry.size, LogPlan.pageBytes) + 128
         }
@@ -396,21 +401,21 @@ extension Keyspace {
 
     /// Makes a log whose oldest pages are lost begin after them. False: they may still arrive.
     private mutating func dropLostPages(of log: Log, _ planned: inout Planned) -> Bool {
-        let old = log.state
+        let old = unsafe log.state
         guard unsafe planned.fresh.isEmpty, planned.reply.removed == 0,
-            isLost(page: old.firstPage, old.firstPageStamp, of: log)
+            unsafe isLost(page: old.firstPage, old.firstPageStamp, of: log)
         else { return false }
-        var cursor = seek(log, .end)
+        var cursor = unsafe seek(log, .end)
         var count = 0
         var bytes = 0
         var oldest = old.end
-        while let entry = stepBack(&cursor) {
+        while let entry = unsafe stepBack(&cursor) {
             if !entry.isHole { (count, bytes) = unsafe (count + 1, bytes + entry.bytes.count) }
             // No entry has this offset, so every earlier reader gets `gone`.
             oldest = .max
             oldest.stamp.rawValue = entry.offset.stamp.rawValue - 1
         }
-        guard isLost(page: cursor.page.number - 1, cursor.page.previous, of: log) else {
+        guard unsafe isLost(page: cursor.page.number - 1, cursor.page.previous, of: log) else {
             return false
         }
         planned.state.count = count
@@ -423,7 +428,9 @@ extension Keyspace {
     }
 
     /// Moves entries from the tail into new pages, until at most a page is left.
-    private mutating func seal(_ planned: inout Planned, _ plan: inout LogPlan, at now: Int64) {
+    @unsafe private mutating func seal(
+        _ planned: inout Planned, _ plan: inout LogPlan, at now: Int64
+    ) {
         let stamp = nextStamp(at: now)
         let storedBytes = unsafe planned.stored.count
         let firstNew = planned.state.tailPage
@@ -444,8 +451,10 @@ extension Keyspace {
             } while end < planned.tailBytes
             let farNumber = number & (number - 1)
             var far = farNumber >= firstNew ? stamp : Stamp(rawValue: 0)
-            if farNumber < firstNew, farNumber >= planned.state.firstPage, let log = planned.log {
-                far = page(farNumber, of: log)?.stamp ?? far
+            if farNumber < firstNew, farNumber >= planned.state.firstPage,
+                let log = unsafe planned.log
+            {
+                far = unsafe page(farNumber, of: log)?.stamp ?? far
             }
             var room = unsafe plan.addPage(
                 number, stamp, of: planned.state.parts, bytes: LogPage.headBytes + end - start)
@@ -485,23 +494,23 @@ extension Keyspace {
         command.condition = .none
         let idleMs = planned.state.idleMs
         if idleMs > 0, command.expiry == .keep, write.renews,
-            write.idleMs != nil || (live?.expiresAt ?? 0) - now < idleMs
+            unsafe write.idleMs != nil || (live?.expiresAt ?? 0) - now < idleMs
         {
-            command.expiry = .at(Log.expiry(idleMs: idleMs, at: now))
+            command.expiry = unsafe .at(Log.expiry(idleMs: idleMs, at: now))
         }
         var bytes: UnsafeRawBufferPointer
-        if let log = planned.log {
+        if let log = unsafe planned.log {
             let note = unsafe write.note.flatMap { unsafe $0.elementsEqual(log.note) ? nil : $0 }
             let count = unsafe LogEdit.writeHead(
                 from: log.state, to: planned.state, note: note, before: entries)
             guard unsafe count > 4 || note != nil || command.expiry != .keep else { return }
             unsafe bytes = UnsafeRawBufferPointer(start: entries - count, count: count + entryBytes)
             command.kind = .splice
-            command.value.kind = .log
+            unsafe command.value.kind = .log
             command.splice = unsafe ListSplice(
                 place: holeInTail, removed: planned.cut - skipped, inserted: bytes,
                 countChange: (note?.count ?? -1) + 1)
-            plan.freesPages = planned.state.firstPage > log.state.firstPage
+            plan.freesPages = unsafe planned.state.firstPage > log.state.firstPage
         } else {
             let type = unsafe write.contentType
             let note = unsafe write.note ?? .init(start: nil, count: 0)
@@ -511,10 +520,10 @@ extension Keyspace {
             unsafe (start + Log.fixedBytes).fill(from: type)
             unsafe (entries - note.count).fill(from: note)
             unsafe bytes = UnsafeRawBufferPointer(start: start, count: entries - start + entryBytes)
-            command.value = unsafe Value(.log, bytes)
+            unsafe command.value = Value(.log, bytes)
         }
         plan.head = command
-        plan.owner = live?.owner ?? command.principal
+        plan.owner = unsafe live?.owner ?? command.principal
         plan.pageOwner =
             planned.isPaidByGuest ? command.principal : plan.owner
         plan.writtenBytes = bytes.count + plan.pages.count

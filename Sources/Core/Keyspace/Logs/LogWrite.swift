@@ -17,8 +17,7 @@ public struct LogTrim: Sendable {
 
 /// One write to a log, without its new entries. What is nil stays as it is.
 ///
-/// It is safe because its bytes can be reached only through a pointer, and each use of that is
-/// marked.
+/// It is safe because each call that reads its borrowed bytes needs an `unsafe` mark.
 @safe public struct LogWrite {
     /// The key, who writes, the condition and the expiry.
     var command: Command
@@ -47,10 +46,10 @@ public struct LogTrim: Sendable {
     public var renews = true
 
     public init(_ key: Key, by principal: Principal = .anonymous, reach: OwnerSet? = nil) {
-        command = Command(.put, key, by: principal, reach: reach, expiry: .keep)
+        command = unsafe Command(.put, key, by: principal, reach: reach, expiry: .keep)
     }
 
-    public var key: Key { command.key }
+    public var key: Key { unsafe command.key }
 
     public var expiry: Expiry {
         get { command.expiry }
@@ -59,7 +58,9 @@ public struct LogTrim: Sendable {
 }
 
 /// The result of a write to a log.
-public struct LogReply {
+///
+/// It is safe because each call that reads its record needs an `unsafe` mark.
+@safe public struct LogReply {
     public enum Status: Equatable, Sendable {
         case done
         /// The key holds another kind of value.
@@ -90,9 +91,9 @@ public struct LogReply {
 
     public init(_ status: Status, _ record: Record? = nil) {
         self.status = status
-        self.record = record
-        guard let record, record.kind == .log else { return }
-        end = Log(record).end
-        lastID = Log(record).lastID
+        unsafe self.record = record
+        guard let record = unsafe record, unsafe record.kind == .log else { return }
+        end = unsafe Log(record).end
+        lastID = unsafe Log(record).lastID
     }
 }

@@ -103,11 +103,11 @@ public struct ConsumerGroup {
     // MARK: Consumers
 
     @unsafe
-    public var consumerCount: Int { rank([Part.pending]) - 1 }
+    public var consumerCount: Int { unsafe rank([Part.pending]) - 1 }
 
     @unsafe
     public func consumer(_ name: [UInt8]) -> Consumer? {
-        first(withPrefix: Part.named(Part.consumer, name)).map(Self.consumer)
+        unsafe first(withPrefix: Part.named(Part.consumer, name)).map(Self.consumer)
     }
 
     /// In the order of their names.
@@ -134,7 +134,7 @@ public struct ConsumerGroup {
 
     @unsafe
     public func pending(_ id: LogID) -> Pending? {
-        first(withPrefix: [Part.pending] + id.packed).map(Self.pending)
+        unsafe first(withPrefix: [Part.pending] + id.packed).map(Self.pending)
     }
 
     /// Where the pending entries between two ids are, of one consumer or of all.
@@ -143,9 +143,9 @@ public struct ConsumerGroup {
         of consumer: [UInt8]? = nil, from first: LogID = .zero, through last: LogID = .max
     ) -> Range<Int> {
         let prefix = consumer.map { Part.named(Part.owned, $0) } ?? [Part.pending]
-        let start = rank(prefix + first.packed)
+        let start = unsafe rank(prefix + first.packed)
         // In a member, the id is followed by nothing, or by a time that is not negative.
-        return start..<max(start, rank(prefix + last.packed + [0xFF]))
+        return unsafe start..<max(start, rank(prefix + last.packed + [0xFF]))
     }
 
     /// Passes pending entries to `body` in the order of their ids, until it returns false.
@@ -174,12 +174,12 @@ public struct ConsumerGroup {
 
     // MARK: Searching
 
-    private func rank(_ name: [UInt8]) -> Int {
+    @unsafe private func rank(_ name: [UInt8]) -> Int {
         unsafe members.count(before: name.bytes, orAt: false)
     }
 
-    private func first(withPrefix prefix: [UInt8]) -> [UInt8]? {
-        let rank = rank(prefix)
+    @unsafe private func first(withPrefix prefix: [UInt8]) -> [UInt8]? {
+        let rank = unsafe rank(prefix)
         guard rank < members.count else { return nil }
         let member = unsafe Array(members.member(at: rank).name)
         return member.starts(with: prefix) ? member : nil

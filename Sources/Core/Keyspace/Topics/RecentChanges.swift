@@ -61,9 +61,8 @@ public struct RecentChanges: ~Copyable {
 
     /// An in-place view of a change. Valid until the next `trim`.
     ///
-    /// It is safe because it reads nothing: each use of its pointers is marked.
-    @safe
-    public struct Look {
+    /// It is safe because each call that reads its bytes needs an `unsafe` mark.
+    @safe public struct Look {
         public let entry: Entry
         public let key: UnsafeRawBufferPointer
         public let text: UnsafeRawBufferPointer

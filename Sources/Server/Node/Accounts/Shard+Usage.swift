@@ -23,7 +23,7 @@ extension Shard {
         case (true, _):
             counts.reads = 1
             if case .value(let record) = outcome.body {
-                counts.bytesOut = UInt64(record.valueCount)
+                counts.bytesOut = unsafe UInt64(record.valueCount)
             } else if case .made(let value) = outcome.body {
                 counts.bytesOut = UInt64(value.count)
             }
@@ -86,7 +86,9 @@ extension Shard {
             kind: .addUse, caller: .forUser, table: ReservedTable.usage,
             hash: store.keyspace.hashing.hash(ReservedTable.usage, id.bytes), key: id, value: counts
         )
-        switch submit(work, ticket: { $0.mail.pending.ticket { shard, _ in shard.usageSaved() } }) {
+        switch unsafe submit(
+            work, ticket: { $0.mail.pending.ticket { shard, _ in shard.usageSaved() } })
+        {
         case .done: usageSaved()
         case .pending: break
         case .busy: return false
@@ -124,17 +126,17 @@ extension Shard {
         guard let counts = unsafe UsageCounts(encoded: Array(work.value)) else {
             return .error(.badRequest, "The usage counts are not valid")
         }
-        var history = usage(command.key)
+        var history = unsafe usage(command.key)
         history.add(counts, atMs: UInt64(turn.wallMs))
         return unsafe history.encoded.withUnsafeBytes { text in
-            command.value = unsafe Value(.json, text)
-            let made = outcome(of: command)
+            unsafe command.value = Value(.json, text)
+            let made = unsafe outcome(of: command)
             return Outcome(status: made.status, body: .none, position: made.position)
         }
     }
 
     private mutating func usage(_ key: Key) -> UsageHistory {
-        store.keyspace.get(key, at: turn.wallMs).flatMap {
+        unsafe store.keyspace.get(key, at: turn.wallMs).flatMap {
             unsafe UsageHistory(encoded: Array($0.value))
         } ?? UsageHistory()
     }
@@ -143,7 +145,7 @@ extension Shard {
 
     /// Returns the stored history plus the unsaved counts. Runs on the record's shard.
     mutating func showUsage(_ work: TableWork, _ key: Key) -> Outcome {
-        var history = usage(key)
+        var history = unsafe usage(key)
         var extras = AnswerExtras(noStore: true)
         if let id = unsafe Identifier(work.key.bytes),
             let owner = store.owners.number(adding: id, name: RawSpan())

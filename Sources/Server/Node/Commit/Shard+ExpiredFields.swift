@@ -23,8 +23,8 @@ extension Shard {
         while let hash = store.keyspace.nextDueFields(at: turn.wallMs) {
             // A hash must not change while a command works on it over several turns.
             var waits = hasLocks && mustWait(hash)
-            if !waits, let record = store.keyspace.expiringHash(hash, at: turn.wallMs) {
-                waits = store.expireFields(of: record) == .refused
+            if !waits, let record = unsafe store.keyspace.expiringHash(hash, at: turn.wallMs) {
+                waits = unsafe store.expireFields(of: record) == .refused
             }
             store.keyspace.scheduleFields(
                 hash, notBeforeMs: turn.wallMs + (waits ? Self.expiringRetryMs : 0),

@@ -47,7 +47,7 @@ extension Shard {
                     hash: store.keyspace.hashing.hash(table, key.bytes), ttlMs: ttlMs, key: key,
                     value: value, ifMatch: onlyOld ? star : nil)
                 if onlyNew { unsafe work.ifNoneMatch = star }
-                _ = submit(work, then: then)
+                _ = unsafe submit(work, then: then)
             }
         }
     }
@@ -61,7 +61,7 @@ extension Shard {
             let work = unsafe TableWork(
                 kind: .delete, needsSync: true, caller: .admin, table: table,
                 hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
-            return submit(work, then: then)
+            return unsafe submit(work, then: then)
         }
     }
 

@@ -86,20 +86,20 @@ struct RestoreJob: GatherJob {
         items = items.drop { !isMine($0) }
         guard let item = items.first else {
             if shard.store.makeSafe(shard.store.keyspace.position) { return .done(tally) }
-            return shard.store.journal?.value.trouble == nil
+            return unsafe shard.store.journal?.value.trouble == nil
                 ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
-        if let refusal = shard.writeRefusal { return .done(PrefixResult(refusal)) }
+        if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }
         if shard.store.isStrong(table) || (hasLogs && shard.store.hasStrongLogs(table)) {
             verdict = shard.propose(items.filter(isMine))
             return .waits
         }
         if shard.hasLocks, shard.mustWait(shard.store.hash(of: item.name)) { return .waits }
         guard shard.store.hasJournalRoom(changes: 2, valueBytes: item.bytes.count) else {
-            return .done(PrefixResult(shard.store.journalRefusal))
+            return unsafe .done(PrefixResult(shard.store.journalRefusal))
         }
         guard shard.store.mayGrow(by: item.bytes.count), shard.restore(item) else {
-            return .done(PrefixResult(.outOfMemory))
+            return unsafe .done(PrefixResult(.outOfMemory))
         }
         items.removeFirst()
         tally.count += 1
@@ -127,13 +127,15 @@ extension Shard {
                 Value(record.valueKind, record.value, contentType: type), version: record.version,
                 stamp: clock.next(at: turn.wallMs), created: record.created,
                 owner: RecordOwner(rawValue: owner), expiresAt: record.expiresAt)
-            guard store.keyspace.merge(incoming, at: turn.wallMs) == .taken else { return false }
+            guard unsafe store.keyspace.merge(incoming, at: turn.wallMs) == .taken else {
+                return false
+            }
             if store.keyspace.changeCount > 0 { store.recordChanges() }
             if item.name.table < ReservedTable.count, !store.isDrafting {
                 if item.name.table == ReservedTable.holds {
                     unsafe store.note(marker: Array(record.value), isStored: true)
                 }
-                takeEffect(record, in: item.name.table)
+                unsafe takeEffect(record, in: item.name.table)
                 passAccountsOn()
             }
             return true
@@ -147,10 +149,12 @@ extension Shard {
             items.map(\.name), writes: true, growthBytes: bytes,
             run: { shard in
                 let isWhole = items.allSatisfy { shard.restore($0) }
-                let tally = isWhole ? PrefixResult(count: items.count) : PrefixResult(.outOfMemory)
+                let tally =
+                    unsafe isWhole ? PrefixResult(count: items.count) : PrefixResult(.outOfMemory)
                 return { _ in verdict.withLock { $0 = tally } }
             },
-            fail: { _, failure in verdict.withLock { $0 = PrefixResult(Self.outcome(of: failure)) }
+            fail: { _, failure in
+                verdict.withLock { $0 = unsafe PrefixResult(Self.outcome(of: failure)) }
             }
         )
         propose(request, bytes: bytes, for: .backend, on: number)

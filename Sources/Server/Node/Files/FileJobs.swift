@@ -20,13 +20,14 @@ struct FileRecord: Sendable {
     }
 
     init?(_ record: Record) {
-        guard record.kind == .json, let entry = unsafe FileEntry(json: record.value.bytes) else {
+        guard unsafe record.kind == .json, let entry = unsafe FileEntry(json: record.value.bytes)
+        else {
             return nil
         }
         unsafe self.init(key: Array(record.key), entry)
-        version = record.version
-        stamp = record.stamp
-        expiresAtMs = record.expiresAt
+        version = unsafe record.version
+        stamp = unsafe record.stamp
+        expiresAtMs = unsafe record.expiresAt
     }
 
     /// Its ETag.
@@ -75,19 +76,20 @@ struct FileLookup: ShardJob {
     mutating func step(on shard: inout Shard) -> JobStep<FilePlace> {
         var place = FilePlace()
         let folderKey = path.folderKey
-        walk.advance(in: &shard.store, steps: 16) {
-            if $0.keyCount > folderKey.count { place.hasContents = true }
+        unsafe walk.advance(in: &shard.store, steps: 16) {
+            if unsafe $0.keyCount > folderKey.count { place.hasContents = true }
         }
         guard place.hasContents || walk.isAtEnd else { return .more }
         var isSafe = true
         func find(_ key: ArraySlice<UInt8>) -> FileRecord? {
             unsafe key.withUnsafeBytes { bytes in
                 let key = unsafe Key(table, bytes, shard.store.keyspace.hashing)
-                guard let record = shard.store.keyspace.get(key, at: shard.turn.wallMs) else {
+                guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
+                else {
                     return nil
                 }
-                if shard.store.commitPoint.mustDelay(record) { isSafe = false }
-                return FileRecord(record)
+                if unsafe shard.store.commitPoint.mustDelay(record) { isSafe = false }
+                return unsafe FileRecord(record)
             }
         }
         guard !path.isRoot else { return .done(place) }
@@ -132,13 +134,13 @@ struct FolderScan: ShardJob {
             let (record, examined) = unsafe prefix.withUnsafeBytes { prefix in
                 var page = unsafe shard.store.keyspace.list(
                     table, prefix: prefix.bytes, after: last.bytes, steps: 1)
-                return (shard.store.keyspace.next(&page, at: shard.turn.wallMs), page.last)
+                return unsafe (shard.store.keyspace.next(&page, at: shard.turn.wallMs), page.last)
             }
-            found.end = examined.map { unsafe Array($0.key) }
-            guard let record, let key = found.end else { continue }
+            found.end = unsafe examined.map { unsafe Array($0.key) }
+            guard let record = unsafe record, let key = found.end else { continue }
             guard !isDeep, let slash = key[prefix.count...].firstIndex(of: FilePath.slash) else {
                 if isDeep || key != prefix, unsafe access.covers(record),
-                    let copy = FileRecord(record)
+                    let copy = unsafe FileRecord(record)
                 {
                     found.records.append(copy)
                 }
@@ -151,7 +153,7 @@ struct FolderScan: ShardJob {
             }
             let bare = FileRecord(
                 key: folderKey, FileEntry(folder: Array(key[prefix.count..<slash])))
-            found.records.append(key == folderKey ? FileRecord(record) ?? bare : bare)
+            unsafe found.records.append(key == folderKey ? FileRecord(record) ?? bare : bare)
         }
         return .done(found)
     }

@@ -133,8 +133,8 @@ private struct FileScan: ShardJob {
                 value: isThere && record.kind == .json ? Array(record.value) : nil,
                 origin: record.stamp.origin)
         }
-        shard.store.watch(files: walk.table) { note($0.record, $0.kind == .updated) }
-        walk.advance(in: &shard.store, steps: 128) { note($0, true) }
+        shard.store.watch(files: walk.table) { unsafe note($0.record, $0.kind == .updated) }
+        unsafe walk.advance(in: &shard.store, steps: 128) { unsafe note($0, true) }
         return walk.isAtEnd ? .done(true) : .more
     }
 }

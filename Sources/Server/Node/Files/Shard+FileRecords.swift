@@ -151,7 +151,7 @@ extension Shard {
         guard mayWaitForCluster else { return reply(.failure(busy)) }
         let then = { (_: inout Shard, answer: WorkAnswer?) in
             guard let answer else { return reply(.failure(busy)) }
-            reply(Self.failure(answer).map { .failure($0) } ?? .success(answer.tag))
+            unsafe reply(Self.failure(answer).map { .failure($0) } ?? .success(answer.tag))
         }
         let parts = [
             change.key, change.entry?.json ?? [], change.ifMatch ?? [], change.ifNoneMatch ?? [],
@@ -171,12 +171,12 @@ extension Shard {
             if change.ifNoneMatch != nil { unsafe work.ifNoneMatch = part(3) }
             if change.expiresAtMs > 0 { work.ttlMs = max(1, change.expiresAtMs - turn.wallMs) }
             work.needsSync = change.needsSync
-            if isStrong { return propose(work, ticket: mail.pending.ticket(then: then)) }
-            submit(work, then: then)
+            if isStrong { return unsafe propose(work, ticket: mail.pending.ticket(then: then)) }
+            unsafe submit(work, then: then)
         }
     }
 
-    private static func failure(_ answer: WorkAnswer) -> FileFailure? {
+    @unsafe private static func failure(_ answer: WorkAnswer) -> FileFailure? {
         let message = unsafe answer.error?.string ?? ""
         return switch answer.status {
         case .ok, .created: nil

@@ -9,9 +9,7 @@ import Machine
 import Wire
 
 /// A plain read that another shard has forwarded. It refers to the message in the mailbox.
-///
-/// It is safe because it only keeps pointers, and each use of them is marked.
-@safe struct AskedRead {
+@unsafe struct AskedRead {
     var head: UnsafePointer<Message.Reads>? = nil
     var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     var table: TableNumber = 0
@@ -43,9 +41,9 @@ extension Shard {
             if reads[served].shard == number {
                 let key = unsafe Key(table, reads[served].name(in: bytes), hash: reads[served].hash)
                 guard
-                    let record = store.keyspace.get(
+                    let record = unsafe store.keyspace.get(
                         key, near: reads[served].record, at: turn.wallMs),
-                    let size = plainSize(record),
+                    let size = unsafe plainSize(record),
                     let place = unsafe reservePlainReply(connection, size, isFirst: served == 0)
                 else { break }
                 unsafe writePlainReply(record, size, to: place)
@@ -191,9 +189,9 @@ extension Shard {
     /// first one is needed.
     @inline(never)
     mutating func answerAskedReads(_ count: Int, from shard: Int) {
-        let asked = mail.askedReads
+        let asked = unsafe mail.askedReads
         for place in 0..<count {
-            asked[place].record = store.keyspace.fetch(asked[place].hash)
+            unsafe asked[place].record = store.keyspace.fetch(asked[place].hash)
         }
         // Prefetched records are valid until the keyspace changes, as it may on the general path.
         var isNear = true
@@ -201,7 +199,7 @@ extension Shard {
         while next < count {
             let end = answerTogether(next..<count, isNear: isNear, to: shard)
             if end == next {
-                answerAsWork(asked[next], to: shard)
+                unsafe answerAsWork(asked[next], to: shard)
                 isNear = false
             }
             next = max(end, next &+ 1)
@@ -212,9 +210,9 @@ extension Shard {
     /// Returns the place of the first one that is left.
     @inline(always)
     private mutating func answerTogether(_ places: Range<Int>, isNear: Bool, to shard: Int) -> Int {
-        let asked = mail.askedReads
+        let asked = unsafe mail.askedReads
         var next = places.lowerBound
-        let table = asked[next].table
+        let table = unsafe asked[next].table
         // The table may have stopped being public since the read was forwarded.
         guard store.rules(of: table).read == .open, !(store.agreesOnLogs && hasDivertedWrites),
             mail.backlogs[shard].isEmpty
@@ -222,14 +220,15 @@ extension Shard {
         let mayWait = hasLocks
         // It has no room until the first reply is known, so that no message is empty.
         var message = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
-        while next < places.upperBound, asked[next].table == table {
-            let hash = asked[next].hash
+        while next < places.upperBound, unsafe asked[next].table == table {
+            let hash = unsafe asked[next].hash
             if mayWait, mustWait(hash) { break }
-            if !isNear { asked[next].record = store.keyspace.fetch(hash) }
+            if !isNear { unsafe asked[next].record = store.keyspace.fetch(hash) }
             let key = unsafe Key(table, asked[next].name, hash: hash)
             guard
-                let record = store.keyspace.get(key, near: asked[next].record, at: turn.wallMs),
-                let size = plainSize(record)
+                let record = unsafe store.keyspace.get(
+                    key, near: asked[next].record, at: turn.wallMs),
+                let size = unsafe plainSize(record)
             else { break }
             if !message.hasRoom(MessageParts.headBytes &+ size.total) {
                 // The longest plain reply is a block.
@@ -257,17 +256,17 @@ extension Shard {
         var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
         work.caller = head.caller
         replyMemory.payer = head.payer
-        if hasLocks, mustWait(read.hash) {
-            return waitForLock(work, ticket: read.ticket, from: shard)
+        if hasLocks, unsafe mustWait(read.hash) {
+            return unsafe waitForLock(work, ticket: read.ticket, from: shard)
         }
-        let outcome = runWork(work)
+        let outcome = unsafe runWork(work)
         if outcome.mustWait {
-            waitForRoom(work, ticket: read.ticket, from: shard)
+            unsafe waitForRoom(work, ticket: read.ticket, from: shard)
         } else if outcome.status.isTrouble {
-            let refusal = explain(outcome, of: work, to: shard, ticket: read.ticket)
-            postAnswer(refusal, to: shard, ticket: read.ticket)
+            let refusal = unsafe explain(outcome, of: work, to: shard, ticket: read.ticket)
+            unsafe postAnswer(refusal, to: shard, ticket: read.ticket)
         } else {
-            postAnswer(outcome, to: shard, ticket: read.ticket)
+            unsafe postAnswer(outcome, to: shard, ticket: read.ticket)
         }
     }
 }

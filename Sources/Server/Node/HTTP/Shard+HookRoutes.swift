@@ -29,7 +29,7 @@ extension Shard {
             return replyError(connection, shape, error.status, error.message)
         }
         if order.writes, let refusal = writeRefusal {
-            return replyOutcome(connection, shape, refusal)
+            return unsafe replyOutcome(connection, shape, refusal)
         }
         // Later requests of the connection must see the result.
         let ticket = awaitAnswer(connection, shape, pauses: true)

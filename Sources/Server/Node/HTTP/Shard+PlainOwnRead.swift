@@ -52,18 +52,19 @@ extension Shard {
                 start: bytes + reads[served].key, count: reads[served].keyCount)
             let key = unsafe Key(table, name, hash: store.keyspace.hashing.hash(table, name.bytes))
             // A key of another shard is not found here, so it takes the general path.
-            guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .bytes,
-                record.valueCount <= Self.plainValueBytesMax,
+            guard let record = unsafe store.keyspace.get(key, at: turn.wallMs),
+                unsafe record.kind == .bytes,
+                unsafe record.valueCount <= Self.plainValueBytesMax,
                 unsafe access.covers(name.bytes, of: record.owner),
-                !store.commitPoint.mustDelay(record)
+                unsafe !store.commitPoint.mustDelay(record)
             else { break }
             if served == 0, !caller.hasNoUserLimits {
                 allowed = accounts.rates.buckets.take(upTo: asked, .user(user), nowNs: turn.startNs)
                 if allowed == 0 { break }
             }
-            replyPlainValue(connection, record)
+            unsafe replyPlainValue(connection, record)
             served &+= 1
-            bytesOut &+= record.valueCount
+            unsafe bytesOut &+= record.valueCount
         }
         guard served > 0 else { return 0 }
         if served < allowed, !caller.hasNoUserLimits {
@@ -114,7 +115,7 @@ extension Shard {
     private mutating func replyPlainValue(_ connection: Connection, _ record: Record) {
         var writer = unsafe beginValue(
             connection, [], .ok, type: record.contentType, count: record.valueCount)
-        let tagBytes = EntityTag.fieldBytes &+ ByteWriter.decimalDigits(of: record.version)
+        let tagBytes = unsafe EntityTag.fieldBytes &+ ByteWriter.decimalDigits(of: record.version)
         _ = unsafe EntityTag.writeField(
             version: record.version, stamp: record.stamp, to: writer.reserve(tagBytes))
         unsafe writer.write(record.value)

@@ -82,13 +82,13 @@ extension Shard {
                 let name = unsafe reads[place].name(in: bytes)
                 let key = unsafe Key(table, name, hash: reads[place].hash)
                 guard
-                    let record = store.keyspace.get(
+                    let record = unsafe store.keyspace.get(
                         key, near: reads[place].record, at: turn.wallMs),
                     unsafe isPublic
                         || (shown.section == reads[place].section
                             && shown.owner == record.owner.rawValue)
                         || isShown(name, of: record.owner, to: reads[place].section, &shown),
-                    let size = plainSize(record)
+                    let size = unsafe plainSize(record)
                 else { break answering }
                 // Take the writer only now, and only for a reply that fits. Otherwise an empty
                 // block would be sent.
@@ -211,13 +211,15 @@ extension Shard {
     /// prepares the head that `writePlainReply` writes next.
     @inline(__always)
     mutating func plainSize(_ record: Record) -> PlainSize? {
-        guard !store.commitPoint.mustDelay(record) else { return nil }
-        if http.plainOwner.number != record.owner.rawValue {
-            guard http.plainOwner.remember(record.owner.rawValue, store.owners) else { return nil }
+        guard unsafe !store.commitPoint.mustDelay(record) else { return nil }
+        if unsafe http.plainOwner.number != record.owner.rawValue {
+            guard unsafe http.plainOwner.remember(record.owner.rawValue, store.owners) else {
+                return nil
+            }
         }
-        let digits = ByteWriter.decimalDigits(of: record.version)
+        let digits = unsafe ByteWriter.decimalDigits(of: record.version)
         guard
-            let size = RecordText.plainByteCount(
+            let size = unsafe RecordText.plainByteCount(
                 record, ownerCount: unsafe http.plainOwner.name.count, versionDigits: digits),
             size <= BlockPool.blockBytes &- Self.headBytesMax
         else { return nil }

@@ -242,12 +242,12 @@ extension Shard {
             let table = store.registry.number(listenedTo: path.table, updating: &store.tables)
         else {
             if store.isInCluster { return countInCluster(connection, shape, path, work.caller) }
-            return replyOutcome(connection, shape, Outcome(status: .ok, body: .count(0)))
+            return unsafe replyOutcome(connection, shape, Outcome(status: .ok, body: .count(0)))
         }
-        address(&work, to: table, connection, request)
+        unsafe address(&work, to: table, connection, request)
         if store.isInCluster { return countInCluster(connection, shape, path, work.caller) }
-        let submitted = submit(work, ticket: { $0.awaitAnswer(connection, shape) })
-        replyUnlessPending(connection, shape, submitted)
+        let submitted = unsafe submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+        unsafe replyUnlessPending(connection, shape, submitted)
     }
 
     /// Asks the other nodes first. The key's shard then checks the client's rights and adds its own count.
@@ -261,7 +261,7 @@ extension Shard {
             let submitted = count.map { shard.count(name, key, caller, adding: $0, ticket: ticket) }
             switch submitted ?? .busy {
             case .done(let outcome):
-                shard.deliverInOrder(ticket) { $0.replyOutcome($1, $2, outcome) }
+                shard.deliverInOrder(ticket) { unsafe $0.replyOutcome($1, $2, outcome) }
             case .pending: break
             case .busy:
                 shard.deliverInOrder(ticket) {
@@ -280,9 +280,9 @@ extension Shard {
             return .pending
         }
         guard let table else { return .done(countWithoutTable(others, for: caller)) }
-        return withWork(.listeners, as: caller, in: table, key: key) { shard, work in
-            work.with(subscribersCounted: others) {
-                shard.submit($0, mayPass: false, ticket: { _ in ticket })
+        return unsafe withWork(.listeners, as: caller, in: table, key: key) { shard, work in
+            unsafe work.with(subscribersCounted: others) {
+                unsafe shard.submit($0, mayPass: false, ticket: { _ in ticket })
             }
         }
     }
@@ -302,8 +302,8 @@ extension Shard {
                 unsafe name.key.withUnsafeBytes { key in
                     let work = unsafe TableWork(
                         kind: .listeners, form: .total, caller: caller, key: key)
-                    work.with(subscribersCounted: others + (own ?? 0)) {
-                        shard.pass($0, inUnknown: name.table, ticket: ticket)
+                    unsafe work.with(subscribersCounted: others + (own ?? 0)) {
+                        unsafe shard.pass($0, inUnknown: name.table, ticket: ticket)
                     }
                 }
             }

@@ -76,7 +76,8 @@ extension Shard {
                 return (reading.number, HookReading.Result.outcome(.postponed(untilMs: untilMs)))
             }
             let result = reading.subject.withParts { _, bytes in
-                reading.read(&store, key.map { unsafe Key($0, bytes.unsafeBuffer, hash: $1) })
+                unsafe reading.read(
+                    &store, key.map { unsafe Key($0, bytes.unsafeBuffer, hash: $1) })
             }
             return (reading.number, result)
         }

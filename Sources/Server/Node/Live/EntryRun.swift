@@ -17,7 +17,7 @@ final class EntryRun {
         let logName: UInt32?
 
         /// Writes the same bytes as `Shard.sendEvent`. The text has `count` bytes.
-        func write(_ text: LogEventText, count: Int, into writer: inout ByteWriter) {
+        @unsafe func write(_ text: LogEventText, count: Int, into writer: inout ByteWriter) {
             // The head needs the id's length.
             let start = writer.count
             writeID(text.logHead.after, into: &writer)

@@ -111,7 +111,7 @@ struct EventPage {
     }
 
     /// Adds an event of a log, whose text has `count` bytes.
-    mutating func add(_ key: [UInt8], _ text: LogEventText, count: Int) {
+    @unsafe mutating func add(_ key: [UInt8], _ text: LogEventText, count: Int) {
         add(key, seq: head.seq, textCount: LogEventHead.byteCount + count) {
             text.logHead.write(into: &$0)
             unsafe text.write(into: &$0)

@@ -19,12 +19,12 @@ extension Shard {
         _ topic: Topic, _ ask: Message.Ask, _ wish: Message.Ask.OfLog, _ page: inout EventPage
     ) -> EntriesAdded {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
-        var record = store.keyspace.get(key, at: turn.wallMs)
+        var record = unsafe store.keyspace.get(key, at: turn.wallMs)
         let access = store.reading(topic.table, ask.caller)
-        let isHidden = record.map { unsafe !access.covers($0) } ?? false
+        let isHidden = unsafe record.map { unsafe !access.covers($0) } ?? false
         // To a client that may see other users' records, a hidden one looks absent.
-        if isHidden, access.reach.contains(.others) { record = nil }
-        let isLog = record?.kind == .log && !isHidden
+        if isHidden, access.reach.contains(.others) { unsafe record = nil }
+        let isLog = unsafe record?.kind == .log && !isHidden
         // The client may come from a node that is ahead of this one.
         let mayBeBehind = store.isInCluster && wish.hasAllWrites != true
         let hasRead = wish.from.offset ?? .zero != .zero
@@ -33,13 +33,14 @@ extension Shard {
         }
         switch wish.dialect {
         case .events: break
-        case .durable: return addDurableEvents(isLog ? record : nil, key, wish, &page)
+        case .durable: return unsafe addDurableEvents(isLog ? record : nil, key, wish, &page)
         case .poll:
-            let log = isLog ? record.map { Log($0) } : nil
-            page.head.endsStream = log.map { $0.isClosed || $0.end != wish.from.offset } ?? true
+            let log = unsafe isLog ? record.map { unsafe Log($0) } : nil
+            page.head.endsStream =
+                unsafe log.map { unsafe $0.isClosed || $0.end != wish.from.offset } ?? true
             return .done
         }
-        guard let record else {
+        guard let record = unsafe record else {
             guard wish.isExpected else { return .noLog }
             page.head.logEnd = .zero
             if hasRead || ask.missing == .stale { addAbsence(of: topic, &page) }
@@ -51,13 +52,13 @@ extension Shard {
             return .lacksMemory
         }
 
-        let log = Log(record)
-        var cursor = store.seek(log, from: wish.from)
+        let log = unsafe Log(record)
+        var cursor = unsafe store.seek(log, from: wish.from)
         var floor = LogOffset.zero
         if cursor.state == .gone || cursor.state == .ahead {
-            if mayBeBehind, cursor.offset > log.start { return lacksWrites(wish, &page) }
-            floor = store.offset(afterLosing: cursor.offset, in: log)
-            cursor = store.seek(log, .beyond(floor))
+            if mayBeBehind, unsafe cursor.offset > log.start { return lacksWrites(wish, &page) }
+            floor = unsafe store.offset(afterLosing: cursor.offset, in: log)
+            cursor = unsafe store.seek(log, .beyond(floor))
             guard cursor.state == .ready else { return lacksWrites(wish, &page) }
             if !wish.isAfterReset || floor != wish.from.offset {
                 add(.reset, at: floor, topic, &page)
@@ -65,7 +66,7 @@ extension Shard {
         }
         cursor.holesLeft = LogCursor.holesPerStep
         if let framing = wish.framing, page.entries.isEmpty,
-            addRun(framing, of: log, topic, &cursor, &page)
+            unsafe addRun(framing, of: log, topic, &cursor, &page)
         {
             page.head.logEnd = cursor.offset
             page.head.isLast = false
@@ -75,15 +76,15 @@ extension Shard {
         while cursor.state == .ready {
             page.head.logEnd = max(floor, cursor.offset)
             guard page.hasRoom(besides: idBytes) else { break }
-            guard let entry = store.next(&cursor) else {
+            guard let entry = unsafe store.next(&cursor) else {
                 guard cursor.state == .ready else { break }
-                let end = max(floor, log.end)
+                let end = unsafe max(floor, log.end)
                 page.head.logEnd = end
-                if log.isClosed { add(.closed, at: end, topic, &page) }
+                if unsafe log.isClosed { add(.closed, at: end, topic, &page) }
                 if wish.announces { add(.following, at: end, topic, &page) }
                 return .done
             }
-            guard add(entry, of: log, topic, &page) else {
+            guard unsafe add(entry, of: log, topic, &page) else {
                 if page.entries.isEmpty { return .lacksMemory }
                 break
             }
@@ -137,12 +138,12 @@ extension Shard {
         if event == nil {
             if isLong, replyMemory.hasMadeEnoughText() { return false }
             var count = unsafe text.byteCount
-            if count > store.textBytesMax(isCopied: log.holdsJSON && entry.kind == .data) {
+            if unsafe count > store.textBytesMax(isCopied: log.holdsJSON && entry.kind == .data) {
                 text.entry = nil
                 count = unsafe text.byteCount
             }
             if count <= ReplyMemory.inlineBytesMax {
-                page.add(topic.key, text, count: count)
+                unsafe page.add(topic.key, text, count: count)
                 return true
             }
             event = replyMemory.sharedText(name, count: LongEvent.count(count), mayWait: true) {

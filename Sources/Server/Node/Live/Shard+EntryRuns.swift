@@ -19,12 +19,12 @@ extension Shard {
         _ framing: EntryRun.Framing, of log: Log, _ topic: Topic, _ cursor: inout LogCursor,
         _ page: inout EventPage
     ) -> Bool {
-        let name = EntryRun.Name(
+        let name = unsafe EntryRun.Name(
             hash: topic.hash, table: topic.table, isJSON: log.holdsJSON, framing: framing)
         var ahead = cursor
-        guard let first = nextInRun(&ahead, of: log, framing) else { return false }
-        if let known = live.runs.find(name, first.offset, logEnd: log.end),
-            let start = pass(known, from: first.offset, &cursor)
+        guard let first = unsafe nextInRun(&ahead, of: log, framing) else { return false }
+        if let known = unsafe live.runs.find(name, first.offset, logEnd: log.end),
+            let start = unsafe pass(known, from: first.offset, &cursor)
         {
             if known.count - start < known.count / Self.copiedRunPart,
                 let rest = sharedCopy(known.span.extracting(start...))
@@ -34,25 +34,25 @@ extension Shard {
                 page.add(run: known, from: start, of: topic)
             }
         } else {
-            guard let made = makeRun(name, of: log, topic, &cursor) else { return false }
-            live.runs.add(made, name, first.offset...cursor.offset, logEnd: log.end)
+            guard let made = unsafe makeRun(name, of: log, topic, &cursor) else { return false }
+            unsafe live.runs.add(made, name, first.offset...cursor.offset, logEnd: log.end)
             page.add(run: made, from: 0, of: topic)
         }
         ahead = cursor
-        return nextInRun(&ahead, of: log, framing) != nil
+        return unsafe nextInRun(&ahead, of: log, framing) != nil
     }
 
     /// If entries have no ids, the log's last one is in no run: it carries the stream's position.
     private mutating func nextInRun(
         _ cursor: inout LogCursor, of log: Log, _ framing: EntryRun.Framing
     ) -> LogEntry? {
-        guard let entry = store.next(&cursor) else { return nil }
-        return framing.logName == nil && entry.offset == log.end ? nil : entry
+        guard let entry = unsafe store.next(&cursor) else { return nil }
+        return unsafe framing.logName == nil && entry.offset == log.end ? nil : entry
     }
 
     /// Moves the cursor to the run's end, and returns where the entry at `offset` begins in its
     /// bytes. nil: the log has other entries now.
-    private mutating func pass(
+    @unsafe private mutating func pass(
         _ bytes: SharedBytes, from offset: LogOffset, _ cursor: inout LogCursor
     ) -> Int? {
         guard let run = bytes.source as? EntryRun,
@@ -60,7 +60,7 @@ extension Shard {
         else { return nil }
         var ahead = cursor
         for mark in run.marks[first...] {
-            guard let entry = store.next(&ahead), entry.offset == mark.offset,
+            guard let entry = unsafe store.next(&ahead), entry.offset == mark.offset,
                 unsafe entry.bytes.count == mark.entryBytes
             else { return nil }
         }
@@ -77,7 +77,7 @@ extension Shard {
             var marks: [EntryRun.Mark] = []
             var ahead = cursor
             var end = cursor
-            while let entry = nextInRun(&ahead, of: log, name.framing) {
+            while let entry = unsafe nextInRun(&ahead, of: log, name.framing) {
                 let entryBytes = unsafe entry.bytes.count
                 guard entryBytes <= ReplyMemory.inlineBytesMax else { break }
                 let text = unsafe LogEventText(
@@ -88,7 +88,7 @@ extension Shard {
                 marks.append(
                     EntryRun.Mark(offset: entry.offset, entryBytes: entryBytes, start: writer.count)
                 )
-                name.framing.write(text, count: count, into: &writer)
+                unsafe name.framing.write(text, count: count, into: &writer)
                 end = ahead
             }
             guard !marks.isEmpty else { return nil }

@@ -111,7 +111,7 @@ extension Shard {
     // MARK: Events
 
     /// Messages that are not stored reach every node by themselves.
-    @inline(never)
+    @unsafe @inline(never)
     mutating func sendToOutlets(_ change: RecentChanges.Look) {
         guard let feeds = live.feeds, !change.entry.isMessage else { return }
         let entry = change.entry
@@ -130,7 +130,7 @@ extension Shard {
                 let hasText =
                     entry.textCount <= ReplyMemory.inlineBytesMax
                     || outlet.backlogBytes <= Self.longBacklogBytesMax
-                let event = (hasText ? whole : nil) ?? packed(change, withText: hasText)
+                let event = unsafe (hasText ? whole : nil) ?? packed(change, withText: hasText)
                 if hasText { whole = event }
                 let isBehind = outlet.backlogBytes > Self.backlogBytesMax
                 outlet.backlogBytes += min(event.bytes.count, Self.longBacklogBytesMax + 1)
@@ -140,7 +140,7 @@ extension Shard {
         }
     }
 
-    private mutating func packed(_ change: RecentChanges.Look, withText: Bool) -> Packer {
+    @unsafe private mutating func packed(_ change: RecentChanges.Look, withText: Bool) -> Packer {
         var packer = Packer()
         pack(table: change.entry.table, into: &packer)
         pack(owner: change.entry.owner, into: &packer)

@@ -34,14 +34,14 @@ extension Shard {
     {
         let fullTopics = nodeState.fullTopics
         let publisher = work.caller == .pusherClient ? MessageShares.pusherClients : owner
-        if fullTopics.cover(work, of: publisher) { return .ownFlood }
+        if unsafe fullTopics.cover(work, of: publisher) { return .ownFlood }
         let payer = WaitingMessages.payer(work.caller)
         // Each listener that has stopped reading can keep a long message, until it has to give way.
         guard clientMemory.admits(valueBytes, for: payer) else {
             replyMemory.callForRoom()
             return .busyNode
         }
-        if payer != .backend, fullTopics.cover(work, of: nil) { return .fullTopic }
+        if payer != .backend, unsafe fullTopics.cover(work, of: nil) { return .fullTopic }
         return store.hasRoomForMessage && maySpread ? nil : .busyNode
     }
 
@@ -77,7 +77,7 @@ extension Shard {
         if transport.isPaced, work.caller.isPrivileged {
             _ = nodeState.publishingBackends.withLock { $0.insert(owner.rawValue) }
         }
-        distribute(work, by: owner, isJSON: isJSON)
+        unsafe distribute(work, by: owner, isJSON: isJSON)
         return Outcome(status: .accepted, body: .text("{\"message\":\"Published\"}"))
     }
 
@@ -186,7 +186,7 @@ extension Shard {
                 kind: .publish, caller: head.caller, table: head.table, hash: head.hash, key: key)
             var delay: MessageDelay? = .ownFlood
             if bytes < bytesMax {
-                delay = messageDelay(
+                delay = unsafe messageDelay(
                     target, by: head.caller.principal, valueBytes: Int(head.valueCount))
             }
             if delay == .ownFlood { queue.isFlood = true }
@@ -214,7 +214,7 @@ extension Shard {
     }
 
     private mutating func refuseMessage(_ work: MessageView, from shard: Int) {
-        refuseWork(
+        unsafe refuseWork(
             work, from: shard,
             with: .error(
                 .tooManyRequests, "Too many messages are queued for this topic: try again"))

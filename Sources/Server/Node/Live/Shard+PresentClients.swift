@@ -27,7 +27,7 @@ extension Shard {
     ) throws(RequestRefusal) -> StreamPresence {
         guard let number = store.table(table, for: caller, writes: true) else {
             let work = unsafe TableWork(kind: .put, caller: caller, key: key.unsafeBuffer)
-            throw RequestRefusal(tableRefusal(Array(table), work))
+            throw unsafe RequestRefusal(tableRefusal(Array(table), work))
         }
         let reach = unsafe store.writing(number, caller).reach(at: key)
         guard reach != .nothing else {
@@ -45,7 +45,9 @@ extension Shard {
         for presence in presences {
             beginPresence(stream, presence) { shard, refusal, isWanted in
                 guard isWanted else { return }
-                if let refusal { return shard.refusePresence(stream, RequestRefusal(refusal)) }
+                if let refusal {
+                    return unsafe shard.refusePresence(stream, RequestRefusal(refusal))
+                }
                 shard.sendHeadIfChecked(stream)
                 shard.askNext(stream)
             }
@@ -166,7 +168,7 @@ extension Shard {
 }
 
 extension RequestRefusal {
-    init(_ outcome: Outcome) {
+    @unsafe init(_ outcome: Outcome) {
         unsafe self.init(status: outcome.status, message: outcome.error ?? "")
     }
 }

@@ -138,7 +138,7 @@ extension Shard {
 
     private mutating func advancePresence(_ presence: Presence, _ hash: UInt64) {
         let name = presence.name
-        let step = store.events.presences.step(
+        let step = unsafe store.events.presences.step(
             of: presence, hasRecord: store.record(named: name) != nil, replicas: replicas(of: name),
             at: turn.wallMs)
         if case .wait(let untilMs) = step {

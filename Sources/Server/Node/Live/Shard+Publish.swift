@@ -44,7 +44,7 @@ extension Shard {
                 break
             }
             guard let change, change.entry.position <= limit else { break }
-            deliverChange(change, at: cursor)
+            unsafe deliverChange(change, at: cursor)
             store.events.recent.advance(&cursor, over: change)
         }
         live.publisher.deliveredCursor = cursor
@@ -67,18 +67,19 @@ extension Shard {
         return first.position <= store.deliverable
     }
 
-    private mutating func deliverChange(
+    @unsafe private mutating func deliverChange(
         _ change: RecentChanges.Look, at cursor: RecentChanges.Cursor
     ) {
         var shards = change.entry.interest
         while let bit = shards.popFirst() {
-            if bit == Feeds.interestBit { sendToOutlets(change) }
+            if bit == Feeds.interestBit { unsafe sendToOutlets(change) }
             var target = bit
             while target < nodeState.shardCount {
                 if target == number {
                     unsafe enqueue(
                         change.entry, key: change.key.bytes, text: change.text.bytes, from: number)
-                } else if !live.publisher.outlets[target].isBehind, !post(change, to: target) {
+                } else if !live.publisher.outlets[target].isBehind, unsafe !post(change, to: target)
+                {
                     live.publisher.outlets[target].isBehind = true
                     live.publisher.outlets[target].cursor = cursor
                     live.publisher.outlets[target].seq = change.entry.seq
@@ -106,7 +107,7 @@ extension Shard {
     }
 
     /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
-    private mutating func post(_ change: RecentChanges.Look, to target: Int) -> Bool {
+    @unsafe private mutating func post(_ change: RecentChanges.Look, to target: Int) -> Bool {
         let entry = change.entry
         let isInline = entry.textCount <= ReplyMemory.inlineBytesMax
         let bodyCount = Int(entry.keyCount) + (isInline ? Int(entry.textCount) : 0)
@@ -151,7 +152,7 @@ extension Shard {
         {
             answerWaiting(target, before: change.entry.seq)
             if change.entry.interest.contains(target % ShardSet.shardsMax),
-                !post(change, to: target)
+                unsafe !post(change, to: target)
             {
                 live.publisher.outlets[target].cursor = cursor
                 live.publisher.outlets[target].seq = change.entry.seq
@@ -284,7 +285,7 @@ extension Shard {
         _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage
     ) -> Bool {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
-        guard let record = store.keyspace.get(key, at: turn.wallMs) else {
+        guard let record = unsafe store.keyspace.get(key, at: turn.wallMs) else {
             if ask.missing == .stale { addAbsence(of: topic, &page) }
             return true
         }
@@ -296,13 +297,13 @@ extension Shard {
             return true
         }
         guard ask.missing != .fromNow else { return true }
-        return add(record, of: topic.table, isInitial: ask.missing == .records, &page)
+        return unsafe add(record, of: topic.table, isInitial: ask.missing == .records, &page)
     }
 
     mutating func addAbsence(of topic: Topic, _ page: inout EventPage) {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         let name = unsafe store.tableName(topic.table)
-        let version = store.keyspace.tombstoneVersion(of: key) ?? 0
+        let version = unsafe store.keyspace.tombstoneVersion(of: key) ?? 0
         let text = unsafe EventText(
             gone: topic.key.bytes.unsafeBuffer, table: name, version: version)
         unsafe page.add(topic.key, seq: page.head.seq, textCount: text.byteCount) {
@@ -318,7 +319,7 @@ extension Shard {
             owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
             version: record.version, isInitial: isInitial)
         let count: Int
-        switch store.render(text, record, of: table, .text, mayWait: true) {
+        switch unsafe store.render(text, record, of: table, .text, mayWait: true) {
         case .later: return false
         case .text(let event):
             unsafe page.add(Array(record.key), seq: page.head.seq, event)
@@ -343,11 +344,11 @@ extension Shard {
         var scan = store.keyspace.list(
             topic.table, prefix: topic.key.bytes, after: after.bytes, steps: ListingPage.stepsMax)
         var last = after
-        while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
+        while !page.isFull, let record = unsafe store.keyspace.next(&scan, at: turn.wallMs) {
             if unsafe access.covers(record),
                 unsafe ask.place?.current.has(store.group(of: record.key.bytes, in: topic.table))
                     ?? true,
-                !add(record, of: topic.table, isInitial: true, &page)
+                unsafe !add(record, of: topic.table, isInitial: true, &page)
             {
                 // These records are sent now. The next page brings the rest.
                 guard !page.entries.isEmpty else { return nil }
@@ -358,7 +359,7 @@ extension Shard {
             unsafe last += record.key
         }
         page.head.isLast = scan.isAtEnd
-        return scan.last.map { unsafe Array($0.key) } ?? after
+        return unsafe scan.last.map { unsafe Array($0.key) } ?? after
     }
 
     /// Adds the changes of a topic that a client has missed. False: there is no memory for them
@@ -380,7 +381,7 @@ extension Shard {
             }
             if unsafe topic.covers(change.entry.table, change.entry.hash, change.key.bytes),
                 unsafe access.covers(change.key.bytes, of: change.entry.owner),
-                !change.entry.isMessage, !add(change, &page)
+                !change.entry.isMessage, unsafe !add(change, &page)
             {
                 guard !page.entries.isEmpty else { return false }
                 page.head.isLast = false
@@ -393,7 +394,8 @@ extension Shard {
         return true
     }
 
-    private mutating func add(_ change: RecentChanges.Look, _ page: inout EventPage) -> Bool {
+    @unsafe private mutating func add(_ change: RecentChanges.Look, _ page: inout EventPage) -> Bool
+    {
         let text = unsafe change.text
         guard text.count > ReplyMemory.inlineBytesMax else {
             unsafe page.add(Array(change.key), seq: change.entry.seq, textCount: text.count) {

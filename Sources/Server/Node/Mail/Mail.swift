@@ -45,7 +45,7 @@ import Safety
     private init(pending: consuming PendingReplies, shards: Int) {
         self.pending = pending
         unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)
-        askedReads = ImmortalArray(count: 2 * PlainRead.aheadMax) { _ in AskedRead() }
+        unsafe askedReads = ImmortalArray(count: 2 * PlainRead.aheadMax) { _ in unsafe AskedRead() }
         backlogs = Array(repeating: [], count: shards)
     }
 }

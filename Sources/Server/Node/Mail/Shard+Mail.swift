@@ -39,19 +39,19 @@ extension Shard {
     /// False: the mailbox is full. Try again next turn.
     mutating func post(_ work: TableWork, to target: Int, ticket: UInt64) -> Bool {
         let box = mailbox(to: target)
-        return box.post(head(of: work, ticket: ticket), bodyCount: work.mailedCount) {
-            work.writeMailed(into: &$0)
+        return unsafe box.post(head(of: work, ticket: ticket), bodyCount: work.mailedCount) {
+            unsafe work.writeMailed(into: &$0)
         }
     }
 
     mutating func hasRoom(for work: TableWork, at target: Int) -> Bool {
-        mailbox(to: target).hasRoom(Message.Work.messageBytes(bodyCount: work.mailedCount))
+        unsafe mailbox(to: target).hasRoom(Message.Work.messageBytes(bodyCount: work.mailedCount))
     }
 
     /// Keeps work on a key of this shard until no transaction locks the key. `shard` is nil for a
     /// client of this shard.
     mutating func waitForLock(_ work: TableWork, ticket: UInt64, from shard: Int? = nil) {
-        let message = keep(work, ticket: ticket)
+        let message = unsafe keep(work, ticket: ticket)
         queueBehindLock(message.view, KeyLocks.LockSet(keys: [work.hash]), from: shard ?? number)
     }
 
@@ -60,20 +60,21 @@ extension Shard {
     @inline(never)
     mutating func waitForLease(_ work: TableWork, _ connection: Connection, ticket: UInt64) {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
-        let message = keep(work, ticket: ticket)
+        let message = unsafe keep(work, ticket: ticket)
         let payer = Payer(work.caller)
         clientMemory.hold(message.count, for: payer)
         let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
-        asLeader(group, pausing: connection, awaitsRules: awaitsLogRules(work)) { shard, refusal in
+        unsafe asLeader(group, pausing: connection, awaitsRules: awaitsLogRules(work)) {
+            shard, refusal in
             shard.clientMemory.give(message.count, from: payer)
             guard let refusal else { return shard.release(message, to: target) }
-            shard.refuseWork(message.view, from: shard.number, with: .refused(refusal))
+            unsafe shard.refuseWork(message.view, from: shard.number, with: .refused(refusal))
         }
     }
 
     private mutating func keep(_ work: TableWork, ticket: UInt64) -> KeptMessage {
-        KeptMessage(head(of: work, ticket: ticket), bodyCount: work.mailedCount) {
-            work.writeMailed(into: &$0)
+        unsafe KeptMessage(head(of: work, ticket: ticket), bodyCount: work.mailedCount) {
+            unsafe work.writeMailed(into: &$0)
         }
     }
 
@@ -100,47 +101,48 @@ extension Shard {
     /// Keeps work on a key of this shard until there is memory for its answer, or diverts it to
     /// the strong log. `shard` is nil for a client of this shard.
     mutating func waitForRoom(_ work: TableWork, ticket: UInt64, from shard: Int? = nil) {
-        if divert(work, ticket: ticket, from: shard ?? number) { return }
-        let message = keep(work, ticket: ticket)
+        if unsafe divert(work, ticket: ticket, from: shard ?? number) { return }
+        let message = unsafe keep(work, ticket: ticket)
         waitForRoom(message.view, from: shard ?? number)
     }
 
     /// Refuses work that has waited in vain.
-    mutating func refuseWork(
+    @unsafe mutating func refuseWork(
         _ message: MessageView, from shard: Int,
         with refusal: Outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
     ) {
         let work = message.head(as: Message.Work.self)
         var outcome = refusal
         outcome.extras.retryAfterS = 1
-        postAnswer(outcome, to: shard, ticket: work.ticket)
-        freeValue(of: work)
+        unsafe postAnswer(outcome, to: shard, ticket: work.ticket)
+        unsafe freeValue(of: work)
     }
 
     /// Sends an outcome to the shard that asked, now or once the write it reveals is safe. An
     /// answer to this shard takes the same path and arrives at the end of the turn.
-    mutating func postAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
+    @unsafe mutating func postAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
         let owners = store.owners
-        let count = outcome.mailedCount(owners)
+        let count = unsafe outcome.mailedCount(owners)
         if target == number || store.commitPoint.mustDelay(outcome) {
-            let message = keep(
+            let message = unsafe keep(
                 outcome, count: count, sharedText(outcome, count: count), ticket: ticket)
             return store.commitPoint.hold(message.storage, until: outcome.position, for: target)
         }
-        var head = Self.head(of: outcome, count: count, ticket: ticket)
+        var head = unsafe Self.head(of: outcome, count: count, ticket: ticket)
         let isLong = count > ReplyMemory.inlineBytesMax
         if isLong {
-            let body = sharedText(outcome, count: count) ?? copyBody(of: outcome, count: count)
+            let body =
+                unsafe sharedText(outcome, count: count) ?? copyBody(of: outcome, count: count)
             unsafe head.long = body.retained
         }
         postMessage(
             head, to: target, revealsWrite: outcome.position > 0, bodyCount: isLong ? 0 : count
         ) {
-            if !isLong { outcome.writeMailed(owners, into: &$0) }
+            if !isLong { unsafe outcome.writeMailed(owners, into: &$0) }
         }
     }
 
-    @inline(__always)
+    @unsafe @inline(__always)
     private static func head(of outcome: Outcome, count: Int, ticket: UInt64) -> Message.WorkAnswer
     {
         unsafe Message.WorkAnswer(
@@ -157,30 +159,32 @@ extension Shard {
     }
 
     /// Sends an outcome that need not wait for this shard's journal to the shard of its client.
-    mutating func sendAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
-        let count = outcome.mailedCount(store.owners)
-        release(keep(outcome, count: count, nil, ticket: ticket), to: target)
+    @unsafe mutating func sendAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
+        let count = unsafe outcome.mailedCount(store.owners)
+        unsafe release(keep(outcome, count: count, nil, ticket: ticket), to: target)
     }
 
     /// Copies a long body into shared memory, unless it is in `long` already.
-    @inline(never)
+    @unsafe @inline(never)
     private func keep(_ outcome: Outcome, count: Int, _ long: SharedBytes?, ticket: UInt64)
         -> KeptMessage
     {
-        var head = Self.head(of: outcome, count: count, ticket: ticket)
+        var head = unsafe Self.head(of: outcome, count: count, ticket: ticket)
         guard count > ReplyMemory.inlineBytesMax else {
             return KeptMessage(head, bodyCount: count) {
-                outcome.writeMailed(store.owners, into: &$0)
+                unsafe outcome.writeMailed(store.owners, into: &$0)
             }
         }
-        let body = long ?? copyBody(of: outcome, count: count)
+        let body = unsafe long ?? copyBody(of: outcome, count: count)
         unsafe head.long = body.retained
         return KeptMessage(head, bodyCount: 0) { _ in }
     }
 
-    @inline(never)
+    @unsafe @inline(never)
     private func copyBody(of outcome: Outcome, count: Int) -> SharedBytes {
-        SharedBytes(count, countedIn: clientMemory) { outcome.writeMailed(store.owners, into: &$0) }
+        SharedBytes(count, countedIn: clientMemory) {
+            unsafe outcome.writeMailed(store.owners, into: &$0)
+        }
     }
 
     /// Holds back a reply that this shard has assembled, until the write it reveals is committed.
@@ -190,16 +194,16 @@ extension Shard {
         let outcome = Outcome(status: status, body: .none)
         let message: KeptMessage
         if body.count <= ReplyMemory.inlineBytesMax {
-            let head = Self.head(of: outcome, count: body.count, ticket: ticket)
+            let head = unsafe Self.head(of: outcome, count: body.count, ticket: ticket)
             message = KeptMessage(head, bodyCount: body.count, body: body.write)
         } else if let long = SharedBytes.make(
             body.count, countedIn: clientMemory, for: payer(of: ticket), body.write)
         {
-            message = keep(outcome, count: body.count, long, ticket: ticket)
+            message = unsafe keep(outcome, count: body.count, long, ticket: ticket)
         } else {
             replyMemory.callForRoom()
             let refusal = Outcome.error(.serviceUnavailable, Outcome.tooMuchHeld)
-            return postAnswer(refusal, to: number, ticket: ticket)
+            return unsafe postAnswer(refusal, to: number, ticket: ticket)
         }
         store.commitPoint.hold(message.storage, until: position, for: number)
     }
@@ -303,7 +307,7 @@ extension Shard {
         var count = earlier
         while let key = keys.next() {
             let hash = unsafe store.keyspace.hashing.hash(head.pointee.table, key.bytes)
-            mail.askedReads[count] = unsafe AskedRead(
+            unsafe mail.askedReads[count] = AskedRead(
                 head: head, name: key.bytes.unsafeBuffer, table: head.pointee.table, hash: hash,
                 ticket: key.ticket)
             store.keyspace.prepare(hash)
@@ -378,21 +382,27 @@ extension Shard {
             hash: head.hash, ttlMs: head.ttlMs, key: key, value: value, ifMatch: ifMatch,
             argument: argument)
         let start = Clock.ticks()
-        var outcome = runWork(work)
-        if tookLong(since: start) { charge(work, ticket: head.ticket, from: shard, since: start) }
+        var outcome = unsafe runWork(work)
+        if tookLong(since: start) {
+            unsafe charge(work, ticket: head.ticket, from: shard, since: start)
+        }
         if outcome.mustWait {
-            if divert(work, ticket: head.ticket, from: shard) { return freeValue(of: head) }
+            if unsafe divert(work, ticket: head.ticket, from: shard) {
+                return unsafe freeValue(of: head)
+            }
             return waitForRoom(message, from: shard)
         }
         if outcome.status.isTrouble {
-            outcome = explain(outcome, of: work, to: shard, ticket: head.ticket)
+            outcome = unsafe explain(outcome, of: work, to: shard, ticket: head.ticket)
         }
-        postAnswer(outcome, to: shard, ticket: head.ticket)
-        if tookLong(since: start) { charge(work, ticket: head.ticket, from: shard, since: start) }
-        freeValue(of: head)
+        unsafe postAnswer(outcome, to: shard, ticket: head.ticket)
+        if tookLong(since: start) {
+            unsafe charge(work, ticket: head.ticket, from: shard, since: start)
+        }
+        unsafe freeValue(of: head)
     }
 
-    private func freeValue(of head: Message.Work) {
+    @unsafe private func freeValue(of head: Message.Work) {
         if let memory = unsafe head.valueMemory {
             unsafe memory.release()
             clientMemory.give(Int(head.valueCount), from: head.payer)
@@ -409,46 +419,46 @@ extension Shard {
             tag: head.hasTag ? (head.version, Stamp(rawValue: head.stamp)) : nil,
             reason: head.reason, extras: head.extras, body: bytes)
         defer { withExtendedLifetime(long) {} }
-        if head.reason == .none { return passToRecipient(answer, long, ticket: head.ticket) }
+        if head.reason == .none { return unsafe passToRecipient(answer, long, ticket: head.ticket) }
         let count = unsafe ErrorText.bodyCount(bytes.bytes)
         unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
             var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
             unsafe ErrorText.write(bytes.bytes, into: &writer)
             unsafe answer.message = bytes
             unsafe answer.body = UnsafeRawBufferPointer(writer.written)
-            passToRecipient(answer, nil, ticket: head.ticket)
+            unsafe passToRecipient(answer, nil, ticket: head.ticket)
         }
     }
 
-    private mutating func passToRecipient(
+    @unsafe private mutating func passToRecipient(
         _ answer: WorkAnswer, _ long: SharedBytes?, ticket: UInt64
     ) {
         guard let place = mail.pending.place(of: ticket) else { return }
         switch mail.pending.recipient(place) {
         case .manyKeys(let request, let slot):
             mail.pending.give(place)
-            manyKeysReplied(request, Int(slot), answer, long)
+            unsafe manyKeysReplied(request, Int(slot), answer, long)
         case .question(let question):
             mail.pending.give(place)
-            questionAnswered(question, answer, long)
+            unsafe questionAnswered(question, answer, long)
         case .closure:
             let then = mail.pending.takeClosure(place)
             then(&self, answer)
         case .connection, .login, .transaction:
-            deliverInOrder(ticket) { $0.replyAnswer($1, $2, answer, long) }
+            deliverInOrder(ticket) { unsafe $0.replyAnswer($1, $2, answer, long) }
         }
     }
 }
 
 /// An error is mailed as its sentence, so that the receiver has it without reading JSON.
 extension Outcome {
-    @inline(__always)
+    @unsafe @inline(__always)
     fileprivate func mailedCount(_ owners: OwnerNumbers) -> Int {
         if reason == .none { return unsafe bodyCount(owners) }
         return unsafe error?.withBytes { $0.count } ?? 0
     }
 
-    @inline(__always)
+    @unsafe @inline(__always)
     fileprivate func writeMailed(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
         if reason == .none { return unsafe writeBody(owners, into: &writer) }
         unsafe error?.withBytes { writer.write($0) }
@@ -470,6 +480,6 @@ extension TableWork {
         unsafe writer.write(key)
         if let ifMatch = unsafe ifMatch { unsafe writer.write(ifMatch) }
         unsafe writer.write(argument.bytes)
-        if !hasLongValue { unsafe writer.write(value) }
+        if unsafe !hasLongValue { unsafe writer.write(value) }
     }
 }

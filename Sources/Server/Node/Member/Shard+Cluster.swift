@@ -226,12 +226,12 @@ extension Shard {
             let isDone = unsafe value.withUnsafeBytes { bytes in
                 // Skip an unknown record. A member with a newer release may send one.
                 guard let record = unsafe JournalRecord(travelled: bytes) else { return true }
-                guard !hasLocks || lock(record) else { return false }
+                guard unsafe !hasLocks || lock(record) else { return false }
                 let position = store.keyspace.position
-                merge(record)
+                unsafe merge(record)
                 let isIgnoredSplice = entry.isSplice && store.keyspace.position == position
                 if isIgnoredSplice || !peers.lackingHeads.isEmpty {
-                    checkHead(after: record, entry)
+                    unsafe checkHead(after: record, entry)
                 }
                 if let lock = peers.mergeLock.take() { releaseLocks(lock) }
                 return true
@@ -252,7 +252,7 @@ extension Shard {
 
     /// Locks the key of another node's record, because transactions and long commands need their
     /// keys unchanged. False: the record is still waiting for the lock.
-    private mutating func lock(_ record: borrowing JournalRecord) -> Bool {
+    @unsafe private mutating func lock(_ record: borrowing JournalRecord) -> Bool {
         if let lock = peers.mergeLock {
             return transactions.locks.granted.contains { $0.transaction == lock }
         }
@@ -269,7 +269,7 @@ extension Shard {
     }
 
     /// Merges a change made on another node.
-    mutating func merge(_ record: borrowing JournalRecord) {
+    @unsafe mutating func merge(_ record: borrowing JournalRecord) {
         guard let table = unsafe self.store.table(record.space, record.table.bytes),
             let owner = store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low), name: RawSpan())
@@ -282,7 +282,7 @@ extension Shard {
         if record.kind == .evicted {
             store.pendingChanges.isMergingEviction = true
             defer { store.pendingChanges.isMergingEviction = false }
-            store.keyspace.evict(key, upTo: record.stamp)
+            unsafe store.keyspace.evict(key, upTo: record.stamp)
             if store.keyspace.changeCount > 0 { store.recordChanges() }
             return
         }
@@ -291,28 +291,28 @@ extension Shard {
             stamp: record.stamp, created: record.created, owner: RecordOwner(rawValue: owner),
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
         let absence = peers.absences[record.stamp.origin]
-        if let absence { countLoss(of: key, to: record.stamp, during: absence) }
+        if let absence { unsafe countLoss(of: key, to: record.stamp, during: absence) }
         var flush = absence.flatMap { lastFlush(of: table, before: $0.upperBound) }
         if record.valueKind == .log {
             store.protectLogs(of: table)
             if store.hasStrongLogs(table) { flush = nil }
         }
         if let cleared = store.keyspace.clearedUpTo(table) ?? flush {
-            store.keyspace.takeOutCleared(key, at: turn.wallMs)
+            unsafe store.keyspace.takeOutCleared(key, at: turn.wallMs)
             store.pendingChanges.isMerging = false
             if store.keyspace.changeCount > 0 { store.recordChanges() }
             if record.stamp <= cleared {
                 // The table was cleared after this write, so the deletion must be replicated.
-                incoming.isTombstone = true
-                incoming.stamp = cleared
+                unsafe incoming.isTombstone = true
+                unsafe incoming.stamp = cleared
             } else {
                 store.pendingChanges.isMerging = true
             }
         }
-        let formerMarker = table == ReservedTable.holds ? store.storedMarker(key) : nil
-        let isSplice = record.kind == .spliced && !incoming.isTombstone
+        let formerMarker = unsafe table == ReservedTable.holds ? store.storedMarker(key) : nil
+        let isSplice = unsafe record.kind == .spliced && !incoming.isTombstone
         let applied =
-            isSplice
+            unsafe isSplice
             ? store.keyspace.merge(
                 incoming, splicing: record.splice, on: record.base, at: turn.wallMs)
             : store.keyspace.merge(incoming, at: turn.wallMs)
@@ -320,13 +320,15 @@ extension Shard {
         // A half-applied splice must not count as its result. The origin will send the whole
         // record.
         if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {
-            store.keyspace.forget(key, upTo: record.stamp)
+            unsafe store.keyspace.forget(key, upTo: record.stamp)
         }
         if applied == .taken, table == ReservedTable.holds {
             if let formerMarker { store.note(marker: formerMarker, isStored: false) }
-            if let mark = store.storedMarker(key) { store.note(marker: mark, isStored: true) }
+            if let mark = unsafe store.storedMarker(key) {
+                store.note(marker: mark, isStored: true)
+            }
         }
-        if applied == .taken, table < ReservedTable.count { takeEffect(record, in: table) }
+        if applied == .taken, table < ReservedTable.count { unsafe takeEffect(record, in: table) }
     }
 
     /// A flush could not delete the keys that only an absent member had.
@@ -342,14 +344,14 @@ extension Shard {
     /// Counts a write of this node that a later one replaces, if neither node heard the other.
     private mutating func countLoss(of key: Key, to stamp: Stamp, during time: ClosedRange<Int64>) {
         guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
-            let own = store.keyspace.lastVersion(of: key)?.stamp, own < stamp,
+            let own = unsafe store.keyspace.lastVersion(of: key)?.stamp, own < stamp,
             own.origin == store.pendingChanges.origin, time.contains(own.milliseconds)
         else { return }
         peers.exchange.lostWrites.add(1, ordering: .relaxed)
     }
 
     /// Applies a record of an internal table as soon as it arrives.
-    mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
+    @unsafe mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
         let recordKey = unsafe RawSpan(unsafeBuffer: record.key)
         let stored = unsafe RawSpan(unsafeBuffer: record.value)
         if table == ReservedTable.hooks { return hookRecordArrived(Array(recordKey)) }
@@ -432,17 +434,18 @@ extension Shard {
             let types = store.contentTypes
             // The table is registered, because the record's writer looked it up.
             store.registry.update(&store.tables)
-            let isMore = store.keyspace.walk(&cursor) { record in
-                guard record.stamp > request.after, !Store.isForThisNode(record.table),
-                    request.origin.map({ $0 == record.stamp.origin }) ?? true
+            let isMore = unsafe store.keyspace.walk(&cursor) { record in
+                guard unsafe record.stamp > request.after,
+                    unsafe !Store.isForThisNode(record.table),
+                    request.origin.map({ unsafe $0 == record.stamp.origin }) ?? true
                 else { return }
-                let isPart = record.table == ReservedTable.logs
-                guard isPart || request.scope.has(record, store.tables) else { return }
+                let isPart = unsafe record.table == ReservedTable.logs
+                guard unsafe isPart || request.scope.has(record, store.tables) else { return }
                 // The table of a log's part takes a lookup, which has to wait for the step's end.
-                if record.valueCount >= PendingChanges.longBytesMin || isPart && hasMap {
+                if unsafe record.valueCount >= PendingChanges.longBytesMin || isPart && hasMap {
                     long.append(unsafe RecordName(table: record.table, key: Array(record.key)))
                 } else {
-                    found.append(Store.entry(of: record, store.tables, owners, types))
+                    unsafe found.append(Store.entry(of: record, store.tables, owners, types))
                 }
             }
             walk.cursor = cursor

@@ -187,7 +187,7 @@ extension Shard {
         for name in request.names where !draft.names.contains(name) {
             let isCopied = unsafe name.key.withUnsafeBytes { bytes in
                 let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
-                return draft.keyspace.borrow(key, from: &store.keyspace, at: turn.wallMs)
+                return unsafe draft.keyspace.borrow(key, from: &store.keyspace, at: turn.wallMs)
             }
             guard isCopied else { return { fail(&$0, .tooLarge) } }
             draft.names.insert(name)
@@ -214,7 +214,7 @@ extension Shard {
         for name in draft.names {
             unsafe name.key.withUnsafeBytes { bytes in
                 let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
-                draft.keyspace.giveBack(key, to: &store.keyspace)
+                unsafe draft.keyspace.giveBack(key, to: &store.keyspace)
             }
         }
         draft.keyspace.endDraft()
@@ -236,16 +236,17 @@ extension Shard {
             let record = unsafe name.key.withUnsafeBytes {
                 unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
             }
-            guard let record, record.stamp > stamp else { continue }
+            guard let record = unsafe record, unsafe record.stamp > stamp else { continue }
             var entry: Entry
             // An edit will do if it is all that the request has done to the head.
-            if let edit = edits[name], edit.base <= stamp, edit.entry.stamp == record.stamp,
+            if let edit = edits[name], edit.base <= stamp, unsafe edit.entry.stamp == record.stamp,
                 !isBeingCopied(name)
             {
                 entry = edit.entry
                 entry.key = LackingHeads.editMark
             } else {
-                entry = Store.entry(of: record, store.tables, store.owners, store.contentTypes)
+                entry = unsafe Store.entry(
+                    of: record, store.tables, store.owners, store.contentTypes)
                 entry.key = headTable(of: name, writtenWith: names[0])
             }
             draft.bytes += StrongLog.bytes(of: [entry])

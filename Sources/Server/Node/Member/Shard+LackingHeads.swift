@@ -45,10 +45,10 @@ extension Shard {
     mutating func lacksHead(_ name: RecordName) -> Bool { peers.lackingHeads.byName[name] != nil }
 
     /// Call after a record of another node was merged.
-    mutating func checkHead(after record: borrowing JournalRecord, _ entry: Entry) {
+    @unsafe mutating func checkHead(after record: borrowing JournalRecord, _ entry: Entry) {
         guard let table = unsafe store.table(record.space, record.table.bytes) else { return }
         let name = unsafe RecordName(table: table, key: Array(record.key))
-        let own = store.lastVersion(of: name)?.stamp ?? Stamp(rawValue: 0)
+        let own = unsafe store.lastVersion(of: name)?.stamp ?? Stamp(rawValue: 0)
         if let lack = peers.lackingHeads.byName[name], own >= lack.edit.stamp {
             peers.lackingHeads.byName[name] = nil
         }
@@ -95,7 +95,7 @@ extension Shard {
         let request = StrongRequest(
             [name],
             run: { shard in
-                if shard.store.lastVersion(of: name)?.kind == .log,
+                if unsafe shard.store.lastVersion(of: name)?.kind == .log,
                     let head = shard.store.entry(of: name)
                 {
                     shard.currentDraft?.add(head)

@@ -79,7 +79,7 @@ extension Shard {
     }
 
     mutating func awaitsLogRules(_ work: TableWork) -> Bool {
-        work.writesLog && awaitsLogRules(in: work.table)
+        unsafe work.writesLog && awaitsLogRules(in: work.table)
     }
 
     /// Calls `step` at once, unless the rules are changing.

@@ -15,18 +15,18 @@ extension Shard {
             else { return }
             let key = unsafe Key(table, record.key, store.keyspace.hashing)
             // The next audit finds what has to wait.
-            guard store.keyspace.lastVersion(of: key)?.stamp ?? seen == seen,
+            guard unsafe store.keyspace.lastVersion(of: key)?.stamp ?? seen == seen,
                 !hasLocks || !mustWait(key.hash),
                 store.hasJournalRoom(changes: 2, valueBytes: bytes.count)
             else { return }
             guard drops else {
-                if seen >= record.stamp { store.keyspace.forget(key, upTo: seen) }
-                return merge(record)
+                if seen >= record.stamp { unsafe store.keyspace.forget(key, upTo: seen) }
+                return unsafe merge(record)
             }
             // An eviction leaves no tombstone. This one must not reach the other nodes.
             record.kind = .evicted
             store.pendingChanges.isReplicating = false
-            merge(record)
+            unsafe merge(record)
             store.pendingChanges.isReplicating = true
         }
     }

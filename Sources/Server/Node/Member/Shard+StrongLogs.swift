@@ -14,7 +14,7 @@ extension Shard {
     var mayDivert: Bool { mutating get { peers.requests.count <= PendingReplies.lastingMax } }
 
     mutating func writesStrongLog(_ work: TableWork) -> Bool {
-        work.writesLog && store.hasStrongLogs(work.table)
+        unsafe work.writesLog && store.hasStrongLogs(work.table)
     }
 
     /// Whether a request that writes no strong log must wait for the connection's earlier ones.
@@ -25,7 +25,7 @@ extension Shard {
 
     /// Whether an eventual request for a key of this shard has to go through the strong log.
     mutating func mustDivert(_ key: Key, writes: Bool) -> Bool {
-        peers.logOrder.followsDiverted(key.hash, writes: writes)
+        unsafe peers.logOrder.followsDiverted(key.hash, writes: writes)
             || (writes && store.holdsStrongLog(key))
     }
 
@@ -35,35 +35,35 @@ extension Shard {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         switch work.kind {
         case .check, .publish, .addUse, .listeners: return false
-        case .get: return mustDivert(key, writes: false)
+        case .get: return unsafe mustDivert(key, writes: false)
         case .put, .patch, .delete, .append, .logStep:
-            if work.writesLog { return true }
-            let record = store.keyspace.get(key, at: turn.wallMs)
+            if unsafe work.writesLog { return true }
+            let record = unsafe store.keyspace.get(key, at: turn.wallMs)
             // A WebSocket does not wait for the append that makes the log.
             let followsAppend =
-                record == nil && !work.readsFirst
+                unsafe record == nil && !work.readsFirst
                 && peers.logOrder.hasRequest(work.hash, of: Payer(work.caller))
-            guard followsAppend || mustDivert(key, writes: true) else { return false }
-            return accessRefusal(work, record) == nil
+            guard unsafe followsAppend || mustDivert(key, writes: true) else { return false }
+            return unsafe accessRefusal(work, record) == nil
         }
     }
 
     /// Takes work that `runWork` has put off. False: it waits for something else.
     @inline(never)
     mutating func divert(_ work: TableWork, ticket: UInt64, from shard: Int) -> Bool {
-        guard !followsWaitingWrite(work), mustDivert(work) else { return false }
+        guard unsafe !followsWaitingWrite(work), unsafe mustDivert(work) else { return false }
         let key = unsafe Key(work.table, work.key, hash: work.hash)
-        if work.readsFirst, !work.writesLog, !store.holdsStrongLog(key) {
+        if unsafe work.readsFirst, unsafe !work.writesLog, unsafe !store.holdsStrongLog(key) {
             // Only the write leader may decide that on a plain value.
             let refusal = Outcome.error(
                 .serviceUnavailable, "The key's log is being replaced: try again")
-            postAnswer(refusal, to: shard, ticket: ticket)
+            unsafe postAnswer(refusal, to: shard, ticket: ticket)
         } else if mayDivert, unsafe mayPropose(bytes: work.value.count) {
-            propose(work, ticket: ticket, divertedFrom: shard)
+            unsafe propose(work, ticket: ticket, divertedFrom: shard)
         } else {
             let busy = Outcome.error(
                 .serviceUnavailable, "Too many requests wait for other nodes: try again")
-            postAnswer(busy, to: shard, ticket: ticket)
+            unsafe postAnswer(busy, to: shard, ticket: ticket)
         }
         return true
     }

@@ -23,7 +23,7 @@ extension Shard {
 
     @inline(never)
     mutating func needsAgreement(_ work: TableWork) -> Bool {
-        writesStrongLog(work)
+        unsafe writesStrongLog(work)
             || needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
     }
 
@@ -41,7 +41,7 @@ extension Shard {
     /// Proposes a connection's work. The outcome is delivered to the ticket.
     @inline(never)
     mutating func propose(_ work: TableWork, from connection: Connection, ticket: UInt64) {
-        if writesStrongLog(work) {
+        if unsafe writesStrongLog(work) {
             connection.flags.insert(.writesStrongLog)
         } else if let place = mail.pending.place(of: ticket),
             case .connection = mail.pending.recipient(place)
@@ -49,7 +49,7 @@ extension Shard {
             // A later eventual request could overtake this strong one.
             if !store.isStrong(work.table) { pause(connection, until: ticket) }
         }
-        propose(work, ticket: ticket)
+        unsafe propose(work, ticket: ticket)
     }
 
     /// Proposes work on a table that this node does not know. A strong write on another node may
@@ -60,19 +60,19 @@ extension Shard {
         _ shape: ReplyShape
     ) -> Bool {
         guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return false }
-        let kept = KeptWork(work)
+        let kept = unsafe KeptWork(work)
         let name = unsafe Array(table)
         let ticket = awaitAnswer(connection, shape.union(.agreed), pauses: true)
         let request = StrongRequest(then: { shard, isAgreed in
             let table = shard.store.table(name.bytes, adding: false)
             guard isAgreed, let table else {
                 let outcome = isAgreed ? .keyNotFound : Self.outcome(of: .noMajority)
-                return shard.sendAnswer(outcome, to: shard.number, ticket: ticket)
+                return unsafe shard.sendAnswer(outcome, to: shard.number, ticket: ticket)
             }
             var work = unsafe kept.work
             work.table = table
             work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key.bytes)
-            shard.propose(work, ticket: ticket)
+            unsafe shard.propose(work, ticket: ticket)
         })
         propose(request, bytes: kept.byteCount, for: Payer(work.caller), on: number)
         return true
@@ -80,9 +80,9 @@ extension Shard {
 
     /// `divertedFrom`: the shard that has the ticket, for work that was sent as eventual.
     mutating func propose(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
-        let kept = KeptWork(work)
+        let kept = unsafe KeptWork(work)
         let caller = divertedFrom ?? number
-        let request = StrongRequest(
+        let request = unsafe StrongRequest(
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
             growthBytes: work.grows
@@ -93,12 +93,12 @@ extension Shard {
                 var repeated =
                     unsafe failure == .outOfMemory ? shard.repeatedAppend(kept.work) : nil
                 repeated?.extras.isAgreed = true
-                shard.answer(
+                unsafe shard.answer(
                     kept, repeated ?? Self.outcome(of: failure), to: caller, ticket: ticket)
             })
         if divertedFrom != nil {
             request.role = .diverted
-        } else if writesStrongLog(work) {
+        } else if unsafe writesStrongLog(work) {
             request.role = .logWrite
         }
         propose(
@@ -125,19 +125,19 @@ extension Shard {
         outcome.extras.isAgreed = true
         if outcome.reason == .none { outcome.body = unsafe .made(body.bytes) }
         return { [outcome] shard in
-            shard.answer(kept, outcome, to: caller, ticket: ticket)
+            unsafe shard.answer(kept, outcome, to: caller, ticket: ticket)
             withExtendedLifetime(body) {}
         }
     }
 
-    private mutating func answer(
+    @unsafe private mutating func answer(
         _ kept: KeptWork, _ outcome: Outcome, to caller: Int, ticket: UInt64
     ) {
         if unsafe kept.work.form == .value { unsafe countUse(kept.work, outcome) }
         let outcome =
             unsafe outcome.status.isTrouble
             ? explain(outcome, of: kept.work, to: caller, ticket: ticket) : outcome
-        sendAnswer(outcome, to: caller, ticket: ticket)
+        unsafe sendAnswer(outcome, to: caller, ticket: ticket)
     }
 
     static func outcome(of failure: StrongRequest.Failure) -> Outcome {
@@ -205,7 +205,7 @@ extension Shard {
 ///
 /// It is safe because only code marked `unsafe` can take `work`, which must not outlive this object.
 @safe private final class KeptWork {
-    @unsafe let work: TableWork
+    let work: TableWork
     private let copies: [OwnedBytes]
     let byteCount: Int
 
@@ -216,12 +216,14 @@ extension Shard {
             copies.append(own)
             return unsafe UnsafeRawBufferPointer(own.memory)
         }
-        var work = original
+        var work = unsafe original
         work.isDraft = true
         unsafe work.key = copy(original.key)
         unsafe work.value = copy(original.value)
         unsafe work.ifMatch = original.ifMatch.map(copy)
-        if work.argument.kind != .none { unsafe work.argument.bytes = copy(work.argument.bytes) }
+        if unsafe work.argument.kind != .none {
+            unsafe work.argument.bytes = copy(work.argument.bytes)
+        }
         unsafe self.work = work
         self.copies = copies
         byteCount = copies.reduce(0) { $0 + $1.count }

@@ -51,7 +51,7 @@ extension Shard {
     private mutating func transferSpliced() {
         let names = Set(store.pendingChanges.spliced.values)
         store.pendingChanges.spliced = [:]
-        let bytes = names.reduce(0) { $0 + (store.lastVersion(of: $1)?.valueCount ?? 0) }
+        let bytes = names.reduce(0) { unsafe $0 + (store.lastVersion(of: $1)?.valueCount ?? 0) }
         guard bytes > Self.unaskedBytesMax, !acceptsNoMoreRequests else {
             return beginTransfer(of: names, with: .sendWhole)
         }
@@ -127,7 +127,7 @@ extension Shard {
                 return false
             }
             let key = unsafe Key(table, record.key, store.keyspace.hashing)
-            guard let stamp = store.keyspace.lastVersion(of: key)?.stamp else { return true }
+            guard let stamp = unsafe store.keyspace.lastVersion(of: key)?.stamp else { return true }
             // A crash would undo the write of a transaction that still locks the key.
             let isUncommitted = stamp > record.stamp && hasLocks && mustWait(key.hash)
             return stamp < record.stamp || isUncommitted

@@ -92,7 +92,7 @@ extension Shard {
 
     @inline(never)
     mutating func requestLease(for work: TableWork) -> LeaseWaiters.Status {
-        awaitsLogRules(work)
+        unsafe awaitsLogRules(work)
             ? .waits : requestLease(unsafe leaseGroup(of: work.key.bytes, in: work.table))
     }
 

@@ -20,9 +20,9 @@ private struct ChannelCensus: ShardJob {
         if var walk = walks.popLast() {
             // The records of a group that has left are no longer kept up to date.
             let groups = shard.store.isSpread(walk.table) ? shard.store.mapView?.served : nil
-            let isServed = shard.store.filter(groups, in: walk.table)
-            walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if isServed($0) { census.add(unsafe ChannelKey(Array($0.key))) }
+            let isServed = unsafe shard.store.filter(groups, in: walk.table)
+            unsafe walk.advance(in: &shard.store, steps: Self.stepsMax) {
+                if unsafe isServed($0) { census.add(unsafe ChannelKey(Array($0.key))) }
             }
             if !walk.isAtEnd { walks.append(walk) }
             return .more

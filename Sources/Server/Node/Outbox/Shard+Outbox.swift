@@ -180,8 +180,8 @@ extension Shard {
             return answered(
                 place, of: parcel, RunResult(delay: "The table's rule logs is changing"))
         }
-        let step = LogStep { shard, work, key in
-            output.result = shard.carryOut(run, work, key, deadlineMs: deadlineMs)
+        let step = unsafe LogStep { shard, work, key in
+            output.result = unsafe shard.carryOut(run, work, key, deadlineMs: deadlineMs)
             return true
         }
         let then = { (shard: inout Shard, answer: WorkAnswer?) in
@@ -203,11 +203,11 @@ extension Shard {
                     kind: .logStep, form: run.kind == .entries ? .log : .record,
                     caller: .node(.postgres), table: table,
                     hash: store.keyspace.hashing.hash(table, key.bytes), key: key, value: values)
-                work.with(step) { work in
+                unsafe work.with(step) { work in
                     if parcel.route.isStrong {
-                        propose(work, ticket: mail.pending.ticket(then: then))
+                        unsafe propose(work, ticket: mail.pending.ticket(then: then))
                     } else {
-                        _ = submit(work, then: then)
+                        _ = unsafe submit(work, then: then)
                     }
                 }
             }
@@ -233,7 +233,7 @@ extension Shard {
                 let work = unsafe TableWork(
                     kind: .publish, caller: .node(.postgres), table: table,
                     hash: store.keyspace.hashing.hash(table, key.bytes), key: key, value: value)
-                _ = submit(work) { (shard: inout Shard, answer: WorkAnswer?) in
+                _ = unsafe submit(work) { (shard: inout Shard, answer: WorkAnswer?) in
                     let why = unsafe answer?.error?.string ?? "The node is too busy"
                     guard let status = answer?.status, status == .accepted || status.isFinal else {
                         parcel.results[place].delay = why

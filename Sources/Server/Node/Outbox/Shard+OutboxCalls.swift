@@ -29,7 +29,8 @@ extension Shard {
         var result = RunResult()
         if run.kind == .entries {
             do throws(DurableReply) {
-                result.failures = Array(repeating: nil, count: try appendOnce(run, work, key))
+                result.failures = unsafe Array(
+                    repeating: nil, count: try appendOnce(run, work, key))
             } catch {
                 let why = error.error?.string ?? ""
                 guard error.status.isFinal else { return RunResult(delay: why) }
@@ -38,7 +39,7 @@ extension Shard {
             return result
         }
         for call in run.calls {
-            let outcome = write(call, work, key)
+            let outcome = unsafe write(call, work, key)
             let isApplied = outcome.status.rawValue < 300 || outcome.status == .notFound
             guard isApplied || outcome.status.isFinal else {
                 result.delay = unsafe outcome.error?.string ?? ""
@@ -54,28 +55,28 @@ extension Shard {
             call.place.isEmpty ? .delete : .put, key, by: .postgres, reach: .all,
             value: Value(.json, UnsafeRawBufferPointer(rebasing: work.value[call.place])))
         if call.ttlMs > 0 { command.expiry = .at(turn.wallMs + call.ttlMs) }
-        return outcome(of: command)
+        return unsafe outcome(of: command)
     }
 
     /// Appends as an idempotent producer, and returns how many calls are in the log.
     private mutating func appendOnce(_ run: CallRun, _ work: TableWork, _ key: Key)
         throws(DurableReply) -> Int
     {
-        let record = try outboxLog(key)
+        let record = try unsafe outboxLog(key)
         // The side has the last number, and as its epoch the one before that run.
-        let last = lastAppend(Self.outboxSide, of: record)
+        let last = unsafe lastAppend(Self.outboxSide, of: record)
         let applied = last.map { $0.isLost ? $0.epoch : $0.sequence } ?? 0
         // Repeated calls are confirmed before new ones follow, so only the last run can be lost.
         let repeatedCount = run.calls.prefix { $0.number <= applied }.count
         guard repeatedCount == 0 else { return repeatedCount }
 
-        let log = Log(record)
-        guard log.holdsJSON else { throw .error(.conflict, "This is not a JSON log") }
+        let log = unsafe Log(record)
+        guard unsafe log.holdsJSON else { throw .error(.conflict, "This is not a JSON log") }
         var options = AppendOptions()
         options.count = run.keep
-        var write = LogWrite(key, by: .postgres, reach: .all)
-        write.retention = options.retention(replacing: log.retention)
-        var next = LastAppend(end: log.end, closes: false, nil)
+        var write = unsafe LogWrite(key, by: .postgres, reach: .all)
+        write.retention = unsafe options.retention(replacing: log.retention)
+        var next = unsafe LastAppend(end: log.end, closes: false, nil)
         next.epoch = applied
         next.sequence = run.calls.last?.number ?? applied
         _ = try unsafe change(
@@ -86,8 +87,8 @@ extension Shard {
 
     /// The log at a key, which is made if there is none.
     private mutating func outboxLog(_ key: Key) throws(DurableReply) -> Record {
-        if let record = store.keyspace.get(key, at: turn.wallMs) {
-            guard record.kind == .log else {
+        if let record = unsafe store.keyspace.get(key, at: turn.wallMs) {
+            guard unsafe record.kind == .log else {
                 throw .error(.conflict, "The key holds a value that is not a log")
             }
             // A log keeps its owner. Where that decides who reads, a user's log has to go.
@@ -95,16 +96,18 @@ extension Shard {
             let goesByOwner =
                 rules.read == .owner
                 || !rules.isReadSet && (rules.read == .open || rules.read == .authenticated)
-            if record.owner.isHidden || !goesByOwner { return record }
-            let deletion = outcome(of: Command(.delete, key, by: .postgres, reach: .all))
-            guard deletion.status == .ok else { throw DurableReply(deletion) }
+            if unsafe record.owner.isHidden || !goesByOwner { return unsafe record }
+            let deletion = unsafe outcome(of: Command(.delete, key, by: .postgres, reach: .all))
+            guard deletion.status == .ok else { throw unsafe DurableReply(deletion) }
         }
         let type: StaticString = "application/json"
-        var write = LogWrite(key, by: .postgres, reach: .all)
+        var write = unsafe LogWrite(key, by: .postgres, reach: .all)
         unsafe write.contentType = UnsafeRawBufferPointer(
             start: type.utf8Start, count: type.utf8CodeUnitCount)
-        try change(write)
-        guard let record = store.keyspace.get(key, at: turn.wallMs) else { throw .incomplete }
-        return record
+        try unsafe change(write)
+        guard let record = unsafe store.keyspace.get(key, at: turn.wallMs) else {
+            throw .incomplete
+        }
+        return unsafe record
     }
 }

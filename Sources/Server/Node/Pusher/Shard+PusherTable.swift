@@ -23,9 +23,10 @@ extension Shard {
         as caller: Caller = .node(.pusher), then: @escaping (inout Shard, WorkAnswer?) -> Void
     ) {
         guard let table = pusherTable() else { return then(&self, nil) }
-        withWork(kind, as: caller, in: table, key: key.bytes, value: value.bytes) { shard, work in
+        unsafe withWork(kind, as: caller, in: table, key: key.bytes, value: value.bytes) {
+            shard, work in
             work.ttlMs = ttlMs
-            _ = shard.submit(work, then: then)
+            _ = unsafe shard.submit(work, then: then)
         }
     }
 }

@@ -270,8 +270,8 @@ extension Shard {
         // Expired fields of a hash are removed first. None are removed while the command iterates
         // over it.
         if long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
-            let record = inspect(head.facts, words, head.context).hashWithExpired(),
-            store.expireFields(of: record) == .more
+            let record = unsafe inspect(head.facts, words, head.context).hashWithExpired(),
+            unsafe store.expireFields(of: record) == .more
         {
             return false
         }
@@ -351,7 +351,7 @@ extension Shard {
         long.presentKeys = head.facts.keys(words).filter { place in
             let key = unsafe Key(
                 head.context.table, words[place].unsafeBuffer, store.keyspace.hashing)
-            return store.keyspace.trace(of: key, at: turn.wallMs)?.isThere == true
+            return unsafe store.keyspace.trace(of: key, at: turn.wallMs)?.isThere == true
                 && hashes.insert(key.hash).inserted
         }
         long.seen = lastChanges(long)
@@ -365,7 +365,7 @@ extension Shard {
         var changes: UInt64 = 1
         for place in long.presentKeys {
             let key = unsafe Key(table, words[place].unsafeBuffer, store.keyspace.hashing)
-            let number = store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
+            let number = unsafe store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
             changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
         }
         return changes

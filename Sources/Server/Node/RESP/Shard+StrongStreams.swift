@@ -124,7 +124,8 @@ extension Shard {
         else { return false }
         let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)
         let writes = Self.writes(facts)
-        guard mustDivert(key, writes: writes) || strongLogUse(facts, words, context) == .keys else {
+        guard unsafe mustDivert(key, writes: writes) || strongLogUse(facts, words, context) == .keys
+        else {
             return false
         }
         return !writes || inspect(facts, words, context).mayOverwrite(words[place])
@@ -139,7 +140,8 @@ extension Shard {
             strongLogUse(facts, words, context) == .none, let place = facts.keys(words).first
         else { return nil }
         let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)
-        return store.holdsStrongLog(key) ? nil : "TRYAGAIN The key's stream is being replaced"
+        return unsafe store.holdsStrongLog(key)
+            ? nil : "TRYAGAIN The key's stream is being replaced"
     }
 
     @inline(never)
@@ -165,7 +167,9 @@ private struct LogSearch: ShardJob {
 
     mutating func step(on shard: inout Shard) -> JobStep<Bool> {
         var isFound = false
-        walk.advance(in: &shard.store, steps: 1024) { if $0.kind == .log { isFound = true } }
+        unsafe walk.advance(in: &shard.store, steps: 1024) {
+            if unsafe $0.kind == .log { isFound = true }
+        }
         return isFound || walk.isAtEnd ? .done(isFound) : .more
     }
 }

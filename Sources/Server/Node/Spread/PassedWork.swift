@@ -59,9 +59,9 @@ struct PassedWork {
                     unsafe work.ifNoneMatch = .init(rebasing: fields.suffix(ifNoneMatch.count))
                 }
                 if let from { unsafe work.from = .init(rebasing: fields.suffix(from.count)) }
-                if let appendOptions { return work.with(appendOptions, body) }
-                guard let subscribersCounted else { return body(work) }
-                return work.with(subscribersCounted: subscribersCounted, body)
+                if let appendOptions { return unsafe work.with(appendOptions, body) }
+                guard let subscribersCounted else { return unsafe body(work) }
+                return unsafe work.with(subscribersCounted: subscribersCounted, body)
             }
         }
     }

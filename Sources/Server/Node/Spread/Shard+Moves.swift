@@ -107,8 +107,9 @@ extension ClusterWalk.Scope {
     /// Not for the parts of logs.
     func has(_ record: Record, _ tables: borrowing Tables) -> Bool {
         guard case .copy(let groups, let withUnspread, let map) = self else { return true }
-        let info = tables[record.table]
-        guard record.table >= ReservedTable.count, let name = unsafe tables.name(record.table),
+        let info = unsafe tables[record.table]
+        guard unsafe record.table >= ReservedTable.count,
+            let name = unsafe tables.name(record.table),
             unsafe map.isSpread(info.space, table: name)
         else { return withUnspread }
         return unsafe groups.has(slot: Slot.of(record.key.bytes, offset: info.slotOffset))

@@ -110,13 +110,14 @@ extension Shard {
         guard let table = table(key.name.table, in: key.name.space, adding: passed.addsTable) else {
             let isRead = passed.kind == .get
             guard mayWait, needsAgreement(nil, passed.consistency, isRead: isRead) else {
-                return answer(outcomeWithoutTable(passed), key, number: number)
+                return unsafe answer(outcomeWithoutTable(passed), key, number: number)
             }
             // A strong write on another node may have just created the table.
             let resume = hold(key)
             let isWaiting = afterAgreement { shard, isAgreed in
                 if !isAgreed {
-                    shard.answer(.error(.serviceUnavailable, Self.noMajority), key, number: number)
+                    unsafe shard.answer(
+                        .error(.serviceUnavailable, Self.noMajority), key, number: number)
                 } else if key.flow.isOpen, shard.serves(key.name) {
                     shard.start(passed, key, number: number, mayWait: false)
                 }
@@ -128,10 +129,10 @@ extension Shard {
             }
             return
         }
-        passed.withWork(on: key.name.key, in: table) { work in
-            var work = work
+        unsafe passed.withWork(on: key.name.key, in: table) { work in
+            var work = unsafe work
             work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
-            start(work, key, number: number)
+            unsafe start(work, key, number: number)
         }
     }
 
@@ -144,10 +145,10 @@ extension Shard {
     private mutating func start(_ work: TableWork, _ key: PassedKey, number: UInt32) {
         // The cluster has nothing to agree on for these, and they wait for no lease.
         let connection = work.kind == .publish || work.kind == .listeners ? nil : key.guest
-        let isAgreed = connection != nil && needsAgreement(work)
-        key.isAppending = writesStrongLog(work)
+        let isAgreed = unsafe connection != nil && needsAgreement(work)
+        key.isAppending = unsafe writesStrongLog(work)
         let isRead = work.kind == .get
-        let submitted = submit(work, from: connection, mayPass: false) { shard in
+        let submitted = unsafe submit(work, from: connection, mayPass: false) { shard in
             key.runningCount += 1
             return shard.mail.pending.ticket { shard, result in
                 let answer = PassedAnswer(
@@ -157,7 +158,7 @@ extension Shard {
                 if isRead || answer.isRefusal, !shard.mayPropose(bytes: answer.body.count) {
                     var outcome = Outcome.error(.serviceUnavailable, Outcome.tooMuchHeld)
                     outcome.extras.retryAfterS = 1
-                    shard.answer(outcome, key, number: number)
+                    unsafe shard.answer(outcome, key, number: number)
                 } else {
                     shard.answer(answer, key, number: number)
                 }
@@ -165,7 +166,7 @@ extension Shard {
             }
         }
         switch submitted {
-        case .done(let outcome): answer(outcome, key, number: number)
+        case .done(let outcome): unsafe answer(outcome, key, number: number)
         case .busy: key.isRefusing = true
         case .pending:
             // Reads that wait for memory would all be answered, however full the flow is.
@@ -174,7 +175,7 @@ extension Shard {
         }
     }
 
-    private mutating func answer(_ outcome: Outcome, _ key: PassedKey, number: UInt32) {
+    @unsafe private mutating func answer(_ outcome: Outcome, _ key: PassedKey, number: UInt32) {
         let owners = store.owners
         let count = unsafe outcome.bodyCount(owners)
         let body = unsafe [UInt8](unsafeUninitializedCapacity: count) { room, written in

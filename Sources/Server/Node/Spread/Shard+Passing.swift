@@ -64,7 +64,7 @@ extension Shard {
             return true
         }
         // The group has just come to this node, and earlier requests are still under way.
-        return !peers.passing.keys.isEmpty && peers.passing.keys[name(of: work)] != nil
+        return unsafe !peers.passing.keys.isEmpty && peers.passing.keys[name(of: work)] != nil
     }
 
     /// Whether a table may have records on other nodes alone. This node need not know it.
@@ -83,7 +83,7 @@ extension Shard {
         }
         guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return .busy }
         let token = connection.flatMap { clientToken(of: $0) }
-        pass(work, inUnknown: table, token: token, ticket: ticket(&self))
+        unsafe pass(work, inUnknown: table, token: token, ticket: ticket(&self))
         return .pending
     }
 
@@ -92,9 +92,10 @@ extension Shard {
     mutating func pass(
         _ work: TableWork, inUnknown table: [UInt8]? = nil, token: Stamp? = nil, ticket: UInt64
     ) {
-        let name = table.map { unsafe KeyName(table: $0, key: Array(work.key)) } ?? name(of: work)
+        let name =
+            unsafe table.map { unsafe KeyName(table: $0, key: Array(work.key)) } ?? name(of: work)
         let isWrite = work.kind != .get && work.kind != .check && work.kind != .listeners
-        let request = Passing.Request(
+        let request = unsafe Passing.Request(
             bytes: packed(work, addsTable: table == nil, token: token), ticket: ticket,
             caller: work.caller, isWrite: isWrite)
         clientMemory.hold(request.bytes.count, for: request.payer)
@@ -202,7 +203,7 @@ extension Shard {
             var outcome = Outcome(status: answer.status, body: body, tag: answer.tag)
             outcome.extras = answer.extras
             if answer.usage != nil { outcome.extras.quotaOwner = request.quotaOwner }
-            sendAnswer(outcome, to: number, ticket: request.ticket)
+            unsafe sendAnswer(outcome, to: number, ticket: request.ticket)
         }
         if answer.status.isTrouble {
             let table = name.space == .shared ? name.table : TopicText.privateSpace
@@ -224,7 +225,7 @@ extension Shard {
     private mutating func refuse(_ ticket: UInt64, _ message: StaticString) {
         var outcome = Outcome.error(.serviceUnavailable, message)
         outcome.extras.retryAfterS = 1
-        sendAnswer(outcome, to: number, ticket: ticket)
+        unsafe sendAnswer(outcome, to: number, ticket: ticket)
     }
 
     static var noReplica: StaticString {

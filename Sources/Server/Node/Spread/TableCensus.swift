@@ -65,11 +65,12 @@ struct TableCensus: GatherJob {
         if case .anyRecord = question, !sizes.tables.isEmpty { return .done(sizes) }
         if var walk = walk.take() {
             // The shard may also have records of other groups, and counts by table only.
-            let isAsked = shard.store.filter(groups, in: walk.table)
+            let isAsked = unsafe shard.store.filter(groups, in: walk.table)
             var size = TableSizes.Size()
-            walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
-                guard isAsked($0) else { return }
-                size = .init(keys: size.keys + 1, bytes: size.bytes + $0.keyCount + $0.valueCount)
+            unsafe walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
+                guard unsafe isAsked($0) else { return }
+                size = unsafe .init(
+                    keys: size.keys + 1, bytes: size.bytes + $0.keyCount + $0.valueCount)
             }
             sizes.add(size, to: Self.name(of: walk.table, &shard.store))
             if !walk.isAtEnd { self.walk = walk }

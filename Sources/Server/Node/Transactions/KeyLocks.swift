@@ -345,10 +345,14 @@ extension Shard {
         var lockSet = lockSet
         var unlocked = KeyHashes()
         for hash in lockSet.keys.all {
-            guard let record = store.keyspace.record(withHash: hash, at: turn.wallMs),
-                record.owner != user.principal
+            guard let record = unsafe store.keyspace.record(withHash: hash, at: turn.wallMs),
+                unsafe record.owner != user.principal
             else { continue }
-            if mayLock(record, user) { lockSet.isForeign = true } else { unlocked.insert(hash) }
+            if unsafe mayLock(record, user) {
+                lockSet.isForeign = true
+            } else {
+                unlocked.insert(hash)
+            }
         }
         guard !unlocked.isEmpty else { return lockSet }
         transactions.unlockedKeys[transaction] = unlocked

@@ -185,11 +185,12 @@ extension Shard {
 
     /// The JSON of an outcome's record; nil if it fits a message or a block. `runWork` has checked
     /// the memory for it.
-    mutating func sharedText(_ outcome: Outcome, count: Int) -> SharedBytes? {
-        guard count > ReplyMemory.inlineBytesMax, let (form, record) = outcome.recordShown else {
+    @unsafe mutating func sharedText(_ outcome: Outcome, count: Int) -> SharedBytes? {
+        guard count > ReplyMemory.inlineBytesMax, let (form, record) = unsafe outcome.recordShown
+        else {
             return nil
         }
-        let name = store.textName(form, record, of: outcome.table)
+        let name = unsafe store.textName(form, record, of: outcome.table)
         let owners = store.owners
         return replyMemory.sharedText(name, count: count, isNeeded: true) {
             unsafe outcome.writeBody(owners, into: &$0)
@@ -201,8 +202,8 @@ extension Outcome {
     @inline(__always)
     var recordShown: (SharedTexts.Form, Record)? {
         switch body {
-        case .record(let record): (.record, record)
-        case .value(let record): (.value, record)
+        case .record(let record): unsafe (.record, record)
+        case .value(let record): unsafe (.value, record)
         default: nil
         }
     }

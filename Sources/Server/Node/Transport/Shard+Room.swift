@@ -142,7 +142,7 @@ extension Shard {
         guard !late.isEmpty else { return }
         transport.room.waiters.removeAll(where: isLate)
         for waiter in late {
-            refuseWork(waiter.message.view, from: waiter.from)
+            unsafe refuseWork(waiter.message.view, from: waiter.from)
         }
     }
 

@@ -41,7 +41,7 @@ extension Shard {
         }
         let ticket = ask(connection, session, request.id)
         beginPresence(stream, wanted) { shard, refusal, _ in
-            shard.sendAnswer(
+            unsafe shard.sendAnswer(
                 refusal ?? Outcome(status: .ok, body: .none), to: shard.number, ticket: ticket)
         }
     }

@@ -118,7 +118,7 @@ extension Shard {
         switch request.operation {
         case .ping: return sendSocketAnswer(connection, request.id, .ok)
         case .auth: return renew(connection, session, request)
-        case .keys: return list(connection, session, request, work)
+        case .keys: return unsafe list(connection, session, request, work)
         case .subscribe: return subscribe(connection, session, request)
         case .unsubscribe: return unsubscribe(connection, request)
         case .hold: return beginPresence(connection, session, request)
@@ -141,16 +141,16 @@ extension Shard {
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = request.ifMatch?.unsafeBuffer
         unsafe work.ifNoneMatch = request.ifNoneMatch?.unsafeBuffer
-        guard let table = store.table(request.table, for: caller, writes: work.grows) else {
-            if !work.grows, case let name = Array(request.table), isSpread(named: name) {
+        guard let table = unsafe store.table(request.table, for: caller, writes: work.grows) else {
+            if unsafe !work.grows, case let name = Array(request.table), isSpread(named: name) {
                 let id = request.id
-                let submitted = pass(work, inUnknown: name, from: connection) {
+                let submitted = unsafe pass(work, inUnknown: name, from: connection) {
                     $0.ask(connection, session, id)
                 }
-                return answer(connection, id, submitted)
+                return unsafe answer(connection, id, submitted)
             }
-            if !work.grows, confirmsAbsence(connection, session, request) { return }
-            return sendSocketAnswer(
+            if unsafe !work.grows, confirmsAbsence(connection, session, request) { return }
+            return unsafe sendSocketAnswer(
                 connection, request.id,
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
         }
@@ -161,22 +161,22 @@ extension Shard {
         let isMessage = request.operation == .publish
         if isMessage { work.kind = .publish }
         let submitted =
-            work.kind == .append
+            unsafe work.kind == .append
             ? work.with(request.appending) { work in
-                submit(work, from: connection) { $0.ask(connection, session, id) }
+                unsafe submit(work, from: connection) { $0.ask(connection, session, id) }
             }
-            : submit(work, from: isMessage ? nil : connection) {
+            : unsafe submit(work, from: isMessage ? nil : connection) {
                 $0.ask(connection, session, id)
             }
-        answer(connection, id, submitted)
+        unsafe answer(connection, id, submitted)
     }
 
-    @inline(__always)
+    @unsafe @inline(__always)
     private mutating func answer(_ connection: Connection, _ id: RawSpan, _ submitted: Submitted) {
         switch submitted {
         case .done(let outcome):
             if outcome.position > 0 { connection.revealedTurn = turn.number }
-            sendSocketAnswer(connection, id, outcome)
+            unsafe sendSocketAnswer(connection, id, outcome)
         case .pending: break
         case .busy: sendError(connection, id: id, .serviceUnavailable, .tooBusy)
         }
@@ -201,7 +201,7 @@ extension Shard {
             let table = shard.store.table(name.bytes, adding: false)
             let why: StaticString =
                 isAgreed ? "The table is new, and nothing was changed: try again" : Self.noMajority
-            shard.sendAnswer(
+            unsafe shard.sendAnswer(
                 isAgreed && table == nil ? absent : .error(.serviceUnavailable, why),
                 to: shard.number, ticket: ticket)
         }
@@ -286,7 +286,7 @@ extension Shard {
     }
 
     /// Sends the answer of a pending operation to its client, if that is still connected.
-    mutating func questionAnswered(
+    @unsafe mutating func questionAnswered(
         _ id: SlotID<SocketQuestion>, _ answer: WorkAnswer, _ long: SharedBytes?
     ) {
         let question = http.socketQuestions.remove(id)
@@ -345,7 +345,7 @@ extension Shard {
         sendSocketAnswer(connection, SocketAnswer(id: id, status: status, body: RawSpan()), nil)
     }
 
-    private mutating func sendSocketAnswer(
+    @unsafe private mutating func sendSocketAnswer(
         _ connection: Connection, _ id: RawSpan, _ outcome: Outcome
     ) {
         let count = unsafe outcome.bodyCount(store.owners)
@@ -353,16 +353,16 @@ extension Shard {
             // The request's decoded text is no longer needed, so the scratch memory can be reused.
             var writer = http.scratch
             unsafe outcome.writeBody(store.owners, into: &writer)
-            sendSocketAnswer(connection, id, outcome, body: writer.bytes())
-        } else if let long = sharedText(outcome, count: count) {
-            sendSocketAnswer(connection, id, outcome, body: long.span, long)
+            unsafe sendSocketAnswer(connection, id, outcome, body: writer.bytes())
+        } else if let long = unsafe sharedText(outcome, count: count) {
+            unsafe sendSocketAnswer(connection, id, outcome, body: long.span, long)
         } else {
             let body = unsafe outcome.copyBody(store.owners, count: count)
-            sendSocketAnswer(connection, id, outcome, body: body.bytes)
+            unsafe sendSocketAnswer(connection, id, outcome, body: body.bytes)
         }
     }
 
-    private mutating func sendSocketAnswer(
+    @unsafe private mutating func sendSocketAnswer(
         _ connection: Connection, _ id: RawSpan, _ outcome: Outcome, body: RawSpan,
         _ long: SharedBytes? = nil
     ) {

@@ -12,7 +12,7 @@ import Wire
 /// changes. So an outcome is written, to a reply or into a message, before anything else is carried
 /// out.
 ///
-/// It is safe because each member that reads the borrowed body is `@unsafe`.
+/// It is safe because each call that reads its borrowed body needs an `unsafe` mark.
 @safe struct Outcome {
     /// It is safe because it only keeps pointers and records, and reads through none of them.
     @safe enum Body {
@@ -73,7 +73,7 @@ import Wire
         "The node is out of client memory (--client-memory): try again"
 
     static func record(_ status: HTTPStatus, _ record: Record) -> Outcome {
-        Outcome(status: status, body: .record(record), tag: (record.version, record.stamp))
+        unsafe Outcome(status: status, body: .record(record), tag: (record.version, record.stamp))
     }
 
     static func error(_ status: HTTPStatus, _ message: StaticString) -> Outcome {
@@ -121,20 +121,21 @@ import Wire
         case .none, .later: 0
         case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
         case .withoutValue(let record):
-            RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue), .tooLong)
+            unsafe RecordText.byteCount(
+                record, owner: owners.name(of: record.owner.rawValue), .tooLong)
         case .record(let record):
-            RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
-        case .value(let record): RecordText.byteCount(valueOf: record)
+            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+        case .value(let record): unsafe RecordText.byteCount(valueOf: record)
         case .stored(let text): unsafe text.byteCount
         case .made(let text): text.count
         case .text(let text): text.utf8CodeUnitCount
         case .count(let count): 10 + ByteWriter.decimalDigits(of: UInt64(count))
         case .offset: 11 + LogOffset.quotedBytes
         case .placed(let record, _):
-            RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
                 + 10 + LogOffset.quotedBytes
         case .counted(let record, let count):
-            RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
                 + 9 + ByteWriter.decimalDigits(of: UInt64(count))
         case .error(let message): ErrorText.bodyCount(message)
         case .message(let message): unsafe ErrorText.bodyCount(message.bytes)
@@ -151,11 +152,12 @@ import Wire
         switch body {
         case .none, .later: break
         case .withoutValue(let record):
-            RecordText.write(
+            unsafe RecordText.write(
                 record, owner: owners.name(of: record.owner.rawValue), .tooLong, into: &writer)
         case .record(let record):
-            RecordText.write(record, owner: owners.name(of: record.owner.rawValue), into: &writer)
-        case .value(let record): RecordText.write(valueOf: record, into: &writer)
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+        case .value(let record): unsafe RecordText.write(valueOf: record, into: &writer)
         case .stored(let text): unsafe text.write(into: &writer)
         case .made(let text): unsafe writer.write(text)
         case .text(let text): writer.write(text)
@@ -168,13 +170,15 @@ import Wire
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .placed(let record, let offset):
-            RecordText.write(record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"offset\":")
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .counted(let record, let count):
-            RecordText.write(record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"after\":")
             writer.write(decimal: count)

@@ -10,7 +10,7 @@ typealias AppendNote = (name: [UInt8], last: LastAppend, isCharged: Bool)
 /// Writes to a log inside a step, and the side records by which it knows a repeated append.
 extension Shard {
     /// Writes a log, with the entries at `places` of `body`. Returns its end.
-    @discardableResult
+    @unsafe @discardableResult
     mutating func change(
         _ write: LogWrite, _ places: [Range<Int>] = [], of body: RawSpan = RawSpan()
     ) throws(DurableReply) -> LogOffset {
@@ -19,11 +19,11 @@ extension Shard {
             throw .error(.contentTooLarge, .valueTooLong(long.count, max: limit))
         }
         let entries = places.map { unsafe NewLogEntry(body.extracting($0).unsafeBuffer) }
-        let reply = store.writeLog(write, entries)
+        let reply = unsafe store.writeLog(write, entries)
         switch reply.status {
         case .done: return reply.end
-        case .refused(let status): throw DurableReply(outcome(refused: status))
-        case .notOwnRetention: throw DurableReply(Self.notOwnRetention)
+        case .refused(let status): throw unsafe DurableReply(outcome(refused: status))
+        case .notOwnRetention: throw unsafe DurableReply(Self.notOwnRetention)
         case .missingPage: throw .incomplete
         case .wrongKind, .closed, .idTooSmall, .idsExhausted:
             throw .error(.conflict, "The log takes no more entries")
@@ -31,7 +31,7 @@ extension Shard {
     }
 
     mutating func side(_ name: [UInt8], of record: Record) -> [UInt8]? {
-        store.keyspace.side(named: name, of: Log(record)).map { unsafe Array($0.value) }
+        unsafe store.keyspace.side(named: name, of: Log(record)).map { unsafe Array($0.value) }
     }
 
     /// `isSequel`: it belongs to a write that was made, so no quota refuses it.
@@ -43,34 +43,35 @@ extension Shard {
             var command = unsafe Command(
                 .put, key, by: .system, reach: .all, value: Value(.bytes, value))
             command.isSequel = isSequel
-            return store.changeSide(name.bytes, of: key, command, chargesGuest: chargesGuest).status
+            return unsafe store.changeSide(name.bytes, of: key, command, chargesGuest: chargesGuest)
+                .status
         }
         guard status == .created || status == .updated else {
-            throw DurableReply(outcome(refused: status))
+            throw unsafe DurableReply(outcome(refused: status))
         }
     }
 
     /// Appends, and notes the log's new end in the sides, as one transaction.
-    mutating func change(
+    @unsafe mutating func change(
         _ write: LogWrite, _ places: [Range<Int>], of body: RawSpan, noting sides: [AppendNote]
     ) throws(DurableReply) -> LogOffset {
         // Nothing can undo the append, so the sides get their memory and journal room before it.
         let began = store.beginLogWrites()
         defer { store.endLogWrites(began) }
         for (name, last, isCharged) in sides {
-            try reserveSide(name, of: write.key, last.stored.count, isCharged: isCharged)
+            try unsafe reserveSide(name, of: write.key, last.stored.count, isCharged: isCharged)
         }
         var room = Store.journalBytes(changes: 2 * sides.count)
         guard room == 0 || store.reserveJournal(room) else {
-            throw DurableReply(outcome(refused: .unwritable))
+            throw unsafe DurableReply(outcome(refused: .unwritable))
         }
         defer { store.releaseJournalRoom(room) }
-        let end = try change(write, places, of: body)
+        let end = try unsafe change(write, places, of: body)
         store.releaseJournalRoom(room)
         room = 0
         for case (let name, var last, _) in sides {
             last.end = end
-            try setSide(name, of: write.key, to: last.stored, isSequel: true)
+            try unsafe setSide(name, of: write.key, to: last.stored, isSequel: true)
         }
         return end
     }
@@ -80,24 +81,27 @@ extension Shard {
     private mutating func reserveSide(_ name: [UInt8], of key: Key, _ bytes: Int, isCharged: Bool)
         throws(DurableReply)
     {
-        let record = store.keyspace.get(key, at: turn.wallMs)
-        let old = record.flatMap { store.keyspace.side(named: name, of: Log($0)) }
+        let record = unsafe store.keyspace.get(key, at: turn.wallMs)
+        let old = unsafe record.flatMap { unsafe store.keyspace.side(named: name, of: Log($0)) }
         // The head of a record grows by 8 bytes when it is first replaced.
-        if let old, old.valueCount >= bytes + (old.created == old.stamp ? 8 : 0) { return }
-        let last = old.flatMap { LastAppend(stored: unsafe Array($0.value)) }
+        if let old = unsafe old, unsafe old.valueCount >= bytes + (old.created == old.stamp ? 8 : 0)
+        {
+            return
+        }
+        let last = unsafe old.flatMap { LastAppend(stored: unsafe Array($0.value)) }
         let value = last?.stored(paddedTo: bytes) ?? [UInt8](repeating: 0, count: bytes + 8)
-        try setSide(
+        try unsafe setSide(
             name, of: key, to: value, isSequel: old != nil || !isCharged, chargesGuest: isCharged)
     }
 
     mutating func lastAppend(_ name: [UInt8], of record: Record) -> LastAppend? {
-        guard var last = side(name, of: record).flatMap(LastAppend.init(stored:)) else {
+        guard var last = unsafe side(name, of: record).flatMap(LastAppend.init(stored:)) else {
             return nil
         }
-        let log = Log(record)
-        last.isLost = last.closes && !log.isClosed
-        if last.end != log.end, last.end > log.start {
-            let state = store.seek(log, .after(last.end)).state
+        let log = unsafe Log(record)
+        last.isLost = unsafe last.closes && !log.isClosed
+        if unsafe last.end != log.end, unsafe last.end > log.start {
+            let state = unsafe store.seek(log, .after(last.end)).state
             if state == .ahead || state == .gone { last.isLost = true }
         }
         return last
@@ -105,7 +109,7 @@ extension Shard {
 }
 
 extension DurableReply {
-    init(_ outcome: Outcome) {
+    @unsafe init(_ outcome: Outcome) {
         unsafe self.init(outcome.status, error: outcome.error)
         if status == .serviceUnavailable, error != nil { self = with("Retry-After", "1") }
     }

@@ -5,11 +5,13 @@ import Wire
 
 /// A step of a Durable Streams request. A `TableWork` refers to it, and its ticket keeps it alive.
 /// Only one shard touches it at a time, and the mailboxes order them.
-final class LogStep {
+///
+/// It is safe because it stores no pointer, and a call of `run` needs an `unsafe` mark.
+@safe final class LogStep {
     /// False: the step must wait, and runs again.
     let run: (inout Shard, TableWork, Key) -> Bool
 
-    init(_ run: @escaping (inout Shard, TableWork, Key) -> Bool) { self.run = run }
+    init(_ run: @escaping (inout Shard, TableWork, Key) -> Bool) { unsafe self.run = unsafe run }
 }
 
 /// Work on a log: an append, a step, and the offset at which a reader would begin.
@@ -21,16 +23,16 @@ extension Shard {
         _ work: TableWork, _ command: borrowing Command, _ record: Record?
     ) -> Outcome {
         let options = unsafe work.appendOptions
-        var write = LogWrite(command.key, by: command.principal, reach: command.reach)
+        var write = unsafe LogWrite(command.key, by: command.principal, reach: command.reach)
         var retention = LogRetention()
-        if let record {
-            if options.isOnlyIfAbsent { return preconditionFailed(work, record) }
-            guard record.kind == .log else { return Self.noLog }
-            let log = Log(record)
-            guard log.holdsJSON else {
+        if let record = unsafe record {
+            if options.isOnlyIfAbsent { return unsafe preconditionFailed(work, record) }
+            guard unsafe record.kind == .log else { return Self.noLog }
+            let log = unsafe Log(record)
+            guard unsafe log.holdsJSON else {
                 return .error(.conflict, "This is not a JSON log: append to it at /TABLE/log/KEY")
             }
-            retention = log.retention
+            retention = unsafe log.retention
         }
         let type: StaticString = "application/json"
         unsafe write.contentType = UnsafeRawBufferPointer(
@@ -40,9 +42,9 @@ extension Shard {
         let entry = unsafe NewLogEntry(work.value)
         let reply =
             if let digest = options.idempotencyKey {
-                store.writeLog(write, entry, remembering: digest)
+                unsafe store.writeLog(write, entry, remembering: digest)
             } else {
-                store.writeLog(write, entry)
+                unsafe store.writeLog(write, entry)
             }
         switch reply.status {
         case .done:
@@ -62,7 +64,7 @@ extension Shard {
     mutating func repeatedAppend(_ work: TableWork) -> Outcome? {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         guard let digest = unsafe work.appendOptions.idempotencyKey,
-            let first = store.rememberedAppend(digest, to: key)
+            let first = unsafe store.rememberedAppend(digest, to: key)
         else { return nil }
         guard unsafe first.has(NewLogEntry(work.value)) else {
             return .error(.conflict, "This Idempotency-Key was used with another value")
@@ -78,27 +80,28 @@ extension Shard {
     /// the number of entries after an offset.
     @inline(never)
     mutating func place(_ work: TableWork, _ key: Key) -> Outcome {
-        let stored = store.keyspace.get(key, at: turn.wallMs)
-        if let refusal = readRefusal(work, stored) { return refusal }
-        guard let record = stored else { return .keyNotFound }
-        var found = Outcome.record(.ok, record)
-        if store.commitPoint.mustDelay(record) { found.position = store.keyspace.position }
-        guard record.kind == .log, let text = unsafe work.from else { return found }
+        let stored = unsafe store.keyspace.get(key, at: turn.wallMs)
+        if let refusal = unsafe readRefusal(work, stored) { return refusal }
+        guard let record = unsafe stored else { return .keyNotFound }
+        var found = unsafe Outcome.record(.ok, record)
+        if unsafe store.commitPoint.mustDelay(record) { found.position = store.keyspace.position }
+        guard unsafe record.kind == .log, let text = unsafe work.from else { return found }
         if let offset = unsafe LogFrom.counted(text.bytes) {
-            guard let count = store.keyspace.count(in: Log(record), after: offset) else {
+            guard let count = unsafe store.keyspace.count(in: Log(record), after: offset) else {
                 return Self.incompleteLog
             }
-            found.body = .counted(record, count)
+            found.body = unsafe .counted(record, count)
             return found
         }
         guard let from = unsafe LogFrom(text.bytes) else { return found }
-        let cursor = store.seek(Log(record), from: from)
+        let cursor = unsafe store.seek(Log(record), from: from)
         if cursor.state == .gone || cursor.state == .ahead {
-            found.body = .placed(record, store.offset(afterLosing: cursor.offset, in: Log(record)))
+            found.body = unsafe .placed(
+                record, store.offset(afterLosing: cursor.offset, in: Log(record)))
             return found
         }
         guard cursor.state == .ready else { return Self.incompleteLog }
-        found.body = .placed(record, cursor.offset)
+        found.body = unsafe .placed(record, cursor.offset)
         return found
     }
 
@@ -106,11 +109,13 @@ extension Shard {
     @inline(never)
     mutating func runLogStep(_ work: TableWork, _ key: Key) -> Outcome {
         guard let step = unsafe work.logStep else { return .keyNotFound }
-        guard step.run(&self, work, key) else { return .later }
+        guard unsafe step.run(&self, work, key) else { return .later }
         var outcome = Outcome(status: .ok, body: .none)
         // A write waits even if it changed nothing: the answer to a repetition confirms the original.
-        let record = work.kind == .get ? store.keyspace.get(key, at: turn.wallMs) : nil
-        if work.kind != .get || record.map({ store.commitPoint.mustDelay($0) }) == true {
+        let record = unsafe work.kind == .get ? store.keyspace.get(key, at: turn.wallMs) : nil
+        if unsafe work.kind != .get
+            || record.map({ unsafe store.commitPoint.mustDelay($0) }) == true
+        {
             outcome.position = store.keyspace.position
         }
         return outcome
@@ -137,16 +142,16 @@ extension Store {
     /// entries can return with their node. But no node has issued an offset from the future.
     mutating func offset(afterLosing offset: LogOffset, in log: Log) -> LogOffset {
         let isFromFuture =
-            offset > log.end && offset.stamp.milliseconds > wallMs + HybridClock.driftMaxMs
-        return isFromFuture ? log.end : max(offset, log.start)
+            unsafe offset > log.end && offset.stamp.milliseconds > wallMs + HybridClock.driftMaxMs
+        return unsafe isFromFuture ? log.end : max(offset, log.start)
     }
 
     mutating func seek(_ log: Log, from: LogFrom) -> LogCursor {
         switch from {
-        case .start: seek(log, .start)
-        case .end: seek(log, .end)
-        case .last(let count): seek(log, .last(count))
-        case .after(let offset): seek(log, .after(offset))
+        case .start: unsafe seek(log, .start)
+        case .end: unsafe seek(log, .end)
+        case .last(let count): unsafe seek(log, .last(count))
+        case .after(let offset): unsafe seek(log, .after(offset))
         }
     }
 }

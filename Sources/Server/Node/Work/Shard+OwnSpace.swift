@@ -31,9 +31,9 @@ extension Shard {
         switch (work.kind, outcome.status) {
         case (.get, .ok):
             guard case .record(let record) = outcome.body else { break }
-            outcome.body = .value(record)
+            outcome.body = unsafe .value(record)
             outcome.extras.valueType =
-                record.kind == .bytes ? record.contentType : ContentTypes.json
+                unsafe record.kind == .bytes ? record.contentType : ContentTypes.json
         case (.delete, .notFound) where unsafe work.ifMatch != nil: break
         case (.put, .created), (.delete, .ok), (.delete, .notFound):
             outcome.status = .ok

@@ -9,7 +9,7 @@ extension Shard {
 
     /// Gives fields other values, and removes those that the patch says are `null`. A number or an object
     /// becomes its text, as a Redis client would write it.
-    mutating func patchFields(_ command: consuming Command, _ patch: RawSpan) -> Outcome {
+    @unsafe mutating func patchFields(_ command: consuming Command, _ patch: RawSpan) -> Outcome {
         guard JSONKind(of: patch) == .object else {
             return .error(
                 .conflict, "A patch for a hash must be an object: or replace the hash with PUT")
@@ -54,14 +54,14 @@ extension Shard {
         }
         guard edits.count > 0 else {
             command.kind = .get
-            var same = outcome(of: command)
+            var same = unsafe outcome(of: command)
             same.status = .ok
             return same
         }
         command.kind = .splice
-        command.value = unsafe Value(.hash, UnsafeRawBufferPointer(start: nil, count: 0))
+        unsafe command.value = Value(.hash, UnsafeRawBufferPointer(start: nil, count: 0))
         unsafe command.splice.inserted = edits.bytes
-        var made = outcome(of: command)
+        var made = unsafe outcome(of: command)
         if made.status == .created { made.status = .ok }
         return made
     }

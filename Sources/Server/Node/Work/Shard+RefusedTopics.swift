@@ -20,13 +20,14 @@ extension Shard {
     @inline(never)
     mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
         let outcome = store.tableRefusal(name.bytes, work.caller)
-        return naming(unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)
+        return unsafe naming(
+            unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)
     }
 
     /// Adds the key to a 403. The result is valid until the next one.
     @inline(never)
     mutating func namingKey(of work: TableWork, _ outcome: Outcome) -> Outcome {
-        naming(unsafe store.text(in: work.table, key: Array(work.key), isKey: true), outcome)
+        unsafe naming(unsafe store.text(in: work.table, key: Array(work.key), isKey: true), outcome)
     }
 
     /// Call right before the refusal is sent to a shard that no longer knows the request.
@@ -39,10 +40,10 @@ extension Shard {
         let topic = unsafe store.text(in: work.table, key: Array(work.key), isKey: true)
         let caller = work.caller
         run(on: shard) { $0.expectRefusal(of: caller, topic: topic, ticket: ticket) }
-        return naming(topic, refusal)
+        return unsafe naming(topic, refusal)
     }
 
-    private mutating func naming(_ topic: String, _ outcome: Outcome) -> Outcome {
+    @unsafe private mutating func naming(_ topic: String, _ outcome: Outcome) -> Outcome {
         guard outcome.status == .forbidden,
             let message = unsafe outcome.error?.naming(topic).string
         else { return outcome }

@@ -9,12 +9,12 @@ extension Shard {
     /// text, or postpones the work.
     @inline(never)
     mutating func render(_ outcome: inout Outcome, of work: TableWork) {
-        guard let (form, record) = outcome.recordShown else { return }
+        guard let (form, record) = unsafe outcome.recordShown else { return }
         let isRead = work.kind == .get || outcome.status == .preconditionFailed
         let mayWait = isRead && !work.isDraft
         let shown = outcome
         let owners = store.owners
-        switch store.render(
+        switch unsafe store.render(
             form, record, of: work.table,
             work.isHead ? .lengthOnly : mayWait ? .text : .exactLength, mayWait: mayWait,
             measure: { unsafe shown.bodyCount(owners) },
@@ -30,17 +30,19 @@ extension Shard {
             outcome = .error(
                 .contentTooLarge,
                 "The value is too large to be shown as JSON: read it in parts with a Redis client")
-        case .tooLong: outcome.body = .withoutValue(record)
+        case .tooLong: outcome.body = unsafe .withoutValue(record)
         }
     }
 
     /// Whether a PATCH can run now. It reads the whole value, and its reply can't be refused once
     /// the write has happened.
     mutating func mayPatch(_ record: Record, _ work: TableWork) -> Bool {
-        guard record.mayBeLongText, !store.hasTooManyParts(record) else { return true }
+        guard unsafe record.mayBeLongText, unsafe !store.hasTooManyParts(record) else {
+            return true
+        }
         if !work.isDraft, replyMemory.hasMadeEnoughText() { return false }
-        let count = record.valueCount + work.valueCount
-        return store.hasRoom(
+        let count = unsafe record.valueCount + work.valueCount
+        return unsafe store.hasRoom(
             forText: min(count, store.textBytesMax(isCopied: record.kind == .json)))
     }
 }

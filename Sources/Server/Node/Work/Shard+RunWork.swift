@@ -11,9 +11,9 @@ extension Shard {
     /// Carries out work on a key of this shard. The outcome is valid until the next work. If it
     /// says `mustWait`, the caller passes the work to `waitForRoom`.
     mutating func runWork(_ work: TableWork) -> Outcome {
-        if followsWaitingWrite(work) { return .later }
-        if store.agreesOnLogs, mustDivert(work) { return .later }
-        var outcome = outcome(of: work)
+        if unsafe followsWaitingWrite(work) { return .later }
+        if store.agreesOnLogs, unsafe mustDivert(work) { return .later }
+        var outcome = unsafe outcome(of: work)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
         if work.kind != .get {
@@ -26,9 +26,9 @@ extension Shard {
                 }
             }
         }
-        if work.form == .value { showValue(&outcome, of: work) }
-        if outcome.recordShown?.1.mayBeLongText == true { render(&outcome, of: work) }
-        if work.form == .value, !work.isDraft, !outcome.mustWait { countUse(work, outcome) }
+        if work.form == .value { unsafe showValue(&outcome, of: work) }
+        if unsafe outcome.recordShown?.1.mayBeLongText == true { unsafe render(&outcome, of: work) }
+        if work.form == .value, !work.isDraft, !outcome.mustWait { unsafe countUse(work, outcome) }
         return outcome
     }
 
@@ -36,13 +36,13 @@ extension Shard {
     private mutating func outcome(of work: TableWork) -> Outcome {
         let key = unsafe Key(work.table, work.key, hash: work.hash)
         if work.kind == .get {
-            return work.form.rawValue <= TableWork.Form.value.rawValue
+            return unsafe work.form.rawValue <= TableWork.Form.value.rawValue
                 ? read(work, key) : readUnusual(work, key)
         }
         store.keyspace.writer = work.caller
         if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
-            if work.kind == .logStep { return runLogStep(work, key) }
-            if let refusal = readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
+            if work.kind == .logStep { return unsafe runLogStep(work, key) }
+            if let refusal = unsafe readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
                 return refusal
             }
             let count =
@@ -53,22 +53,22 @@ extension Shard {
         }
 
         // The reply contains the record, so there must be memory for it before anything is written.
-        if work.valueCount > ReplyMemory.inlineBytesMax,
-            !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.caller))
+        if unsafe work.valueCount > ReplyMemory.inlineBytesMax,
+            unsafe !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.caller))
         {
             replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
-        let record = store.keyspace.get(key, at: turn.wallMs)
+        let record = unsafe store.keyspace.get(key, at: turn.wallMs)
         let access = store.writing(work.table, work.caller)
-        if let refusal = accessRefusal(work, record, access) { return refusal }
-        if work.kind == .append, let repeated = repeatedAppend(work) { return repeated }
+        if let refusal = unsafe accessRefusal(work, record, access) { return refusal }
+        if work.kind == .append, let repeated = unsafe repeatedAppend(work) { return repeated }
         if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
-            let refusal = conditionRefusal(work, record)
+            let refusal = unsafe conditionRefusal(work, record)
         {
             return refusal
         }
-        if store.isHeldBack(work.caller), work.grows, !work.isDraft {
+        if store.isHeldBack(work.caller), unsafe work.grows, !work.isDraft {
             var outcome = Outcome.error(
                 .serviceUnavailable,
                 "Writes arrive faster than snapshots can compact the journal: try again")
@@ -85,47 +85,48 @@ extension Shard {
         store.keyspace.sparesReserve = work.caller.rights.contains(.sparesReserve)
         defer { store.keyspace.sparesReserve = false }
         switch work.kind {
-        case .publish: return publish(work, isJSON: true)
+        case .publish: return unsafe publish(work, isJSON: true)
         case .check: return Outcome(status: .ok, body: .none)
         case .get, .put, .logStep, .listeners: break
-        case .addUse: return addUse(work, command)
-        case .append: return appendOutcome(work, command, record)
+        case .addUse: return unsafe addUse(work, command)
+        case .append: return unsafe appendOutcome(work, command, record)
         case .delete: command.kind = .delete
         case .patch:
-            guard let record else { return .keyNotFound }
+            guard let record = unsafe record else { return .keyNotFound }
             // The reply contains the whole value, not only what the patch changes.
-            if let refusal = readRefusal(work, record) { return refusal }
-            guard mayPatch(record, work) else { return .later }
+            if let refusal = unsafe readRefusal(work, record) { return refusal }
+            guard unsafe mayPatch(record, work) else { return .later }
             command.expiry = work.ttlMs > 0 ? command.expiry : .keep
             return unsafe patch(command, record, work.value.bytes)
         }
-        return outcome(of: command)
+        return unsafe outcome(of: command)
     }
 
     @inline(never)
     private mutating func readUnusual(_ work: TableWork, _ key: Key) -> Outcome {
         switch work.form {
-        case .place: place(work, key)
-        case .log: runLogStep(work, key)
-        default: showUsage(work, key)
+        case .place: unsafe place(work, key)
+        case .log: unsafe runLogStep(work, key)
+        default: unsafe showUsage(work, key)
         }
     }
 
     private mutating func read(_ work: TableWork, _ key: Key) -> Outcome {
-        let stored = store.keyspace.get(key, at: turn.wallMs)
-        if let refusal = readRefusal(work, stored) { return refusal }
-        guard let record = stored else { return .keyNotFound }
+        let stored = unsafe store.keyspace.get(key, at: turn.wallMs)
+        if let refusal = unsafe readRefusal(work, stored) { return refusal }
+        guard let record = unsafe stored else { return .keyNotFound }
         // Non-public data is never compressed. The compressed length would reveal how much of it
         // matches data that an attacker has placed beside it.
         let isCompressible =
-            record.valueCount >= ReplyMemory.inlineBytesMax && store.shows(record, to: .nobody)
+            unsafe record.valueCount >= ReplyMemory.inlineBytesMax
+            && store.shows(record, to: .nobody)
         if let field = unsafe work.ifNoneMatch {
             guard
                 let matches = unsafe EntityTag.matches(
                     field.bytes, version: record.version, stamp: record.stamp)
             else { return Self.malformedTag }
             if matches {
-                var same = Outcome(
+                var same = unsafe Outcome(
                     status: .notModified, body: .none, tag: (record.version, record.stamp))
                 same.extras.isCompressible = isCompressible
                 unsafe same.extras.heldCoding = EntityTag.heldCoding(
@@ -133,9 +134,9 @@ extension Shard {
                 return same
             }
         }
-        var found = Outcome.record(.ok, record)
+        var found = unsafe Outcome.record(.ok, record)
         found.extras.isCompressible = isCompressible
-        if store.commitPoint.mustDelay(record) {
+        if unsafe store.commitPoint.mustDelay(record) {
             found.position = store.keyspace.position
         }
         return found
@@ -147,15 +148,15 @@ extension Shard {
         let access = store.reading(work.table, work.caller)
         if access.reach == .all { return nil }
         let isOpen =
-            record.map { unsafe access.covers($0) } ?? (unsafe access.admits(work.key.bytes))
-        return isOpen ? nil : unseen(work, record)
+            unsafe record.map { unsafe access.covers($0) } ?? (unsafe access.admits(work.key.bytes))
+        return unsafe isOpen ? nil : unseen(work, record)
     }
 
     @inline(never)
     private mutating func unseen(_ work: TableWork, _ record: Record?) -> Outcome {
         let rules = store.rules(of: work.table)
         if rules.read == .open {
-            return .error(
+            return unsafe .error(
                 work.caller.isSignedIn ? .forbidden : .unauthorized,
                 record?.owner.isPartOfNode == true
                     ? "The node wrote this record: only the admin and backends see it until the table has a read rule"
@@ -184,7 +185,7 @@ extension Shard {
 
     /// Why the client may not write the key; nil if it may.
     mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
-        accessRefusal(work, record, store.writing(work.table, work.caller))
+        unsafe accessRefusal(work, record, store.writing(work.table, work.caller))
     }
 
     @inline(always)
@@ -195,7 +196,9 @@ extension Shard {
         else {
             return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.caller))
         }
-        if let record, unsafe !access.covers(record) { return .error(.unauthorized, Self.notOwner) }
+        if let record = unsafe record, unsafe !access.covers(record) {
+            return .error(.unauthorized, Self.notOwner)
+        }
         return nil
     }
 
@@ -205,17 +208,19 @@ extension Shard {
             guard let matches = unsafe Self.matches(field.bytes, record, allowsWeak: false) else {
                 return Self.malformedTag
             }
-            guard let record else {
+            guard let record = unsafe record else {
                 return work.kind == .put
                     ? .error(.preconditionFailed, "There is no such record") : .keyNotFound
             }
-            if !matches { return preconditionFailed(work, record) }
+            if !matches { return unsafe preconditionFailed(work, record) }
         }
         if let field = unsafe work.ifNoneMatch {
             guard let matches = unsafe Self.matches(field.bytes, record, allowsWeak: true) else {
                 return Self.malformedTag
             }
-            if matches, let record { return preconditionFailed(work, record) }
+            if matches, let record = unsafe record {
+                return unsafe preconditionFailed(work, record)
+            }
         }
         return nil
     }
@@ -223,29 +228,29 @@ extension Shard {
     /// Whether a condition field matches the record. Nil if the field is malformed, even if there
     /// is no record: a malformed condition must not let a write pass.
     private static func matches(_ field: RawSpan, _ record: Record?, allowsWeak: Bool) -> Bool? {
-        EntityTag.matches(
+        unsafe EntityTag.matches(
             field, version: record?.version ?? 0, stamp: record?.stamp ?? Stamp(rawValue: 0),
             allowsWeak: allowsWeak)
     }
 
     /// The reply contains the present record if the client may read it.
     mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
-        guard store.shows(record, to: work.caller) else {
+        guard unsafe store.shows(record, to: work.caller) else {
             return .error(.preconditionFailed, "The record does not meet the precondition")
         }
-        return .record(.preconditionFailed, record)
+        return unsafe .record(.preconditionFailed, record)
     }
 
     private mutating func patch(
         _ command: consuming Command, _ record: Record, _ patch: RawSpan
     ) -> Outcome {
-        if record.kind == .hash { return patchFields(command, patch) }
-        guard record.kind == .json, unsafe JSONKind(of: record.value.bytes) == .object else {
+        if unsafe record.kind == .hash { return unsafe patchFields(command, patch) }
+        guard unsafe record.kind == .json, unsafe JSONKind(of: record.value.bytes) == .object else {
             return .error(
                 .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
             )
         }
-        if record.mayBeLongText { replyMemory.countRendering(record.valueCount) }
+        if unsafe record.mayBeLongText { unsafe replyMemory.countRendering(record.valueCount) }
         let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value.bytes)
         return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) {
             [command] room in
@@ -263,8 +268,8 @@ extension Shard {
                 return .error(
                     .contentTooLarge, "The patched value would be longer than --max-value allows")
             }
-            command.value = unsafe Value(.json, UnsafeRawBufferPointer(rebasing: room[..<count]))
-            var made = outcome(of: command)
+            unsafe command.value = Value(.json, UnsafeRawBufferPointer(rebasing: room[..<count]))
+            var made = unsafe outcome(of: command)
             if made.status == .created { made.status = .ok }
             return made
         case .tooLarge, .tooManyMembers:
@@ -278,25 +283,25 @@ extension Shard {
         }
     }
 
-    mutating func outcome(of command: borrowing Command) -> Outcome {
-        let reply = store.change(command)
+    @unsafe mutating func outcome(of command: borrowing Command) -> Outcome {
+        let reply = unsafe store.change(command)
         switch reply.status {
         case .created, .updated, .found:
-            guard let record = reply.record else { return .keyNotFound }
+            guard let record = unsafe reply.record else { return .keyNotFound }
             // Every PUT answers 201, whether the key is new or not.
-            var made = Outcome.record(.created, record)
+            var made = unsafe Outcome.record(.created, record)
             made.position = reply.position
-            made.needsSync = command.key.table < ReservedTable.count
+            made.needsSync = unsafe command.key.table < ReservedTable.count
             return made
         case .deleted:
             return Outcome(
                 status: .ok, body: .text("{\"message\":\"Deleted locally\"}"),
                 position: reply.position)
         default:
-            guard reply.status == .conditionFailed, let record = reply.record else {
+            guard reply.status == .conditionFailed, let record = unsafe reply.record else {
                 return outcome(refused: reply.status)
             }
-            return .record(.preconditionFailed, record)
+            return unsafe .record(.preconditionFailed, record)
         }
     }
 

@@ -23,10 +23,10 @@ extension Shard {
                 guard let then else { return PendingReplies.noTicket }
                 return shard.mail.pending.ticket(then: then)
             }
-            switch submit(work, ticket: take) {
+            switch unsafe submit(work, ticket: take) {
             case .done(let outcome):
                 let ticket = take(&self)
-                postAnswer(outcome, to: number, ticket: ticket)
+                unsafe postAnswer(outcome, to: number, ticket: ticket)
                 return true
             case .pending: return true
             case .busy: break
@@ -47,48 +47,48 @@ extension Shard {
         _ work: TableWork, from connection: Connection? = nil, mayPass: Bool = true,
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
-        if store.isInCluster, mayPass, isPassed(work) {
-            return pass(work, from: connection, ticket: ticket)
+        if store.isInCluster, mayPass, unsafe isPassed(work) {
+            return unsafe pass(work, from: connection, ticket: ticket)
         }
         if let connection, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
-            if needsAgreement(work) {
-                guard mayWaitForCluster, mayPropose(bytes: work.valueCount) else {
+            if unsafe needsAgreement(work) {
+                guard mayWaitForCluster, unsafe mayPropose(bytes: work.valueCount) else {
                     return .busy
                 }
-                propose(work, from: connection, ticket: ticket(&self))
+                unsafe propose(work, from: connection, ticket: ticket(&self))
                 return .pending
             }
-            switch work.readsFirst ? requestLease(for: work) : .here {
+            switch unsafe work.readsFirst ? requestLease(for: work) : .here {
             case .here: break
             case .refused(let block):
                 Self.reportRefusal(block)
                 return .done(.refused(block))
             case .waits:
                 guard mayWaitForCluster else { return .busy }
-                waitForLease(work, connection, ticket: ticket(&self))
+                unsafe waitForLease(work, connection, ticket: ticket(&self))
                 return .pending
             }
         }
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         guard target == number else {
-            guard hasRoom(for: work, at: target) else { return .busy }
-            _ = post(work, to: target, ticket: ticket(&self))
+            guard unsafe hasRoom(for: work, at: target) else { return .busy }
+            _ = unsafe post(work, to: target, ticket: ticket(&self))
             return .pending
         }
         if hasLocks, mustWait(work.hash) {
-            waitForLock(work, ticket: ticket(&self))
+            unsafe waitForLock(work, ticket: ticket(&self))
             return .pending
         }
-        let outcome = runWork(work)
+        let outcome = unsafe runWork(work)
         if outcome.mustWait {
-            waitForRoom(work, ticket: ticket(&self))
+            unsafe waitForRoom(work, ticket: ticket(&self))
             return .pending
         }
         if store.commitPoint.mustDelay(outcome) {
-            postAnswer(outcome, to: number, ticket: ticket(&self))
+            unsafe postAnswer(outcome, to: number, ticket: ticket(&self))
             return .pending
         }
-        return .done(outcome.status == .forbidden ? namingKey(of: work, outcome) : outcome)
+        return unsafe .done(outcome.status == .forbidden ? namingKey(of: work, outcome) : outcome)
     }
 }

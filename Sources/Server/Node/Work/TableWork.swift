@@ -8,10 +8,7 @@ import Storage
 ///
 /// The bytes belong to the caller and are valid during the call. For another shard, they are copied
 /// into the message. If they are many, they get memory of their own that the message carries.
-///
-/// It is safe because it hands out its bytes only as pointers, and each member that reads through
-/// them is `@unsafe`.
-@safe struct TableWork {
+@unsafe struct TableWork {
     /// The numbers of kinds and forms travel between nodes.
     enum Kind: UInt8 {
         case get, put, patch, delete
@@ -57,25 +54,36 @@ import Storage
         var kind = Kind.none
     }
 
-    var kind: Kind
-    var form = Form.record
+    /// It is safe because it is plain data.
+    @safe var kind: Kind
+    /// It is safe because it is plain data.
+    @safe var form = Form.record
     /// The content type of the value, if the value is raw bytes.
-    var contentType = ContentTypes.unknown
+    /// It is safe because it is plain data.
+    @safe var contentType = ContentTypes.unknown
     /// The write is on the disk before the answer leaves, whatever `--fsync` says.
-    var needsSync = false
+    /// It is safe because it is plain data.
+    @safe var needsSync = false
     /// What `X-Consistency` asks for.
-    var consistency = TableConsistency.inherited
+    /// It is safe because it is plain data.
+    @safe var consistency = TableConsistency.inherited
     /// The work is a draft of a strong operation and may run again. So its usage is counted only
     /// when it is answered.
-    var isDraft = false
+    /// It is safe because it is plain data.
+    @safe var isDraft = false
     /// The reply gives the length of its body, but no body.
-    var isHead = false
-    var caller = Caller.nobody
+    /// It is safe because it is plain data.
+    @safe var isHead = false
+    /// It is safe because it is plain data.
+    @safe var caller = Caller.nobody
     /// A route checks its request before it may create a table. It then sets both with `address`.
-    var table: TableNumber = 0
-    var hash: UInt64 = 0
+    /// It is safe because it is plain data.
+    @safe var table: TableNumber = 0
+    /// It is safe because it is plain data.
+    @safe var hash: UInt64 = 0
     /// 0: the record does not expire.
-    var ttlMs: Int64 = 0
+    /// It is safe because it is plain data.
+    @safe var ttlMs: Int64 = 0
     var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
     var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
@@ -87,7 +95,8 @@ import Storage
 
     /// Whether the work may need more memory.
     var grows: Bool {
-        kind == .put || kind == .patch || kind == .append || (kind == .logStep && valueCount > 0)
+        unsafe kind == .put || kind == .patch || kind == .append
+            || (kind == .logStep && valueCount > 0)
     }
 
     /// Whether it writes a log, whatever the key holds now.
@@ -102,7 +111,7 @@ import Storage
 
 extension TableWork {
     /// Sets the table, and the hash that depends on it.
-    @unsafe @inline(always)
+    @inline(always)
     mutating func address(to table: TableNumber, _ hashing: KeyHash) {
         self.table = table
         hash = unsafe hashing.hash(table, key.bytes)
@@ -121,7 +130,7 @@ extension Shard {
                 var work = unsafe TableWork(
                     kind: kind, form: form, caller: caller, key: key, value: value)
                 unsafe work.address(to: table, store.keyspace.hashing)
-                return body(&self, &work)
+                return unsafe body(&self, &work)
             }
         }
     }
@@ -141,18 +150,18 @@ extension TableWork {
         set { unsafe set(.from, to: newValue) }
     }
 
-    @unsafe var appendOptions: AppendOptions { unsafe load(.appendOptions) ?? AppendOptions() }
+    var appendOptions: AppendOptions { unsafe load(.appendOptions) ?? AppendOptions() }
 
-    @unsafe var logStep: LogStep? {
+    var logStep: LogStep? {
         let step: Unmanaged<LogStep>? = unsafe load(.logStep)
         return unsafe step?.takeUnretainedValue()
     }
 
     /// The subscribers that were counted before the work reached the key's shard.
-    @unsafe var subscribersCounted: Int { unsafe load(.subscribers) ?? 0 }
+    var subscribersCounted: Int { unsafe load(.subscribers) ?? 0 }
 
     func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
-        lend(options, as: .appendOptions, body)
+        unsafe lend(options, as: .appendOptions, body)
     }
 
     /// The caller keeps the step alive until the work is answered.
@@ -161,7 +170,7 @@ extension TableWork {
     }
 
     func with<Value>(subscribersCounted count: Int, _ body: (TableWork) -> Value) -> Value {
-        lend(count, as: .subscribers, body)
+        unsafe lend(count, as: .subscribers, body)
     }
 
     private func bytes(of kind: Argument.Kind) -> UnsafeRawBufferPointer? {
@@ -170,13 +179,13 @@ extension TableWork {
 
     private mutating func set(_ kind: Argument.Kind, to bytes: UnsafeRawBufferPointer?) {
         if let bytes = unsafe bytes {
-            argument = unsafe Argument(bytes: bytes, kind: kind)
-        } else if argument.kind == kind {
-            argument = Argument()
+            unsafe argument = Argument(bytes: bytes, kind: kind)
+        } else if unsafe argument.kind == kind {
+            unsafe argument = Argument()
         }
     }
 
-    @unsafe private func load<Plain: BitwiseCopyable>(_ kind: Argument.Kind) -> Plain? {
+    private func load<Plain: BitwiseCopyable>(_ kind: Argument.Kind) -> Plain? {
         unsafe bytes(of: kind)?.loadUnaligned(as: Plain.self)
     }
 
@@ -184,9 +193,9 @@ extension TableWork {
         _ plain: Plain, as kind: Argument.Kind, _ body: (TableWork) -> Value
     ) -> Value {
         unsafe withUnsafeBytes(of: plain) { bytes in
-            var work = self
+            var work = unsafe self
             unsafe work.set(kind, to: bytes)
-            return body(work)
+            return unsafe body(work)
         }
     }
 }

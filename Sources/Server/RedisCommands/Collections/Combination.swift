@@ -76,14 +76,15 @@ public final class Combination {
 
     /// Passes the members of the first source that are in no other source to `body`. False: there
     /// are more.
-    func subtract(_ walk: inout MembersWalk, _ sources: [Members], _ body: (Member) -> Void) -> Bool
+    @unsafe func subtract(_ walk: inout MembersWalk, _ sources: [Members], _ body: (Member) -> Void)
+        -> Bool
     {
         let first = sources[0]
         let others = Array(sources.dropFirst())
         if excluded.isEmpty {
             // Every lookup hashes the name again, so a step with many sources takes fewer bytes.
             let bytesMax = MembersWalk.stepBytesMax / max(1, others.count / Self.searchedSetsMax)
-            return walk.next(0..<first.count, of: first, toBytes: bytesMax) { member in
+            return unsafe walk.next(0..<first.count, of: first, toBytes: bytesMax) { member in
                 for other in others
                 where unsafe member.name.count <= other.bytes && other.contains(member.name) {
                     return
@@ -92,13 +93,13 @@ public final class Combination {
             }
         }
         if !hasMarkedAll {
-            hasMarkedAll = walk.next(of: others) { _, member in
+            hasMarkedAll = unsafe walk.next(of: others) { _, member in
                 guard let rank = unsafe first.rank(of: member.name) else { return }
                 excluded[rank / 64] |= 1 << UInt64(rank % 64)
             }
             guard hasMarkedAll else { return false }
         }
-        return walk.next(0..<first.count, of: first) { member in
+        return unsafe walk.next(0..<first.count, of: first) { member in
             if excluded[nextRank / 64] >> UInt64(nextRank % 64) & 1 == 0 { body(member) }
             nextRank += 1
         }

@@ -83,7 +83,7 @@ extension Call {
             }
         } else if unsafe storesInSteps(walk, valueBytes: value.bytes.count) {
             let members = scratch.members.members
-            switch storeNext(&walk, members, as: key, .never, event) {
+            switch unsafe storeNext(&walk, members, as: key, .never, event) {
             case .more: return false
             case .refused: break
             case .done: out.integer(count)
@@ -97,8 +97,8 @@ extension Call {
     // MARK: Sets
 
     /// Builds the union of the sets in `scratch.members`. False: there are more members.
-    private func unite(_ walk: inout MembersWalk, _ sets: [Members]) -> Bool {
-        return walk.next(of: sets) { scratch.members.put($1.name) }
+    @unsafe private func unite(_ walk: inout MembersWalk, _ sets: [Members]) -> Bool {
+        return unsafe walk.next(of: sets) { scratch.members.put($1.name) }
     }
 
     /// Empties `scratch.members` before a command's first step.
@@ -122,21 +122,21 @@ extension Call {
         // Searching all earlier sets for each member would be quadratic in the number of sets.
         if combination.operation == .union, sets.count > Combination.searchedSetsMax {
             beginGathering(&walk, .set)
-            guard walk.isGathered || unite(&walk, sets) else { return false }
+            guard unsafe walk.isGathered || unite(&walk, sets) else { return false }
             walk.isGathered = true
             let all = scratch.members.members
             if !walk.isWriting {
                 walk.isWriting = true
                 out.set(all.count)
             }
-            return walk.next(0..<all.count, of: all) { out.bulk($0.name) }
+            return unsafe walk.next(0..<all.count, of: all) { out.bulk($0.name) }
         }
         if !walk.hasBegun {
             walk.hasBegun = true
             walk.replyStart = out.count
         }
         var found = 0
-        let isDone = combine(&walk, combination, sets) { name in
+        let isDone = unsafe combine(&walk, combination, sets) { name in
             found += 1
             out.bulk(name)
         }
@@ -156,7 +156,7 @@ extension Call {
             guard let (combination, sets) = operands(&walk, .set) else { return true }
             beginGathering(&walk, .set)
             let isComplete =
-                combination.operation == .union
+                unsafe combination.operation == .union
                 ? unite(&walk, sets)
                 : combine(&walk, combination, sets) { scratch.members.put($0) }
             guard isComplete else { return false }
@@ -166,7 +166,7 @@ extension Call {
     }
 
     /// Passes each member of the result to `body` once. False: there are more.
-    private func combine(
+    @unsafe private func combine(
         _ walk: inout MembersWalk, _ combination: Combination, _ sets: [Members],
         _ body: (RawSpan) -> Void
     ) -> Bool {
@@ -175,16 +175,16 @@ extension Call {
             guard let least = sets.indices.min(by: { sets[$0].count < sets[$1].count }) else {
                 return true
             }
-            return walk.next(0..<sets[least].count, of: sets[least]) { member in
+            return unsafe walk.next(0..<sets[least].count, of: sets[least]) { member in
                 for place in sets.indices where place != least {
                     guard unsafe sets[place].contains(member.name) else { return }
                 }
                 body(member.name)
             }
-        case .difference: return combination.subtract(&walk, sets) { body($0.name) }
+        case .difference: return unsafe combination.subtract(&walk, sets) { body($0.name) }
         case .union:
             // A member of several sets is emitted only for the first set that has it.
-            return walk.next(of: sets) { place, member in
+            return unsafe walk.next(of: sets) { place, member in
                 for other in sets[..<place] where unsafe other.contains(member.name) { return }
                 body(member.name)
             }
@@ -197,7 +197,7 @@ extension Call {
         guard let (combination, sets) = operands(&walk, kind) else { return true }
         let limit = combination.options.limit
         var found = 0
-        let isDone = combine(&walk, combination, sets) { _ in found += 1 }
+        let isDone = unsafe combine(&walk, combination, sets) { _ in found += 1 }
         walk.found += found
         guard isDone || walk.found >= limit else { return false }
         out.integer(min(walk.found, limit))
@@ -274,10 +274,10 @@ extension Call {
             beginGathering(&walk, .sortedSet)
             walk.isGathered =
                 switch combination.operation {
-                case .union: unite(&walk, sources, combination.options)
-                case .intersection: intersect(&walk, sources, combination.options)
+                case .union: unsafe unite(&walk, sources, combination.options)
+                case .intersection: unsafe intersect(&walk, sources, combination.options)
                 case .difference:
-                    combination.subtract(&walk, sources) {
+                    unsafe combination.subtract(&walk, sources) {
                         scratch.members.put($0.name, score: Self.score($0, of: sources[0]))
                     }
                 }
@@ -294,7 +294,7 @@ extension Call {
         }
         let result = scratch.members.members
         let withScores = walk.combination?.options.withScores == true
-        return writeMembers(&walk, result, 0..<result.count, false, withScores)
+        return unsafe writeMembers(&walk, result, 0..<result.count, false, withScores)
     }
 
     private func parseScored() -> Operands? {
@@ -394,12 +394,12 @@ extension Call {
         return product.isNaN ? 0 : product
     }
 
-    private func unite(
+    @unsafe private func unite(
         _ walk: inout MembersWalk, _ sources: [Members], _ options: Combination.Options
     ) -> Bool {
         let weights = options.weights
         let aggregate = options.aggregate
-        return walk.next(of: sources) { place, member in
+        return unsafe walk.next(of: sources) { place, member in
             var score = Self.weighted(Self.score(member, of: sources[place]), weights[place])
             if let before = unsafe scratch.members.members.score(of: member.name) {
                 score = Self.joined(before, score, aggregate)
@@ -408,14 +408,14 @@ extension Call {
         }
     }
 
-    private func intersect(
+    @unsafe private func intersect(
         _ walk: inout MembersWalk, _ sources: [Members], _ options: Combination.Options
     ) -> Bool {
         let weights = options.weights
         let aggregate = options.aggregate
         let order = sources.indices.sorted { sources[$0].count < sources[$1].count }
         let least = order[0]
-        return walk.next(0..<sources[least].count, of: sources[least]) { member in
+        return unsafe walk.next(0..<sources[least].count, of: sources[least]) { member in
             var score = Self.weighted(Self.score(member, of: sources[least]), weights[least])
             for place in order.dropFirst() {
                 guard let other = unsafe sources[place].find(member.name) else { return }

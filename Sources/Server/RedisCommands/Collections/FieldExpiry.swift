@@ -24,10 +24,10 @@ extension Call {
     /// The record of the command's key, if it is a hash with an expired field.
     public func hashWithExpired() -> Record? {
         guard store.keyspace.hasExpiringFields else { return nil }
-        guard let record = stored(words[1]), record.kind == .hash,
+        guard let record = unsafe stored(words[1]), unsafe record.kind == .hash,
             unsafe Members(record.value).hasExpired(at: store.wallMs)
         else { return nil }
-        return record
+        return unsafe record
     }
 
     /// Removes the expired fields that a command could access. If millions have expired, a command
@@ -36,12 +36,12 @@ extension Call {
     @inline(never)
     func expireFields() {
         repeat {
-            guard let record = hashWithExpired(),
-                store.expireFields(of: record) == .more
+            guard let record = unsafe hashWithExpired(),
+                unsafe store.expireFields(of: record) == .more
             else { return }
         } while facts.waitsForFieldExpiry
         for place in 2..<words.count {
-            guard let record = hashWithExpired() else { return }
+            guard let record = unsafe hashWithExpired() else { return }
             if let field = unsafe Members(record.value).find(words[place]),
                 field.isExpired(at: store.wallMs)
             {
@@ -75,7 +75,7 @@ extension Call {
                 badCount: "ERR Parameter `numFields` should be greater than 0")
         else { return }
         let isOver = endMs <= store.wallMs
-        changeExpiry(fields, places, to: isOver ? nil : endMs) { old in
+        unsafe changeExpiry(fields, places, to: isOver ? nil : endMs) { old in
             let oldMs = old == 0 ? Int64.max : old
             if ifEndless && old != 0 || ifEnding && old == 0 { return .unchanged }
             if ifLater && endMs <= oldMs || ifEarlier && endMs >= oldMs { return .unchanged }
@@ -87,7 +87,7 @@ extension Call {
         guard let fields = lookMembers(words[1], .hash),
             let places = fieldPlaces(from: 2)
         else { return }
-        changeExpiry(fields, places, to: 0) {
+        unsafe changeExpiry(fields, places, to: 0) {
             $0 == 0 ? .endless : .changed
         }
     }
@@ -130,7 +130,7 @@ extension Call {
 
     /// Sets the expiry of the fields that `decide` selects by their old expiry. If `endMs` is nil,
     /// deletes them.
-    private func changeExpiry(
+    @unsafe private func changeExpiry(
         _ fields: Members, _ places: Range<Int>, to endMs: Int64?, _ decide: (Int64) -> FieldReply
     ) {
         guard mayOverwrite(words[1]) else { return out.error(RedisError.noPermission) }

@@ -16,7 +16,7 @@ extension Call {
         case .refused: return nil
         case .missing: return Members(none: kind)
         case .record(let record):
-            guard record.kind == kind else {
+            guard unsafe record.kind == kind else {
                 out.error(RedisError.wrongType)
                 return nil
             }
@@ -27,7 +27,7 @@ extension Call {
     /// The key's collection of any kind, also if another shard lent it. This does not check the
     /// client's access. nil: the key holds no collection.
     func peekMembers(_ key: RawSpan, _ table: TableNumber) -> Members? {
-        guard let value = peek(key, table), value.kind.hasMembers else { return nil }
+        guard let value = unsafe peek(key, table), value.kind.hasMembers else { return nil }
         return unsafe Members(value.bytes)
     }
 
@@ -38,7 +38,9 @@ extension Call {
         }
         guard key.count <= Key.bytesMax else { return nil }
         let key = unsafe Key(table, key.unsafeBuffer, store.keyspace.hashing)
-        return store.keyspace.get(key, at: store.wallMs).map { unsafe Value($0.kind, $0.value) }
+        return unsafe store.keyspace.get(key, at: store.wallMs).map {
+            unsafe Value($0.kind, $0.value)
+        }
     }
 
     // MARK: Changing
@@ -75,12 +77,12 @@ extension Call {
         var command = unsafe command(.splice, key, value: Value(kind, noBytes))
         unsafe command.splice.inserted = edits.bytes
         command.isSequel = isSequel
-        guard let reply = outcome(ofWriting: command, event: event) else { return nil }
+        guard let reply = unsafe outcome(ofWriting: command, event: event) else { return nil }
         guard reply.status != .deleted else {
             note(.del, key)
             return 0
         }
-        return reply.record.map { unsafe Members($0.value).count } ?? 0
+        return unsafe reply.record.map { unsafe Members($0.value).count } ?? 0
     }
 
     // MARK: Walking

@@ -51,7 +51,7 @@ public struct MembersWalk {
     public init() {}
 
     /// Passes the next members in a range of ranks to `body`. True: these were the last.
-    mutating func next(
+    @unsafe mutating func next(
         _ ranks: Range<Int>, of members: Members, isReversed: Bool = false,
         toBytes bytesMax: Int = stepBytesMax, _ body: (Member) -> Void
     ) -> Bool {
@@ -61,7 +61,7 @@ public struct MembersWalk {
             return isLast
         }
         steps = min(steps, Self.measuredMembersMax)
-        let (count, bytes) = lookAhead(
+        let (count, bytes) = unsafe lookAhead(
             ranks, of: members, isReversed: isReversed, toBytes: bytesMax, body)
         if bytes >= bytesMax { steps = count }
         return next(ranks, isReversed: isReversed).isLast
@@ -69,14 +69,18 @@ public struct MembersWalk {
 
     /// Lowers `steps`, so that the next part of the range ends with the member that reaches
     /// `bytesMax`.
-    mutating func limitSteps(_ ranks: Range<Int>, of members: Members, toBytes bytesMax: Int) {
-        let count = lookAhead(ranks, of: members, isReversed: false, toBytes: bytesMax) { _ in }
-            .count
+    @unsafe mutating func limitSteps(
+        _ ranks: Range<Int>, of members: Members, toBytes bytesMax: Int
+    ) {
+        let count = unsafe lookAhead(ranks, of: members, isReversed: false, toBytes: bytesMax) {
+            _ in
+        }
+        .count
         steps = max(1, count)
     }
 
     /// Passes the next members to `body` until one reaches `bytesMax`. The walk does not advance.
-    private func lookAhead(
+    @unsafe private func lookAhead(
         _ ranks: Range<Int>, of members: Members, isReversed: Bool, toBytes bytesMax: Int,
         _ body: (Member) -> Void
     ) -> (count: Int, bytes: Int) {
@@ -108,13 +112,13 @@ public struct MembersWalk {
 
     /// Passes the next members of several collections to `body`, one collection after another, with
     /// the collection's index. True: these were the last.
-    mutating func next(of sources: [Members], _ body: (Int, Member) -> Void) -> Bool {
+    @unsafe mutating func next(of sources: [Members], _ body: (Int, Member) -> Void) -> Bool {
         var bytes = 0
         while source < sources.count {
             if limitsBytes, bytes >= Self.stepBytesMax { return false }
             let number = source
             let members = sources[number]
-            let isLast = next(0..<members.count, of: members) { member in
+            let isLast = unsafe next(0..<members.count, of: members) { member in
                 bytes += member.name.count
                 body(number, member)
             }
@@ -143,7 +147,7 @@ extension Call {
         }
         let hasNames = facts.command != .hvals
         let hasValues = facts.command == .hvals || facts.command == .hgetall
-        return walk.next(0..<members.count, of: members) { member in
+        return unsafe walk.next(0..<members.count, of: members) { member in
             if hasNames { out.bulk(member.name) }
             if hasValues { out.bulk(member.value) }
         }

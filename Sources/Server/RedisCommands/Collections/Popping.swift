@@ -49,7 +49,8 @@ extension Call {
             if list.count == 0 { continue }
             out.array(2)
             out.bulk(words[place])
-            return popIntoReply(1, from: list, words[place], fromFront: facts.command == .blpop)
+            return unsafe popIntoReply(
+                1, from: list, words[place], fromFront: facts.command == .blpop)
         }
         waitOrNothing(waitsMs, .list)
     }
@@ -64,14 +65,14 @@ extension Call {
             out.array(2)
             out.bulk(words[place])
             out.array(count)
-            return popIntoReply(count, from: list, words[place], fromFront: !asked.isSecond)
+            return unsafe popIntoReply(count, from: list, words[place], fromFront: !asked.isSecond)
         }
         waitOrNothing(waitsMs, .list)
     }
 
     /// Writes elements to the reply and removes them from the list. If that fails, the error
     /// replaces the whole reply.
-    func popIntoReply(_ count: Int, from list: ListForm, _ key: RawSpan, fromFront: Bool) {
+    @unsafe func popIntoReply(_ count: Int, from list: ListForm, _ key: RawSpan, fromFront: Bool) {
         var place = fromFront ? 0 : list.used
         if count > 1, list.used > store.limits.valueBytesMax {
             var end = place
@@ -93,7 +94,7 @@ extension Call {
         let change = ListSplice(
             place: fromFront ? 0 : place, removed: fromFront ? place : list.used - place,
             countChange: -count)
-        splice(key, change, fromFront ? .lpop : .rpop, isLast: count == list.count)
+        unsafe splice(key, change, fromFront ? .lpop : .rpop, isLast: count == list.count)
     }
 
     // MARK: Sorted sets
@@ -109,7 +110,7 @@ extension Call {
             out.bulk(member.name)
             out.double(member.score)
             let event: KeyEvent = facts.command == .bzpopmin ? .zpopmin : .zpopmax
-            remove(rank..<(rank + 1), of: members, words[place], event)
+            unsafe remove(rank..<(rank + 1), of: members, words[place], event)
             return
         }
         waitOrNothing(waitsMs, .sortedSet)

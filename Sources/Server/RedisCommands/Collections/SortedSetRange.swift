@@ -80,7 +80,7 @@ struct SortedSetRange {
     }
 
     /// The ranks that the range covers, counted from the lowest score.
-    func ranks(in members: Members) -> Range<Int> {
+    @unsafe func ranks(in members: Members) -> Range<Int> {
         let count = members.count
         guard count > 0 else { return 0..<0 }
         var low: Int
@@ -96,8 +96,8 @@ struct SortedSetRange {
             low = unsafe members.count(before: min.score, orAt: min.isLeftOut)
             high = unsafe members.count(before: max.score, orAt: !max.isLeftOut)
         case .names(let min, let max):
-            low = Self.count(before: min, in: members, isUpper: false)
-            high = Self.count(before: max, in: members, isUpper: true)
+            low = unsafe Self.count(before: min, in: members, isUpper: false)
+            high = unsafe Self.count(before: max, in: members, isUpper: true)
         }
         guard low < high else { return 0..<0 }
         if offset != 0 || limit >= 0 {
@@ -116,7 +116,9 @@ struct SortedSetRange {
         return low..<high
     }
 
-    private static func count(before end: NameEnd, in members: Members, isUpper: Bool) -> Int {
+    @unsafe private static func count(before end: NameEnd, in members: Members, isUpper: Bool)
+        -> Int
+    {
         switch end {
         case .first: return 0
         case .last: return members.count

@@ -33,7 +33,7 @@ extension Call {
             if hasScore { out.array(2) }
             out.integer(facts.command == .zrank ? rank : members.count - 1 - rank)
             if hasScore { writeScore(unsafe members.score(of: words[2])) }
-        default: out.integer(range?.ranks(in: members).count ?? 0)
+        default: unsafe out.integer(range?.ranks(in: members).count ?? 0)
         }
     }
 
@@ -44,7 +44,7 @@ extension Call {
     // MARK: Ranges
 
     /// How many members a command on one collection returns or removes; nil: all of them.
-    func reach(in members: Members) -> Int? {
+    @unsafe func reach(in members: Members) -> Int? {
         // The command has not checked the type yet, and other collections have no scores to read.
         guard members.kind == .sortedSet else { return nil }
         let kind = fixedRange(facts.command).kind
@@ -55,21 +55,21 @@ extension Call {
                 if words[place].isOption("byscore") { by = .score }
                 if words[place].isOption("bylex") { by = .name }
             }
-            return reach(by, words[2], words[3], members)
+            return unsafe reach(by, words[2], words[3], members)
         default:
             guard let kind else { return nil }
-            return reach(kind, words[2], words[3], members)
+            return unsafe reach(kind, words[2], words[3], members)
         }
     }
 
-    private func reach(
+    @unsafe private func reach(
         _ kind: SortedSetRange.Kind, _ first: RawSpan, _ last: RawSpan, _ members: Members
     ) -> Int {
         guard let range = SortedSetRange(kind, first, last) else { return 1 }
-        var count = range.ranks(in: members).count
+        var count = unsafe range.ranks(in: members).count
         // In reverse order, the upper bound comes first.
         if kind != .rank, let other = SortedSetRange(kind, last, first) {
-            count = max(count, other.ranks(in: members).count)
+            count = unsafe max(count, other.ranks(in: members).count)
         }
         for place in 4..<max(4, words.count - 2) where words[place].isOption("limit") {
             let limit = RESPNumber.integer(words[place + 2]) ?? 0
@@ -123,14 +123,14 @@ extension Call {
             return true
         }
         if let (range, withScores) = options {
-            walk.range = (range.ranks(in: members), range.isReversed, withScores)
+            walk.range = unsafe (range.ranks(in: members), range.isReversed, withScores)
         }
         guard let (ranks, isReversed, withScores) = walk.range else { return true }
         guard stores else {
-            return writeMembers(&walk, members, ranks, isReversed, withScores)
+            return unsafe writeMembers(&walk, members, ranks, isReversed, withScores)
         }
         beginGathering(&walk, .sortedSet)
-        let isComplete = walk.next(ranks, of: members) { member in
+        let isComplete = unsafe walk.next(ranks, of: members) { member in
             scratch.members.put(member.name, score: member.score)
         }
         guard isComplete else { return false }
@@ -196,7 +196,7 @@ extension Call {
 
     /// Writes the members in `ranks`, optionally reversed and with scores. Returns false if some
     /// remain.
-    func writeMembers(
+    @unsafe func writeMembers(
         _ walk: inout MembersWalk, _ members: Members, _ ranks: Range<Int>, _ isReversed: Bool,
         _ withScores: Bool
     ) -> Bool {
@@ -205,7 +205,7 @@ extension Call {
             walk.isWriting = true
             out.array(ranks.count * (withScores && !isPair ? 2 : 1))
         }
-        return walk.next(ranks, of: members, isReversed: isReversed) { member in
+        return unsafe walk.next(ranks, of: members, isReversed: isReversed) { member in
             if isPair { out.array(2) }
             out.bulk(member.name)
             if withScores { out.double(member.score) }
@@ -227,12 +227,12 @@ extension Call {
             if bounds == nil { return true }
         }
         guard let members = lookMembers(words[1], .sortedSet) else { return true }
-        if let bounds { walk.removed = bounds.ranks(in: members) }
+        if let bounds { walk.removed = unsafe bounds.ranks(in: members) }
         // The collection may have expired since the last step.
         let ranks = walk.removed.clamped(to: 0..<members.count)
         if walk.isSliced {
-            walk.limitSteps(ranks, of: members, toBytes: MembersWalk.stepBytesMax)
-        } else if ranks.count < members.count, !ensureRoomToCopy(ranks, of: members) {
+            unsafe walk.limitSteps(ranks, of: members, toBytes: MembersWalk.stepBytesMax)
+        } else if ranks.count < members.count, unsafe !ensureRoomToCopy(ranks, of: members) {
             return true
         }
         let count = min(ranks.count, walk.steps)
@@ -240,7 +240,7 @@ extension Call {
         if count > 0 {
             walk.isChanging = true
             let first = ranks.lowerBound..<(ranks.lowerBound + count)
-            guard remove(first, of: members, words[1], isLast ? event : nil) else {
+            guard unsafe remove(first, of: members, words[1], isLast ? event : nil) else {
                 return true
             }
         }
@@ -252,7 +252,7 @@ extension Call {
 
     /// Removes members by their ranks. False: the error has been written. `event` is nil if more
     /// removals follow for the same command.
-    @discardableResult
+    @unsafe @discardableResult
     func remove(
         _ ranks: Range<Int>, of members: Members, _ key: RawSpan, _ event: KeyEvent?
     ) -> Bool {
@@ -415,7 +415,7 @@ extension Call {
         let count = Int(min(wanted, Int64(members.count)))
         guard count > 0 else { return out.array(0) }
         let ranks = isMax ? (members.count - count)..<members.count : 0..<count
-        guard ensureRoomToCopy(ranks, of: members) else { return }
+        guard unsafe ensureRoomToCopy(ranks, of: members) else { return }
         let isPair = words.count == 3 && out.version == 3
         out.array(count * (isPair ? 1 : 2))
         unsafe members.each(ranks, isReversed: isMax) { member in
@@ -424,7 +424,7 @@ extension Call {
             out.double(member.score)
         }
         let event: KeyEvent = isMax ? .zpopmax : .zpopmin
-        remove(ranks, of: members, words[1], event)
+        unsafe remove(ranks, of: members, words[1], event)
     }
 
     /// ZMPOP and BZMPOP: `words` begin with the key count.
@@ -436,7 +436,7 @@ extension Call {
             let count = Int(min(asked.count, Int64(members.count)))
             let isMax = asked.isSecond
             let ranks = isMax ? (members.count - count)..<members.count : 0..<count
-            guard ensureRoomToCopy(ranks, of: members) else { return }
+            guard unsafe ensureRoomToCopy(ranks, of: members) else { return }
             out.array(2)
             out.bulk(words[place])
             out.array(count)
@@ -446,7 +446,7 @@ extension Call {
                 out.double(member.score)
             }
             let event: KeyEvent = isMax ? .zpopmax : .zpopmin
-            remove(ranks, of: members, words[place], event)
+            unsafe remove(ranks, of: members, words[place], event)
             return
         }
         waitOrNothing(waitsMs, .sortedSet)

@@ -20,8 +20,8 @@ extension Call {
         case ("digest-value", 3...):
             out.array(words.count - 2)
             for place in 2..<words.count {
-                let record = stored(words[place])
-                out.line((record.map { digest(of: $0) } ?? ValueDigest()).text)
+                let record = unsafe stored(words[place])
+                unsafe out.line((record.map { unsafe digest(of: $0) } ?? ValueDigest()).text)
             }
         case ("object", 3): describe()
         case ("populate", 3...5): populate()
@@ -45,12 +45,12 @@ extension Call {
     }
 
     private func describe() {
-        guard let record = stored(words[2]) else {
+        guard let record = unsafe stored(words[2]) else {
             return out.error("ERR no such key")
         }
-        let idleS = max(0, (store.wallMs - record.timestamp) / 1000)
+        let idleS = unsafe max(0, (store.wallMs - record.timestamp) / 1000)
         out.line(
-            "Value at:0x0 refcount:1 encoding:\(encoding(of: record)) serializedlength:\(record.valueCount) lru:0 lru_seconds_idle:\(idleS)"
+            unsafe "Value at:0x0 refcount:1 encoding:\(encoding(of: record)) serializedlength:\(record.valueCount) lru:0 lru_seconds_idle:\(idleS)"
         )
     }
 
@@ -61,10 +61,10 @@ extension Call {
         for database in 0..<Int64(RESPDatabases.count) {
             guard let table = store.tables.number(ofDatabase: database) else { continue }
             var page = store.keyspace.list(table, prefix: RawSpan(), after: RawSpan(), steps: .max)
-            while let record = store.keyspace.next(&page, at: store.wallMs) {
+            while let record = unsafe store.keyspace.next(&page, at: store.wallMs) {
                 var one = ValueDigest(unsafe Array(record.key) + [UInt8(database)])
-                one.append(digest(of: record))
-                if record.expiresAt != 0 { one.append(ValueDigest("expires".utf8)) }
+                unsafe one.append(digest(of: record))
+                if unsafe record.expiresAt != 0 { one.append(ValueDigest("expires".utf8)) }
                 all.add(one)
             }
         }
@@ -73,7 +73,7 @@ extension Call {
 
     private func digest(of record: Record) -> ValueDigest {
         var all = ValueDigest()
-        switch store.redisValue(of: record) {
+        switch unsafe store.redisValue(of: record) {
         case nil: break
         case .stream(let stream):
             stream.each { id, parts in

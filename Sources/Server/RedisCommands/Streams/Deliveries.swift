@@ -11,7 +11,7 @@ extension Call {
     private static var seenEveryMs: Int64 { 50 }
 
     /// Applies the edits, and notes that the consumer was here. Its name follows the group's.
-    private func apply(
+    @unsafe private func apply(
         _ edits: consuming GroupEdits, to group: ConsumerGroup, at place: Int, keyAt key: Int,
         isActive: Bool
     ) -> Bool {
@@ -40,20 +40,22 @@ extension Call {
     func deliver(
         _ log: Log, keyAt key: Int, pendingAfter: LogID?, _ read: StreamRead, _ budget: ReadBudget
     ) -> Int? {
-        guard let (_, group) = group(at: read.group, of: .log(log), keyAt: key) else { return nil }
+        guard let (_, group) = unsafe group(at: read.group, of: .log(log), keyAt: key) else {
+            return nil
+        }
         let consumer = bytes(at: read.group + 1)
         var edits = GroupEdits()
         let count: Int?
         if let pendingAfter {
             let ranks = pendingAfter.next.map { unsafe group.pendingRanks(of: consumer, from: $0) }
-            count = deliverAgain(ranks ?? 0..<0, of: group, log, budget, &edits)
+            count = unsafe deliverAgain(ranks ?? 0..<0, of: group, log, budget, &edits)
         } else {
-            guard let counts = counts(of: log) else { return nil }
+            guard let counts = unsafe counts(of: log) else { return nil }
             var position = unsafe group.position
             // After XGROUP SETID, entries ahead of the group may be pending already.
             let mayBePending = unsafe !group.pendingRanks(from: position.lastID.next ?? .max)
                 .isEmpty
-            count = writeEntries(of: log, after: position.lastID, budget) { id in
+            count = unsafe writeEntries(of: log, after: position.lastID, budget) { id in
                 position.entriesRead = counts.entriesRead(position.entriesRead, afterReading: id)
                 position.lastID = id
                 guard read.keepsPending else { return }
@@ -64,7 +66,8 @@ extension Call {
         }
         guard let count else { return nil }
         let isActive = count > 0 && pendingAfter == nil
-        return apply(edits, to: group, at: read.group, keyAt: key, isActive: isActive) ? count : nil
+        return unsafe apply(edits, to: group, at: read.group, keyAt: key, isActive: isActive)
+            ? count : nil
     }
 
     private func deliverAgain(
@@ -76,12 +79,12 @@ extension Call {
         var hasFailed = false
         var lastSearch: LogCursor?
         unsafe group.eachPending(ranks) { old in
-            guard let found = entry(old.id, of: log, &lastSearch) else {
+            guard let found = unsafe entry(old.id, of: log, &lastSearch) else {
                 hasFailed = true
                 return false
             }
             if let found {
-                out.entry(found)
+                unsafe out.entry(found)
                 var new = old
                 new.deliveredMs = store.wallMs
                 new.deliveries = Self.onceMore(old.deliveries)
@@ -105,7 +108,7 @@ extension Call {
     func acknowledge() {
         let found = lookStreamToChange(at: 1)
         if case .refused = found { return }
-        guard case .log(let log) = found, let group = group(bytes(at: 2), of: log) else {
+        guard case .log(let log) = found, let group = unsafe group(bytes(at: 2), of: log) else {
             return out.integer(0)
         }
         guard let ids = ids(from: 3) else { return }
@@ -131,10 +134,10 @@ extension Call {
     }
 
     /// Gives an entry to the claiming consumer and writes it, if it has been idle for long enough.
-    private func take(_ old: Pending?, _ entry: LogEntry, _ claim: Claim) -> Pending? {
+    @unsafe private func take(_ old: Pending?, _ entry: LogEntry, _ claim: Claim) -> Pending? {
         if let old, idleMs(since: old.deliveredMs) < claim.idleMsMin { return nil }
         let before = old?.deliveries ?? 1
-        if claim.isJustID { out.bulk(entry.id) } else { out.entry(entry) }
+        if claim.isJustID { out.bulk(entry.id) } else { unsafe out.entry(entry) }
         return Pending(
             id: entry.id, consumer: claim.consumer, deliveredMs: claim.deliveredMs,
             deliveries: claim.deliveries ?? (claim.isJustID ? before : Self.onceMore(before)))
@@ -143,7 +146,7 @@ extension Call {
     func idleMs(since ms: Int64) -> Int64 { max(0, store.wallMs - max(0, ms)) }
 
     func claimEntries() {
-        guard let (log, group) = group(at: 2, of: lookStreamToChange(at: 1), keyAt: 1),
+        guard let (log, group) = unsafe group(at: 2, of: lookStreamToChange(at: 1), keyAt: 1),
             let idleMs = integer(at: 4, or: "ERR Invalid min-idle-time argument for XCLAIM")
         else { return }
         var ids: [LogID] = []
@@ -161,11 +164,11 @@ extension Call {
         var changed: [LogID: Pending?] = [:]
         var lastSearch: LogCursor?
         for id in ids where !out.isFull {
-            guard let found = entry(id, of: log, &lastSearch) else { return }
+            guard let found = unsafe entry(id, of: log, &lastSearch) else { return }
             let old = unsafe changed[id] ?? group.pending(id)
             var new: Pending?
             if let found {
-                if old != nil || claim.isForced { new = take(old, found, claim) }
+                if old != nil || claim.isForced { new = unsafe take(old, found, claim) }
                 if new == nil { continue }
                 count += 1
             }
@@ -173,7 +176,7 @@ extension Call {
             changed[id] = .some(new)
         }
         out.insertArrayHead(count, at: replyStart)
-        _ = apply(edits, to: group, at: 2, keyAt: 1, isActive: count > 0)
+        _ = unsafe apply(edits, to: group, at: 2, keyAt: 1, isActive: count > 0)
     }
 
     /// nil: the error has been written.
@@ -226,7 +229,7 @@ extension Call {
         else { return }
         var claim = Claim(consumer: bytes(at: 3), idleMsMin: idleMs, deliveredMs: store.wallMs)
         guard let count = autoclaimCount(isJustID: &claim.isJustID), isName(at: 3),
-            let (log, group) = group(at: 2, of: lookStreamToChange(at: 1), keyAt: 1)
+            let (log, group) = unsafe group(at: 2, of: lookStreamToChange(at: 1), keyAt: 1)
         else { return }
         var left = ReadBudget(count: count)
         var attempts = min(
@@ -243,11 +246,11 @@ extension Call {
                 return false
             }
             attempts -= 1
-            guard let found = entry(old.id, of: log, &lastSearch) else {
+            guard let found = unsafe entry(old.id, of: log, &lastSearch) else {
                 hasFailed = true
                 return false
             }
-            let new = found.flatMap { take(old, $0, claim) }
+            let new = found.flatMap { unsafe take(old, $0, claim) }
             if found == nil { deleted.append(old.id) } else if new == nil { return true }
             if new != nil { taken += 1 }
             edits.replace(old, with: new)
@@ -262,7 +265,7 @@ extension Call {
         out.moveTail(from: end, to: replyStart)
         out.array(deleted.count)
         for id in deleted { out.bulk(id) }
-        _ = apply(edits, to: group, at: 2, keyAt: 1, isActive: taken > 0)
+        _ = unsafe apply(edits, to: group, at: 2, keyAt: 1, isActive: taken > 0)
     }
 
     func autoclaimCount(isJustID: inout Bool) -> Int? {

@@ -14,10 +14,10 @@ extension Call {
 
     /// A side record of a stream. A reply that reveals it waits until it is on disk.
     private func side(_ name: [UInt8], of log: Log) -> Members? {
-        guard let record = store.keyspace.side(named: name, of: log) else {
+        guard let record = unsafe store.keyspace.side(named: name, of: log) else {
             return nil
         }
-        if store.commitPoint.waitsForDisk, record.stamp > store.commitPoint.syncedStamp {
+        if store.commitPoint.waitsForDisk, unsafe record.stamp > store.commitPoint.syncedStamp {
             store.revealedWrite = store.keyspace.position
         }
         return unsafe Members(record.value)
@@ -25,16 +25,18 @@ extension Call {
 
     func group(_ name: [UInt8], of log: Log) -> ConsumerGroup? {
         guard name.count <= ConsumerGroup.nameBytesMax else { return nil }
-        return side(ConsumerGroup.sideName(name), of: log).map { ConsumerGroup($0) }
+        return unsafe side(ConsumerGroup.sideName(name), of: log).map { ConsumerGroup($0) }
     }
 
-    func groupCount(of log: Log) -> Int { side(ConsumerGroup.directoryName, of: log)?.count ?? 0 }
+    func groupCount(of log: Log) -> Int {
+        unsafe side(ConsumerGroup.directoryName, of: log)?.count ?? 0
+    }
 
     /// The group that a word names. nil: the error has been written.
     func group(at place: Int, of found: FoundStream, keyAt key: Int) -> (Log, ConsumerGroup)? {
         if case .refused = found { return nil }
-        if case .log(let log) = found, let group = group(bytes(at: place), of: log) {
-            return (log, group)
+        if case .log(let log) = found, let group = unsafe group(bytes(at: place), of: log) {
+            return unsafe (log, group)
         }
         let isManaging = facts.command == .xgroup || facts.command == .xinfo
         out.begin(error: isManaging ? "NOGROUP No such consumer group '" : "NOGROUP No such key '")
@@ -75,7 +77,7 @@ extension Call {
     /// Without `edits`, the side record is deleted.
     private func change(_ side: [UInt8], _ edits: GroupEdits?, keyAt place: Int) -> Bool {
         let key = unsafe storeKey(words[place])
-        let reply = store.changeGroup(side, of: key, edits)
+        let reply = unsafe store.changeGroup(side, of: key, edits)
         switch reply.status {
         case .created, .updated, .deleted: store.revealedWrite = reply.position
         case .found, .missing, .conditionFailed: break
@@ -87,7 +89,7 @@ extension Call {
     }
 
     func note(_ event: KeyEvent, keyAt place: Int) {
-        store.noteOfGroup(event, unsafe storeKey(words[place]))
+        unsafe store.noteOfGroup(event, unsafe storeKey(words[place]))
     }
 
     // MARK: XGROUP
@@ -104,16 +106,16 @@ extension Call {
         }
         // A greater count would make the group's lag negative.
         var added: Int64 = 0
-        if case .log(let log) = found { added = Int64(clamping: log.addedCount) }
+        if case .log(let log) = found { added = unsafe Int64(clamping: log.addedCount) }
         let entriesRead = options.entriesRead.map { min($0, added) }
         if isCreation { return createGroup(in: found, entriesRead: entriesRead) }
         if isWord(1, "destroy") { return destroyGroup(in: found) }
-        guard let (log, group) = group(at: 3, of: found, keyAt: 2) else { return }
+        guard let (log, group) = unsafe group(at: 3, of: found, keyAt: 2) else { return }
         var edits = GroupEdits()
         let event: KeyEvent
         if isWord(1, "setid") {
             guard words.count <= 7 else { return refuseSubcommand() }
-            guard let id = isWord(4, "$") ? log.lastID : groupStart() else { return }
+            guard let id = unsafe isWord(4, "$") ? log.lastID : groupStart() else { return }
             unsafe edits.replace(group.position, with: .init(lastID: id, entriesRead: entriesRead))
             event = .xgroupSetID
             out.ok()
@@ -179,21 +181,22 @@ extension Call {
     private func createGroup(in found: FoundStream, entriesRead: Int64?) {
         var log: Log?
         if case .refused = found { return }
-        if case .log(let present) = found { log = present }
+        if case .log(let present) = found { unsafe log = unsafe present }
         guard words.count <= 8 else { return refuseSubcommand() }
-        guard let id = isWord(4, "$") ? log?.lastID ?? .zero : id(at: 4), isName(at: 3) else {
+        guard let id = unsafe isWord(4, "$") ? log?.lastID ?? .zero : id(at: 4), isName(at: 3)
+        else {
             return
         }
         let name = bytes(at: 3)
         guard store.hasJournalRoom(changes: Self.groupWritesMax) else { return refuse(.unwritable) }
-        if let log {
-            guard group(name, of: log) == nil else {
+        if let log = unsafe log {
+            guard unsafe group(name, of: log) == nil else {
                 return out.error("BUSYGROUP Consumer Group name already exists")
             }
-            guard groupCount(of: log) < Self.groupsMax else {
+            guard unsafe groupCount(of: log) < Self.groupsMax else {
                 return out.error("ERR a stream may have at most 10000 groups")
             }
-        } else if !isDone(store.writeLog(logWrite(at: 2, creates: true))) {
+        } else if unsafe !isDone(store.writeLog(logWrite(at: 2, creates: true))) {
             return
         }
         var listed = GroupEdits()
@@ -205,7 +208,7 @@ extension Call {
             apply(edits, groupAt: 3, keyAt: 2)
         else {
             // The memory or the quota is full. Deleting needs neither.
-            if log == nil { _ = silenced().delete(words[2], event: nil) }
+            if unsafe log == nil { _ = silenced().delete(words[2], event: nil) }
             return unlist(name)
         }
         note(.xgroupCreate, keyAt: 2)
@@ -222,7 +225,7 @@ extension Call {
     private func destroyGroup(in found: FoundStream) {
         guard case .log(let log) = found else { return }
         let name = bytes(at: 3)
-        guard group(name, of: log) != nil else { return out.integer(0) }
+        guard unsafe group(name, of: log) != nil else { return out.integer(0) }
         guard change(ConsumerGroup.sideName(name), nil, keyAt: 2) else { return }
         unlist(name)
         note(.xgroupDestroy, keyAt: 2)

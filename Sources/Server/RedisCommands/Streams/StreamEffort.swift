@@ -11,46 +11,49 @@ extension Call {
 
     func effortOfStreams() -> Int {
         if facts.readsStreams { return effortOfReads() }
-        guard let place = facts.keys(words).first, let log = peekStream(at: place) else { return 1 }
+        guard let place = facts.keys(words).first, let log = unsafe peekStream(at: place) else {
+            return 1
+        }
         // Parsing may write an error, which is not the reply yet.
         let call = silenced()
-        let group = place + 1 < words.count ? group(bytes(at: place + 1), of: log) : nil
+        let group = unsafe place + 1 < words.count ? group(bytes(at: place + 1), of: log) : nil
         switch facts.command {
         case .xrange, .xrevrange:
             guard let (ids, count) = call.rangeOptions() else { return 1 }
-            return copyUs(reach(in: log, from: ids.first, through: ids.last, count), of: log)
-        case .xtrim: return log.bytes >> 16 + 1
+            return unsafe copyUs(reach(in: log, from: ids.first, through: ids.last, count), of: log)
+        case .xtrim: return unsafe log.bytes >> 16 + 1
         // Each id is searched in a page, which may have a thousand entries.
         case .xdel: return 13 * words.count
         case .xack: return Self.pendingUs * words.count
-        case .xclaim: return 3 * Self.pendingUs * words.count + copyUs(words.count - 5, of: log)
+        case .xclaim:
+            return unsafe 3 * Self.pendingUs * words.count + copyUs(words.count - 5, of: log)
         case .xautoclaim:
             var isJustID = false
             let count = min(call.autoclaimCount(isJustID: &isJustID) ?? 0, ReadBudget.entriesMax)
             return Self.pendingUs * min(count, group?.memberCount ?? 0) + 1
-        case .xpending: return group.map { call.effortOfPending($0) } ?? 1
+        case .xpending: return group.map { unsafe call.effortOfPending($0) } ?? 1
         case .xgroup where isWord(1, "delconsumer") && words.count > 4:
             return unsafe Self.pendingUs * (group?.pendingRanks(of: bytes(at: 4)).count ?? 0) + 1
-        case .xinfo: return call.effortOfInfo(log, group)
-        case .dump: return 2 * log.count + log.bytes / 32 + effortOfGroups(of: log, .max)
+        case .xinfo: return unsafe call.effortOfInfo(log, group)
+        case .dump: return unsafe 2 * log.count + log.bytes / 32 + effortOfGroups(of: log, .max)
         default: return Self.pendingUs
         }
     }
 
     private func copyUs(_ count: Int, of log: Log) -> Int {
-        let entries = max(0, min(count, log.count))
-        return entries / 8 + entries * (log.bytes / max(1, log.count)) / 1024 + 1
+        let entries = unsafe max(0, min(count, log.count))
+        return unsafe entries / 8 + entries * (log.bytes / max(1, log.count)) / 1024 + 1
     }
 
     /// How many entries lie between two ids, at most.
     private func reach(in log: Log, from first: LogID, through last: LogID, _ count: Int) -> Int {
-        if first > log.lastID { return 0 }
-        let most = min(count, log.count)
+        if unsafe first > log.lastID { return 0 }
+        let most = unsafe min(count, log.count)
         guard most > Self.probedEntriesMax else { return most }
-        var cursor = seek(log, .from(first), bound: last)
+        var cursor = unsafe seek(log, .from(first), bound: last)
         var found = 0
         cursor.holesLeft = min(cursor.holesLeft, LogCursor.holesPerStep)
-        while let entry = store.next(&cursor), entry.id <= last {
+        while let entry = unsafe store.next(&cursor), entry.id <= last {
             found += 1
             if found > Self.probedEntriesMax { return most }
         }
@@ -63,22 +66,22 @@ extension Call {
         let most = ReadBudget(count: read.count, streams: read.keys.count).entries
         var effort = 1
         for place in read.keys {
-            guard let log = peekStream(at: place) else { continue }
-            let group = read.group > 0 ? group(bytes(at: read.group), of: log) : nil
+            guard let log = unsafe peekStream(at: place) else { continue }
+            let group = unsafe read.group > 0 ? group(bytes(at: read.group), of: log) : nil
             let id = LogID(words[place + read.keys.count])
             var count = min(most, group?.memberCount ?? 1)
             var after = id
             if let group { after = unsafe id == nil ? group.position.lastID : nil }
             if let after {
-                count = reach(in: log, from: after.next ?? .max, through: .max, most)
+                count = unsafe reach(in: log, from: after.next ?? .max, through: .max, most)
             }
-            effort += min(copyUs(count, of: log), ReadBudget.bytesMax / 1024)
+            unsafe effort += min(copyUs(count, of: log), ReadBudget.bytesMax / 1024)
             if group != nil { effort += Self.pendingUs * (count + 1) }
         }
         return min(effort, Self.commandEffortUsMax)
     }
 
-    private func effortOfPending(_ group: ConsumerGroup) -> Int {
+    @unsafe private func effortOfPending(_ group: ConsumerGroup) -> Int {
         guard words.count > 3 else { return unsafe Self.pendingUs * group.consumerCount + 1 }
         guard let range = pendingRange() else { return 1 }
         let ranks = unsafe group.pendingRanks(
@@ -89,14 +92,14 @@ extension Call {
 
     private func effortOfInfo(_ log: Log, _ group: ConsumerGroup?) -> Int {
         if isWord(1, "consumers") { return unsafe Self.pendingUs * (group?.consumerCount ?? 0) + 1 }
-        if isWord(1, "groups") { return Self.pendingUs * groupCount(of: log) + 1 }
-        guard words.count > 3, let count = fullCount() else { return copyUs(2, of: log) }
-        return copyUs(count, of: log) + effortOfGroups(of: log, count)
+        if isWord(1, "groups") { return unsafe Self.pendingUs * groupCount(of: log) + 1 }
+        guard words.count > 3, let count = fullCount() else { return unsafe copyUs(2, of: log) }
+        return unsafe copyUs(count, of: log) + effortOfGroups(of: log, count)
     }
 
     /// To go through all groups and consumers, and at most `count` pending entries of each.
     private func effortOfGroups(of log: Log, _ count: Int) -> Int {
-        store.groups(of: log).reduce(0) { effort, one in
+        unsafe store.groups(of: log).reduce(0) { effort, one in
             let lists = unsafe 1 + one.group.consumerCount
             let shown = lists * (1 + min(count, one.group.memberCount))
             return effort + Self.pendingUs * min(shown, one.group.memberCount + 1)

@@ -36,7 +36,7 @@ extension Call {
     func listPending() {
         guard words.count > 3 else { return summarisePending() }
         guard let range = pendingRange(),
-            let (_, group) = group(at: 2, of: lookStream(at: 1), keyAt: 1)
+            let (_, group) = unsafe group(at: 2, of: lookStream(at: 1), keyAt: 1)
         else { return }
         let ranks = unsafe group.pendingRanks(
             of: range.consumer, from: range.first, through: range.last)
@@ -57,7 +57,7 @@ extension Call {
     }
 
     private func summarisePending() {
-        guard let (_, group) = group(at: 2, of: lookStream(at: 1), keyAt: 1) else { return }
+        guard let (_, group) = unsafe group(at: 2, of: lookStream(at: 1), keyAt: 1) else { return }
         let ranks = unsafe group.pendingRanks()
         out.array(4)
         out.integer(ranks.count)
@@ -89,15 +89,17 @@ extension Call {
         if isWord(1, "help") { return out.help(.xinfo) }
         let found = lookStream(at: 2)
         if case .missing = found { return out.error("ERR no such key") }
-        guard case .log(let log) = found, let counts = counts(of: log) else { return }
+        guard case .log(let log) = found, let counts = unsafe counts(of: log) else { return }
         if isWord(1, "consumers") {
-            if let (_, group) = group(at: 3, of: found, keyAt: 2) { describeConsumers(of: group) }
+            if let (_, group) = unsafe group(at: 3, of: found, keyAt: 2) {
+                unsafe describeConsumers(of: group)
+            }
         } else if isWord(1, "groups") {
-            describeGroups(of: log, counts)
+            unsafe describeGroups(of: log, counts)
         } else if words.count == 3 {
-            describe(log, counts)
+            unsafe describe(log, counts)
         } else if let count = fullCount() {
-            describe(log, counts, fully: count)
+            unsafe describe(log, counts, fully: count)
         }
     }
 
@@ -128,7 +130,7 @@ extension Call {
         out.bulk(name)
     }
 
-    private func describeConsumers(of group: ConsumerGroup) {
+    @unsafe private func describeConsumers(of group: ConsumerGroup) {
         unsafe out.array(group.consumerCount)
         for one in unsafe group.consumers {
             beginMap(4, name: one.name)
@@ -139,7 +141,7 @@ extension Call {
     }
 
     private func describeGroups(of log: Log, _ counts: StreamCounts) {
-        let groups = store.groups(of: log)
+        let groups = unsafe store.groups(of: log)
         out.array(groups.count)
         for (name, group) in groups {
             beginMap(6, name: name)
@@ -170,47 +172,49 @@ extension Call {
 
     private func describe(_ log: Log, _ counts: StreamCounts) {
         describe(counts, pairs: 10)
-        field("groups", groupCount(of: log))
+        unsafe field("groups", groupCount(of: log))
         for isLast in [false, true] {
-            guard let entry = outerEntry(of: log, isLast: isLast) else { return }
+            guard let entry = unsafe outerEntry(of: log, isLast: isLast) else { return }
             let name: StaticString = isLast ? "last-entry" : "first-entry"
             out.bulk(name)
-            if let entry { out.entry(entry) } else { out.null() }
+            if let entry { unsafe out.entry(entry) } else { out.null() }
         }
     }
 
     private func describe(_ log: Log, _ counts: StreamCounts, fully most: Int) {
         describe(counts, pairs: 9)
         out.bulk("entries")
-        let count = min(most, log.count)
+        let count = unsafe min(most, log.count)
         let start = out.count
-        var cursor = seek(log, .start)
+        var cursor = unsafe seek(log, .start)
         var written = 0
-        while written < count, !out.isFull, let entry = store.next(&cursor) {
-            out.entry(entry)
+        while written < count, !out.isFull, let entry = unsafe store.next(&cursor) {
+            unsafe out.entry(entry)
             written += 1
         }
         guard isWhole(cursor) else { return }
         out.insertArrayHead(written, at: start)
-        let groups = store.groups(of: log)
+        let groups = unsafe store.groups(of: log)
         out.bulk("groups")
         out.array(groups.count)
         for (name, group) in groups {
             beginMap(7, name: name)
             unsafe describe(group.position, counts)
-            describePending(of: nil, in: group, most)
+            unsafe describePending(of: nil, in: group, most)
             out.bulk("consumers")
             unsafe out.array(group.consumerCount)
             for one in unsafe group.consumers {
                 beginMap(5, name: one.name)
                 field("seen-time", one.seenMs)
                 field("active-time", one.activeMs)
-                describePending(of: one.name, in: group, most)
+                unsafe describePending(of: one.name, in: group, most)
             }
         }
     }
 
-    private func describePending(of consumer: [UInt8]?, in group: ConsumerGroup, _ most: Int) {
+    @unsafe private func describePending(
+        of consumer: [UInt8]?, in group: ConsumerGroup, _ most: Int
+    ) {
         let ranks = unsafe group.pendingRanks(of: consumer)
         field("pel-count", ranks.count)
         out.bulk("pending")

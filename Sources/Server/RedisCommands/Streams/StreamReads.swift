@@ -47,20 +47,20 @@ extension Call {
             return true
         }
         let start = walk.streamID ?? (isReversed ? ids.last : ids.first)
-        var cursor = seek(
+        var cursor = unsafe seek(
             log, isReversed ? .through(start) : .from(start),
             bound: isReversed ? ids.first : ids.last)
         if walk.streamID == nil { walk.replyStart = out.count }
         let end = out.count + MembersWalk.stepBytesMax
         while walk.found < count,
-            let entry = isReversed ? store.previous(&cursor) : store.next(&cursor),
+            let entry = unsafe isReversed ? store.previous(&cursor) : store.next(&cursor),
             entry.id >= ids.first, entry.id <= ids.last
         {
             guard walk.steps > 0, out.count < end, !out.isFull else {
                 walk.streamID = entry.id
                 return false
             }
-            out.entry(entry)
+            unsafe out.entry(entry)
             walk.found += 1
             walk.steps -= 1
         }
@@ -169,7 +169,7 @@ extension Call {
         let found = read.group > 0 ? lookStreamToChange(at: place) : lookStream(at: place)
         if case .refused = found { return nil }
         if read.group > 0 {
-            guard group(at: read.group, of: found, keyAt: place) != nil else { return nil }
+            guard unsafe group(at: read.group, of: found, keyAt: place) != nil else { return nil }
             if isWord(idPlace, ">") { return .undelivered }
             if isWord(idPlace, "$") {
                 return failed(
@@ -182,8 +182,10 @@ extension Call {
             )
         } else if isWord(idPlace, "$") || isWord(idPlace, "+") {
             guard case .log(let log) = found else { return .after(.zero) }
-            if isWord(idPlace, "$") { return .after(log.lastID) }
-            return outerEntry(of: log, isLast: true).map { .after($0?.id.preceding ?? log.lastID) }
+            if isWord(idPlace, "$") { return unsafe .after(log.lastID) }
+            return unsafe outerEntry(of: log, isLast: true).map {
+                unsafe .after($0?.id.preceding ?? log.lastID)
+            }
         }
         return id(at: idPlace).map { .after($0) }
     }
@@ -235,7 +237,7 @@ extension Call {
     /// Writes one stream's key and entries. False: it has nothing to say. nil: the error has been
     /// written.
     private func readStream(at place: Int, from start: Start, _ read: StreamRead) -> Bool? {
-        guard let log = peekStream(at: place) else { return false }
+        guard let log = unsafe peekStream(at: place) else { return false }
         if out.version == 2 { out.array(2) }
         out.bulk(words[place])
         let listStart = out.count
@@ -248,9 +250,9 @@ extension Call {
                 after = id
                 isHistory = true
             }
-            count = deliver(log, keyAt: place, pendingAfter: after, read, budget)
+            count = unsafe deliver(log, keyAt: place, pendingAfter: after, read, budget)
         } else if case .after(let id) = start {
-            count = writeEntries(of: log, after: id, budget) { _ in }
+            count = unsafe writeEntries(of: log, after: id, budget) { _ in }
         } else {
             count = 0
         }
@@ -263,12 +265,12 @@ extension Call {
     func writeEntries(of log: Log, after id: LogID, _ budget: ReadBudget, _ each: (LogID) -> Void)
         -> Int?
     {
-        guard id < log.lastID else { return 0 }
-        var cursor = seek(log, .through(id))
+        guard unsafe id < log.lastID else { return 0 }
+        var cursor = unsafe seek(log, .through(id))
         var left = budget
         var count = 0
-        while left.isLeft, let entry = store.next(&cursor) {
-            out.entry(entry)
+        while left.isLeft, let entry = unsafe store.next(&cursor) {
+            unsafe out.entry(entry)
             left.spend(unsafe entry.bytes.count)
             each(entry.id)
             count += 1
@@ -278,7 +280,7 @@ extension Call {
 
     /// The key's log. This does not check the client's access.
     func peekStream(at place: Int) -> Log? {
-        guard let value = peek(words[place], context.table), value.kind == .log else {
+        guard let value = unsafe peek(words[place], context.table), value.kind == .log else {
             return nil
         }
         return unsafe Log(value.bytes)

@@ -86,7 +86,7 @@ extension RESPWriter {
     }
 
     /// An entry that came over HTTP has the one field `data`.
-    mutating func entry(_ entry: LogEntry) {
+    @unsafe mutating func entry(_ entry: LogEntry) {
         array(2)
         bulk(entry.id)
         guard entry.kind == .fields else {

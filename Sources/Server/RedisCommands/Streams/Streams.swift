@@ -9,7 +9,8 @@ import Wire
 extension Call {
     // MARK: Finding
 
-    enum FoundStream {
+    /// It is safe because each call that reads its log needs an `unsafe` mark.
+    @safe enum FoundStream {
         case log(Log)
         case missing
         /// The error has been written.
@@ -22,7 +23,7 @@ extension Call {
         case .refused: return .refused
         case .missing: return .missing
         case .record(let record):
-            if record.kind == .log { return .log(Log(record)) }
+            if unsafe record.kind == .log { return unsafe .log(Log(record)) }
             out.error(RedisError.wrongType)
             return .refused
         }
@@ -46,7 +47,7 @@ extension Call {
 
     /// A cursor for a reader that wants no entry beyond `bound`.
     func seek(_ log: Log, _ place: LogPlace, bound: LogID? = nil) -> LogCursor {
-        var cursor = store.seek(log, place)
+        var cursor = unsafe store.seek(log, place)
         cursor.boundID = bound
         if context.caller.isOrdinaryUser {
             cursor.holesLeft =
@@ -70,8 +71,8 @@ extension Call {
 
     /// The first or the last entry, if any. nil: the error has been written.
     func outerEntry(of log: Log, isLast: Bool) -> LogEntry?? {
-        var cursor = seek(log, isLast ? .end : .start)
-        let entry = isLast ? store.previous(&cursor) : store.next(&cursor)
+        var cursor = unsafe seek(log, isLast ? .end : .start)
+        let entry = unsafe isLast ? store.previous(&cursor) : store.next(&cursor)
         return isWhole(cursor) ? .some(entry) : .none
     }
 
@@ -81,17 +82,17 @@ extension Call {
     /// continues where `lastSearch` ended.
     func entry(_ id: LogID, of log: Log, _ lastSearch: inout LogCursor?) -> LogEntry?? {
         if let lastID = lastSearch?.boundID, id < lastID { lastSearch = nil }
-        var cursor = lastSearch?.advanced(to: id) ?? seek(log, .from(id))
+        var cursor = unsafe lastSearch?.advanced(to: id) ?? seek(log, .from(id))
         cursor.boundID = id
         lastSearch = cursor
-        let entry = store.next(&cursor)
+        let entry = unsafe store.next(&cursor)
         return isWhole(cursor) ? .some(entry?.id == id ? entry : nil) : .none
     }
 
     /// nil: the error has been written.
     func counts(of log: Log) -> StreamCounts? {
-        guard let first = outerEntry(of: log, isLast: false) else { return nil }
-        return StreamCounts(
+        guard let first = unsafe outerEntry(of: log, isLast: false) else { return nil }
+        return unsafe StreamCounts(
             length: Int64(log.count), added: Int64(clamping: log.addedCount),
             firstID: first?.id ?? .zero, lastID: log.lastID, deletedIDMax: log.deletedIDMax)
     }
@@ -100,7 +101,7 @@ extension Call {
         switch lookStream(at: 1) {
         case .refused: break
         case .missing: out.integer(0)
-        case .log(let log): out.integer(log.count)
+        case .log(let log): unsafe out.integer(log.count)
         }
     }
 
@@ -161,7 +162,7 @@ extension Call {
         switch lookStream(at: 1) {
         case .refused: return
         case .missing: if !trimming.creates { return out.null() }
-        case .log(let found): log = found
+        case .log(let found): unsafe log = unsafe found
         }
         var bytes = 0
         for place in (idPlace + 1)..<words.count { bytes += words[place].count }
@@ -173,12 +174,12 @@ extension Call {
             unsafe words[idPlace + 1 + $0].unsafeBuffer
         }
         var write = logWrite(at: 1, creates: true)
-        if trimming.isAsked { write.trim = trim(trimming, of: log, adding: 1) }
+        if trimming.isAsked { write.trim = unsafe trim(trimming, of: log, adding: 1) }
         let reply = unsafe store.writeLog(write, NewLogEntry(fields, kind: .fields, id: id))
         guard isDone(reply) else { return }
         note(.xadd, words[1])
         // The entry is there, so its id is the reply even if the rest of a trim fails.
-        if trimming.isAsked { _ = finishTrim(write, after: reply) }
+        if trimming.isAsked { _ = unsafe finishTrim(write, after: reply) }
         out.bulk(reply.lastID)
     }
 
@@ -204,7 +205,7 @@ extension Call {
         }
         var deleted = 0
         for id in ids {
-            let reply = store.deleteLogEntry(id, logWrite(at: 1))
+            let reply = unsafe store.deleteLogEntry(id, logWrite(at: 1))
             guard isDone(reply) else { return }
             deleted += reply.removed
         }
@@ -236,13 +237,13 @@ extension Call {
         if case .missing = found { return out.error("ERR no such key") }
         guard case .log(let log) = found else { return }
         // If the last entry is deleted, the write itself compares the ids.
-        var cursor = seek(log, .end, bound: .max)
-        let last = store.previous(&cursor)
-        if lastID < log.deletedIDMax {
+        var cursor = unsafe seek(log, .end, bound: .max)
+        let last = unsafe store.previous(&cursor)
+        if unsafe lastID < log.deletedIDMax {
             return refuseID("smaller than current max_deleted_entry_id")
         }
         if let last, lastID < last.id { return refuseID("smaller than the target stream top item") }
-        if let added, added < log.count {
+        if let added, unsafe added < log.count {
             return out.error(
                 "ERR The entries_added specified in XSETID is smaller than the target stream length"
             )
@@ -251,7 +252,7 @@ extension Call {
         write.lastID = lastID
         if let added { write.addedCount = .init(added) }
         if deleted != .zero { write.deletedIDMax = deleted }
-        guard isDone(store.writeLog(write)) else { return }
+        guard unsafe isDone(store.writeLog(write)) else { return }
         note(.xsetid, words[1])
         out.ok()
     }
@@ -291,19 +292,21 @@ extension Call {
         if case .missing = found { return out.integer(0) }
         guard case .log(let log) = found else { return }
         var write = logWrite(at: 1)
-        write.trim = trim(trimming, of: log, adding: 0)
+        write.trim = unsafe trim(trimming, of: log, adding: 0)
         guard write.trim != nil else { return out.integer(0) }
-        let (removed, last) = finishTrim(write, after: store.writeLog(write))
+        let (removed, last) = unsafe finishTrim(write, after: store.writeLog(write))
         if isDone(last) { out.integer(removed) }
     }
 
     /// One write trims a few megabytes. This makes the others, and announces the event.
-    private func finishTrim(_ write: LogWrite, after first: LogReply) -> (removed: Int, LogReply) {
+    @unsafe private func finishTrim(_ write: LogWrite, after first: LogReply) -> (
+        removed: Int, LogReply
+    ) {
         var reply = first
         var removed = first.removed
         for _ in 0..<(context.caller.isOrdinaryUser ? Self.trimWritesMax : .max) {
             guard reply.isTrimUnfinished else { break }
-            reply = store.writeLog(write)
+            reply = unsafe store.writeLog(write)
             removed += reply.removed
             store.revealedWrite = max(store.revealedWrite, reply.position)
             scratch.hasWorkedLong = true
@@ -377,12 +380,13 @@ extension Call {
         let tuned = store.shared.streamTrimStep.load(ordering: .relaxed)
         let step = min(max(1, tuned), Self.countedEntriesMax)
         let limit = trimming.limit == 0 ? .max : trimming.limit ?? 100 * step
-        let count = (log?.count ?? 0) + adding
+        let count = unsafe (log?.count ?? 0) + adding
         var excess = count - (trimming.length ?? count)
-        if let firstID = trimming.firstID, let log {
-            var cursor = seek(log, .start, bound: firstID)
+        if let firstID = trimming.firstID, let log = unsafe log {
+            var cursor = unsafe seek(log, .start, bound: firstID)
             cursor.holesLeft = LogCursor.holesPerStep
-            while excess < min(limit, Self.countedEntriesMax), let entry = store.next(&cursor),
+            while excess < min(limit, Self.countedEntriesMax),
+                let entry = unsafe store.next(&cursor),
                 entry.id < firstID
             {
                 excess += 1
@@ -392,7 +396,8 @@ extension Call {
         }
         excess = min(excess, limit)
         if excess > 0, excess < count {
-            let gone = log.map { max(0, Int(clamping: $0.addedCount) - $0.count) } ?? 0
+            let gone =
+                unsafe log.map { unsafe max(0, Int(clamping: $0.addedCount) - $0.count) } ?? 0
             excess -= (gone % step + excess) % step
         }
         return excess > 0 ? LogTrim(count: count - excess) : nil

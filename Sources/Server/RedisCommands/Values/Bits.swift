@@ -30,7 +30,7 @@ extension Call {
         switch look(key) {
         case .refused: return nil
         case .missing: return RawSpan()
-        case .record(let record) where record.kind.isString:
+        case .record(let record) where unsafe record.kind.isString:
             isThere = true
             return unsafe text(record)
         case .record:
@@ -83,7 +83,7 @@ extension Call {
             return out.error("ERR bit is not an integer or out of range")
         }
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
         let text = unsafe text(orNothing: record)
         let at = offset >> 3
@@ -342,7 +342,7 @@ extension Call {
     func bitField() {
         guard let work = fieldWork() else { return }
         var isRefused = false
-        let record = string(words[1], isRefused: &isRefused)
+        let record = unsafe string(words[1], isRefused: &isRefused)
         if isRefused { return }
         let text = unsafe text(orNothing: record)
         let end = text.count
@@ -380,7 +380,7 @@ extension Call {
             return
         }
         let changed = window.bytes.extracting(...(lastWritten - first))
-        _ = write(changed, at: first, of: record, end: end, words[1], .setbit)
+        _ = unsafe write(changed, at: first, of: record, end: end, words[1], .setbit)
 
     }
 }

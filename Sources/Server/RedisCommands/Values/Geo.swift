@@ -143,8 +143,7 @@ extension Call {
         var storesDistance = false
     }
 
-    /// It is safe because it never reads through its pointer.
-    @safe private struct FoundPlace {
+    @unsafe private struct FoundPlace {
         var name: UnsafeRawBufferPointer
         var score: Double
         var point: Geohash.Point
@@ -156,31 +155,31 @@ extension Call {
         guard let members = lookSource(source, .sortedSet) else { return }
         // Another shard may have lent a plain set, which other commands accept as a sorted set.
         guard members.kind == .sortedSet else { return out.error(RedisError.wrongType) }
-        guard let search = placeSearch(members) else { return }
-        var found: [FoundPlace] = []
+        guard let search = unsafe placeSearch(members) else { return }
+        var found: [FoundPlace] = unsafe []
         if let center = search.center, let extent = search.extent {
             let shape = GeoShape(center: center, extent: extent)
-            found = placesFound(members, shape, search.isAny ? search.count : .max)
+            unsafe found = placesFound(members, shape, search.isAny ? search.count : .max)
         }
         let isSorted = search.isAscending != nil || search.count > 0 && !search.isAny
         if isSorted {
             let isAscending = search.isAscending ?? true
-            found.sort {
-                isAscending ? $0.distanceM < $1.distanceM : $0.distanceM > $1.distanceM
+            unsafe found.sort {
+                unsafe isAscending ? $0.distanceM < $1.distanceM : $0.distanceM > $1.distanceM
             }
         }
-        if search.count > 0, found.count > search.count {
-            found.removeLast(found.count - search.count)
+        if search.count > 0, unsafe found.count > search.count {
+            unsafe found.removeLast(found.count - search.count)
         }
-        let bytes = found.reduce(0) { unsafe $0 + $1.name.count }
+        let bytes = unsafe found.reduce(0) { unsafe $0 + $1.name.count }
         guard ensureRoomToCopy(bytes) else { return }
         guard let target = search.target else {
-            return write(found, search)
+            return unsafe write(found, search)
         }
         scratch.members.begin(.sortedSet, seed: Randomness.word())
-        for place in found.indices {
-            let one = found[place]
-            let score = search.storesDistance ? one.distanceM / search.unitM : one.score
+        for place in unsafe found.indices {
+            let one = unsafe found[place]
+            let score = unsafe search.storesDistance ? one.distanceM / search.unitM : one.score
             unsafe scratch.members.put(one.name.bytes, score: score)
         }
         let event: KeyEvent = facts.command == .geosearchstore ? .geosearchstore : .georadiusstore
@@ -192,7 +191,7 @@ extension Call {
     func effortOfSearch() -> Int {
         let source = words[facts.command == .geosearchstore ? 2 : 1]
         guard let members = peekMembers(source, context.table), members.kind == .sortedSet,
-            let search = placeSearch(members),
+            let search = unsafe placeSearch(members),
             let center = search.center, let extent = search.extent
         else { return 1 }
         var near = 0
@@ -206,13 +205,13 @@ extension Call {
     }
 
     private func placesFound(_ members: Members, _ shape: GeoShape, _ most: Int) -> [FoundPlace] {
-        var found: [FoundPlace] = []
-        for scores in shape.scores where found.count < most {
+        var found: [FoundPlace] = unsafe []
+        for scores in shape.scores where unsafe found.count < most {
             let first = unsafe members.count(before: scores.lowerBound, orAt: false)
             let last = unsafe members.count(before: scores.upperBound, orAt: false)
             guard first < last else { continue }
             unsafe members.each(first..<last) { member in
-                guard found.count < most else { return }
+                guard unsafe found.count < most else { return }
                 let point = Geohash.point(ofScore: member.score)
                 guard let distance = shape.distance(to: point) else { return }
                 unsafe found.append(
@@ -221,21 +220,21 @@ extension Call {
                         distanceM: distance))
             }
         }
-        return found
+        return unsafe found
     }
 
     private func write(_ found: [FoundPlace], _ search: PlaceSearch) {
         let more = [search.withDistance, search.withHash, search.withPoint].count { $0 }
-        out.array(found.count)
-        for place in found.indices {
-            let one = found[place]
+        unsafe out.array(found.count)
+        for place in unsafe found.indices {
+            let one = unsafe found[place]
             if more > 0 { out.array(1 + more) }
             unsafe out.bulk(one.name)
             if search.withDistance {
-                out.bulk(Self.decimal(one.distanceM / search.unitM, digits: 4))
+                unsafe out.bulk(Self.decimal(one.distanceM / search.unitM, digits: 4))
             }
-            if search.withHash { out.integer(Int64(one.score)) }
-            if search.withPoint { write(one.point) }
+            if search.withHash { unsafe out.integer(Int64(one.score)) }
+            if search.withPoint { unsafe write(one.point) }
         }
     }
 
@@ -278,7 +277,9 @@ extension Call {
 
     /// Centers the search on a member. False: the member does not exist, and the error has been
     /// written.
-    private func center(_ name: RawSpan, _ members: Members, _ search: inout PlaceSearch) -> Bool {
+    @unsafe private func center(_ name: RawSpan, _ members: Members, _ search: inout PlaceSearch)
+        -> Bool
+    {
         // The options are validated even if the key does not exist.
         if members.isEmpty { return true }
         guard let score = unsafe members.score(of: name) else {
@@ -289,7 +290,7 @@ extension Call {
         return true
     }
 
-    private func placeSearch(_ members: Members) -> PlaceSearch? {
+    @unsafe private func placeSearch(_ members: Members) -> PlaceSearch? {
         var search = PlaceSearch()
         var place: Int
         var mayStore = false
@@ -303,7 +304,9 @@ extension Call {
             mayStore = facts.command == .georadius
         case .georadiusbymember, .georadiusbymemberRO:
             if !members.isEmpty {
-                guard center(words[2], members, &search), radius(at: 3, &search) else { return nil }
+                guard unsafe center(words[2], members, &search), radius(at: 3, &search) else {
+                    return nil
+                }
             }
             place = 5
             mayStore = facts.command == .georadiusbymember
@@ -345,7 +348,7 @@ extension Call {
             } else if facts.command == .geosearchstore, option.isOption("storedist") {
                 search.storesDistance = true
             } else if isSearch, left >= 1, !search.fromPoint, option.isOption("frommember") {
-                guard center(words[place + 1], members, &search) else { return nil }
+                guard unsafe center(words[place + 1], members, &search) else { return nil }
                 search.fromMember = true
                 place += 1
             } else if isSearch, left >= 2, !search.fromMember, option.isOption("fromlonlat") {

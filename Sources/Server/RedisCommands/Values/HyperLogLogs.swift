@@ -65,14 +65,14 @@ extension Call {
         // may not change the key still gets the count.
         guard !context.ownsLocks, !scratch.isInTransaction,
             mayOverwrite(words[1]),
-            stored(words[1])?.kind == .bytes
+            unsafe stored(words[1])?.kind == .bytes
         else { return }
         var littleEndian = count.littleEndian
         unsafe withUnsafeBytes(of: &littleEndian) { bytes in
             var kept = unsafe command(.splice, words[1])
-            kept.value.kind = .bytes
+            unsafe kept.value.kind = .bytes
             kept.splice = unsafe ListSplice(place: 8, removed: 8, inserted: bytes, countChange: 0)
-            let reply = store.change(kept)
+            let reply = unsafe store.change(kept)
             if reply.status == .updated { store.revealedWrite = reply.position }
         }
     }

@@ -217,13 +217,13 @@ extension Store {
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
         let withCleared = isInCluster
-        let isMore = keyspace.walk(
+        let isMore = unsafe keyspace.walk(
             &cursor, withCleared: withCleared, bytesMax: SnapshotWalk.stepBytesMax
         ) { record in
             // As `learn` does, which cannot be called while the keyspace is borrowed.
-            if Int(record.table) >= tables.count { registry.update(&tables) }
-            let info = tables[record.table]
-            let owner = owners.identifier(of: record.owner.rawValue)
+            if unsafe Int(record.table) >= tables.count { registry.update(&tables) }
+            let info = unsafe tables[record.table]
+            let owner = unsafe owners.identifier(of: record.owner.rawValue)
             unsafe rows.add(
                 JournalRecord(
                     walked: record, slot: Slot.of(record.key.bytes, offset: info.slotOffset),

@@ -89,14 +89,15 @@ public final class DumpExport {
 
     /// Adds a record of any kind, in one step.
     public func add(_ record: Record, in keyspace: inout Keyspace) throws(SystemError) {
-        guard record.kind == .log else {
+        guard unsafe record.kind == .log else {
             return try unsafe add(
                 DumpRow(
                     key: record.key.bytes, kind: record.kind, value: record.value.bytes,
                     expiresAtMs: record.expiresAt))
         }
-        guard let stream = RDBStream(record, in: &keyspace) else { throw incomplete }
-        try add(stream, unsafe Array(record.key), record.expiresAt == 0 ? nil : record.expiresAt)
+        guard let stream = unsafe RDBStream(record, in: &keyspace) else { throw incomplete }
+        try unsafe add(
+            stream, unsafe Array(record.key), record.expiresAt == 0 ? nil : record.expiresAt)
     }
 
     /// The file needs a stream in one piece, so its parts are gathered.
@@ -129,10 +130,10 @@ public final class DumpExport {
 
     /// Converts a record's value to its Redis form. nil: a page of a log is not on this node.
     static func value(of record: Record, in keyspace: inout Keyspace) -> RDBValue? {
-        switch record.kind {
+        switch unsafe record.kind {
         case .json: return .string(unsafe text(record.value.bytes))
         case .bytes: return .string(unsafe Array(record.value))
-        case .log: return RDBStream(record, in: &keyspace).map { .stream($0) }
+        case .log: return unsafe RDBStream(record, in: &keyspace).map { .stream($0) }
         case .list:
             let list = unsafe ListForm(record.value)
             var elements: [[UInt8]] = []
@@ -146,7 +147,7 @@ public final class DumpExport {
         case .hash, .set, .sortedSet:
             let members = unsafe Members(record.value)
             let all = 0..<members.count
-            if record.kind == .sortedSet {
+            if unsafe record.kind == .sortedSet {
                 var scored: [RDBScored] = []
                 unsafe members.each(all) { scored.append(RDBScored(Array($0.name), $0.score)) }
                 return .sortedSet(scored)
@@ -156,9 +157,9 @@ public final class DumpExport {
             unsafe members.each(all) { member in
                 if unsafe members.hasEnds { endsMs.append(member.endMs) }
                 parts.append(Array(member.name))
-                if record.kind == .hash { parts.append(Array(member.value)) }
+                if unsafe record.kind == .hash { parts.append(Array(member.value)) }
             }
-            return record.kind == .hash ? .hash(parts, endsMs: endsMs) : .set(parts)
+            return unsafe record.kind == .hash ? .hash(parts, endsMs: endsMs) : .set(parts)
         }
     }
 
@@ -191,7 +192,7 @@ public final class DumpExport {
 extension Store {
     /// nil: a page of a log is not on this node.
     public mutating func redisValue(of record: Record) -> RDBValue? {
-        DumpExport.value(of: record, in: &keyspace)
+        unsafe DumpExport.value(of: record, in: &keyspace)
     }
 }
 

@@ -122,9 +122,9 @@ public struct DumpImport {
                     add(entry, in: table, clock.next(at: nowMs), to: rows)
                     return try flush(rows, to: snapshot)
                 }
-                try streams.add(stream, of: entry, in: table) {
+                try unsafe streams.add(stream, of: entry, in: table) {
                     (record, table) throws(LoadFailure) in
-                    add(record, in: table, to: rows)
+                    unsafe add(record, in: table, to: rows)
                     try flush(rows, to: snapshot)
                 }
             }
@@ -157,11 +157,11 @@ public struct DumpImport {
     /// Adds the head of a log, or one of its parts.
     private func add(_ built: Record, in table: [UInt8], to rows: SnapshotRows) {
         var record = JournalRecord()
-        record.stamp = built.stamp
-        record.created = built.created
+        record.stamp = unsafe built.stamp
+        record.created = unsafe built.created
         record.version = 1
-        record.expiresAt = built.expiresAt
-        record.valueKind = built.kind
+        record.expiresAt = unsafe built.expiresAt
+        record.valueKind = unsafe built.kind
         unsafe add(record, built.key, built.written, in: table, to: rows)
     }
 

@@ -108,9 +108,9 @@ extension Store {
         let after = dump.after
         var page = keyspace.list(
             table, prefix: RawSpan(), after: after.bytes, steps: DumpWalk.stepRecords)
-        while !rows.isFull, let record = keyspace.next(&page, at: wallMs) {
-            if dump.primaryGroups[table]?.has(record) == false { continue }
-            add(record, to: rows)
+        while !rows.isFull, let record = unsafe keyspace.next(&page, at: wallMs) {
+            if unsafe dump.primaryGroups[table]?.has(record) == false { continue }
+            unsafe add(record, to: rows)
             guard let key = dump.stream?.key else { continue }
             dump.after = key
             return continueStream(in: table, rows)
@@ -119,15 +119,15 @@ extension Store {
             dump.after = []
             dump.tables.removeLast()
             dump.isFilled = !rows.isEmpty
-        } else if let last = page.last {
+        } else if let last = unsafe page.last {
             dump.after = unsafe Array(last.key)
             dump.isFilled = rows.isFull
         }
     }
 
     private mutating func add(_ record: Record, to rows: DumpRows) {
-        guard record.kind == .log else { return rows.add(record) }
-        dump.stream = StreamExport(record, in: &keyspace) {
+        guard unsafe record.kind == .log else { return unsafe rows.add(record) }
+        dump.stream = unsafe StreamExport(record, in: &keyspace) {
             unsafe rows.add($0, $1, $2, of: record.key.bytes, expiresAt: 0)
             return true
         }
@@ -139,17 +139,19 @@ extension Store {
         guard var stream = dump.stream.take() else { return }
         let name = stream.key
         defer { dump.isFilled = rows.isFull }
-        let record = keyspace.get(name.bytes, in: table, at: wallMs)
+        let record = unsafe keyspace.get(name.bytes, in: table, at: wallMs)
         var last: StreamExport.Part? = .dropped
-        if let record, record.kind == .log, record.created == stream.created {
-            last = stream.copy(Log(record), in: &keyspace) {
+        if let record = unsafe record, unsafe record.kind == .log,
+            unsafe record.created == stream.created
+        {
+            last = unsafe stream.copy(Log(record), in: &keyspace) {
                 rows.add($0, $1, $2, of: name.bytes, expiresAt: 0)
                 return !rows.isFull
             }
         }
         guard let last else { return dump.stream = stream }
-        rows.add(last, [], RawSpan(), of: name.bytes, expiresAt: record?.expiresAt ?? 0)
-        if last == .dropped, let record { add(record, to: rows) }
+        unsafe rows.add(last, [], RawSpan(), of: name.bytes, expiresAt: record?.expiresAt ?? 0)
+        if last == .dropped, let record = unsafe record { unsafe add(record, to: rows) }
     }
 
     private mutating func readDumpRows() {

@@ -25,18 +25,20 @@ struct StreamExport {
     /// Passes on the head and the groups.
     init(_ record: Record, in keyspace: inout Keyspace, _ take: Taking) {
         key = unsafe Array(record.key)
-        created = record.created
-        lastID = Log(record).lastID
+        created = unsafe record.created
+        lastID = unsafe Log(record).lastID
         _ = unsafe take(.head, [], record.written.bytes)
-        for (name, group) in keyspace.groupRecords(of: Log(record)) {
+        // The formatter would join `unsafe` to the pattern.
+        // swift-format-ignore
+        for unsafe (name, group) in unsafe keyspace.groupRecords(of: Log(record)) {
             _ = unsafe take(.group, name, group.written.bytes)
         }
     }
 
     /// Passes on the next entries. Returns the last part, or nil if there are more.
     mutating func copy(_ log: Log, in keyspace: inout Keyspace, _ take: Taking) -> Part? {
-        var cursor = keyspace.seek(log, .through(copiedID))
-        while let entry = keyspace.next(&cursor), entry.id <= lastID {
+        var cursor = unsafe keyspace.seek(log, .through(copiedID))
+        while let entry = unsafe keyspace.next(&cursor), entry.id <= lastID {
             copiedID = entry.id
             let part: Part = entry.kind == .fields ? .fields : .data
             guard unsafe take(part, entry.id.packed, entry.bytes.bytes) else { return nil }
@@ -53,8 +55,8 @@ extension RDBStream {
             stream.take(part, label, bytes)
             return true
         }
-        var export = StreamExport(record, in: &keyspace, take)
-        guard export.copy(Log(record), in: &keyspace, take) == .end else { return nil }
+        var export = unsafe StreamExport(record, in: &keyspace, take)
+        guard unsafe export.copy(Log(record), in: &keyspace, take) == .end else { return nil }
         self = stream
     }
 
@@ -62,10 +64,11 @@ extension RDBStream {
         switch part {
         case .head:
             let log = unsafe Log(bytes.unsafeBuffer)
-            lastID = log.lastID
-            deletedIDMax = log.deletedIDMax
-            entriesAdded = Int64(clamping: log.addedCount)
-        case .group: groups.append(Group(label, ConsumerGroup(unsafe Members(bytes.unsafeBuffer))))
+            lastID = unsafe log.lastID
+            deletedIDMax = unsafe log.deletedIDMax
+            entriesAdded = unsafe Int64(clamping: log.addedCount)
+        case .group:
+            unsafe groups.append(Group(label, ConsumerGroup(unsafe Members(bytes.unsafeBuffer))))
         case .fields:
             var fields = EntryFields(bytes)
             add(LogID(packed: label[...]), (0..<fields.count).map { _ in Array(fields.next()) })
@@ -78,7 +81,7 @@ extension RDBStream {
 }
 
 extension RDBStream.Group {
-    fileprivate init(_ name: [UInt8], _ group: ConsumerGroup) {
+    @unsafe fileprivate init(_ name: [UInt8], _ group: ConsumerGroup) {
         unsafe self.init(
             name: name, lastID: group.position.lastID, entriesRead: group.position.entriesRead)
         for one in unsafe group.consumers {

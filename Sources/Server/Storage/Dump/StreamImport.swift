@@ -8,10 +8,10 @@ extension RDBStream {
     private static var writtenBytesMax: Int { 256 << 10 }
 
     /// Passes each write with its entries to `body`, until that returns false.
-    func eachWrite(_ write: LogWrite, _ body: (LogWrite, [NewLogEntry]) -> Bool) {
+    @unsafe func eachWrite(_ write: LogWrite, _ body: (LogWrite, [NewLogEntry]) -> Bool) {
         var bytes: [UInt8] = []
         var places: [(id: LogID, range: Range<Int>)] = []
-        func flush(_ write: LogWrite) -> Bool {
+        @unsafe func flush(_ write: LogWrite) -> Bool {
             defer {
                 bytes = []
                 places = []
@@ -28,14 +28,14 @@ extension RDBStream {
             let start = bytes.count
             bytes += EntryFields.encoded(parts)
             places.append((id, start..<bytes.count))
-            return bytes.count < Self.writtenBytesMax || flush(write)
+            return unsafe bytes.count < Self.writtenBytesMax || flush(write)
         }
         var last = write
         last.lastID = lastID
         last.deletedIDMax = deletedIDMax
         last.addedCount = UInt64(entriesAdded)
         last.needsParts = !groups.isEmpty
-        if isWhole { _ = flush(last) }
+        if isWhole { _ = unsafe flush(last) }
     }
 
     /// The side records for the groups, as the edits that make them.
@@ -92,33 +92,37 @@ struct StreamImport: ~Copyable {
         let isBuilt = unsafe entry.key.withUnsafeBytes { key in
             var write = unsafe LogWrite(Key(Self.heads, key, keyspace.hashing), reach: .all)
             write.expiry = entry.expiresAtMs.map { .at($0) } ?? .never
-            return build(stream, write, in: table.bytes)
+            return unsafe build(stream, write, in: table.bytes)
         }
         guard isBuilt else { throw LoadFailure("a stream of the dump does not fit into memory") }
         let names = [(Self.heads, table), (LogParts.table, ReservedTable.name(LogParts.table))]
         for (number, name) in names {
             var page = keyspace.list(number, prefix: RawSpan(), after: RawSpan(), steps: .max)
-            while let record = keyspace.next(&page, at: nowMs) { try take(record, name) }
+            while let record = unsafe keyspace.next(&page, at: nowMs) {
+                try unsafe take(record, name)
+            }
         }
         for (number, _) in names {
             while keyspace.clear(number, budget: 64, at: nowMs) > 0 {}
         }
     }
 
-    private mutating func build(_ stream: RDBStream, _ write: LogWrite, in table: RawSpan) -> Bool {
+    @unsafe private mutating func build(_ stream: RDBStream, _ write: LogWrite, in table: RawSpan)
+        -> Bool
+    {
         var isWhole = true
-        stream.eachWrite(write) { write, entries in
-            isWhole = carryOut(write, entries, in: table)
+        unsafe stream.eachWrite(write) { write, entries in
+            isWhole = unsafe carryOut(write, entries, in: table)
             return isWhole
         }
-        guard isWhole, let head = keyspace.get(write.key, at: nowMs) else { return false }
-        guard let parts = Log(head).parts else { return true }
+        guard isWhole, let head = unsafe keyspace.get(write.key, at: nowMs) else { return false }
+        guard let parts = unsafe Log(head).parts else { return true }
         return stream.sides.allSatisfy { name, edits in
-            edits.withCommand(write.key) { put($0, as: .side, name, of: parts) }
+            unsafe edits.withCommand(write.key) { unsafe put($0, as: .side, name, of: parts) }
         }
     }
 
-    private mutating func carryOut(
+    @unsafe private mutating func carryOut(
         _ write: LogWrite, _ entries: [NewLogEntry], in table: RawSpan
     ) -> Bool {
         let partsTable = ReservedTable.name(LogParts.table)
@@ -134,7 +138,7 @@ struct StreamImport: ~Copyable {
         if let parts = plan.newParts {
             isWhole = unsafe LogAnchor.value(.shared, table, write.key.bytes.bytes).withUnsafeBytes
             {
-                put(
+                unsafe put(
                     unsafe Command(.put, write.key, value: Value(.bytes, $0)), as: .anchor, [],
                     of: parts)
             }
@@ -143,21 +147,21 @@ struct StreamImport: ~Copyable {
         for _ in 0..<plan.pageCount where isWhole {
             isWhole = unsafe run(plan.page(at: &place, keyspace.hashing))
         }
-        return isWhole && run(head)
+        return unsafe isWhole && run(head)
     }
 
-    private mutating func put(
+    @unsafe private mutating func put(
         _ command: Command, as kind: LogParts.Kind, _ name: [UInt8], of parts: LogParts
     ) -> Bool {
         parts.withKey(kind, name.bytes) { key in
             var command = command
-            command.key = unsafe Key(LogParts.table, key.unsafeBuffer, keyspace.hashing)
-            return run(command)
+            unsafe command.key = Key(LogParts.table, key.unsafeBuffer, keyspace.hashing)
+            return unsafe run(command)
         }
     }
 
-    private mutating func run(_ command: Command) -> Bool {
-        let status = keyspace.run(command, at: nowMs).status
+    @unsafe private mutating func run(_ command: Command) -> Bool {
+        let status = unsafe keyspace.run(command, at: nowMs).status
         return status == .created || status == .updated
     }
 }

@@ -29,15 +29,15 @@ public struct HookedChange {
     public var isFound = false
     public var entries: Entries?
 
-    init(_ change: Change, position: CommitPosition) {
+    @unsafe init(_ change: Change, position: CommitPosition) {
         kind = change.kind
         table = change.table
         version = change.version
         stamp = change.stamp
         key = unsafe Array(change.record.key)
-        owner = change.record.owner
-        revision = kind == .updated ? change.record.revision : stamp.rawValue
-        expiry = change.record.expiry
+        owner = unsafe change.record.owner
+        revision = unsafe kind == .updated ? change.record.revision : stamp.rawValue
+        expiry = unsafe change.record.expiry
         self.position = position
     }
 
@@ -91,7 +91,7 @@ extension Store {
         watchers = filter == nil ? watchers.subtracting(.hooks) : watchers.union(.hooks)
     }
 
-    @inline(never)
+    @unsafe @inline(never)
     mutating func queueForHooks(_ change: Change) {
         if change.table < ReservedTable.count {
             // The node learns in other ways of all else that happens to a hook.
@@ -102,10 +102,10 @@ extension Store {
         }
         // If a webhook has no room for a deletion, a scan must find it later.
         if change.kind != .updated { keyspace.keepManyTombstones() }
-        var noted = HookedChange(change, position: keyspace.position)
-        if change.kind == .updated, change.record.kind == .log {
-            let before = keyspace.log(before: change)
-            noted.entries = entries(
+        var noted = unsafe HookedChange(change, position: keyspace.position)
+        if change.kind == .updated, unsafe change.record.kind == .log {
+            let before = unsafe keyspace.log(before: change)
+            noted.entries = unsafe entries(
                 of: Log(change.record), after: before.end, wasClosed: before.wasClosed
             ) {
                 $0 > before.end
@@ -121,24 +121,28 @@ extension Store {
         _ cursor: inout UInt64, into changes: inout [HookedChange],
         isOwed: (_ stamp: Stamp, _ expiry: Stamp?, _ group: Int?) -> Bool
     ) -> Bool {
-        var found: [Record] = []
-        let isMore = keyspace.walk(&cursor) { record in
-            if record.table >= ReservedTable.count, isOwed(record.stamp, record.expiry, nil) {
-                found.append(record)
+        var found: [Record] = unsafe []
+        let isMore = unsafe keyspace.walk(&cursor) { record in
+            if unsafe record.table >= ReservedTable.count,
+                unsafe isOwed(record.stamp, record.expiry, nil)
+            {
+                unsafe found.append(record)
             }
         }
-        for record in found where unsafe mayHaveHook(record.table, record.key.bytes) {
+        // The formatter would join `unsafe` to the pattern.
+        // swift-format-ignore
+        for unsafe record in unsafe found where unsafe mayHaveHook(record.table, record.key.bytes) {
             let group = unsafe group(of: record.key.bytes, in: record.table)
-            guard isOwed(record.stamp, record.expiry, group) else { continue }
+            guard unsafe isOwed(record.stamp, record.expiry, group) else { continue }
             let kind: Change.Kind =
-                record.expiry != nil ? .expired : record.isTombstone ? .deleted : .updated
-            let change = Change(
+                unsafe record.expiry != nil ? .expired : record.isTombstone ? .deleted : .updated
+            let change = unsafe Change(
                 kind: kind, table: record.table, version: record.version, stamp: record.stamp,
                 position: 0, record: record)
-            var noted = HookedChange(change, position: keyspace.position)
+            var noted = unsafe HookedChange(change, position: keyspace.position)
             noted.isFound = true
-            if kind == .updated, record.kind == .log {
-                noted.entries = entries(of: Log(record), after: .zero, wasClosed: false) {
+            if kind == .updated, unsafe record.kind == .log {
+                noted.entries = unsafe entries(of: Log(record), after: .zero, wasClosed: false) {
                     isOwed($0.stamp, nil, group)
                 }
                 if noted.entries == nil { continue }
@@ -180,11 +184,11 @@ extension Store {
     private mutating func entries(
         of log: Log, after: LogOffset, wasClosed: Bool, isNew: (LogOffset) -> Bool
     ) -> HookedChange.Entries? {
-        var found = HookedChange.Entries(
+        var found = unsafe HookedChange.Entries(
             after: after, end: log.end, count: 0, closes: log.isClosed && !wasClosed)
-        var cursor = seek(log, .end)
+        var cursor = unsafe seek(log, .end)
         cursor.holesLeft = LogCursor.holesPerStep
-        while let entry = previous(&cursor) {
+        while let entry = unsafe previous(&cursor) {
             guard isNew(entry.offset) else {
                 found.after = entry.offset
                 break
@@ -192,11 +196,11 @@ extension Store {
             found.count += 1
             found.firstMs = entry.offset.stamp.milliseconds
         }
-        if cursor.state == .missing, isNew(log.end) {
+        if cursor.state == .missing, unsafe isNew(log.end) {
             found.count += 1
             found.firstMs = after.stamp.milliseconds
         }
-        if found.count == 0 { found.after = log.end }
+        if found.count == 0 { found.after = unsafe log.end }
         return found.count > 0 || found.closes ? found : nil
     }
 

@@ -73,7 +73,7 @@ public struct ShardLoader: ~Copyable {
     }
 
     @unsafe mutating func take(_ record: borrowing JournalRecord, at nowMs: Int64) {
-        guard failure == nil, let key = key(of: record) else { return }
+        guard failure == nil, let key = unsafe key(of: record) else { return }
         let applied = unsafe replay.take(
             record, key, owner: RecordOwner(rawValue: lastNumber),
             contentType: contentType(of: record), at: nowMs, into: &keyspace)
@@ -92,13 +92,13 @@ public struct ShardLoader: ~Copyable {
     }
 
     @unsafe mutating func passOver(_ record: borrowing JournalRecord, at nowMs: Int64) {
-        guard failure == nil, let key = key(of: record) else { return }
+        guard failure == nil, let key = unsafe key(of: record) else { return }
         unsafe replay.passOver(
             record, key, owner: RecordOwner(rawValue: lastNumber),
             contentType: contentType(of: record), at: nowMs)
     }
 
-    private func contentType(of record: borrowing JournalRecord) -> UInt16 {
+    @unsafe private func contentType(of record: borrowing JournalRecord) -> UInt16 {
         guard unsafe record.contentType.count > 0 else { return ContentTypes.unknown }
         return unsafe contentTypes.number(of: record.contentType.bytes) ?? ContentTypes.unknown
     }
@@ -174,7 +174,7 @@ public struct ShardLoader: ~Copyable {
         }
         var cleared = keyspace.list(
             ReservedTable.cleared, prefix: RawSpan(), after: RawSpan(), steps: .max)
-        while let record = keyspace.next(&cleared, at: nowMs) {
+        while let record = unsafe keyspace.next(&cleared, at: nowMs) {
             if let mark = unsafe ClearingRecord(record.key.bytes, upTo: record.stamp) {
                 clearings.append(mark)
             }
@@ -205,7 +205,7 @@ public struct ShardLoader: ~Copyable {
             of: clearing.table.bytes, in: .shared, adding: false, updating: &tables)
         guard let table else { return }
         let offset = tables[table].slotOffset
-        keyspace.resumeClearing(table, upTo: clearing.upTo) { record in
+        unsafe keyspace.resumeClearing(table, upTo: clearing.upTo) { record in
             let slot = unsafe Slot.of(record.key.bytes, offset: offset)
             return Slot.shard(ofGroup: Slot.group(slot), shards: clearing.shards) == clearing.shard
         }
@@ -215,7 +215,7 @@ public struct ShardLoader: ~Copyable {
         _ table: TableNumber, at nowMs: Int64, _ body: (inout ShardLoader, RawSpan, RawSpan) -> Void
     ) {
         var page = keyspace.list(table, prefix: RawSpan(), after: RawSpan(), steps: .max)
-        while let record = keyspace.next(&page, at: nowMs) {
+        while let record = unsafe keyspace.next(&page, at: nowMs) {
             unsafe body(&self, record.key.bytes, record.value.bytes)
         }
     }

@@ -10,7 +10,9 @@ extension Change {
     static var endOfPresenceMs: Int64 { 1 }
 
     /// The write that ends a present record. Only the `expired` after it is an event.
-    public var endsPresence: Bool { kind == .updated && record.expiresAt == Self.endOfPresenceMs }
+    @unsafe public var endsPresence: Bool {
+        unsafe kind == .updated && record.expiresAt == Self.endOfPresenceMs
+    }
 }
 
 /// The records behind present keys: their markers in `_holds`, and the present records themselves.
@@ -31,7 +33,7 @@ extension Store {
     }
 
     public mutating func record(named name: RecordName) -> Record? {
-        keyspace.get(name.key.bytes, in: name.table, at: wallMs)
+        unsafe keyspace.get(name.key.bytes, in: name.table, at: wallMs)
     }
 
     /// Counts a key's presence as client memory, unless it is counted. False: client memory, or the
@@ -139,14 +141,14 @@ extension Store {
 
     /// The value of a marker; nil if there is none.
     public mutating func storedMarker(_ key: Key) -> [UInt8]? {
-        keyspace.get(key, at: wallMs).map { unsafe Array($0.value) }
+        unsafe keyspace.get(key, at: wallMs).map { unsafe Array($0.value) }
     }
 
     /// Fills the index from the markers that earlier runs have left.
     public mutating func readMarkers() {
         var page = keyspace.list(
             ReservedTable.holds, prefix: RawSpan(), after: RawSpan(), steps: .max)
-        while let record = keyspace.next(&page, at: wallMs) {
+        while let record = unsafe keyspace.next(&page, at: wallMs) {
             unsafe note(marker: Array(record.value), isStored: true)
         }
     }
@@ -155,8 +157,10 @@ extension Store {
 
     /// Creates a present record, or removes its expiry.
     public mutating func keep(_ name: RecordName, _ terms: PresenceMarker.Terms) -> Reply.Status {
-        guard let record = record(named: name) else { return change(.put, name, terms, .never) }
-        return record.expiresAt == 0 ? .found : change(.expire, name, terms, .never)
+        guard let record = unsafe record(named: name) else {
+            return change(.put, name, terms, .never)
+        }
+        return unsafe record.expiresAt == 0 ? .found : change(.expire, name, terms, .never)
     }
 
     /// Lets a present record expire, here and on the other nodes.
@@ -185,9 +189,10 @@ extension Store {
     }
 
     /// Called for each change while the shard has presences. True: the change makes no event.
-    @inline(never)
+    @unsafe @inline(never)
     mutating func notePresence(_ change: Change, _ hash: UInt64) -> Bool {
-        guard change.kind != .updated || change.record.expiresAt != 0, events.presences[hash] != nil
+        guard unsafe change.kind != .updated || change.record.expiresAt != 0,
+            events.presences[hash] != nil
         else { return false }
         let isAtRisk = change.kind == .updated || change.kind == .expired
         let nowMs = wallMs
@@ -195,7 +200,7 @@ extension Store {
             presence.riskMs = isAtRisk ? nowMs : nil
             if isAtRisk, presence.clientCount > 0 { presence.needsRecord = true }
         }
-        return change.endsPresence
+        return unsafe change.endsPresence
     }
 }
 

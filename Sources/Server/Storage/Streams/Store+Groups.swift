@@ -6,17 +6,19 @@ import Safety
 extension Keyspace {
     /// The names and records of a log's groups, in the order of the names.
     mutating func groupRecords(of log: Log) -> [(name: [UInt8], record: Record)] {
-        guard let directory = side(named: ConsumerGroup.directoryName, of: log) else { return [] }
+        guard let directory = unsafe side(named: ConsumerGroup.directoryName, of: log) else {
+            return unsafe []
+        }
         let members = unsafe Members(directory.value)
         var names: [[UInt8]] = []
         unsafe members.each(0..<members.count) { names.append(Array($0.name)) }
-        return names.compactMap { name in
-            side(named: ConsumerGroup.sideName(name), of: log).map { (name, $0) }
+        return unsafe names.compactMap { name in
+            unsafe side(named: ConsumerGroup.sideName(name), of: log).map { unsafe (name, $0) }
         }
     }
 
     public mutating func side(named name: [UInt8], of log: Log) -> Record? {
-        side(name.bytes, of: log)
+        unsafe side(name.bytes, of: log)
     }
 }
 
@@ -24,8 +26,8 @@ extension GroupEdits {
     /// Lends `body` the command that applies the edits. Its key is still to be set.
     func withCommand<Result>(_ key: Key, _ body: (Command) -> Result) -> Result {
         unsafe bytes.withUnsafeBytes { edits in
-            var command = Command(.splice, key, reach: .all)
-            command.value.kind = .sortedSet
+            var command = unsafe Command(.splice, key, reach: .all)
+            unsafe command.value.kind = .sortedSet
             unsafe command.splice.inserted = edits
             return body(command)
         }
@@ -36,7 +38,7 @@ extension Store {
     public mutating func groups(of log: Log) -> [(name: [UInt8], group: ConsumerGroup)] {
         // A reply that reveals them waits for the disk.
         if commitPoint.waitsForDisk { revealedWrite = keyspace.position }
-        return keyspace.groupRecords(of: log).map {
+        return unsafe keyspace.groupRecords(of: log).map {
             unsafe ($0.name, ConsumerGroup(Members($0.record.value)))
         }
     }
@@ -44,19 +46,19 @@ extension Store {
     /// Edits a side record of the log at `key`. Without edits it is deleted.
     public mutating func changeGroup(_ side: [UInt8], of key: Key, _ edits: GroupEdits?) -> Reply {
         guard let edits else {
-            return changeSide(side.bytes, of: key, Command(.delete, key))
+            return unsafe changeSide(side.bytes, of: key, Command(.delete, key))
         }
-        return edits.withCommand(key) { changeSide(side.bytes, of: key, $0) }
+        return unsafe edits.withCommand(key) { unsafe changeSide(side.bytes, of: key, $0) }
     }
 
     /// Why `restore` might fail for lack of room. The estimate is generous.
-    public mutating func refusal(
+    @unsafe public mutating func refusal(
         ofRestoring stream: RDBStream, _ write: LogWrite, by caller: Caller
     )
         -> Reply.Status?
     {
         var bytes = stream.sides.reduce(2048) { $0 + 1024 + 4 * $1.edits.bytes.count }
-        stream.eachWrite(write) { _, entries in
+        unsafe stream.eachWrite(write) { _, entries in
             for entry in entries { bytes += unsafe entry.bytes.count + 48 }
             return true
         }
@@ -69,14 +71,15 @@ extension Store {
     }
 
     /// Creates the log of `write` from a dump. If that fails, a part of it may be there.
-    public mutating func restore(_ stream: RDBStream, _ write: LogWrite) -> LogReply.Status {
+    @unsafe public mutating func restore(_ stream: RDBStream, _ write: LogWrite) -> LogReply.Status
+    {
         var status = LogReply.Status.done
-        stream.eachWrite(write) { write, entries in
-            status = writeLog(write, entries).status
+        unsafe stream.eachWrite(write) { write, entries in
+            status = unsafe writeLog(write, entries).status
             return status == .done
         }
         for (side, edits) in stream.sides where status == .done {
-            let result = changeGroup(side, of: write.key, edits).status
+            let result = unsafe changeGroup(side, of: write.key, edits).status
             if result != .created { status = .refused(result) }
         }
         return status

@@ -38,7 +38,7 @@ public import Wire
         self.kind = kind
         unsafe self.table = table
         unsafe key = record.key
-        self.record = kind == .updated ? record : nil
+        unsafe self.record = kind == .updated ? record : nil
         unsafe self.owner = owner
         self.version = version
         self.isInitial = isInitial
@@ -52,7 +52,7 @@ public import Wire
         self.kind = kind
         unsafe self.table = table
         unsafe self.key = key
-        record = nil
+        unsafe record = nil
         unsafe owner = UnsafeRawBufferPointer(start: nil, count: 0)
         self.version = version
         isInitial = false
@@ -67,10 +67,10 @@ public import Wire
         }
     }
 
-    public var detail: RecordText.Detail {
+    @unsafe public var detail: RecordText.Detail {
         if isTooLong { return .tooLong }
-        guard unsafe !edits.isEmpty, let record else { return .whole }
-        return record.valueCount >= LateEvents.collectionBytesMin ? .withoutValue : .whole
+        guard unsafe !edits.isEmpty, let record = unsafe record else { return .whole }
+        return unsafe record.valueCount >= LateEvents.collectionBytesMin ? .withoutValue : .whole
     }
 
     /// Exactly how many bytes `write` writes.
@@ -85,7 +85,7 @@ public import Wire
                 Self.changesName.utf8CodeUnitCount
                 + MembersText.changesCount(edits.bytes, editedKind)
         }
-        if let record {
+        if let record = unsafe record {
             unsafe count +=
                 Self.valueName.utf8CodeUnitCount
                 + RecordText.byteCount(record, owner: owner.bytes, detail)
@@ -110,7 +110,7 @@ public import Wire
             writer.write(Self.changesName)
             unsafe MembersText.writeChanges(edits.bytes, editedKind, into: &writer)
         }
-        if let record {
+        if let record = unsafe record {
             writer.write(Self.valueName)
             unsafe RecordText.write(record, owner: owner.bytes, detail, into: &writer)
         } else {

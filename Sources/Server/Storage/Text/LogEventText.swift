@@ -91,7 +91,7 @@ public struct LogEventHead: BitwiseCopyable {
         guard let entry else {
             return logHead.kind == .appended ? count + Self.tooLong.utf8CodeUnitCount : count
         }
-        return count + Self.valueName.utf8CodeUnitCount + valueCount(entry)
+        return unsafe count + Self.valueName.utf8CodeUnitCount + valueCount(entry)
     }
 
     /// Writes the event as one line, without its head.
@@ -107,19 +107,19 @@ public struct LogEventHead: BitwiseCopyable {
         logHead.after.writeQuoted(into: &writer)
         if let entry {
             writer.write(Self.valueName)
-            writeValue(entry, into: &writer)
+            unsafe writeValue(entry, into: &writer)
         } else if logHead.kind == .appended {
             writer.write(Self.tooLong)
         }
         writer.write(byte: 0x7D)
     }
 
-    private func valueCount(_ entry: LogEntry) -> Int {
+    @unsafe private func valueCount(_ entry: LogEntry) -> Int {
         if entry.kind == .fields { return unsafe EntryFields(entry.bytes.bytes).jsonCount }
         return unsafe isJSON ? entry.bytes.count : RecordText.bytesCount(entry.bytes.bytes)
     }
 
-    private func writeValue(_ entry: LogEntry, into writer: inout ByteWriter) {
+    @unsafe private func writeValue(_ entry: LogEntry, into writer: inout ByteWriter) {
         if entry.kind == .fields {
             return unsafe EntryFields(entry.bytes.bytes).writeJSON(into: &writer)
         }

@@ -18,7 +18,7 @@ enum MembersText {
     /// The size of the value as JSON, and whether its strings are in base64.
     static func byteCount(_ value: RawSpan) -> (count: Int, isEncoded: Bool) {
         let members = unsafe Members(value.unsafeBuffer)
-        let isText = isText(members)
+        let isText = unsafe isText(members)
         var count = bracesCount + max(0, members.count - 1)
         var looseBytes = 0
         unsafe members.each(0..<members.count) { member in
@@ -43,7 +43,7 @@ enum MembersText {
     /// Answers whether the strings are written in base64.
     static func write(_ value: RawSpan, into writer: inout ByteWriter) -> Bool {
         let members = unsafe Members(value.unsafeBuffer)
-        let isText = isText(members)
+        let isText = unsafe isText(members)
         let isObject = members.kind == .hash
         writer.write(byte: UInt8(ascii: isObject ? "{" : "["))
         var isFirst = true
@@ -114,7 +114,7 @@ enum MembersText {
     private static let removed: StaticString = "null"
     private static let added: StaticString = "true"
 
-    private static func isText(_ members: Members) -> Bool {
+    @unsafe private static func isText(_ members: Members) -> Bool {
         var isText = true
         unsafe members.each(0..<members.count) { member in
             guard isText else { return }

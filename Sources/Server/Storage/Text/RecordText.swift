@@ -44,14 +44,14 @@ public enum RecordText {
         _ record: Record, owner: RawSpan, _ detail: Detail = .whole
     ) -> Int {
         var count =
-            detail == .whole
+            unsafe detail == .whole
             ? frameCount + valueCount(record) : frameCount - valueName.utf8CodeUnitCount
         if detail == .tooLong { count += tooLong.utf8CodeUnitCount }
-        count +=
+        unsafe count +=
             ByteWriter.decimalDigits(of: record.version)
             + ByteWriter.decimalDigits(of: UInt64(record.timestamp.magnitude))
         count += owner.isEmpty ? null.utf8CodeUnitCount : LooseText.byteCount(owner)
-        let expiresAt = record.expiresAt
+        let expiresAt = unsafe record.expiresAt
         if expiresAt != 0 {
             count += expiryName.utf8CodeUnitCount + decimalCount(expiresAt)
         }
@@ -70,12 +70,12 @@ public enum RecordText {
             writer.write(versionNameAlone)
         } else {
             writer.write(valueName)
-            hasLabel = writeValue(record, into: &writer)
+            hasLabel = unsafe writeValue(record, into: &writer)
             writer.write(versionName)
         }
-        writer.write(decimal: record.version)
+        unsafe writer.write(decimal: record.version)
         writer.write(timestampName)
-        let time = record.timestamp.magnitude
+        let time = unsafe record.timestamp.magnitude
         if DigitText.isTime(time) {
             unsafe DigitText.writeTime(time, to: writer.reserve(13))
         } else {
@@ -87,12 +87,12 @@ public enum RecordText {
         } else {
             LooseText.write(owner, into: &writer)
         }
-        let expiresAt = record.expiresAt
+        let expiresAt = unsafe record.expiresAt
         if expiresAt != 0 {
             writer.write(expiryName)
             writer.write(decimal: Int(expiresAt))
         }
-        if hasLabel { writer.write(label(of: record)) }
+        if hasLabel { unsafe writer.write(label(of: record)) }
         writer.write(byte: 0x7D)
     }
 
@@ -107,10 +107,10 @@ public enum RecordText {
     @inlinable @inline(__always)
     public static func plainByteCount(_ record: Record, ownerCount: Int, versionDigits: Int) -> Int?
     {
-        guard record.kind == .json, record.expiresAt == 0,
-            DigitText.isTime(UInt64(bitPattern: record.timestamp))
+        guard unsafe record.kind == .json, unsafe record.expiresAt == 0,
+            unsafe DigitText.isTime(UInt64(bitPattern: record.timestamp))
         else { return nil }
-        return frameCount &+ record.valueCount &+ ownerCount &+ versionDigits &+ 15
+        return unsafe frameCount &+ record.valueCount &+ ownerCount &+ versionDigits &+ 15
     }
 
     /// Writes a plain record as `write` does, but without checking for room at each step. The
@@ -133,7 +133,7 @@ public enum RecordText {
         put(",\"version\":")
         var version = unsafe ByteWriter(
             place.assumingMemoryBound(to: UInt8.self), capacity: versionBytesMax)
-        version.write(decimal: record.version)
+        unsafe version.write(decimal: record.version)
         unsafe place += version.count
         put(",\"timestamp\":")
         unsafe DigitText.writeTime(UInt64(bitPattern: record.timestamp), to: place)
@@ -150,31 +150,31 @@ public enum RecordText {
 
     /// The size of the value by itself: bytes and JSON as they were sent, all else as JSON.
     public static func byteCount(valueOf record: Record) -> Int {
-        record.kind.isString ? record.valueCount : valueCount(record)
+        unsafe record.kind.isString ? record.valueCount : valueCount(record)
     }
 
     public static func write(valueOf record: Record, into writer: inout ByteWriter) {
-        if record.kind.isString { return unsafe writer.write(record.value) }
+        if unsafe record.kind.isString { return unsafe writer.write(record.value) }
         // The size of the value includes its label, which is not written here.
         // Spaces fill the gap.
-        guard writeValue(record, into: &writer) else { return }
-        for _ in 0..<label(of: record).utf8CodeUnitCount { writer.write(byte: 0x20) }
+        guard unsafe writeValue(record, into: &writer) else { return }
+        for _ in unsafe 0..<label(of: record).utf8CodeUnitCount { writer.write(byte: 0x20) }
     }
 
     /// The member that says how to read a value that is not plain JSON.
     private static func label(of record: Record) -> StaticString {
-        record.kind == .log ? logType : encoding
+        unsafe record.kind == .log ? logType : encoding
     }
 
     /// The size of the value, with its label if it needs one.
     @inline(__always)
     private static func valueCount(_ record: Record) -> Int {
-        switch record.kind {
-        case .json: record.valueCount
+        switch unsafe record.kind {
+        case .json: unsafe record.valueCount
         case .bytes: unsafe bytesCount(record.value.bytes)
         case .list: unsafe listCount(record.value.bytes)
         case .hash, .set, .sortedSet: unsafe membersCount(record.value.bytes)
-        case .log: logText(record).utf8.count + logType.utf8CodeUnitCount
+        case .log: unsafe logText(record).utf8.count + logType.utf8CodeUnitCount
         }
     }
 
@@ -196,14 +196,14 @@ public enum RecordText {
     /// Returns whether the value needs its label.
     @inline(__always)
     private static func writeValue(_ record: Record, into writer: inout ByteWriter) -> Bool {
-        switch record.kind {
+        switch unsafe record.kind {
         case .json: unsafe writer.write(record.value)
         case .bytes: return unsafe writeBytes(record.value.bytes, into: &writer)
         case .list: return unsafe writeList(record.value.bytes, into: &writer)
         case .hash, .set, .sortedSet:
             return unsafe MembersText.write(record.value.bytes, into: &writer)
         case .log:
-            writeLog(record, into: &writer)
+            unsafe writeLog(record, into: &writer)
             return true
         }
         return false
@@ -220,24 +220,24 @@ public enum RecordText {
 
     @inline(never)
     private static func logText(_ record: Record) -> String {
-        let log = Log(record)
-        let limits = [
+        let log = unsafe Log(record)
+        let limits = unsafe [
             ("keep", log.retention.count), ("keep_bytes", log.retention.bytes),
             ("keep_for_ms", Int(log.retention.ageMs)),
         ].filter { $1 > 0 }.map { #","\#($0)":\#($1)"# }
-        return #"{"count":\#(log.count),"bytes":\#(log.bytes),"first":"\#(log.start.text)","#
+        return unsafe #"{"count":\#(log.count),"bytes":\#(log.bytes),"first":"\#(log.start.text)","#
             + #""last":"\#(log.end.text)","closed":\#(log.isClosed)\#(limits.joined())}"#
     }
 
     @inline(never)
     private static func writeLog(_ record: Record, into writer: inout ByteWriter) {
-        for byte in logText(record).utf8 { writer.write(byte: byte) }
+        for byte in unsafe logText(record).utf8 { writer.write(byte: byte) }
     }
 
     // MARK: Lists
 
     /// Whether all elements are text. If not, all are written in base64.
-    private static func isText(_ list: ListForm) -> Bool {
+    @unsafe private static func isText(_ list: ListForm) -> Bool {
         var place = 0
         while place < list.used {
             let (bytes, next) = unsafe list.element(at: place)
@@ -251,7 +251,7 @@ public enum RecordText {
     private static func listCount(_ value: RawSpan) -> Int {
         collectionBytes.wrappingAdd(value.count, ordering: .relaxed)
         let list = unsafe ListForm(value.unsafeBuffer)
-        let isText = isText(list)
+        let isText = unsafe isText(list)
         var count = 2 + max(0, list.count - 1)
         var place = 0
         while place < list.used {
@@ -265,7 +265,7 @@ public enum RecordText {
     @inline(never)
     private static func writeList(_ value: RawSpan, into writer: inout ByteWriter) -> Bool {
         let list = unsafe ListForm(value.unsafeBuffer)
-        let isText = isText(list)
+        let isText = unsafe isText(list)
         writer.write(byte: UInt8(ascii: "["))
         var place = 0
         while place < list.used {

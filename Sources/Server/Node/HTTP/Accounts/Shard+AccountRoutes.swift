@@ -201,9 +201,10 @@ extension Shard {
         }
         var id: [UInt8] = []
         user.append(to: &id)
-        withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) { shard, work in
-            let submitted = shard.submit(work, ticket: { $0.awaitAnswer(connection, shape) })
-            shard.replyUnlessPending(connection, shape, submitted)
+        unsafe withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) {
+            shard, work in
+            let submitted = unsafe shard.submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+            unsafe shard.replyUnlessPending(connection, shape, submitted)
         }
     }
 

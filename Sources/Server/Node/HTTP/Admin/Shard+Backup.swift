@@ -190,7 +190,7 @@ extension Shard {
                     let body = Array("{\"options\":[\(rules)]}".utf8)
                     return shard.sendAnswer(.ok, .none, .json(body), ticket: ticket)
                 }
-                shard.sendAnswer(refusal, to: shard.number, ticket: ticket)
+                unsafe shard.sendAnswer(refusal, to: shard.number, ticket: ticket)
             }
         }
     }

@@ -141,7 +141,7 @@ extension Shard {
             case 0: .error(.notFound, "There is no such connection")
             default: Outcome(status: .ok, body: .text("{\"message\":\"Closed\"}"))
             }
-        deliverInOrder(ticket) { $0.replyOutcome($1, $2, outcome) }
+        deliverInOrder(ticket) { unsafe $0.replyOutcome($1, $2, outcome) }
     }
 
     /// `GET /admin/activity`

@@ -21,7 +21,7 @@ extension Shard {
                     let body = Array(shard.store.tableList(sizes, listeners).utf8)
                     shard.sendAnswer(.ok, AnswerExtras(noStore: true), .json(body), ticket: ticket)
                 case .failure(let failure):
-                    shard.sendAnswer(
+                    unsafe shard.sendAnswer(
                         .error(.serviceUnavailable, failure.message), to: shard.number,
                         ticket: ticket)
                 }

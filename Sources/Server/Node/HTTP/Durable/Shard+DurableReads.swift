@@ -31,8 +31,8 @@ extension Shard {
     mutating func read(_ call: DurableCall, mayCatchUp: Bool = true, mayWait: Bool = true) {
         let cursor = DurableBatch.cursor(
             after: call.request.cursor, atMs: turn.wallMs, random: turn.startNs)
-        step(call, at: call.name, writes: false) { (shard, work, key) throws(DurableReply) in
-            try shard.read(call, work, key, cursor: cursor)
+        unsafe step(call, at: call.name, writes: false) { (shard, work, key) throws(DurableReply) in
+            try unsafe shard.read(call, work, key, cursor: cursor)
         } then: { (shard, result: Result<Found, DurableReply>) in
             switch result {
             case .success(let found) where found.needsRenewal:
@@ -64,18 +64,18 @@ extension Shard {
         _ call: DurableCall, _ work: TableWork, _ key: Key, cursor: UInt64
     ) throws(DurableReply) -> Found {
         let request = call.request
-        let record = try livingLog(for: work, key)
-        let log = Log(record)
+        let record = try unsafe livingLog(for: work, key)
+        let log = unsafe Log(record)
         if call.shape.contains(.headOnly) {
-            let reply = DurableReply(.ok).with("Content-Type", log.type.text)
+            let reply = unsafe DurableReply(.ok).with("Content-Type", log.type.text)
                 .with("Cache-Control", "no-store").with(Self.lifetime(of: record))
-            return Found(reply: reply.at(log.end, isClosed: log.isClosed))
+            return unsafe Found(reply: reply.at(log.end, isClosed: log.isClosed))
         }
-        var batch = try self.batch(of: log, from: request.place)
-        let isPublic = store.shows(record, to: .nobody)
+        var batch = try unsafe self.batch(of: log, from: request.place)
+        let isPublic = unsafe store.shows(record, to: .nobody)
         let isEvents = request.live == .events
         let reply =
-            isEvents
+            unsafe isEvents
             ? batch.eventsReply
             : batch.reply(
                 to: request, identity: record.created.rawValue, isPublic: isPublic,
@@ -87,9 +87,11 @@ extension Shard {
         }
         let isChunked = isEvents && !call.shape.contains(.version10)
         let events = isEvents ? cursor : nil
-        let name = batch.textName(record, key, cursor: events, isChunked: isChunked)
+        let name = unsafe batch.textName(record, key, cursor: events, isChunked: isChunked)
         var body = batch.isLong ? replyMemory.texts.find(name) : nil
-        if body == nil, let count = try fill(&batch, name, cursor: events, mayWait: !work.isDraft) {
+        if body == nil,
+            let count = try unsafe fill(&batch, name, cursor: events, mayWait: !work.isDraft)
+        {
             let total = count + (isChunked ? String(count, radix: 16).utf8.count + 4 : 0)
             body = SharedBytes.make(total, countedIn: clientMemory, for: replyMemory.payer) {
                 [batch] in
@@ -106,7 +108,7 @@ extension Shard {
             later.mustWait = batch.isLong
             throw later
         }
-        return Found(
+        return unsafe Found(
             reply: reply, body: body, end: batch.end,
             follows: !batch.isFinal && (isEvents || isPollIdle), isPublic: isPublic,
             needsRenewal: log.needsRenewal(record.expiresAt, at: turn.wallMs), cursor: cursor)
@@ -118,14 +120,14 @@ extension Shard {
     ) throws(DurableReply) -> DurableBatch {
         var cursor =
             switch place {
-            case .start: store.seek(log, .start)
-            case .now: store.seek(log, .end)
-            case .after(let offset): store.seek(log, .after(offset))
+            case .start: unsafe store.seek(log, .start)
+            case .now: unsafe store.seek(log, .end)
+            case .after(let offset): unsafe store.seek(log, .after(offset))
             }
         cursor.holesLeft = LogCursor.holesPerStep
-        var batch = DurableBatch(log.type, from: cursor.offset)
+        var batch = unsafe DurableBatch(log.type, from: cursor.offset)
         while batch.storedBytes < bytesMax, batch.count < Self.batchEntriesMax {
-            let entry = store.next(&cursor)
+            let entry = unsafe store.next(&cursor)
             let count = unsafe entry?.bytes.count ?? 0
             if count > Self.aloneFromBytes, batch.count > 0 { break }
             batch.end = cursor.offset
@@ -134,14 +136,14 @@ extension Shard {
             batch.storedBytes += count + (batch.type.isJSON ? 1 : 0)
         }
         if batch.count == 0 { try Self.check(cursor) }
-        batch.isUpToDate = batch.end == log.end
-        batch.isFinal = batch.isUpToDate && log.isClosed
+        batch.isUpToDate = unsafe batch.end == log.end
+        batch.isFinal = unsafe batch.isUpToDate && log.isClosed
         return batch
     }
 
     /// Copies the entries of a batch, and returns the length of its text: as events, if there is a
     /// `cursor`. nil: a long text must wait for memory or for another turn.
-    private mutating func fill(
+    @unsafe private mutating func fill(
         _ batch: inout DurableBatch, _ name: SharedTexts.Name, cursor: UInt64?, mayWait: Bool
     ) throws(DurableReply) -> Int? {
         let most = store.textBytesMax(isCopied: false)
@@ -182,12 +184,12 @@ extension Shard {
 
     /// Begins a sliding lifetime anew. If that fails, the read is answered all the same.
     private mutating func renew(_ call: DurableCall, then: @escaping (inout Shard) -> Void) {
-        step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
-            guard let record = shard.store.keyspace.get(key, at: shard.turn.wallMs),
-                record.kind == .log,
-                Log(record).needsRenewal(record.expiresAt, at: shard.turn.wallMs)
+        unsafe step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
+            guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs),
+                unsafe record.kind == .log,
+                unsafe Log(record).needsRenewal(record.expiresAt, at: shard.turn.wallMs)
             else { return }
-            try shard.change(LogWrite(key, by: record.owner, reach: .all))
+            try unsafe shard.change(LogWrite(key, by: record.owner, reach: .all))
         } then: { (shard, _: Result<Void, DurableReply>) in
             then(&shard)
         }
@@ -255,18 +257,22 @@ extension Shard {
     mutating func addDurableEvents(
         _ record: Record?, _ key: Key, _ wish: Message.Ask.OfLog, _ page: inout EventPage
     ) -> EntriesAdded {
-        guard let record, Log(record).durableStatus == nil, let offset = wish.from.offset else {
+        guard let record = unsafe record, unsafe Log(record).durableStatus == nil,
+            let offset = wish.from.offset
+        else {
             page.head.endsStream = true
             return .done
         }
-        guard var batch = try? self.batch(of: Log(record), from: .after(offset), bytesMax: 8 << 10)
+        guard
+            var batch = try? unsafe self.batch(
+                of: Log(record), from: .after(offset), bytesMax: 8 << 10)
         else { return lacksWrites(wish, &page) }
         if batch.end != offset || batch.isFinal {
             let present = DurableBatch.cursor(after: 0, atMs: turn.wallMs, random: 0)
             let cursor = max(wish.cursor, present)
-            let name = batch.textName(record, key, cursor: cursor, isChunked: false)
+            let name = unsafe batch.textName(record, key, cursor: cursor, isChunked: false)
             let length: Int?
-            do { length = try fill(&batch, name, cursor: cursor, mayWait: true) } catch {
+            do { length = try unsafe fill(&batch, name, cursor: cursor, mayWait: true) } catch {
                 page.head.endsStream = true
                 return .done
             }
@@ -294,6 +300,7 @@ extension DurableBatch {
     {
         let form: [UInt64?] = [key.hash, cursor, isChunked ? 1 : 0]
         let hash = UInt64(truncatingIfNeeded: [start, end].hashValue ^ form.hashValue)
-        return .init(form: .batch, table: key.table, hash: hash, stamp: record.stamp.rawValue)
+        return unsafe .init(
+            form: .batch, table: key.table, hash: hash, stamp: record.stamp.rawValue)
     }
 }

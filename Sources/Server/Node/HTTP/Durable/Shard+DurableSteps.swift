@@ -72,9 +72,9 @@ extension Shard {
         }
         guard let table = table(named: name) else { return then(&self, .failure(.noLog)) }
         let result = StepResult<Value>()
-        let logStep = LogStep { shard, work, key in
+        let logStep = unsafe LogStep { shard, work, key in
             do throws(DurableReply) {
-                result.value = .success(try run(&shard, work, key))
+                result.value = unsafe .success(try run(&shard, work, key))
                 return true
             } catch {
                 result.value = .failure(error)
@@ -101,9 +101,9 @@ extension Shard {
                 value: bytes.unsafeBuffer)
             work.consistency = call.consistency
             work.needsSync = writes && call.consistency == .strong
-            if store.isInCluster, needsAgreement(work) { call.shape.insert(.agreed) }
-            return work.with(logStep) { work in
-                submit(work, from: connection) { shard in
+            if store.isInCluster, unsafe needsAgreement(work) { call.shape.insert(.agreed) }
+            return unsafe work.with(logStep) { work in
+                unsafe submit(work, from: connection) { shard in
                     shard.wait(call)
                     return shard.mail.pending.ticket { shard, answer in
                         withExtendedLifetime(logStep) {}
@@ -131,7 +131,7 @@ extension Shard {
         run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
         next: @escaping (inout Shard, Value) -> Void
     ) {
-        step(
+        unsafe step(
             call, at: name, writes: writes, bytes: bytes, run: run,
             then: { shard, result in
                 switch result {
@@ -149,30 +149,33 @@ extension Shard {
 
     /// The record that a client asks for, if it may read or write it.
     mutating func record(for work: TableWork, _ key: Key) throws(DurableReply) -> Record? {
-        let record = store.keyspace.get(key, at: turn.wallMs)
-        let refusal = work.kind == .get ? readRefusal(work, record) : accessRefusal(work, record)
-        if let refusal { throw DurableReply(namingKey(of: work, refusal)) }
-        if work.grows, !work.isDraft, store.isHeldBack(work.caller) {
+        let record = unsafe store.keyspace.get(key, at: turn.wallMs)
+        let refusal =
+            unsafe work.kind == .get ? readRefusal(work, record) : accessRefusal(work, record)
+        if let refusal { throw unsafe DurableReply(namingKey(of: work, refusal)) }
+        if unsafe work.grows, !work.isDraft, store.isHeldBack(work.caller) {
             throw .later("Writes arrive faster than snapshots can compact the journal: try again")
         }
-        return record
+        return unsafe record
     }
 
     /// The log that a client asks for, if it may; nil if the key is free.
     mutating func log(for work: TableWork, _ key: Key) throws(DurableReply) -> Record? {
-        guard let record = try record(for: work, key) else { return nil }
-        guard record.kind == .log else { throw .error(.conflict, "The key does not hold a log") }
-        guard Log(record).durableStatus != .unfinished else {
+        guard let record = try unsafe record(for: work, key) else { return nil }
+        guard unsafe record.kind == .log else {
+            throw .error(.conflict, "The key does not hold a log")
+        }
+        guard unsafe Log(record).durableStatus != .unfinished else {
             throw .later("The fork is still being created")
         }
-        return record
+        return unsafe record
     }
 
     /// The same for a request that needs a log.
     mutating func livingLog(for work: TableWork, _ key: Key) throws(DurableReply) -> Record {
-        guard let record = try log(for: work, key) else { throw .noLog }
-        guard Log(record).durableStatus != .deleted else { throw .deleted(.gone) }
-        return record
+        guard let record = try unsafe log(for: work, key) else { throw .noLog }
+        guard unsafe Log(record).durableStatus != .deleted else { throw .deleted(.gone) }
+        return unsafe record
     }
 
     mutating func logWrite(by work: TableWork, _ key: Key) -> LogWrite {

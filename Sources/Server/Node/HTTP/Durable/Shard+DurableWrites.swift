@@ -79,7 +79,7 @@ extension Shard {
         if makesTable, request.method == .put || (writes && store.isInCluster) {
             let caller = credential.caller(atMs: turn.wallMs)
             let refusal =
-                store.table(name.table.bytes, for: caller, writes: true) == nil
+                unsafe store.table(name.table.bytes, for: caller, writes: true) == nil
                 ? DurableReply(store.tableRefusal(name.table.bytes, caller)) : nil
             if let refusal { throw refusal }
         }
@@ -111,9 +111,9 @@ extension Shard {
 
     mutating func create(_ call: DurableCall, mayRelease: Bool = true) {
         guard let body = call.body else { return }
-        step(call, at: call.name, writes: true, bytes: body.span) {
+        unsafe step(call, at: call.name, writes: true, bytes: body.span) {
             (shard, work, key) throws(DurableReply) in
-            try shard.create(call, work, key)
+            try unsafe shard.create(call, work, key)
         } next: { (shard, creation: Creation) in
             switch creation {
             case .done(let reply): shard.finish(call, reply)
@@ -129,10 +129,10 @@ extension Shard {
         _ call: DurableCall, _ work: TableWork, _ key: Key
     ) throws(DurableReply) -> Creation {
         let request = call.request
-        guard let record = try log(for: work, key) else {
+        guard let record = try unsafe log(for: work, key) else {
             if request.fork != nil { return .free }
             let type = request.contentType ?? .bytes
-            var write = logWrite(by: work, key)
+            var write = unsafe logWrite(by: work, key)
             configure(&write, call, request.lifetime)
             let name = Array(type.text.utf8)
             let end = try unsafe name.span.withUnsafeBytes {
@@ -143,21 +143,21 @@ extension Shard {
             }
             return .done(Self.created(call, type, end: end))
         }
-        let log = Log(record)
-        if log.durableStatus == .deleted { return .taken }
+        let log = unsafe Log(record)
+        if unsafe log.durableStatus == .deleted { return .taken }
         // A fork inherits what its request leaves out.
         let isFork = request.fork != nil
-        let lifetime = Self.lifetime(of: record)
-        guard log.type == request.contentType ?? (isFork ? log.type : .bytes),
+        let lifetime = unsafe Self.lifetime(of: record)
+        guard unsafe log.type == request.contentType ?? (isFork ? log.type : .bytes),
             lifetime == request.lifetime ?? (isFork ? lifetime : nil),
-            log.isClosed == request.closes,
+            unsafe log.isClosed == request.closes,
             unsafe log.note.elementsEqual(request.fork?.stored ?? [])
         else {
             throw .error(
                 .conflict, "The log exists with another content type, lifetime, source or state")
         }
-        let reply = DurableReply(.ok).with("Content-Type", log.type.text)
-        return .done(reply.at(log.end, isClosed: log.isClosed))
+        let reply = unsafe DurableReply(.ok).with("Content-Type", log.type.text)
+        return unsafe .done(reply.at(log.end, isClosed: log.isClosed))
     }
 
     /// Sets what a PUT asks for in the write that completes its log.
@@ -180,8 +180,8 @@ extension Shard {
     }
 
     static func lifetime(of record: Record) -> DurableRequest.Lifetime? {
-        let idleMs = Log(record).idleMs
-        return idleMs > 0
+        let idleMs = unsafe Log(record).idleMs
+        return unsafe idleMs > 0
             ? .sliding(ms: idleMs) : record.expiresAt > 0 ? .until(ms: record.expiresAt) : nil
     }
 
@@ -190,9 +190,9 @@ extension Shard {
     private mutating func append(_ call: DurableCall, _ body: RawSpan) {
         // One step keeps its order among the connection's requests, unless only it is strong.
         call.pausesConnection = call.consistency == .strong
-        step(call, at: call.name, writes: true, bytes: body) {
+        unsafe step(call, at: call.name, writes: true, bytes: body) {
             (shard, work, key) throws(DurableReply) in
-            try shard.append(call, work, key)
+            try unsafe shard.append(call, work, key)
         } next: { (shard, reply: DurableReply) in
             shard.finish(call, reply)
         }
@@ -202,22 +202,22 @@ extension Shard {
         _ call: DurableCall, _ work: TableWork, _ key: Key
     ) throws(DurableReply) -> DurableReply {
         let request = call.request
-        let record = try livingLog(for: work, key)
-        let log = Log(record)
-        let hasBody = work.valueCount > 0
+        let record = try unsafe livingLog(for: work, key)
+        let log = unsafe Log(record)
+        let hasBody = unsafe work.valueCount > 0
         let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
         let sequenceSide = request.sequence.map { _ in Array("sequence".utf8) }
-        var rules = AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
-        rules.ofProducer = producerSide.flatMap { lastAppend($0, of: record) }
-        rules.sequenced = sequenceSide.flatMap { lastAppend($0, of: record) }
+        var rules = unsafe AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
+        rules.ofProducer = producerSide.flatMap { unsafe lastAppend($0, of: record) }
+        rules.sequenced = sequenceSide.flatMap { unsafe lastAppend($0, of: record) }
         if let reply = rules.replyInstead(of: request, hasBody: hasBody) { return reply }
         let places = try unsafe AppendRules.entries(in: work.value.bytes, log.type)
         if hasBody, places.isEmpty { throw .bad("The array to append is empty") }
-        var write = logWrite(by: work, key)
+        var write = unsafe logWrite(by: work, key)
         write.closes = request.closes
-        write.retention = call.retention.retention(replacing: log.retention)
+        write.retention = unsafe call.retention.retention(replacing: log.retention)
 
-        let before = log.end
+        let before = unsafe log.end
         let text = request.sequence ?? []
         var sides: [AppendNote] = []
         if let producerSide {

@@ -37,11 +37,11 @@ extension Shard {
         guard !isForeign(name) else { return pass(kind, argument, at: name, call, then: then) }
         // A look counts as a write, so that a cluster's leader answers, which knows the newest
         // forks.
-        step(
+        unsafe step(
             call, at: name, writes: kind != .read,
             run: { (shard, work, key) throws(DurableReply) in
                 var from = Unpacker(argument)
-                return try shard.run(kind, &from, call, work, key)
+                return try unsafe shard.run(kind, &from, call, work, key)
             }, then: then)
     }
 
@@ -49,21 +49,23 @@ extension Shard {
         _ kind: ForkStep, _ from: inout Unpacker, _ call: DurableCall, _ work: TableWork, _ key: Key
     ) throws(DurableReply) -> [UInt8] {
         var packer = Packer()
-        let log = store.keyspace.get(key, at: turn.wallMs).flatMap { $0.kind == .log ? $0 : nil }
+        let log = unsafe store.keyspace.get(key, at: turn.wallMs).flatMap {
+            unsafe $0.kind == .log ? $0 : nil
+        }
         switch kind {
         case .read:
             guard let point = call.request.fork else { throw .noLog }
             let before = from.left > 0 ? Copy(from: &from) : nil
-            try readSlice(call, point, before, work, key).pack(into: &packer)
+            try unsafe readSlice(call, point, before, work, key).pack(into: &packer)
         case .list:
-            guard let log, log.created == from.takeStamp() else { break }
-            var forks = forks(of: log)
+            guard let log = unsafe log, unsafe log.created == from.takeStamp() else { break }
+            var forks = unsafe forks(of: log)
             forks.add(call.name)
-            try setSide(Self.forksSide, of: key, to: forks.stored)
+            try unsafe setSide(Self.forksSide, of: key, to: forks.stored)
         case .look:
-            guard let log else { throw .noLog }
-            kin(of: log).pack(into: &packer)
-        case .remove: try remove(key, created: from.takeStamp(), if: .deleted)
+            guard let log = unsafe log else { throw .noLog }
+            unsafe kin(of: log).pack(into: &packer)
+        case .remove: try unsafe remove(key, created: from.takeStamp(), if: .deleted)
         }
         return packer.bytes
     }
@@ -138,10 +140,10 @@ extension Shard {
         guard let slice = held else {
             return abandonFork(call, copy, .later(ErrorText(Outcome.tooMuchHeld)))
         }
-        step(call, at: call.name, writes: true, bytes: slice.span) {
+        unsafe step(call, at: call.name, writes: true, bytes: slice.span) {
             (shard, work, key) throws(DurableReply) in
             defer { withExtendedLifetime(slice) {} }
-            return try shard.writeSlice(call, point, copy, work, key)
+            return try unsafe shard.writeSlice(call, point, copy, work, key)
         } then: { (shard, result: Result<Copy, DurableReply>) in
             switch result {
             case .failure(let reply): shard.abandonFork(call, copy, reply)
@@ -154,22 +156,24 @@ extension Shard {
     private mutating func readSlice(
         _ call: DurableCall, _ point: ForkPoint, _ before: Copy?, _ work: TableWork, _ key: Key
     ) throws(DurableReply) -> Copy {
-        guard let record = try log(for: work, key) else {
+        guard let record = try unsafe log(for: work, key) else {
             throw .error(.notFound, "There is no log at the path of Stream-Forked-From")
         }
-        let log = Log(record)
-        guard log.durableStatus == nil, before?.sourceCreated ?? record.created == record.created
+        let log = unsafe Log(record)
+        guard unsafe log.durableStatus == nil,
+            unsafe before?.sourceCreated ?? record.created == record.created
         else {
             throw .error(.conflict, "The source of the fork is deleted")
         }
-        var copy = if let before { before } else { try plan(call, point, record) }
-        var cursor = store.seek(log, .after(copy.reached))
-        let slice = store.copyLog(&cursor, through: copy.through, bytesMax: Self.sliceBytesMax)
+        var copy = if let before { before } else { try unsafe plan(call, point, record) }
+        var cursor = unsafe store.seek(log, .after(copy.reached))
+        let slice = unsafe store.copyLog(
+            &cursor, through: copy.through, bytesMax: Self.sliceBytesMax)
         try Self.check(cursor)
         copy.reached = cursor.offset
         copy.slice = slice
         guard copy.reached == copy.through, copy.partCount > 0 else { return copy }
-        guard let entry = store.next(&cursor) else { throw .later("The source has changed") }
+        guard let entry = unsafe store.next(&cursor) else { throw .later("The source has changed") }
         copy.part = unsafe Array(entry.bytes.prefix(copy.partCount))
         return copy
     }
@@ -177,14 +181,14 @@ extension Shard {
     private mutating func plan(
         _ call: DurableCall, _ point: ForkPoint, _ source: Record
     ) throws(DurableReply) -> Copy {
-        let log = Log(source)
-        guard call.request.contentType ?? log.type == log.type else { throw .otherType }
-        var cursor = store.seek(log, .after(point.offset ?? log.end))
+        let log = unsafe Log(source)
+        guard unsafe call.request.contentType ?? log.type == log.type else { throw .otherType }
+        var cursor = unsafe store.seek(log, .after(point.offset ?? log.end))
         guard cursor.state != .ahead else {
             throw .bad("The source ends before Stream-Fork-Offset")
         }
         try Self.check(cursor)
-        var copy = Copy(
+        var copy = unsafe Copy(
             sourceCreated: source.created,
             isOwnersFork: source.owner == call.credential.principal, type: log.type,
             lifetime: call.request.lifetime ?? Self.lifetime(of: source), start: log.start,
@@ -194,7 +198,7 @@ extension Shard {
         var append = Stamp?.none
         while left > 0 {
             // The entries of one append share their stamp.
-            guard let entry = store.next(&cursor),
+            guard let entry = unsafe store.next(&cursor),
                 append ?? entry.offset.stamp == entry.offset.stamp
             else {
                 try Self.check(cursor)
@@ -211,11 +215,11 @@ extension Shard {
     private mutating func writeSlice(
         _ call: DurableCall, _ point: ForkPoint, _ copy: Copy, _ work: TableWork, _ key: Key
     ) throws(DurableReply) -> Copy {
-        let record = try record(for: work, key)
-        guard record?.created == copy.forkCreated,
-            record.map({ $0.kind == .log && Log($0).end == copy.end }) ?? true
+        let record = try unsafe record(for: work, key)
+        guard unsafe record?.created == copy.forkCreated,
+            unsafe record.map({ unsafe $0.kind == .log && Log($0).end == copy.end }) ?? true
         else { throw .error(.conflict, "Another request has written the fork's key meanwhile") }
-        var write = logWrite(by: work, key)
+        var write = unsafe logWrite(by: work, key)
         write.start = copy.start
         unsafe write.copied = work.value
         var own = [UInt8]()
@@ -241,21 +245,21 @@ extension Shard {
         next.part = []
         let joined = own + type + note
         next.end = try unsafe joined.span.withUnsafeBytes { all throws(DurableReply) in
-            if record == nil {
+            if unsafe record == nil {
                 unsafe write.contentType = .init(rebasing: all[own.count...].prefix(type.count))
                 unsafe write.note = .init(rebasing: all.suffix(note.count))
             }
             return try unsafe change(write, places, of: all.bytes)
         }
-        next.forkCreated = store.keyspace.get(key, at: turn.wallMs)?.created
+        next.forkCreated = unsafe store.keyspace.get(key, at: turn.wallMs)?.created
         return next
     }
 
     /// Removes what was copied, so that it takes none of its maker's quota.
     private mutating func abandonFork(_ call: DurableCall, _ copy: Copy?, _ reply: DurableReply) {
         guard let created = copy?.forkCreated else { return finish(call, reply) }
-        step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
-            try shard.remove(key, created: created, if: .unfinished)
+        unsafe step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
+            try unsafe shard.remove(key, created: created, if: .unfinished)
         } then: { (shard, _: Result<Void, DurableReply>) in
             shard.finish(call, reply)
         }
@@ -271,7 +275,7 @@ extension Shard {
     }
 
     private mutating func forks(of record: Record) -> ForkList {
-        ForkList(stored: side(Self.forksSide, of: record) ?? [])
+        unsafe ForkList(stored: side(Self.forksSide, of: record) ?? [])
     }
 
     // MARK: Deleting
@@ -293,15 +297,15 @@ extension Shard {
     }
 
     private mutating func kin(of record: Record) -> Kin {
-        Kin(
+        unsafe Kin(
             created: record.created, isDeleted: Log(record).durableStatus == .deleted,
             source: ForkPoint.source(inNote: unsafe Array(Log(record).note)),
             forks: forks(of: record).names)
     }
 
     mutating func delete(_ call: DurableCall) {
-        step(call, at: call.name, writes: true) { (shard, work, key) throws(DurableReply) in
-            try shard.delete(work, key)
+        unsafe step(call, at: call.name, writes: true) { (shard, work, key) throws(DurableReply) in
+            try unsafe shard.delete(work, key)
         } next: { (shard, kin: Kin) in
             guard kin.isDeleted || !kin.forks.isEmpty else {
                 return shard.releaseSources(kin.source, call, DurableReply(.noContent))
@@ -315,19 +319,19 @@ extension Shard {
     }
 
     private mutating func delete(_ work: TableWork, _ key: Key) throws(DurableReply) -> Kin {
-        guard let record = try log(for: work, key) else { throw .noLog }
-        let kin = kin(of: record)
+        guard let record = try unsafe log(for: work, key) else { throw .noLog }
+        let kin = unsafe kin(of: record)
         if kin.forks.isEmpty {
-            try remove(key, created: record.created, if: Log(record).durableStatus)
+            try unsafe remove(key, created: record.created, if: Log(record).durableStatus)
         } else if !kin.isDeleted {
-            var write = logWrite(by: work, key)
+            var write = unsafe logWrite(by: work, key)
             write.status = DurableStatus.deleted.rawValue
             write.closes = true
             // One write trims only so much. The retention takes the rest.
             write.trim = LogTrim(count: 0)
-            write.retention = Log(record).retention
+            write.retention = unsafe Log(record).retention
             write.retention?.ageMs = 1
-            try change(write)
+            try unsafe change(write)
         }
         return kin
     }
@@ -335,11 +339,12 @@ extension Shard {
     private mutating func remove(_ key: Key, created: Stamp, if status: DurableStatus?)
         throws(DurableReply)
     {
-        guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .log,
-            record.created == created, Log(record).durableStatus == status
+        guard let record = unsafe store.keyspace.get(key, at: turn.wallMs),
+            unsafe record.kind == .log,
+            unsafe record.created == created, unsafe Log(record).durableStatus == status
         else { return }
-        let outcome = outcome(of: Command(.delete, key, by: record.owner, reach: .all))
-        guard outcome.status == .ok else { throw DurableReply(outcome) }
+        let outcome = unsafe outcome(of: Command(.delete, key, by: record.owner, reach: .all))
+        guard outcome.status == .ok else { throw unsafe DurableReply(outcome) }
     }
 
     /// Removes the deleted sources that the deleted fork was the last to keep, and then replies.

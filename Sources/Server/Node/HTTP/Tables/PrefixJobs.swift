@@ -14,7 +14,7 @@ struct PrefixResult: GatheredAnswer {
 
     init(count: Int) { self.count = count }
 
-    init(_ refusal: Outcome) {
+    @unsafe init(_ refusal: Outcome) {
         failure = unsafe (
             refusal.status, refusal.error?.string ?? "The node could not finish the request"
         )
@@ -50,7 +50,7 @@ struct PrefixResult: GatheredAnswer {
 
     /// The number of an expired token's topic list may soon stand for another list.
     fileprivate static var expired: PrefixResult {
-        PrefixResult(.error(.unauthorized, "The token expired during the request"))
+        unsafe PrefixResult(.error(.unauthorized, "The token expired during the request"))
     }
 }
 
@@ -86,14 +86,14 @@ struct PrefixCount: GatherJob {
             }
         }
         if isAbandoned.withLock({ $0 }) {
-            return .done(
+            return unsafe .done(
                 PrefixResult(.error(.serviceUnavailable, "The client has stopped sending")))
         }
-        let isAsked = shard.store.filter(groups, in: walk.table)
+        let isAsked = unsafe shard.store.filter(groups, in: walk.table)
         let access = shard.store.reading(walk.table, credential.caller(atMs: shard.turn.wallMs))
         var found = 0
-        walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
-            if isAsked($0), unsafe access.covers($0) { found += 1 }
+        unsafe walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
+            if unsafe isAsked($0), unsafe access.covers($0) { found += 1 }
         }
         count += found
         return walk.isAtEnd ? .done(PrefixResult(count: count)) : .more
@@ -173,7 +173,7 @@ struct PrefixDeletion: GatherJob {
         // Events leave only when their writes are safe.
         if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
             if shard.store.journal?.value.trouble != nil {
-                return .done(PrefixResult(shard.store.journalRefusal))
+                return unsafe .done(PrefixResult(shard.store.journalRefusal))
             }
             return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")
         }
@@ -190,22 +190,23 @@ struct PrefixDeletion: GatherJob {
         if let ends = shard.accounts.authenticator.ends(since: &endsSeen),
             credential.isEnded(by: ends, shard.store.owners)
         {
-            return .done(PrefixResult(.error(.unauthorized, "The login ended during the request")))
+            return unsafe .done(
+                PrefixResult(.error(.unauthorized, "The login ended during the request")))
         }
         if let refusal = shard.store.isStrong(walk.table)
             ? Self.notInStrongTable : shard.writeRefusal
         {
-            return .done(PrefixResult(refusal))
+            return unsafe .done(PrefixResult(refusal))
         }
         if keys.isEmpty {
-            let isAsked = shard.store.filter(groups, in: walk.table)
+            let isAsked = unsafe shard.store.filter(groups, in: walk.table)
             let reading = shard.store.reading(
                 walk.table, credential.caller(atMs: shard.turn.wallMs))
             let writing = shard.store.writing(
                 walk.table, credential.caller(atMs: shard.turn.wallMs))
             var found: [[UInt8]] = []
-            walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if isAsked($0), unsafe reading.covers($0), unsafe writing.covers($0) {
+            unsafe walk.advance(in: &shard.store, steps: Self.stepsMax) {
+                if unsafe isAsked($0), unsafe reading.covers($0), unsafe writing.covers($0) {
                     found.append(unsafe Array($0.key))
                 }
             }
@@ -226,7 +227,7 @@ struct PrefixDeletion: GatherJob {
                 if needsSync { shard.store.syncBeforeRevealing() }
             // The record, its owner or the rules have changed since the key was found.
             case .notFound, .unauthorized, .forbidden: break
-            default: return .done(PrefixResult(outcome))
+            default: return unsafe .done(PrefixResult(outcome))
             }
             keys.removeFirst()
             waitsSinceMs = nil
@@ -237,15 +238,15 @@ struct PrefixDeletion: GatherJob {
     /// nil: the key holds a strong log, and the result comes in `agreed`.
     private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
         let caller = credential.caller(atMs: shard.turn.wallMs)
-        return shard.withWork(.delete, as: caller, in: walk.table, key: key) {
+        return unsafe shard.withWork(.delete, as: caller, in: walk.table, key: key) {
             shard, work -> Outcome? in
             if shard.hasLocks, shard.mustWait(work.hash) { return .later }
             if shard.store.events.interest.listeners(of: work.table, work.hash, key.bytes) > 0 {
                 eventsAhead += 1
             }
-            guard shard.mustDivert(work) else { return shard.runWork(work) }
+            guard unsafe shard.mustDivert(work) else { return unsafe shard.runWork(work) }
             guard shard.mayWaitForCluster else { return .later }
-            propose(work, on: &shard)
+            unsafe propose(work, on: &shard)
             return nil
         }
     }
@@ -261,14 +262,14 @@ struct PrefixDeletion: GatherJob {
             }
             results.withLock { [result] in $0.append(result) }
         }
-        shard.propose(work, ticket: ticket, divertedFrom: shard.number)
+        unsafe shard.propose(work, ticket: ticket, divertedFrom: shard.number)
     }
 
     private mutating func wait(at nowMs: UInt64, _ reason: StaticString) -> JobStep<PrefixResult> {
         let sinceMs = waitsSinceMs ?? nowMs
         waitsSinceMs = sinceMs
         if nowMs - sinceMs < Self.patienceMs { return .waits }
-        return .done(PrefixResult(.error(.serviceUnavailable, reason)))
+        return unsafe .done(PrefixResult(.error(.serviceUnavailable, reason)))
     }
 }
 

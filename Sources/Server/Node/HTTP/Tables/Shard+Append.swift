@@ -21,18 +21,18 @@ extension Shard {
         if store.isInCluster { shape.insert(.withToken) }
         let options: AppendOptions
         do throws(RequestRefusal) {
-            options = try prepareAppend(&work, request)
+            options = try unsafe prepareAppend(&work, request)
         } catch {
             return replyError(connection, shape, error.status, error.message)
         }
         guard let table = store.table(path.table, for: work.caller, writes: true) else {
-            return replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
+            return unsafe replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
         }
-        address(&work, to: table, connection, request)
-        let submitted = work.with(options) { [shape] work in
-            submit(work, from: connection) { $0.awaitAnswer(connection, shape) }
+        unsafe address(&work, to: table, connection, request)
+        let submitted = unsafe work.with(options) { [shape] work in
+            unsafe submit(work, from: connection) { $0.awaitAnswer(connection, shape) }
         }
-        replyUnlessPending(connection, shape, submitted)
+        unsafe replyUnlessPending(connection, shape, submitted)
     }
 
     private mutating func prepareAppend(
@@ -41,7 +41,7 @@ extension Shard {
         guard let consistency = request.consistency else { throw .bad(.badConsistency) }
         work.consistency = consistency
         work.needsSync = consistency == .strong
-        if let refusal = prepareWrite(&work, request) {
+        if let refusal = unsafe prepareWrite(&work, request) {
             throw RequestRefusal(status: refusal.status, message: refusal.message)
         }
         guard var options = AppendOptions(request.queryItems, request.span) else {

@@ -482,27 +482,27 @@ extension Shard {
         withRecords: Bool, caller: Caller, of groups: GroupSet? = nil
     ) -> ListingPage? {
         guard replyMemory.admits(ListingPage.bytesMax) else { return nil }
-        let isAsked = groups.map { store.filter($0, in: table) }
+        let isAsked = unsafe groups.map { unsafe store.filter($0, in: table) }
         let access = store.reading(table, caller)
         var page = ListingPage()
         page.tableCount = store.keyspace.count(of: table)
         var scan = store.keyspace.list(
             table, prefix: prefix.bytes, after: after.bytes, steps: ListingPage.stepsMax)
         var last: Record?
-        while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
-            if isAsked?(record) != false, unsafe access.covers(record),
-                !add(record, of: table, withRecords: withRecords, to: &page)
+        while !page.isFull, let record = unsafe store.keyspace.next(&scan, at: turn.wallMs) {
+            if unsafe isAsked?(record) != false, unsafe access.covers(record),
+                unsafe !add(record, of: table, withRecords: withRecords, to: &page)
             {
                 // These records are sent now. The next page brings the rest.
-                guard !page.isEmpty, let last else { return nil }
+                guard !page.isEmpty, let last = unsafe last else { return nil }
                 unsafe page.end(after: last.key.bytes)
                 page.hold(countedIn: clientMemory)
                 return page
             }
-            last = record
+            unsafe last = record
         }
         page.isLast = scan.isAtEnd
-        if let last = scan.last { unsafe page.end(after: last.key.bytes) }
+        if let last = unsafe scan.last { unsafe page.end(after: last.key.bytes) }
         page.hold(countedIn: clientMemory)
         return page
     }
@@ -512,22 +512,22 @@ extension Shard {
         _ record: Record, of table: TableNumber, withRecords: Bool, to page: inout ListingPage
     ) -> Bool {
         let keyCount = unsafe LooseText.byteCount(record.key.bytes)
-        let owner = store.owners.name(of: record.owner.rawValue)
+        let owner = unsafe store.owners.name(of: record.owner.rawValue)
         var detail = RecordText.Detail.whole
         var textCount = keyCount + (withRecords ? 1 : 0)
         var long: SharedBytes? = nil
         if withRecords {
-            switch store.render(
+            switch unsafe store.render(
                 .record, record, of: table, .text, mayWait: true,
-                measure: { RecordText.byteCount(record, owner: owner) },
-                write: { RecordText.write(record, owner: owner, into: &$0) })
+                measure: { unsafe RecordText.byteCount(record, owner: owner) },
+                write: { unsafe RecordText.write(record, owner: owner, into: &$0) })
             {
             case .later: return false
             case .text(let text): long = text
             case .length(let count): textCount += count
             case .tooLong:
                 detail = .tooLong
-                textCount += RecordText.byteCount(record, owner: owner, detail)
+                unsafe textCount += RecordText.byteCount(record, owner: owner, detail)
             }
         }
         unsafe page.add(record.key.bytes, textCount: textCount, long) { [long, detail] writer in
@@ -535,7 +535,7 @@ extension Shard {
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
             if long == nil {
-                RecordText.write(record, owner: owner, detail, into: &writer)
+                unsafe RecordText.write(record, owner: owner, detail, into: &writer)
             }
         }
         return true

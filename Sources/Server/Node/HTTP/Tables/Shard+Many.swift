@@ -7,7 +7,9 @@ import Wire
 
 /// A request about many keys in progress. It works through its body a limited number of keys at a
 /// time.
-final class ManyKeysRequest {
+///
+/// It is safe because `work` is only a pattern, which gets its key and its value from `items`.
+@safe final class ManyKeysRequest {
     enum Kind { case read, store }
 
     /// How many keys are in flight at a time: enough to keep the other shards busy, and a limit on
@@ -45,7 +47,7 @@ final class ManyKeysRequest {
     init(_ kind: Kind, ticket: UInt64, work: TableWork, items: ManyKeysItems, held: HeldBytes) {
         self.kind = kind
         self.ticket = ticket
-        self.work = work
+        unsafe self.work = work
         self.items = items
         self.held = held
         isChecking = kind == .store
@@ -65,7 +67,7 @@ extension Shard {
             return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         if kind == .store, let refusal = writeRefusal {
-            return replyOutcome(connection, shape, refusal)
+            return unsafe replyOutcome(connection, shape, refusal)
         }
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
             return replyError(connection, shape, .unsupportedMediaType, .notSentAsJSON)
@@ -83,13 +85,13 @@ extension Shard {
         let table = store.table(name, for: work.caller, writes: kind == .store)
         let unknownTable = table == nil && kind == .read ? Array(name) : nil
         guard table != nil || unknownTable.map({ isSpread(named: $0) }) == true else {
-            return kind == .store
+            return unsafe kind == .store
                 ? replyOutcome(connection, shape, store.tableRefusal(name, work.caller))
                 : replyError(connection, shape, .notFound, .noSuchTable)
         }
         work.table = table ?? 0
-        let shape = needsAgreement(work) ? shape.union(.agreed) : shape
-        addLocalRights(&work, connection, request)
+        let shape = unsafe needsAgreement(work) ? shape.union(.agreed) : shape
+        unsafe addLocalRights(&work, connection, request)
         let held = HeldBytes(countedIn: clientMemory, for: payer(of: connection))
         replyMemory.dropUnusedTexts(for: request.bodySpan.count)
         guard held.grow(by: request.bodySpan.count) else {
@@ -105,7 +107,8 @@ extension Shard {
         let hasToken = store.isInCluster && kind == .store
         let ticket = awaitAnswer(
             connection, hasToken ? shape.union(.withToken) : shape, pauses: true)
-        let many = ManyKeysRequest(kind, ticket: ticket, work: work, items: items, held: held)
+        let many = unsafe ManyKeysRequest(
+            kind, ticket: ticket, work: work, items: items, held: held)
         many.unknownTable = unknownTable
         if store.mapView != nil { many.token = clientToken(of: connection) }
         continueManyKeys(many)
@@ -159,7 +162,7 @@ extension Shard {
     }
 
     private mutating func ask(_ request: ManyKeysRequest, key: RawSpan, value: RawSpan) -> Bool {
-        var work = request.work
+        var work = unsafe request.work
         if request.kind == .store {
             work.kind = request.isChecking ? .check : .put
             unsafe work.value = value.unsafeBuffer
@@ -176,15 +179,15 @@ extension Shard {
         let slot = request.window.count
         let target = store.shard(of: key, in: work.table)
         guard mail.pending.hasFreeForRequest else { return false }
-        if store.isInCluster, isPassed(work, of: request) {
+        if store.isInCluster, unsafe isPassed(work, of: request) {
             request.window.append(LongText(text(request, key)))
             let ticket = awaitPart(slot, of: request)
-            pass(work, inUnknown: request.unknownTable, token: request.token, ticket: ticket)
+            unsafe pass(work, inUnknown: request.unknownTable, token: request.token, ticket: ticket)
             return true
         }
-        if store.isInCluster, needsAgreement(work) {
+        if store.isInCluster, unsafe needsAgreement(work) {
             request.window.append(LongText(text(request, key)))
-            propose(work, ticket: awaitPart(slot, of: request))
+            unsafe propose(work, ticket: awaitPart(slot, of: request))
             return true
         }
         guard target != number else {
@@ -192,19 +195,19 @@ extension Shard {
             if hasLocks, mustWait(work.hash) {
                 // The answer arrives like one from another shard, once the transaction has unlocked
                 // the key.
-                waitForLock(work, ticket: awaitPart(slot, of: request))
+                unsafe waitForLock(work, ticket: awaitPart(slot, of: request))
                 return true
             }
-            var outcome = runWork(work)
-            if outcome.status == .forbidden { outcome = namingKey(of: work, outcome) }
+            var outcome = unsafe runWork(work)
+            if outcome.status == .forbidden { outcome = unsafe namingKey(of: work, outcome) }
             if outcome.mustWait {
                 // The answer comes as from another shard, once there is memory for it.
-                waitForRoom(work, ticket: awaitPart(slot, of: request))
+                unsafe waitForRoom(work, ticket: awaitPart(slot, of: request))
                 return true
             }
             request.position = max(request.position, outcome.position)
             let count = unsafe outcome.bodyCount(store.owners)
-            if work.kind == .get, let long = sharedText(outcome, count: count) {
+            if work.kind == .get, let long = unsafe sharedText(outcome, count: count) {
                 partReplied(request, slot, outcome.status, nil, long.span, long)
                 return true
             }
@@ -212,8 +215,8 @@ extension Shard {
             unsafe partReplied(request, slot, outcome.status, outcome.error, body.bytes, nil)
             return true
         }
-        guard hasRoom(for: work, at: target) else { return false }
-        _ = post(work, to: target, ticket: awaitPart(slot, of: request))
+        guard unsafe hasRoom(for: work, at: target) else { return false }
+        _ = unsafe post(work, to: target, ticket: awaitPart(slot, of: request))
         request.window.append(LongText(text(request, key)))
         return true
     }
@@ -227,7 +230,7 @@ extension Shard {
 
     @inline(never)
     private mutating func isPassed(_ work: TableWork, of request: ManyKeysRequest) -> Bool {
-        if request.unknownTable != nil || isPassed(work) { return true }
+        if unsafe request.unknownTable != nil || isPassed(work) { return true }
         // A reply that waited for this shard's disk would get this node's token.
         return store.isSpread(work.table) && store.commitPoint.waitsForDisk && work.kind == .put
     }
@@ -245,7 +248,7 @@ extension Shard {
     }
 
     /// Another shard has answered the request for one key.
-    mutating func manyKeysReplied(
+    @unsafe mutating func manyKeysReplied(
         _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: WorkAnswer, _ long: SharedBytes?
     ) {
         let request = http.awaitedKeys.remove(id)
@@ -272,7 +275,7 @@ extension Shard {
         case (.store, .ok): break
         case (.store, .created): request.stored += 1
         case (.store, .serviceUnavailable)
-        where !request.isChecking
+        where unsafe !request.isChecking
             && (needsAgreement(request.work)
                 || store.isSpread(request.work.table)):
             // The write is unconfirmed, but other keys of the request may have been stored.
@@ -306,19 +309,19 @@ extension Shard {
             request.answer.append(UInt8(ascii: "}"))
         }
         // The reply reveals this shard's own writes, which may still wait for the disk.
-        if request.work.needsSync { store.syncBeforeRevealing() }
+        if unsafe request.work.needsSync { store.syncBeforeRevealing() }
         let position = request.position
         let ticket = request.ticket
         if store.commitPoint.mustDelay(position), let (status, error) = refusal {
             error.withBytes {
                 let outcome = unsafe Outcome(
                     status: status, body: .message($0.unsafeBuffer), position: position)
-                postAnswer(outcome, to: number, ticket: ticket)
+                unsafe postAnswer(outcome, to: number, ticket: ticket)
             }
         } else if store.commitPoint.mustDelay(position) {
             delayAnswer(.ok, request.answer, revealing: position, ticket: ticket)
         } else {
-            if store.isSpread(request.work.table) {
+            if unsafe store.isSpread(request.work.table) {
                 peers.passing.replyToken = Stamp(rawValue: 0)
             }
             defer { peers.passing.replyToken = nil }
@@ -327,7 +330,7 @@ extension Shard {
                 guard let (status, error) = refusal else {
                     return shard.replyText(connection, shape, .ok, request.answer)
                 }
-                let work = request.work
+                let work = unsafe request.work
                 let topic = shard.store.text(in: work.table, key: [], isKey: false)
                 shard.expectRefusal(of: work.caller, topic: topic, on: connection)
                 shard.replyBody(connection, shape, status, .none, .error(error))

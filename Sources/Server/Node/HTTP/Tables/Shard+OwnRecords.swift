@@ -35,7 +35,7 @@ extension Shard {
         work.caller = caller
         unsafe work.ifMatch = request.field(.ifMatch)
         unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
-        if let refusal = prepareValue(&work, request) {
+        if let refusal = unsafe prepareValue(&work, request) {
             countUse(by: work.caller, isServed: false)
             return replyError(connection, shape, refusal.status, refusal.message)
         }
@@ -44,9 +44,9 @@ extension Shard {
         }
         unsafe work.address(to: table, store.keyspace.hashing)
         work.isHead = shape.contains(.headOnly)
-        let submitted = submit(
+        let submitted = unsafe submit(
             work, from: connection, ticket: { $0.awaitAnswer(connection, shape) })
-        replyUnlessPending(connection, shape, submitted)
+        unsafe replyUnlessPending(connection, shape, submitted)
     }
 
     /// Checks the query, the size and the consistency, which needs no record. nil: all are valid.
@@ -73,7 +73,7 @@ extension Shard {
         case .malformed: return (.badRequest, .badTTL)
         }
         unsafe work.value = request.body
-        let count = work.valueCount
+        let count = unsafe work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }

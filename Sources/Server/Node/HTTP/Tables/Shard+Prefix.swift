@@ -56,7 +56,7 @@ extension Shard {
         }
         let isStrong = needsAgreement(table, consistency, isRead: !deletes)
         if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : writeRefusal {
-            return replyOutcome(connection, shape, refusal)
+            return unsafe replyOutcome(connection, shape, refusal)
         }
         let address = client(of: request, on: connection)
         let payer = Payer(caller, network: address.network)
@@ -95,7 +95,7 @@ extension Shard {
             let refusal = shard.refusal(
                 ofPrefix: prefix.bytes, in: table, to: caller, deletes: deletes)
             guard let (status, why) = refusal else { return run(&shard, table) }
-            finish(&shard, .success(PrefixResult(.error(status, why))))
+            unsafe finish(&shard, .success(PrefixResult(.error(status, why))))
         }
     }
 

@@ -15,14 +15,14 @@ extension Shard {
             return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         var work = unsafe TableWork(kind: .publish, caller: caller, key: path.key.unsafeBuffer)
-        if let refusal = prepareWrite(&work, request) {
+        if let refusal = unsafe prepareWrite(&work, request) {
             return replyError(connection, shape, refusal.status, refusal.message)
         }
         guard let table = store.table(path.table, for: work.caller, writes: true) else {
-            return replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
+            return unsafe replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
         }
-        address(&work, to: table, connection, request)
-        let submitted = submit(work, ticket: { $0.awaitAnswer(connection, shape) })
-        replyUnlessPending(connection, shape, submitted)
+        unsafe address(&work, to: table, connection, request)
+        let submitted = unsafe submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+        unsafe replyUnlessPending(connection, shape, submitted)
     }
 }

@@ -158,7 +158,7 @@ extension Shard {
     ) {
         let changesLogs = settings.logs.map { $0 != store.logsRule(of: table) } ?? false
         if changesLogs, !clusterNodes.allSatisfy(\.isAlive) {
-            return replyOutcome(connection, shape, Self.needsAllNodes)
+            return unsafe replyOutcome(connection, shape, Self.needsAllNodes)
         }
         let ticket = awaitAnswer(connection, shape)
         let isStrong = store.isStrong(table)
@@ -169,7 +169,7 @@ extension Shard {
                 guard let refusal else {
                     return shard.storeSettings(table, settings, ticket: ticket)
                 }
-                shard.deliverInOrder(ticket) { $0.replyOutcome($1, $2, refusal) }
+                shard.deliverInOrder(ticket) { unsafe $0.replyOutcome($1, $2, refusal) }
             }
         }
         withMajority { shard, hasMajority in
@@ -192,7 +192,7 @@ extension Shard {
             shard.unpinLease()
             guard let answer else { return shard.deliverStoreBusy(ticket) }
             if answer.status == .created { return shard.settingsStored(ticket, table, settings) }
-            shard.deliverInOrder(ticket) { $0.replyAnswer($1, $2, answer, nil) }
+            shard.deliverInOrder(ticket) { unsafe $0.replyAnswer($1, $2, answer, nil) }
         }
     }
 

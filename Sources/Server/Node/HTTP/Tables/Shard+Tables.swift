@@ -41,13 +41,15 @@ extension Shard {
             return replyError(connection, shape, .badRequest, .badConsistency)
         }
         work.consistency = consistency
-        if let refusal = prepare(&work, request) {
+        if let refusal = unsafe prepare(&work, request) {
             return replyError(connection, shape, refusal.status, refusal.message)
         }
         guard
             let table = store.table(path.table, for: work.caller, writes: work.kind == .put)
         else {
-            if work.kind != .put, pass(work, inUnknown: path.table, connection, request, shape) {
+            if work.kind != .put,
+                unsafe pass(work, inUnknown: path.table, connection, request, shape)
+            {
                 return
             }
             if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
@@ -56,7 +58,7 @@ extension Shard {
                 }
                 return replyError(connection, shape, .serviceUnavailable, .tooBusy)
             }
-            return replyOutcome(
+            return unsafe replyOutcome(
                 connection, shape,
                 work.kind == .put ? tableRefusal(Array(path.table), work) : .keyNotFound
             )
@@ -73,12 +75,12 @@ extension Shard {
         }
         // On one node 'strong' means that the write is on the disk.
         work.needsSync = consistency == .strong
-        address(&work, to: table, connection, request)
+        unsafe address(&work, to: table, connection, request)
         work.isHead = shape.contains(.headOnly)
 
-        let submitted = submit(
+        let submitted = unsafe submit(
             work, from: connection, ticket: { [shape] in $0.awaitAnswer(connection, shape) })
-        replyUnlessPending(connection, shape, submitted)
+        unsafe replyUnlessPending(connection, shape, submitted)
     }
 
     /// Other nodes may have records in a spread table that this node does not know. False: the table
@@ -91,12 +93,12 @@ extension Shard {
         guard store.mapView != nil, case let name = Array(table), isSpread(named: name) else {
             return false
         }
-        var work = work
-        addLocalRights(&work, connection, request)
+        var work = unsafe work
+        unsafe addLocalRights(&work, connection, request)
         work.isHead = shape.contains(.headOnly)
-        let submitted = pass(
+        let submitted = unsafe pass(
             work, inUnknown: name, from: connection, ticket: { $0.awaitAnswer(connection, shape) })
-        replyUnlessPending(connection, shape, submitted)
+        unsafe replyUnlessPending(connection, shape, submitted)
         return true
     }
 
@@ -120,7 +122,7 @@ extension Shard {
         _ request: borrowing Request
     ) {
         unsafe work.address(to: table, store.keyspace.hashing)
-        addLocalRights(&work, connection, request)
+        unsafe addLocalRights(&work, connection, request)
     }
 
     /// Checks the query and the body, which needs no record. Nil: both are valid.
@@ -129,9 +131,9 @@ extension Shard {
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, message: ErrorText)? {
         guard work.kind == .put || work.kind == .patch else {
-            return request.queryItems.isEmpty ? nil : preparePlace(&work, request)
+            return unsafe request.queryItems.isEmpty ? nil : preparePlace(&work, request)
         }
-        return prepareWrite(&work, request)
+        return unsafe prepareWrite(&work, request)
     }
 
     @inline(__always)
@@ -158,7 +160,7 @@ extension Shard {
                 return (.badRequest, BodyMember.value.message(fault, in: request.bodySpan))
             }
         }
-        let count = work.valueCount
+        let count = unsafe work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
@@ -167,19 +169,21 @@ extension Shard {
 
     // MARK: Replies
 
-    @inline(always)
+    @unsafe @inline(always)
     mutating func replyUnlessPending(
         _ connection: Connection, _ shape: ReplyShape, _ submitted: Submitted
     ) {
         switch submitted {
-        case .done(let outcome): replyOutcome(connection, shape, outcome)
+        case .done(let outcome): unsafe replyOutcome(connection, shape, outcome)
         case .pending: break
         case .busy: replyError(connection, shape, .serviceUnavailable, .tooBusy)
         }
     }
 
     /// Writes an outcome of this shard as a reply.
-    mutating func replyOutcome(_ connection: Connection, _ shape: ReplyShape, _ outcome: Outcome) {
+    @unsafe mutating func replyOutcome(
+        _ connection: Connection, _ shape: ReplyShape, _ outcome: Outcome
+    ) {
         if outcome.position > 0 {
             connection.revealedTurn = turn.number
         }
@@ -196,7 +200,7 @@ extension Shard {
         }
         commit(connection, writer)
         let isSent: Bool
-        if let long = sharedText(outcome, count: count) {
+        if let long = unsafe sharedText(outcome, count: count) {
             isSent = append(connection, long, shape, outcome.extras)
         } else {
             let body = unsafe outcome.copyBody(store.owners, count: count)
@@ -206,7 +210,7 @@ extension Shard {
     }
 
     /// Writes a reply from another shard's answer. A long body is sent without a copy.
-    mutating func replyAnswer(
+    @unsafe mutating func replyAnswer(
         _ connection: Connection, _ shape: ReplyShape, _ answer: WorkAnswer, _ long: SharedBytes?
     ) {
         if answer.status.isRefusal { unsafe reportRefusal(connection, answer.status, answer.error) }

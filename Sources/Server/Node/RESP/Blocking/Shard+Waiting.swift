@@ -139,11 +139,11 @@ extension Shard {
         var promised = 0
         for number in resp.waiting.queue(key) {
             guard let client = resp.waiting[number] else { continue }
-            let found = store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)
-            guard let found, found.kind != .log else { return }
-            guard found.kind == client.kind else { continue }
+            let found = unsafe store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)
+            guard let found = unsafe found, unsafe found.kind != .log else { return }
+            guard unsafe found.kind == client.kind else { continue }
             let count =
-                found.kind == .list
+                unsafe found.kind == .list
                 ? unsafe ListForm(found.value).count : unsafe Members(found.value).count
             guard count > promised else { return }
             if let command = client.command {
@@ -164,7 +164,7 @@ extension Shard {
     /// none. They also run if the stream is gone, and then fail.
     private mutating func serveStreamReaders(_ key: WaitingClients.WaitingKey) {
         let isStream =
-            store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)?.kind == .log
+            unsafe store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)?.kind == .log
         if !isStream, !store.hasBlockedConsumers { return }
         let isStrong = store.isStrong(key.table)
         var doneGroups = Set<[UInt8]>()

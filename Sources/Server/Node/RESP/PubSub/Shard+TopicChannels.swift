@@ -66,7 +66,7 @@ extension Shard {
             let work = unsafe TableWork(
                 kind: .publish, caller: caller, table: table,
                 hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
-            return messageDelay(work, by: caller.author, valueBytes: words[2].count)
+            return unsafe messageDelay(work, by: caller.author, valueBytes: words[2].count)
         }
     }
 
@@ -100,10 +100,10 @@ extension Shard {
             var work = unsafe TableWork(
                 kind: .check, caller: caller, table: table,
                 hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
-            var outcome = runWork(work)
+            var outcome = unsafe runWork(work)
             unsafe work.value = words[2].unsafeBuffer
             if outcome.status == .ok {
-                outcome = publish(work, isJSON: false, hasWaited: context.hasWaited)
+                outcome = unsafe publish(work, isJSON: false, hasWaited: context.hasWaited)
             }
             switch outcome.status {
             case .accepted: out.integer(count)

@@ -25,7 +25,8 @@ extension Shard {
             case .refused: break
             case .missing: out.null()
             case .record(let record):
-                out.integer(record.blockBytes + (record.kind == .log ? Log(record).pageBytes : 0))
+                unsafe out.integer(
+                    record.blockBytes + (record.kind == .log ? Log(record).pageBytes : 0))
             }
         case "stats":
             let metrics = RedisInfo.memoryMetrics(.init(nodeState.metrics), &store)

@@ -61,10 +61,10 @@ extension Shard {
             }
         }
         for hash in lockSet(facts, words, context).keys.all {
-            guard let record = store.keyspace.record(withHash: hash, at: turn.wallMs) else {
+            guard let record = unsafe store.keyspace.record(withHash: hash, at: turn.wallMs) else {
                 continue
             }
-            if !mayLock(record, context.caller) { return false }
+            if unsafe !mayLock(record, context.caller) { return false }
         }
         return true
     }
