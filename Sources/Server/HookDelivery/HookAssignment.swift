@@ -66,7 +66,7 @@ extension Store {
 
     /// Replaces this node's assignment, and keeps its checkpoint. False: that could not be stored.
     mutating func assignHooks(of groups: GroupSet) -> Bool {
-        let me = outbox.origin
+        let me = pendingChanges.origin
         if let old = hookAssignment(of: me), old.checkpoint != Checkpoint() {
             for group in old.groups {
                 let name = HookRecord.formerCheckpoint(group: group, me)
