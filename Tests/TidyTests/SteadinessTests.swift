@@ -30,7 +30,8 @@ import Testing
     }
 
     @Test func `no test gets a new sleep, clock or unseeded randomness`() {
-        let (allowed, found) = (Self.allowedCounts(), Self.foundCounts())
+        let allowed = Tree.counts(listedIn: Self.list)
+        let found = Self.foundCounts()
         #expect(!found.isEmpty)
         for path in Set(allowed.keys).union(found.keys).sorted() {
             let (most, count) = (allowed[path] ?? 0, found[path] ?? 0)
@@ -63,15 +64,6 @@ import Testing
         #expect(Self.count(inSwift: "// nap(ms: 1)\nInt.random(in: 0..<9, using: &dice)") == 0)
         #expect(Self.count(inPython: "import random\ntime.sleep(1)\nx = random.choice(a)") == 2)
         #expect(Self.count(inPython: "import random\nrandom.Random(1)\nself.random.random()") == 0)
-    }
-
-    private static func allowedCounts() -> [String: Int] {
-        var counts: [String: Int] = [:]
-        for line in Tree.lines(list) where !line.hasPrefix("#") {
-            let words = line.split(separator: " ")
-            if words.count == 2 { counts[String(words[0])] = Int(words[1]) }
-        }
-        return counts
     }
 
     private static func foundCounts() -> [String: Int] {

@@ -48,6 +48,16 @@ struct Tree {
         text(path).split(separator: "\n", omittingEmptySubsequences: false)
     }
 
+    /// Reads a file in which each line has a path and a number.
+    static func counts(listedIn list: String) -> [String: Int] {
+        var counts: [String: Int] = [:]
+        for line in lines(list) where !line.hasPrefix("#") {
+            let words = line.split(separator: " ")
+            if words.count == 2 { counts[String(words[0])] = Int(words[1]) }
+        }
+        return counts
+    }
+
     /// Like `contains`, which takes seconds over the whole tree.
     static func has(_ text: some StringProtocol, _ word: String) -> Bool {
         text.withCString { strstr($0, word) != nil }
