@@ -47,19 +47,20 @@ public import Wire
         unsafe self.init(facts, words, context, store, scratch, into: dropped)
     }
 
+    // Swift 6.3 crashes on `unsafeAddress` here, in a condition such as `a && out.version == 3`.
     @inlinable var out: RESPWriter {
-        @inline(__always) unsafeAddress { unsafe UnsafePointer(outPlace) }
-        @inline(__always) nonmutating unsafeMutableAddress { unsafe outPlace }
+        @_transparent _read { yield unsafe outPlace.pointee }
+        @_transparent nonmutating _modify { yield unsafe &outPlace.pointee }
     }
 
     @inlinable var store: Store {
-        @inline(__always) unsafeAddress { unsafe UnsafePointer(storePlace.address) }
-        @inline(__always) nonmutating unsafeMutableAddress { unsafe storePlace.address }
+        @_transparent _read { yield storePlace.value }
+        @_transparent nonmutating _modify { yield &storePlace.value }
     }
 
     @inlinable var scratch: CommandScratch {
-        @inline(__always) unsafeAddress { unsafe UnsafePointer(scratchPlace) }
-        @inline(__always) nonmutating unsafeMutableAddress { unsafe scratchPlace }
+        @_transparent _read { yield unsafe scratchPlace.pointee }
+        @_transparent nonmutating _modify { yield unsafe &scratchPlace.pointee }
     }
 
     /// The same call with other words.
