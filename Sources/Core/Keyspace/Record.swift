@@ -330,7 +330,7 @@ extension Record {
 
     @usableFromInline var membersBytes: Int {
         unsafe membersKind == ValueKind.log.rawValue
-            ? Log(self).usedBytes : unsafe Members(value).usedBytes
+            ? Log(self).usedBytes : Members.usedBytes(of: value.bytes)
     }
 
     /// Marks this block as unused space.

@@ -13,16 +13,20 @@ public import Safety
         unsafe base = .allocate(capacity: self.capacity)
     }
 
+    @inline(always)
     mutating func append(_ completion: Completion) {
-        if count == capacity {
-            let larger = UnsafeMutablePointer<Completion>.allocate(capacity: capacity * 2)
-            unsafe larger.update(from: base, count: count)
-            unsafe base.deallocate()
-            unsafe base = larger
-            capacity *= 2
-        }
+        if count == capacity { grow() }
         unsafe base[count] = completion
         count += 1
+    }
+
+    @inline(never)
+    private mutating func grow() {
+        let larger = UnsafeMutablePointer<Completion>.allocate(capacity: capacity * 2)
+        unsafe larger.update(from: base, count: count)
+        unsafe base.deallocate()
+        unsafe base = larger
+        capacity *= 2
     }
 
     mutating func removeAll() { count = 0 }

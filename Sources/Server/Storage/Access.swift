@@ -27,9 +27,9 @@ import Safety
         unsafe self.topics = topics
     }
 
-    @inlinable @inline(__always)
+    @inlinable @inline(always)
     @unsafe public func covers(_ record: Record) -> Bool {
-        unsafe covers(record.key.bytes, of: record.owner)
+        unsafe reach.covers(recordOf: record.owner, for: caller, isNamed: isNamed(record.key.bytes))
     }
 
     @inlinable @inline(__always)
@@ -126,7 +126,7 @@ extension Store {
         access(rules(of: table).writing(caller), table, caller, .write)
     }
 
-    @inlinable @inline(__always)
+    @inlinable @inline(always)
     public mutating func shows(_ record: Record, to caller: Caller) -> Bool {
         unsafe reading(record.table, caller).covers(record)
     }

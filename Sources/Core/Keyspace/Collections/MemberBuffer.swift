@@ -50,7 +50,7 @@ public struct MemberBuffer: ~Copyable {
         @inline(__always) @_lifetime(borrow self) get { PagedMembers(ground, valueBytes: bytes) }
     }
 
-    public var count: Int { isPaged ? paged.count : ground.u8(1) }
+    public var count: Int { @inline(__always) get { isPaged ? paged.count : ground.u8(1) } }
 
     /// The memory that the members take; 0 before `begin`.
     public var usedBytes: Int { unsafe bytes == 0 ? 0 : members.usedBytes }
@@ -58,7 +58,7 @@ public struct MemberBuffer: ~Copyable {
     /// The bytes to store as the record's value. Valid until the next change.
     public var value: UnsafeRawBufferPointer {
         let all = unsafe UnsafeRawBufferPointer(start: room, count: bytes)
-        return unsafe UnsafeRawBufferPointer(rebasing: all[..<Members(all).usedBytes])
+        return unsafe all.bytes.extracting(0..<Members.usedBytes(of: all.bytes)).unsafeBuffer
     }
 
     public var members: Members {

@@ -80,7 +80,7 @@ public struct MemberEdits: ~Escapable {
 
     /// Decodes the edit at `place` and advances `place`. Returns nil at the end or for invalid
     /// bytes.
-    @_lifetime(copy edits)
+    @inline(__always) @_lifetime(copy edits)
     public static func edit(_ edits: RawSpan, _ kind: ValueKind, at place: inout Int) -> Edit? {
         guard place < edits.count else { return nil }
         let ground = unsafe Ground(reading: edits)

@@ -57,8 +57,13 @@ public struct Members {
 
     /// The used bytes of the value. The rest is spare room for more members.
     @unsafe
-    public var usedBytes: Int {
-        unsafe isPaged ? MemberPages.valueBytes(reader.ground.u32(MemberPages.usedAt)) : value.count
+    public var usedBytes: Int { unsafe isPaged ? Self.usedBytes(of: value.bytes) : value.count }
+
+    /// The same, without reading the rest of the head.
+    @inline(always)
+    static func usedBytes(of value: RawSpan) -> Int {
+        guard Int(value[0]) & pagedMark != 0 else { return value.count }
+        return MemberPages.valueBytes(Int(value.integer(at: MemberPages.usedAt, as: UInt32.self)))
     }
 
     @unsafe @_lifetime(immortal)

@@ -87,7 +87,7 @@ final class TopicQueue {
     private(set) var taken = 0
     private var takenBytes = 0
     private var laterBytes = 0
-    private(set) var messageBytes = 0
+    private var waitingMessageBytes = 0
     private var unconflatedCount = 0
     /// A stream may have got the events up to this one ahead of their round.
     var seen = EventOrder()
@@ -99,6 +99,7 @@ final class TopicQueue {
 
     var count: Int { events.count - first }
     var roundBytes: Int { takenBytes }
+    var messageBytes: Int { waitingMessageBytes }
     var firstOwner: RecordOwner? { count == 0 ? nil : events[first].frame.change.owner }
 
     var endsWithEntry: Bool {
@@ -106,10 +107,10 @@ final class TopicQueue {
     }
 
     func append(_ event: Event) {
-        events.append(event)
         laterBytes += event.bytes
-        messageBytes += event.messageBytes
         unconflatedCount += 1
+        waitingMessageBytes += event.messageBytes
+        events.append(event)
     }
 
     func spend(_ wireBytes: Int) {
@@ -160,7 +161,7 @@ final class TopicQueue {
         for place in ended {
             let event = events[place]
             takenBytes -= event.bytes
-            messageBytes -= event.messageBytes
+            waitingMessageBytes -= event.messageBytes
             if !isAbandoned { delivered(event) }
         }
         batches.removeAll(keepingCapacity: true)

@@ -293,6 +293,7 @@ struct Shard: ~Copyable {
         reviewLogRules()
     }
 
+    @inline(always)
     private mutating func act(on completion: Completion) {
         switch completion.kind {
         case .received:

@@ -44,6 +44,7 @@ extension Shard {
             && BlockPool.blockBytes - Int(transport.pool[link: last].end) >= bytes
     }
 
+    @inline(always)
     private mutating func addBlock(_ connection: Connection) -> Bool {
         guard mayTakeBlock(connection), let block = transport.pool.take(mayUseReserve: true) else {
             return false
