@@ -62,7 +62,11 @@ import Testing
                 comment += line.drop { $0 == "/" }
                 continue
             }
-            if Tree.has(line, "@safe"), !Tree.has(comment, "It is safe because") {
+            // A stored value of a safe type reads no other memory.
+            let isField =
+                (Tree.has(line, " var ") || Tree.has(line, " let ")) && !Tree.has(line, "{")
+                && !Tree.has(line, "nsafe")
+            if Tree.has(line, "@safe"), !isField, !Tree.has(comment, "It is safe because") {
                 numbers.append(index + 1)
             }
             let isAttribute = line.hasPrefix("@") && !line.contains("{")

@@ -29,14 +29,11 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
 /// The caller owns the bytes and must keep them valid during the call. The hash comes from
 /// `KeyHash`, so that a pipeline can prefetch its records and no key is hashed twice.
 @unsafe public struct Key {
-    /// It is safe because it is plain data.
     @safe public var table: TableNumber
-    /// It is safe because it is plain data.
     @safe public var hash: UInt64
     public var bytes: UnsafeRawBufferPointer
 
     /// A key has 1 to 1024 bytes (docs/reference/differences-from-redis.md).
-    /// It is safe because it is a constant.
     @safe public static let bytesMax = 1024
 
     @inlinable @inline(__always)
@@ -57,7 +54,6 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
 
 /// A value to be stored. Its bytes are the caller's and must not lie in the arena.
 @unsafe public struct Value {
-    /// It is safe because it is plain data.
     @safe public var kind: ValueKind
     /// The number of the content type of a `.bytes` value.
     public var contentType: UInt16

@@ -155,17 +155,14 @@ typealias Ref = UInt32
         @usableFromInline static let created: UInt16 = 1 << 14
     }
 
-    /// It is safe because it is a constant.
     @safe @usableFromInline static let fixedBytes = 26
     /// The fourth kind: a collection of members. With the tombstone flag it marks a filler instead:
     /// the space left over where a record shrank.
     @usableFromInline static let membersKind: UInt8 = 3
     /// From this size on, a record's header always has room for an expiry and a creation stamp. So
     /// a new expiry neither rewrites the value nor journals it.
-    /// It is safe because it is a constant.
     @safe public static let roomyFrom = 2048
     /// 38 bits hold the version.
-    /// It is safe because it is a constant.
     @safe public static let versionMax: UInt64 = 1 << 38 - 1
 
     @inlinable @inline(__always)

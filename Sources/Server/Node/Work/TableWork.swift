@@ -54,35 +54,24 @@ import Storage
         var kind = Kind.none
     }
 
-    /// It is safe because it is plain data.
     @safe var kind: Kind
-    /// It is safe because it is plain data.
     @safe var form = Form.record
     /// The content type of the value, if the value is raw bytes.
-    /// It is safe because it is plain data.
     @safe var contentType = ContentTypes.unknown
     /// The write is on the disk before the answer leaves, whatever `--fsync` says.
-    /// It is safe because it is plain data.
     @safe var needsSync = false
     /// What `X-Consistency` asks for.
-    /// It is safe because it is plain data.
     @safe var consistency = TableConsistency.inherited
     /// The work is a draft of a strong operation and may run again. So its usage is counted only
     /// when it is answered.
-    /// It is safe because it is plain data.
     @safe var isDraft = false
     /// The reply gives the length of its body, but no body.
-    /// It is safe because it is plain data.
     @safe var isHead = false
-    /// It is safe because it is plain data.
     @safe var caller = Caller.nobody
     /// A route checks its request before it may create a table. It then sets both with `address`.
-    /// It is safe because it is plain data.
     @safe var table: TableNumber = 0
-    /// It is safe because it is plain data.
     @safe var hash: UInt64 = 0
     /// 0: the record does not expire.
-    /// It is safe because it is plain data.
     @safe var ttlMs: Int64 = 0
     var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
