@@ -264,6 +264,20 @@ def a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
 
 
 @case
+def a_publisher_goes_on_as_soon_as_its_pause_ends(scene):
+    """If only the time limit woke a message, those behind it would be refused."""
+    node = scene.start("--bandwidth", "32Mbit", shards=1)
+    publication = request("POST", "/t/publish/busy", {"value": text(40_000)}, scene.alice)
+
+    def all_are_accepted():
+        with closing(scene.redis()) as redis, closing(Connection(node)) as publisher:
+            redis("SUBSCRIBE", "__topic__:t/busy")
+            publisher.send(publication * 6)
+            return [publisher.read().status for _ in range(6)] == [202] * 6
+    until(all_are_accepted, "some messages are always refused")
+
+
+@case
 def prometheus_sees_the_link(scene):
     lines = scene.start(*SLOWEST).ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body.decode().splitlines()
     samples = dict(line.split() for line in lines if line.startswith("needletail_bandwidth"))
