@@ -194,6 +194,13 @@ extension Shard {
             return end(connection, session, .policyViolation, reason)
         }
         sendHeadIfChecked(stream)
+        sendPage(page, to: stream, isSingleReplay: isSingleReplay)
+    }
+
+    /// `isSingleReplay`: the page has missed changes of the stream's only topic, on its only shard.
+    private mutating func sendPage(_ page: EventPage, to stream: SubscriberID, isSingleReplay: Bool)
+    {
+        let head = page.head
         if !page.entries.isEmpty { subscribers[stream].lastEventMs = turn.wallMs }
         let isCurrent = subscribers[stream].pending == 0
         if !isSingleReplay { subscribers.advance(stream, to: head.seq, on: Int(head.from)) }
