@@ -31,7 +31,7 @@ extension Message {
         var caller: Caller
         var isKey: Bool
         /// The request is for a single key of a multi-key subscription.
-        var isOfKey: Bool
+        var isKeyUnderPrefix: Bool
         var table: TableNumber
         var byteCount: UInt32
         var afterCount: UInt32

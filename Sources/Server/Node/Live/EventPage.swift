@@ -23,7 +23,7 @@ struct EventPage {
         /// The changes that the client missed are no longer kept.
         var isForgotten = false
         /// The page answers a request for one stale key, whose events the subscriber has missed.
-        var isOfKey = false
+        var isKeyUnderPrefix = false
         /// The request was for the entries of a log.
         var wantsEntries = false
         /// The page is not sent: the request waits for the writes of other nodes.

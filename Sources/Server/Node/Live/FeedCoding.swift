@@ -18,11 +18,11 @@ extension Packer {
         put(place.current.rawValue)
     }
 
-    mutating func put(wish: Message.Ask.OfLog?) {
-        put(wish != nil)
-        guard let wish else { return }
+    mutating func put(logRequest: Message.Ask.OfLog?) {
+        put(logRequest != nil)
+        guard let logRequest else { return }
         let (kind, count): (UInt8, Int) =
-            switch wish.from {
+            switch logRequest.from {
             case .start: (0, 0)
             case .end: (1, 0)
             case .last(let count): (2, count)
@@ -30,12 +30,12 @@ extension Packer {
             }
         put(kind)
         put(UInt16(clamping: count))
-        put(offset: wish.from.offset ?? .zero)
-        put(wish.dialect.rawValue)
-        put(wish.isExpected)
-        put(wish.announces)
-        put(UInt16(clamping: wish.idBytes))
-        put(wish.cursor)
+        put(offset: logRequest.from.offset ?? .zero)
+        put(logRequest.dialect.rawValue)
+        put(logRequest.isExpected)
+        put(logRequest.announces)
+        put(UInt16(clamping: logRequest.idBytes))
+        put(logRequest.cursor)
     }
 }
 
@@ -51,7 +51,7 @@ extension Unpacker {
             current: GroupSet(rawValue: take(UInt128.self)))
     }
 
-    mutating func takeWish() -> Message.Ask.OfLog? {
+    mutating func takeLogRequest() -> Message.Ask.OfLog? {
         guard takeFlag() else { return nil }
         let kind = take(UInt8.self)
         let count = take(UInt16.self)

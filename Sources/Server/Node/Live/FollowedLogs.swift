@@ -46,8 +46,7 @@ final class FollowedLogs {
     var dialect = LogDialect.events
     /// The cursor that a reader of Durable Streams was given first. Later ones are not smaller.
     var cursor: UInt64 = 0
-    /// Called when a poll ends.
-    var then: ((inout Shard, Connection) -> Void)?
+    var onPollEnd: ((inout Shard, Connection) -> Void)?
 
     init(heldBy held: HeldBytes) { self.held = held }
 

@@ -79,7 +79,7 @@ extension Shard {
             let shard = store.shard(of: key.bytes, in: topic.table)
             ask(
                 stream, subscription, serial, .stale, staleKey, after: [], seq: 0, of: shard,
-                isOfKey: true)
+                isKeyUnderPrefix: true)
             return true
         }
         for shard in 0..<catchUp.parts.count where catchUp.parts[shard].state == .waiting {
@@ -99,18 +99,19 @@ extension Shard {
         _ stream: SubscriberID, _ subscription: SubscriptionID, _ serial: UInt32,
         _ missing: SubscriptionState.Missing,
         _ topic: Topic, after: [UInt8], seq: UInt64, of shard: Int,
-        isOfKey: Bool = false, place: ListPlace? = nil
+        isKeyUnderPrefix: Bool = false, place: ListPlace? = nil
     ) {
         subscribers[stream].asked += 1
         let head = Message.Ask(
             connection: subscribers[stream].connection, stream: subscribers[stream].serial,
             subscription: subscription, serial: serial, missing: missing,
             caller: subscribers[stream].credential.caller(atMs: turn.wallMs),
-            isKey: topic.isKey, isOfKey: isOfKey, table: topic.table,
+            isKey: topic.isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: topic.table,
             byteCount: UInt32(topic.key.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
             payer: payer(of: transport.connection(subscribers[stream].connection)),
-            log: wish(topic, missing, isOfKey: isOfKey, stream), place: place,
+            log: logRequest(topic, missing, isKeyUnderPrefix: isKeyUnderPrefix, stream),
+            place: place,
             endsAtMs: subscribers[stream].credential.endsAtMs)
         guard shard != number else {
             return answer(head, topic.key, after: after, from: shard)
@@ -259,7 +260,7 @@ extension Shard {
 
     private mutating func isAwaited(_ catchUp: CatchUp, _ head: EventPage.Head) -> Bool {
         if catchUp.missing == .stale {
-            guard head.isOfKey else { return false }
+            guard head.isKeyUnderPrefix else { return false }
             return catchUp.stale.contains { $0.value == head.serial }
         }
         let part = catchUp.parts[Int(head.from)]

@@ -16,7 +16,7 @@ extension Shard {
     }
 
     mutating func addEntries(
-        _ topic: Topic, _ ask: Message.Ask, _ wish: Message.Ask.OfLog, _ page: inout EventPage
+        _ topic: Topic, _ ask: Message.Ask, _ logRequest: Message.Ask.OfLog, _ page: inout EventPage
     ) -> EntriesAdded {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         var record = unsafe store.keyspace.get(key, at: turn.wallMs)
@@ -26,25 +26,25 @@ extension Shard {
         if isHidden, access.reach.contains(.others) { unsafe record = nil }
         let isLog = unsafe record?.kind == .log && !isHidden
         // The client may come from a node that is ahead of this one.
-        let mayBeBehind = store.isInCluster && wish.hasAllWrites != true
-        let hasRead = wish.from.offset ?? .zero != .zero
+        let mayBeBehind = store.isInCluster && logRequest.hasAllWrites != true
+        let hasRead = logRequest.from.offset ?? .zero != .zero
         if !isLog, hasRead, mayBeBehind {
-            return lacksWrites(wish, &page)
+            return lacksWrites(logRequest, &page)
         }
-        switch wish.dialect {
+        switch logRequest.dialect {
         case .events: break
-        case .durable: return unsafe addDurableEvents(isLog ? record : nil, key, wish, &page)
+        case .durable: return unsafe addDurableEvents(isLog ? record : nil, key, logRequest, &page)
         case .poll:
             let log = unsafe isLog ? record.map { unsafe Log($0) } : nil
             page.head.endsStream =
-                unsafe log.map { unsafe $0.isClosed || $0.end != wish.from.offset } ?? true
+                unsafe log.map { unsafe $0.isClosed || $0.end != logRequest.from.offset } ?? true
             return .done
         }
         guard let record = unsafe record else {
-            guard wish.isExpected else { return .noLog }
+            guard logRequest.isExpected else { return .noLog }
             page.head.logEnd = .zero
             if hasRead || ask.missing == .stale { addAbsence(of: topic, &page) }
-            if wish.announces { add(.following, at: .zero, topic, &page) }
+            if logRequest.announces { add(.following, at: .zero, topic, &page) }
             return .done
         }
         guard isLog else { return .noLog }
@@ -53,19 +53,21 @@ extension Shard {
         }
 
         let log = unsafe Log(record)
-        var cursor = unsafe store.seek(log, from: wish.from)
+        var cursor = unsafe store.seek(log, from: logRequest.from)
         var floor = LogOffset.zero
         if cursor.state == .gone || cursor.state == .ahead {
-            if mayBeBehind, unsafe cursor.offset > log.start { return lacksWrites(wish, &page) }
+            if mayBeBehind, unsafe cursor.offset > log.start {
+                return lacksWrites(logRequest, &page)
+            }
             floor = unsafe store.offset(afterLosing: cursor.offset, in: log)
             cursor = unsafe store.seek(log, .beyond(floor))
-            guard cursor.state == .ready else { return lacksWrites(wish, &page) }
-            if !wish.isAfterReset || floor != wish.from.offset {
+            guard cursor.state == .ready else { return lacksWrites(logRequest, &page) }
+            if !logRequest.isAfterReset || floor != logRequest.from.offset {
                 add(.reset, at: floor, topic, &page)
             }
         }
         cursor.holesLeft = LogCursor.holesPerStep
-        if let framing = wish.framing, page.entries.isEmpty,
+        if let framing = logRequest.framing, page.entries.isEmpty,
             unsafe addRun(framing, of: log, topic, &cursor, &page)
         {
             page.head.logEnd = cursor.offset
@@ -81,24 +83,24 @@ extension Shard {
                 let end = unsafe max(floor, log.end)
                 page.head.logEnd = end
                 if unsafe log.isClosed { add(.closed, at: end, topic, &page) }
-                if wish.announces { add(.following, at: end, topic, &page) }
+                if logRequest.announces { add(.following, at: end, topic, &page) }
                 return .done
             }
             guard unsafe add(entry, of: log, topic, &page) else {
                 if page.entries.isEmpty { return .lacksMemory }
                 break
             }
-            idBytes += wish.idBytes
+            idBytes += logRequest.idBytes
         }
         if cursor.state == .paused { page.head.logEnd = cursor.offset }
         page.head.isLast = false
         let isStuck = page.entries.isEmpty && cursor.state != .ready && cursor.state != .paused
-        return isStuck ? lacksWrites(wish, &page) : .done
+        return isStuck ? lacksWrites(logRequest, &page) : .done
     }
 
     /// The answer needs writes of other nodes. If they do not come, the client should try elsewhere.
-    func lacksWrites(_ wish: Message.Ask.OfLog, _ page: inout EventPage) -> EntriesAdded {
-        page.head.awaitsWrites = wish.hasAllWrites == nil
+    func lacksWrites(_ logRequest: Message.Ask.OfLog, _ page: inout EventPage) -> EntriesAdded {
+        page.head.awaitsWrites = logRequest.hasAllWrites == nil
         page.head.endsStream = true
         return .done
     }

@@ -161,23 +161,23 @@ extension Shard {
         let isKey = from.takeFlag()
         let bytes = from.takeBytes()
         let after = from.takeBytes()
-        let isOfKey = from.takeFlag()
+        let isKeyUnderPrefix = from.takeFlag()
         let missing = SubscriptionState.Missing(rawValue: from.take(UInt8.self))
         let reach = OwnerSet(rawValue: from.take(UInt8.self))
         let place = from.takeListPlace()
-        let wish = from.takeWish()
+        let logRequest = from.takeLogRequest()
         guard let table, let missing, let caller = takeCaller(&from, for: outlet.flow),
             from.isWhole,
             max(bytes.count, after.count) <= Key.bytesMax,
-            isOfKey || outlet.subscriptions[id] != nil
+            isKeyUnderPrefix || outlet.subscriptions[id] != nil
         else { return postpone(ticket, of: outlet) }
         releaseGrants(of: outlet.flow)
         let topic = Topic(table, isKey: isKey, bytes, store.keyspace.hashing)
         let ask = Message.Ask(
             connection: 0, stream: 0, subscription: .null, serial: ticket, missing: missing,
-            caller: caller, isKey: isKey, isOfKey: isOfKey, table: table,
+            caller: caller, isKey: isKey, isKeyUnderPrefix: isKeyUnderPrefix, table: table,
             byteCount: UInt32(bytes.count), afterCount: UInt32(after.count), hash: topic.hash,
-            seq: 0, payer: Payer(caller), log: wish, place: place, reach: reach,
+            seq: 0, payer: Payer(caller), log: logRequest, place: place, reach: reach,
             routedMs: turn.nowMs)
         answer(ask, bytes, after: after, from: target)
     }

@@ -144,7 +144,7 @@ extension Shard {
         guard turn.nowMs < ask.routedMs + Self.sourceWaitMs, !feeds.router.isFull else {
             var page = EventPage(head(answering: ask))
             page.head.isUnavailable = true
-            queue(&page, after: ask.isOfKey ? topic.key : [], for: shard)
+            queue(&page, after: ask.isKeyUnderPrefix ? topic.key : [], for: shard)
             return false
         }
         let request = Feeds.Request(
@@ -153,7 +153,8 @@ extension Shard {
         let wanted = unsafe FeedTopic(
             id: ask.hash, table: ask.table, space: store.space(of: ask.table),
             tableName: Array(store.tableName(ask.table)), isKey: ask.isKey, bytes: request.bytes)
-        let here = feeds.router.route(request, ask.isOfKey ? nil : wanted, place, at: turn.nowMs)
+        let here = feeds.router.route(
+            request, ask.isKeyUnderPrefix ? nil : wanted, place, at: turn.nowMs)
         if let here {
             ask.place = ListPlace(left: place.left, current: here)
             ask.routedMs = 0
@@ -171,11 +172,11 @@ extension Shard {
         packer.put(ask.isKey)
         packer.put(request.bytes)
         packer.put(request.after)
-        packer.put(ask.isOfKey)
+        packer.put(ask.isKeyUnderPrefix)
         packer.put(ask.missing.rawValue)
         packer.put(request.reach.rawValue)
         packer.put(place: ask.place.map { ListPlace(left: $0.left, current: groups) })
-        packer.put(wish: ask.log)
+        packer.put(logRequest: ask.log)
         pack(ask.caller, into: &packer)
     }
 

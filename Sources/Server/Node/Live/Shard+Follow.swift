@@ -76,12 +76,12 @@ extension Shard {
         var listener = listener
         log.from = .after(offset)
         listener.dialect = .poll
-        // A stream whose head waits sends nothing.
+        // This holds back the reply's head, so the stream sends nothing. `then` writes the reply.
         listener.mustAsk = true
         guard openStream(connection, format: .bare, [log], listener),
             case .events(let stream) = connection.stream
         else { return false }
-        subscribers[stream].logs?.then = then
+        subscribers[stream].logs?.onPollEnd = then
         subscribers[stream].flags.insert(.isExpiring)
         subscribers[stream].scheduleBeat(atMs: turn.nowMs + timeoutMs)
         startStream(connection, listener)
@@ -90,7 +90,7 @@ extension Shard {
 
     /// False: the stream is no poll.
     mutating func endPoll(_ connection: Connection, _ stream: SubscriberID) -> Bool {
-        guard let then = subscribers[stream].logs?.then else {
+        guard let then = subscribers[stream].logs?.onPollEnd else {
             return false
         }
         dropStream(connection)
@@ -127,8 +127,9 @@ extension Shard {
         }
         guard markReceived(frame, by: stream) else { return }
         let from = known ?? .after(event.logFrom ?? logHead.before)
-        if logHead.kind != .wake, from == .after(logHead.before),
-            logs?.dialect ?? .events == .events,
+        let dialect = logs?.dialect ?? .events
+        let isNextEntry = logHead.kind != .wake && from == .after(logHead.before)
+        if isNextEntry, dialect == .events,
             canHold(stream, frame.json.count + idRoom(stream))
         {
             metrics.counters.eventsPushed &+= 1
@@ -171,8 +172,9 @@ extension Shard {
     // MARK: Requests and their answers
 
     /// What a request for one key says about a log. nil: it wants no entries.
-    mutating func wish(
-        _ topic: Topic, _ missing: SubscriptionState.Missing, isOfKey: Bool, _ stream: SubscriberID
+    mutating func logRequest(
+        _ topic: Topic, _ missing: SubscriptionState.Missing, isKeyUnderPrefix: Bool,
+        _ stream: SubscriberID
     ) -> Message.Ask.OfLog? {
         let subscriber = subscribers[stream]
         let logs = subscriber.logs
@@ -181,14 +183,14 @@ extension Shard {
             !subscriber.flags.contains(.headWaits) || dialect == .poll
         else { return nil }
         let place = logs.flatMap { logs in logs.index(of: topic).map { logs.places[$0] } }
-        if isOfKey, place?.isNamed == true { return nil }
+        if isKeyUnderPrefix, place?.isNamed == true { return nil }
         // A stale key without a place was no log when its events were last delivered.
         return Message.Ask.OfLog(
             from: place?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
-            isExpected: place != nil, announces: !isOfKey && place?.isAnnounced != true,
+            isExpected: place != nil, announces: !isKeyUnderPrefix && place?.isAnnounced != true,
             isAfterReset: place?.resetAt != nil && place?.resetAt == place?.from.offset,
             idBytes: idRoom(stream), cursor: logs?.cursor ?? 0,
-            framing: framing(of: topic, isNamed: !isOfKey, for: subscriber))
+            framing: framing(of: topic, isNamed: !isKeyUnderPrefix, for: subscriber))
     }
 
     /// nil: the stream has a form, or its ids tell of other topics too.
@@ -203,12 +205,12 @@ extension Shard {
             format: stream.format, logName: hasIDs ? logName(topic.table, topic.key) : nil)
     }
 
-    /// Sends a page that answers a request with a `wish`. False: the key holds no log, so the page
+    /// Sends a page that answers a request with a `logRequest`. False: the key holds no log, so the page
     /// is an ordinary one.
     mutating func applyEntries(_ page: EventPage, _ stream: SubscriberID) -> Bool {
         let head = page.head
         var topic = subscribers.topics.topic(of: head.subscription)
-        if head.isOfKey {
+        if head.isKeyUnderPrefix {
             topic = Topic(topic.table, isKey: true, page.lastKey, store.keyspace.hashing)
         }
         let connection = transport.connection(subscribers[stream].connection)
@@ -228,11 +230,11 @@ extension Shard {
         }
         // The client has named the log meanwhile, and that subscription reads it now.
         if let logs = subscribers[stream].logs, let index = logs.index(of: topic) {
-            if head.isOfKey, logs.places[index].isNamed { return head.logEnd != nil }
-            if head.logEnd == nil || head.isOfKey { logs.places.remove(at: index) }
+            if head.isKeyUnderPrefix, logs.places[index].isNamed { return head.logEnd != nil }
+            if head.logEnd == nil || head.isKeyUnderPrefix { logs.places.remove(at: index) }
         }
         guard let end = head.logEnd else { return false }
-        let isNamed = !head.isOfKey
+        let isNamed = !head.isKeyUnderPrefix
         var entries = page.entries[...]
         if head.runBytes > 0, let run = entries.popFirst()?.long {
             let frame = Frame(in: subscribers.frames, sharing: run)

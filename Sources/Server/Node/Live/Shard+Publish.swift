@@ -256,7 +256,7 @@ extension Shard {
             page.head.isLast = page.head.isLast && place.left == place.current
         }
         // The answer about a stale key names the key, even if the page has no entry for it.
-        if ask.isOfKey { last = bytes }
+        if ask.isKeyUnderPrefix { last = bytes }
         page.finish(after: last, countedIn: clientMemory)
         // The request may have waited for memory until after the last subscriber had left.
         store.events.hasSubscribers = true
@@ -270,7 +270,7 @@ extension Shard {
         EventPage.Head(
             connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
             serial: ask.serial, from: UInt16(truncatingIfNeeded: number), missing: ask.missing,
-            isOfKey: ask.isOfKey, seq: store.events.recent.lastSeq)
+            isKeyUnderPrefix: ask.isKeyUnderPrefix, seq: store.events.recent.lastSeq)
     }
 
     /// Whether every change of this shard is synced to disk.

@@ -6,10 +6,10 @@ struct SlowedPublisher: Hashable {
 }
 
 /// Redis' subscribers have no rounds, so their messages wait for the link in their own output. The
-/// publisher then pauses for a time. If it waited for the subscriber, that one's downloads could stop it.
+/// publisher then pauses for a time. If it waited instead, a busy subscriber could block it for ever.
 extension Shard {
-    /// A subscriber keeps up as long as it gets this part of the link.
-    private static var subscribersPart: Int { 8 }
+    /// A subscriber keeps up as long as it gets one eighth of the link.
+    private static var linkShareDivisor: Int { 8 }
     /// Publishers on other nodes do not pause, and must not add up for ever.
     private static var pauseNsMax: UInt64 { 10_000_000_000 }
 
@@ -20,7 +20,7 @@ extension Shard {
     ) {
         let slowed = SlowedPublisher(publisher: publisher, topic: topic)
         let known = live.slowedUntilNs[slowed]
-        let pauseNs = transport.pacer.bandwidth.ns(of: Self.subscribersPart * bytes)
+        let pauseNs = transport.pacer.bandwidth.ns(of: Self.linkShareDivisor * bytes)
         live.slowedUntilNs[slowed] = min(
             (known ?? turn.startNs) + pauseNs, turn.startNs + Self.pauseNsMax)
         guard known == nil else { return }

@@ -255,10 +255,10 @@ extension Shard {
 
     /// The next events of a reader. If it can't go on, its reply ends, and its next request is told why.
     mutating func addDurableEvents(
-        _ record: Record?, _ key: Key, _ wish: Message.Ask.OfLog, _ page: inout EventPage
+        _ record: Record?, _ key: Key, _ logRequest: Message.Ask.OfLog, _ page: inout EventPage
     ) -> EntriesAdded {
         guard let record = unsafe record, unsafe Log(record).durableStatus == nil,
-            let offset = wish.from.offset
+            let offset = logRequest.from.offset
         else {
             page.head.endsStream = true
             return .done
@@ -266,10 +266,10 @@ extension Shard {
         guard
             var batch = try? unsafe self.batch(
                 of: Log(record), from: .after(offset), bytesMax: 8 << 10)
-        else { return lacksWrites(wish, &page) }
+        else { return lacksWrites(logRequest, &page) }
         if batch.end != offset || batch.isFinal {
             let present = DurableBatch.cursor(after: 0, atMs: turn.wallMs, random: 0)
-            let cursor = max(wish.cursor, present)
+            let cursor = max(logRequest.cursor, present)
             let name = unsafe batch.textName(record, key, cursor: cursor, isChunked: false)
             let length: Int?
             do { length = try unsafe fill(&batch, name, cursor: cursor, mayWait: true) } catch {
