@@ -145,7 +145,7 @@ public struct HookOrder: Sendable {
         return (old == nil ? .created : .ok, ReplyBody(json: text))
     }
 
-    /// Deletes the caller's oldest `seen` if there are too many. The sender has long heard of it.
+    /// Deletes the caller's oldest `seen` if there are too many. Its sender got the answer long ago.
     private func makeRoomForSeen(_ store: inout Store) {
         guard !caller.hasNoUserLimits else { return }
         var after: [UInt8] = []

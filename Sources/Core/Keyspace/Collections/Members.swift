@@ -6,7 +6,7 @@ import Safety
 /// insertion order; sorted sets order by score and name. A large collection has pages (see
 /// `MemberPages`), in which hashes and sets are ordered by a secret hash.
 ///
-/// It is safe because everything that reads through its pointer is `@unsafe`. Whoever calls that must
+/// It is safe because everything that reads through its pointer is `@unsafe`. Its caller must
 /// know that the collection has not changed or moved. Offsets and ranks are checked.
 @safe
 public struct Members {

@@ -47,7 +47,7 @@ final class TopicQueue {
         let frame: Frame
         let bytes: Range<Int>
         let hasOnlyMessages: Bool
-        /// Whoever may see the first event may see them all.
+        /// The events have one key and one owner, so one access check covers them all.
         let needsOneCheck: Bool
     }
 
