@@ -4,18 +4,15 @@ import Safety
 /// connection.
 enum FTPConversation: Conversation {
     @inline(never)
-    static func receive(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
-    ) -> Int {
-        guard let session = connection.ftp, !session.isOver else { return count }
-        let bytes = unsafe RawSpan(unsafeBuffer: .init(start: bytes, count: count))
+    static func receive(_ connection: Connection, _ bytes: RawSpan, in shard: inout Shard) -> Int {
+        guard let session = connection.ftp, !session.isOver else { return bytes.count }
         if connection.number == session.control {
             return shard.takeFTPCommand(connection, session, bytes)
         }
         if connection.number == session.data?.connection {
             return shard.takeFTPData(connection, session, bytes)
         }
-        return count
+        return bytes.count
     }
 
     @inline(never)

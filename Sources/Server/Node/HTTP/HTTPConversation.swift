@@ -5,12 +5,9 @@ import Wire
 /// HTTP/1.1 on a connection: requests with their bodies, and event streams.
 enum HTTPConversation: Conversation {
     @inline(__always)
-    static func receive(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
-    ) -> Int {
-        unsafe connection.phase == .body
-            ? shard.takeBody(connection, RawSpan(unsafeBuffer: .init(start: bytes, count: count)))
-            : shard.takeRequest(connection, bytes, count: count)
+    static func receive(_ connection: Connection, _ bytes: RawSpan, in shard: inout Shard) -> Int {
+        if connection.phase == .body { return shard.takeBody(connection, bytes) }
+        return shard.takeRequest(connection, bytes)
     }
 
     static func rest(_ connection: Connection, in shard: inout Shard) {

@@ -12,16 +12,15 @@ extension Shard {
     /// Takes one request, with its body if that has arrived completely; otherwise only its head.
     /// Returns how many bytes were used, or 0 if more are needed.
     @inline(__always)
-    mutating func takeRequest(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int
-    ) -> Int {
+    mutating func takeRequest(_ connection: Connection, _ raw: RawSpan) -> Int {
+        let count = raw.count
+        let bytes = unsafe raw.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self)
         let plain = unsafe answerPlainReads(connection, bytes, count: count)
         if plain > 0 { return plain }
         if unsafe Self.isOwnRead(bytes, count: count) {
             let own = unsafe answerPlainOwnReads(connection, bytes, count: count)
             if own > 0 { return own }
         }
-        let raw = unsafe RawSpan(unsafeBuffer: .init(start: bytes, count: count))
 
         if http.recallHead(raw, connection: connection.number, limits: settings.limits) {
             return takeHead(connection, raw)
@@ -46,7 +45,6 @@ extension Shard {
 
     /// Continues with a request whose head is parsed.
     private mutating func takeHead(_ connection: Connection, _ raw: RawSpan) -> Int {
-
         if mustWait(connection, raw) || awaitsSignature(connection, raw) { return 0 }
         if turn.isRestricted, mustWaitAfterSlowTurn(connection, raw) { return 0 }
         if store.isInCluster, awaitsWrite(connection, raw) { return 0 }

@@ -1,13 +1,11 @@
 import Safety
+
 /// RESP, the protocol of Redis, on a connection.
 enum RESPConversation: Conversation {
     @inline(__always)
-    static func receive(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
-    ) -> Int {
+    static func receive(_ connection: Connection, _ bytes: RawSpan, in shard: inout Shard) -> Int {
         guard let session = connection.resp else { return 0 }
-        return unsafe shard.takeCommands(
-            connection, session, UnsafeRawBufferPointer(start: bytes, count: count).bytes)
+        return shard.takeCommands(connection, session, bytes)
     }
 
     static func rest(_ connection: Connection, in shard: inout Shard) {

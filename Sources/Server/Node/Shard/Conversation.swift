@@ -7,9 +7,7 @@
 protocol Conversation {
     /// Consumes the first request, command or frame, and returns how many bytes it was; 0 when more
     /// bytes are needed.
-    static func receive(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
-    ) -> Int
+    static func receive(_ connection: Connection, _ bytes: RawSpan, in shard: inout Shard) -> Int
 
     /// Called when nothing is being sent. Sets the deadline for the client's next input.
     static func rest(_ connection: Connection, in shard: inout Shard)

@@ -44,25 +44,14 @@ extension Shard {
                 makeRunnable(connection)
                 break
             }
-            let rest =
-                unsafe input.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self) + used
+            let rest = input.extracting(used..<count)
             let step: Int
             switch connection.session {
-            case .http, .unknown:
-                step = unsafe HTTPConversation.receive(
-                    connection, rest, count: count - used, in: &self)
-            case .resp:
-                step = unsafe RESPConversation.receive(
-                    connection, rest, count: count - used, in: &self)
-            case .webSocket:
-                step = unsafe WebSocketConversation.receive(
-                    connection, rest, count: count - used, in: &self)
-            case .http2:
-                step = unsafe HTTP2Conversation.receive(
-                    connection, rest, count: count - used, in: &self)
-            case .ftp:
-                step = unsafe FTPConversation.receive(
-                    connection, rest, count: count - used, in: &self)
+            case .http, .unknown: step = HTTPConversation.receive(connection, rest, in: &self)
+            case .resp: step = RESPConversation.receive(connection, rest, in: &self)
+            case .webSocket: step = WebSocketConversation.receive(connection, rest, in: &self)
+            case .http2: step = HTTP2Conversation.receive(connection, rest, in: &self)
+            case .ftp: step = FTPConversation.receive(connection, rest, in: &self)
             }
             // Once a turn has worked on a long value, the clock is read after every request.
             if replyMemory.bytesMade > 0 { watchShare(connection) }

@@ -1,4 +1,5 @@
 import HTTP2
+import Safety
 
 /// An HTTP/2 connection (a carrier). Each of its streams is a connection that speaks HTTP/1.1.
 enum HTTP2Conversation: Conversation {
@@ -6,18 +7,16 @@ enum HTTP2Conversation: Conversation {
     /// between requests.
     private static let stepBytesMax = 4096
 
-    static func receive(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
-    ) -> Int {
+    static func receive(_ connection: Connection, _ bytes: RawSpan, in shard: inout Shard) -> Int {
         guard case .http2(let session) = connection.session else { return 0 }
-        let part = unsafe UnsafeRawBufferPointer(start: bytes, count: min(count, stepBytesMax))
-        let used = unsafe session.receive(part, nowMs: shard.turn.nowMs)
+        let part = bytes.extracting(first: stepBytesMax)
+        let used = unsafe session.receive(part.unsafeBuffer, nowMs: shard.turn.nowMs)
         // Handle the events first, even if the client is refused. They point into this buffer,
         // which the next connection will reuse.
         unsafe shard.takeStreamEvents(connection, session)
         shard.transport.awaitFrames(of: connection.number)
         // A refused client gets a frame that says why. Then the session is over, which ends the connection.
-        return used ?? count
+        return used ?? bytes.count
     }
 
     static func rest(_ connection: Connection, in shard: inout Shard) {

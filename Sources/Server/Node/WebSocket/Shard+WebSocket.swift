@@ -130,8 +130,9 @@ extension Shard {
 
     /// Takes the client's next frame and returns how many bytes that was; 0 if more are needed.
     mutating func takeFrame(
-        _ connection: Connection, _ session: WebSocketID, _ bytes: UnsafePointer<UInt8>, count: Int
+        _ connection: Connection, _ session: WebSocketID, _ bytes: RawSpan
     ) -> Int {
+        let count = bytes.count
         if http.sockets[session].pendingCount >= WebSocketSession.pendingMax
             || http.sockets[session].listing != nil
         {
@@ -140,8 +141,7 @@ extension Shard {
         if http.sockets[session].purpose == .pusher, hasUnreadAnswers(connection) { return 0 }
         // The buffer belongs to the driver or to the connection, and nobody reads these bytes
         // again. So they may be changed in place.
-        let all = unsafe UnsafeMutableRawBufferPointer(
-            start: UnsafeMutableRawPointer(mutating: bytes), count: count)
+        let all = unsafe UnsafeMutableRawBufferPointer(mutating: bytes.unsafeBuffer)
         let bytesMax =
             http.sockets[session].purpose == .pusher
             ? PusherLimits.messageBytes : Int(clamping: settings.limits.bodyBytesMax)

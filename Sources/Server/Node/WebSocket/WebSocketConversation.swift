@@ -1,11 +1,9 @@
 /// WebSocket on a connection that began as HTTP.
 enum WebSocketConversation: Conversation {
     @inline(__always)
-    static func receive(
-        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
-    ) -> Int {
+    static func receive(_ connection: Connection, _ bytes: RawSpan, in shard: inout Shard) -> Int {
         guard let session = connection.webSocket else { return 0 }
-        return unsafe shard.takeFrame(connection, session, bytes, count: count)
+        return shard.takeFrame(connection, session, bytes)
     }
 
     static func rest(_ connection: Connection, in shard: inout Shard) {
