@@ -24,7 +24,7 @@ extension Shard {
             counts.reads = 1
             if case .value(let record) = outcome.body {
                 counts.bytesOut = unsafe UInt64(record.valueCount)
-            } else if case .made(let value) = outcome.body {
+            } else if case .json(let value) = outcome.body {
                 counts.bytesOut = UInt64(value.count)
             }
         }
@@ -158,7 +158,7 @@ extension Shard {
         var writer = http.scratch
         writer.write(text.bytes)
         return unsafe Outcome(
-            status: .ok, body: .made(UnsafeRawBufferPointer(writer.written)), extras: extras)
+            status: .ok, body: .json(UnsafeRawBufferPointer(writer.written)), extras: extras)
     }
 
     static func view(_ form: TableWork.Form) -> UsageHistory.View {

@@ -123,7 +123,7 @@ extension Shard {
             unsafe text.write(replicas: replicas, into: &$0)
         }
         outcome.extras.isAgreed = true
-        if outcome.reason == .none { outcome.body = unsafe .made(body.bytes) }
+        if outcome.reason == .none { outcome.body = unsafe .json(body.bytes) }
         return { [outcome] shard in
             unsafe shard.answer(kept, outcome, to: caller, ticket: ticket)
             withExtendedLifetime(body) {}

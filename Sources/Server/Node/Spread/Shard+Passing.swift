@@ -214,7 +214,7 @@ extension Shard {
         if isError, let error = ErrorText(foreignBody: answer.body) {
             return error.withBytes { unsafe forward(.message($0.unsafeBuffer)) }
         }
-        unsafe answer.body.withUnsafeBytes { unsafe forward(.made($0)) }
+        unsafe answer.body.withUnsafeBytes { unsafe forward(.json($0)) }
     }
 
     private mutating func fail(_ request: Passing.Request, _ failure: Retry.Verdict) {

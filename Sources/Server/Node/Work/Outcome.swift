@@ -29,19 +29,19 @@ import Wire
         /// The reply of `/v1/kv` to a write.
         case stored(StoredText)
         /// A body that was just built, and is no error. It is valid until the next `TableWork` runs.
-        case made(UnsafeRawBufferPointer)
+        case json(UnsafeRawBufferPointer)
         /// `{"count":n}`.
         case count(Int)
         /// `{"offset":O}`.
         case offset(LogOffset)
         /// The record of a log, with an offset as its last member.
-        case placed(Record, LogOffset)
+        case logWithOffset(Record, LogOffset)
         /// The same with a number of entries.
-        case counted(Record, Int)
+        case logWithCount(Record, Int)
         case error(StaticString)
         /// An error that names the owner whose quota is used up.
         case overQuota(UnsafeRawBufferPointer)
-        /// An error whose sentence is not a literal. It is valid as long as `made` is.
+        /// An error whose sentence is not a literal. It is valid as long as `json` is.
         case message(UnsafeRawBufferPointer)
         /// The work was accepted, but this node has lost its group since. Nothing has run.
         case moved
@@ -127,16 +127,17 @@ import Wire
             unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
         case .value(let record): unsafe RecordText.byteCount(valueOf: record)
         case .stored(let text): unsafe text.byteCount
-        case .made(let text): text.count
+        case .json(let text): text.count
         case .text(let text): text.utf8CodeUnitCount
-        case .count(let count): 10 + ByteWriter.decimalDigits(of: UInt64(count))
-        case .offset: 11 + LogOffset.quotedBytes
-        case .placed(let record, _):
+        case .count(let count):
+            #"{"count":}"#.utf8.count + ByteWriter.decimalDigits(of: UInt64(count))
+        case .offset: #"{"offset":}"#.utf8.count + LogOffset.quotedBytes
+        case .logWithOffset(let record, _):
             unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
-                + 10 + LogOffset.quotedBytes
-        case .counted(let record, let count):
+                + #","offset":"#.utf8.count + LogOffset.quotedBytes
+        case .logWithCount(let record, let count):
             unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
-                + 9 + ByteWriter.decimalDigits(of: UInt64(count))
+                + #","after":"#.utf8.count + ByteWriter.decimalDigits(of: UInt64(count))
         case .error(let message): ErrorText.bodyCount(message)
         case .message(let message): unsafe ErrorText.bodyCount(message.bytes)
         case .moved, .overQuota, .notJSON: unsafe error?.bodyCount ?? 0
@@ -159,7 +160,7 @@ import Wire
                 record, owner: owners.name(of: record.owner.rawValue), into: &writer)
         case .value(let record): unsafe RecordText.write(valueOf: record, into: &writer)
         case .stored(let text): unsafe text.write(into: &writer)
-        case .made(let text): unsafe writer.write(text)
+        case .json(let text): unsafe writer.write(text)
         case .text(let text): writer.write(text)
         case .count(let count):
             writer.write("{\"count\":")
@@ -169,14 +170,14 @@ import Wire
             writer.write("{\"offset\":")
             offset.writeQuoted(into: &writer)
             writer.write("}")
-        case .placed(let record, let offset):
+        case .logWithOffset(let record, let offset):
             unsafe RecordText.write(
                 record, owner: owners.name(of: record.owner.rawValue), into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"offset\":")
             offset.writeQuoted(into: &writer)
             writer.write("}")
-        case .counted(let record, let count):
+        case .logWithCount(let record, let count):
             unsafe RecordText.write(
                 record, owner: owners.name(of: record.owner.rawValue), into: &writer)
             writer.rewind(to: writer.count - 1)
@@ -201,28 +202,25 @@ import Wire
 
     private static let opening: StaticString = "{\"success\":true,\"key\":"
     private static let middle: StaticString = ",\"primary_node\":"
-    // No other node has acknowledged an eventual write when it is answered.
-    private static let ending: StaticString = ",\"replicas\":0}"
+    private static let replicasName: StaticString = ",\"replicas\":"
 
     @unsafe var byteCount: Int {
         unsafe Self.opening.utf8CodeUnitCount + LooseText.byteCount(key.bytes)
-            + Self.middle.utf8CodeUnitCount + node.count + Self.ending.utf8CodeUnitCount
+            + Self.middle.utf8CodeUnitCount + node.count + Self.replicasName.utf8CodeUnitCount
+            + "0}".utf8.count
     }
 
-    @unsafe func write(into writer: inout ByteWriter) {
+    /// `replicas` counts the other nodes that have acknowledged the write, so it is 0 unless the write
+    /// is strong.
+    @unsafe func write(replicas: Int = 0, into writer: inout ByteWriter) {
+        invariant(replicas < 10, "byteCount leaves room for one digit")
         writer.write(Self.opening)
         unsafe LooseText.write(key.bytes, into: &writer)
         writer.write(Self.middle)
         unsafe writer.write(node)
-        writer.write(Self.ending)
-    }
-
-    /// The same for a strong write. `replicas` has one digit, so the length is the same.
-    @unsafe func write(replicas: Int, into writer: inout ByteWriter) {
-        unsafe write(into: &writer)
-        let text = unsafe UnsafeMutableRawBufferPointer(
-            mutating: UnsafeRawBufferPointer(writer.written))
-        unsafe text[text.count - 2] += UInt8(replicas)
+        writer.write(Self.replicasName)
+        writer.write(decimal: replicas)
+        writer.write("}")
     }
 }
 

@@ -90,18 +90,18 @@ extension Shard {
             guard let count = unsafe store.keyspace.count(in: Log(record), after: offset) else {
                 return Self.incompleteLog
             }
-            found.body = unsafe .counted(record, count)
+            found.body = unsafe .logWithCount(record, count)
             return found
         }
         guard let from = unsafe LogFrom(text.bytes) else { return found }
         let cursor = unsafe store.seek(Log(record), from: from)
         if cursor.state == .gone || cursor.state == .ahead {
-            found.body = unsafe .placed(
+            found.body = unsafe .logWithOffset(
                 record, store.offset(afterLosing: cursor.offset, in: Log(record)))
             return found
         }
         guard cursor.state == .ready else { return Self.incompleteLog }
-        found.body = unsafe .placed(record, cursor.offset)
+        found.body = unsafe .logWithOffset(record, cursor.offset)
         return found
     }
 
