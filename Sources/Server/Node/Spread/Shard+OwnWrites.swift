@@ -9,7 +9,7 @@ import Synchronization
 /// writes of each group and names them to the replica, which waits until it has them.
 extension Shard {
     /// The stamp of this node's newest write, or of its newest proposal to the strong log.
-    func writeToken(isAgreed: Bool = false) -> Stamp {
+    func newestWriteStamp(isAgreed: Bool = false) -> Stamp {
         Stamp(
             rawValue: isAgreed
                 ? peers.exchange.agreedStamp.load(ordering: .acquiring) & ~0xFF
@@ -39,7 +39,7 @@ extension Shard {
             mapView.served != store.mapView?.served
                 || mapView.map.exceptions != store.mapView?.map.exceptions
         else { return }
-        let stamp = writeToken()
+        let stamp = newestWriteStamp()
         for group in 0..<Slot.groups where !mapView.served.has(group) {
             noteWrite(stamp, in: group)
         }

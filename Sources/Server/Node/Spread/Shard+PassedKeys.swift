@@ -200,7 +200,7 @@ extension Shard {
         }
         var packer = Packer()
         packer.put(number)
-        packer.put(writeToken(isAgreed: answer.extras.isAgreed))
+        packer.put(newestWriteStamp(isAgreed: answer.extras.isAgreed))
         pack(answer, into: &packer)
         send(packer.bytes, on: key.flow)
     }

@@ -170,9 +170,7 @@ struct ConnectionSlot {
 }
 
 /// A reply that is produced piece by piece while the peer reads it.
-///
-/// It is safe because only code marked `unsafe` can follow the reference to a file.
-@safe enum AnswerStream {
+enum AnswerStream {
     case none
     /// Test only: this many bytes of filler, in chunks.
     case filler(UInt64)

@@ -302,7 +302,7 @@ extension Shard {
     /// Tells the first node that the guest's reply is whole.
     mutating func endReply(on flow: Flow) {
         var packer = Packer()
-        packer.put(writeToken())
+        packer.put(newestWriteStamp())
         send(packer.bytes, tag: Self.endTag, on: flow)
     }
 }

@@ -90,9 +90,9 @@ extension Shard {
         _ work: TableWork, inUnknown table: RawSpan, _ connection: Connection,
         _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
-        guard store.mapView != nil, case let name = Array(table), isSpread(named: name) else {
-            return false
-        }
+        guard store.mapView != nil else { return false }
+        let name = Array(table)
+        guard isSpread(named: name) else { return false }
         var work = unsafe work
         unsafe addLocalRights(&work, connection, request)
         work.isHead = shape.contains(.headOnly)
@@ -233,7 +233,7 @@ extension Shard {
     /// 0.
     @inline(never)
     mutating func writeToken(_ shape: ReplyShape, into writer: inout ByteWriter) {
-        let stamp = peers.passing.replyToken ?? writeToken(isAgreed: shape.contains(.agreed))
+        let stamp = peers.passing.replyToken ?? newestWriteStamp(isAgreed: shape.contains(.agreed))
         HTTPReplyHead.field("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
     }
 
