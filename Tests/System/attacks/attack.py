@@ -11,7 +11,7 @@ memory, to pass its own checks of memory, time and rest, and to have every ackno
 to serve the bystander (harness/bystander.py), until trusted local clients turn greedy too.
 
 What a client does follows from the seed. A failure is brought down to the steps it takes, and the line that repeats
-them is printed. --sanitize builds the node with AddressSanitizer and attacks that.
+them is printed. --sanitize builds the node with AddressSanitizer and attacks that, unless NEEDLETAIL_BINARY names such a build.
 """
 import itertools
 import os
@@ -34,6 +34,8 @@ CAST_S = 1800
 
 def sanitized():
     """A node built with AddressSanitizer."""
+    if os.environ.get("NEEDLETAIL_BINARY"):
+        return binary()
     build = ["swift", "build", "--sanitize=address", "--scratch-path", ".build/sanitize-address", "--product", "needletail"]
     subprocess.run(build, cwd=TOP, check=True, stdout=sys.stderr)
     return os.path.join(TOP, ".build/sanitize-address/debug/needletail")
