@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 import traceback
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 sys.path[0] += "/.."
 from harness import TOP, Failure, until
@@ -451,6 +451,7 @@ def a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
     redis, key = connect(node), led_by(cluster, silent, node)
     same(redis.pipeline(("SET", key, "kept"), ("WAIT", 3, 2000))[0], "OK")
     silent.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, silent.process.pid, os.WSTOPPED)
     try:
         redis.post(("INCR", key + "n"), ("GET", key))
         refused("UNCONFIRMED", redis.reply)
@@ -458,6 +459,12 @@ def a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
     finally:
         silent.process.send_signal(signal.SIGCONT)
     cluster.settle()
+
+    # The node that wakes up breaks its old links, and with them a write that is on its way.
+    def confirms():
+        with suppress(Refusal):
+            return redis("SET", key, "again")
+    until(confirms, "no write is confirmed", pause=0.1)
     same(redis("INCR", key + "n") in (1, 2), True)
 
 
