@@ -74,8 +74,10 @@ import Wire
     /// Fills `head` if the bytes begin with a head that `heads` remembers.
     @inline(always)
     mutating func recallHead(_ bytes: RawSpan, connection: UInt32, limits: HTTPLimits) -> Bool {
-        unsafe heads.recall(
-            bytes, connection: connection, limits: limits, into: &headMemory.pointee)
+        // With ThreadSanitizer, the compiler takes a change behind the pointer for one of `self`.
+        let head = unsafe headMemory
+        return unsafe heads.recall(
+            bytes, connection: connection, limits: limits, into: &head.pointee)
     }
 
     @inline(always)
