@@ -7,9 +7,7 @@ Each case has three new nodes. --long adds the cases that take minutes or need r
 
 `bench-scripts/cluster.py failover` measures the pauses.
 """
-import ctypes
 import itertools
-import os
 import random
 import shutil
 import signal
@@ -30,17 +28,12 @@ from harness.limits import limited
 from harness.members import Member, enter_own_network, eventually
 from harness.run import Skipped, binary, case, engine, main, need, option, options, same
 from harness.small_disk import StallingDisk
+from harness.threads import stopped_thread
 
 #: By itself, an engine campaigns after 4 to 9 s without a leader.
 EARLY_ELECTION_S_MAX = 3
 LATE_ELECTION_S_MAX = 9
 BEHIND_MS = 30_000
-PTRACE_CONT = 7
-PTRACE_DETACH = 17
-PTRACE_SEIZE = 0x4206
-PTRACE_INTERRUPT = 0x4207
-#: __WALL of waitpid(2).
-WAIT_FOR_THREADS = 0x40000000
 
 
 class Scene(ExitStack):
@@ -402,33 +395,6 @@ def only_the_stalled_node_is_blamed_as_behind(s):
             same(eventually(lambda: blamed_by(witness), "nobody is behind"), [stalled.name])
             same(lag_ms(witness, healthy) < BEHIND_MS, True)
     eventually(lambda: not any(map(blamed_by, s.nodes)), "a node stays behind")
-
-
-@contextmanager
-def stopped_thread(node, name):
-    """SIGSTOP would stop all threads. A debugger can stop one."""
-    def only_thread():
-        # Short threads come and go, and each begins with its parent's name.
-        tasks = Path(f"/proc/{node.process.pid}/task").iterdir()
-        found = [int(task.name) for task in tasks if (task / "comm").read_text().strip() == name]
-        return len(found) == 1 and found[0]
-    thread = eventually(only_thread, f"the node has no thread {name}")
-    ptrace = ctypes.CDLL(None).ptrace
-    need(ptrace(PTRACE_SEIZE, thread, None, None) == 0, "ptrace")
-
-    def stops_in_a_system_call():
-        # Elsewhere the thread may hold a lock that the shards need.
-        same(ptrace(PTRACE_INTERRUPT, thread, None, None), 0)
-        os.waitpid(thread, WAIT_FOR_THREADS)
-        if not Path(f"/proc/{thread}/syscall").read_text().startswith("-1"):
-            return True
-        same(ptrace(PTRACE_CONT, thread, None, None), 0)
-        return False
-    eventually(stops_in_a_system_call, f"the thread {name} never waits")
-    try:
-        yield
-    finally:
-        ptrace(PTRACE_DETACH, thread, None, None)
 
 
 @case
