@@ -14,9 +14,11 @@ from select import select
 sys.path[0] += "/.."
 from harness import SEED, until
 from harness.http1 import Connection, Origin, request
+from harness.listeners import Stream
 from harness.node import Node
 from harness.resp import Redis, Refusal
 from harness.run import binary, case, main, same
+from harness.threads import stopped_thread
 
 SECRET = "a secret of the tests"
 SHARDS = 3
@@ -256,6 +258,28 @@ def redis_replies_pass_a_muted_command_and_do_not_wait_for_a_blocked_one(home):
                 same([redis.reply() for _ in range(5)], [key, "a", "b", key, "c"])
                 pusher("RPUSH", queue, "job")
                 same([redis.reply(), redis.reply()], [[queue, "job"], key])
+
+
+@case
+def a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(home):
+    with start(home, "--stream-buffer", "64MiB") as node:
+        publisher, key = connect_to(node, 0), key_on(0, "busy")
+        store(node, {key: "first"})
+        path = f"/default/subscribe/{key}"
+        listeners = [Stream(node, path) for _ in range(SHARDS)]
+        for listener in listeners:
+            same(listener.event()["value"]["value"], "first")
+        # A shard takes fewer than these from its mailbox in one turn.
+        numbers = list(range(100))
+        with stopped_thread(node, "shard-1"):
+            for number in numbers:
+                publisher.expect(202, "POST", f"/default/publish/{key}", {"value": [number, "x" * 60_000]}, node.token)
+            node.process.terminate()
+            until(lambda: " draining " in node.log(), "the node does not drain", node)
+        for listener in listeners:
+            same([event["value"]["value"][0] for event in iter(listener.event, {"event": "bye"})], numbers)
+            listener.close()
+        node.process.wait(node.timeout_s)
 
 
 main()

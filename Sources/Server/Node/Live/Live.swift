@@ -26,6 +26,7 @@ struct Live: ~Copyable {
     var forms = StreamForms()
     var feeds: Feeds? = nil
     var shedding: Shedding? = nil
+    var lastEvents: LastEvents? = nil
     /// Counts further lost messages while the shard reports a gap. nil: it reports none.
     var laterMissed: MessageCounts? = nil
 

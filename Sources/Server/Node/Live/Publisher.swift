@@ -47,6 +47,10 @@ struct Publisher: ~Copyable {
         outlets = Array(repeating: Outlet(cursor: events.recent.end), count: shards)
     }
 
+    func lastSeq(sentTo shard: Int) -> UInt64 {
+        outlets[shard].isBehind ? outlets[shard].seq - 1 : deliveredSeq
+    }
+
     /// The changes up to this one may be dropped. Those that a shard lacks are kept up to a limit,
     /// well before which updates are conflated and publishers wait.
     func toldSeq(recentBytes: Int) -> UInt64 {

@@ -383,7 +383,10 @@ struct Shard: ~Copyable {
             awaitFirstRequests()
             return false
         case .draining:
-            if !transport.isDraining { beginDraining() }
+            if !transport.isDraining {
+                guard hasLastEvents() else { return false }
+                beginDraining()
+            }
             if !transport.undrained.isEmpty { drainConnections() }
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
