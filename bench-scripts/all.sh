@@ -1,6 +1,5 @@
 #!/bin/bash
-# Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in about fifteen minutes.
-# Only those of failover have a run of their own: `cluster.py failover`.
+# Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in about 35 minutes.
 #
 # It needs root, release builds, the engine, and a machine that does nothing else. Each part replaces its own file in
 # Benchmarks/results. A part that fails does not stop the others.
@@ -17,10 +16,10 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
 
-parts="verify vps million pusher push busy idle http redis records synced three six waits logs hooks"
+parts="verify vps million pusher push busy idle http redis records synced three six waits logs hooks link failover"
 RESULTS=${RESULTS:-Benchmarks/results}
 # A part that hangs ends after this long.
-seconds_max=300
+seconds_max=900
 for name; do [[ " $parts " == *" $name "* ]] || refuse "no part is called $name; there are: $parts"; done
 need_needletail
 need_bench
@@ -38,11 +37,13 @@ part() {
         vps) run bench-scripts/vps.sh --quiet ;;
         million) run bench-scripts/million.py ;;
         pusher) run bench-scripts/pusher.py ;;
-        three) run bench-scripts/cluster.py heard eventual home strong join ;;
+        three) run bench-scripts/cluster.py heard eventual home strong appends join ;;
         six) run Tests/System/spread/audits.py --six every_key ;;
         waits) ROUNDS=1 run bench-scripts/waits.py idle lposall keys mset flushall sunionstore ;;
-        logs) PARTS=everysec SECONDS_EACH=1 run bench-scripts/logs.sh ;;
+        logs) PARTS="everysec crowd" SECONDS_EACH=1 run bench-scripts/logs.sh ;;
         hooks) run bench-scripts/hooks.py ;;
+        link) run bench-scripts/link.sh ;;
+        failover) run bench-scripts/cluster.py failover ;;
         *) WORK=$1 OUT=$RESULTS/$1.json run bench-scripts/versus.sh ;;
     esac
 }
