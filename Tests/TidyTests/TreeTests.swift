@@ -91,16 +91,33 @@ import Testing
     }
 
     /// Links that lead nowhere are the first thing a newcomer meets.
-    @Test func `links between pages lead to files`() {
+    @Test func `links between pages lead to files and headings`() {
+        var anchorsByPage: [String: Set<String>] = [:]
         for path in Tree.files(endingIn: [".md"]) {
-            let folder = path.split(separator: "/").dropLast().joined(separator: "/")
-            for link in Tree.text(path).matches(of: /\]\(([^)\s#]+)(#[^)]*)?\)/) {
-                let target = String(link.output.1)
+            let folder = path.split(separator: "/").dropLast().map { "\($0)/" }.joined()
+            for link in Tree.text(path).matches(of: /\]\(([^)\s#]*)(?:#([^)]*))?\)/) {
+                let (_, target, anchor) = link.output
                 if target.contains("://") || target.hasPrefix("mailto:") { continue }
-                let full = folder.isEmpty ? target : "\(folder)/\(target)"
-                let exists = Tree.exists(full)
+                let page = target.isEmpty ? path : folder + target
+                let exists = Tree.exists(page)
                 #expect(exists, "\(path): \(target)")
+                guard exists, page.hasSuffix(".md"), let anchor else { continue }
+                let anchors = anchorsByPage[page] ?? anchors(in: Tree.text(page))
+                anchorsByPage[page] = anchors
+                let hasHeading = anchors.contains(String(anchor))
+                #expect(hasHeading, "\(path): \(target)#\(anchor)")
             }
         }
+    }
+
+    /// As GitHub and the node's own pages make them of the headings.
+    private func anchors(in text: String) -> Set<String> {
+        let headings = text.split(separator: "\n").filter { $0.hasPrefix("#") }
+        return Set(
+            headings.map { heading in
+                let title = heading.drop { $0 == "#" || $0 == " " }.lowercased()
+                let kept = title.filter { $0.isLetter || $0.isNumber || " -_".contains($0) }
+                return kept.replacing(" ", with: "-")
+            })
     }
 }
