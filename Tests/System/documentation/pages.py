@@ -34,21 +34,21 @@ def all_pages(top):
 
 
 def blocks(text):
-    """Language, text, line and the comment before of every fenced block."""
-    why = None
+    """Language, text and line of every fenced block, and the comment before it as a dictionary."""
+    note = {}
     lines = text.split("\n")
     at = 0
     while at < len(lines):
-        comment = re.match(r"\s*<!-- not run: (.*) -->", lines[at])
+        comment = re.match(r"\s*<!-- (not run|from): (.*) -->", lines[at])
         if comment:
-            why = comment[1]
+            note = {comment[1]: comment[2]}
         elif lines[at].startswith("```"):
             start = at + 1
             at = next(n for n in range(start, len(lines)) if lines[n].startswith("```"))
-            yield lines[start - 1][3:].strip(), "\n".join(lines[start:at]), start, why
-            why = None
+            yield lines[start - 1][3:].strip(), "\n".join(lines[start:at]), start, note
+            note = {}
         elif lines[at].strip():
-            why = None
+            note = {}
         at += 1
 
 
@@ -140,10 +140,13 @@ def run(top, name):
         place.add_database()
     shell = Shell(place)
     try:
-        for language, block, line, why in blocks(text):
+        for language, block, line, note in blocks(text):
             said = f"{name}:{line}"
-            if why:
-                yield None, f"{said}: {why}"
+            if "not run" in note:
+                yield None, f"{said}: {note['not run']}"
+            elif "from" in note:
+                with open(os.path.join(top, note["from"])) as file:
+                    yield is_alike(file.read(), f"…{block}…"), f"{said}: a quote from {note['from']}"
             elif language == "console" or (not language and block.startswith("$ ")):
                 for command, wanted in steps(block):
                     first = command.split("\n")[0]

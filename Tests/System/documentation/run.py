@@ -9,7 +9,8 @@ this. Blocks are run in their order, in one shell:
     ```js, ```python, ```html     a program, in node, Python or Chromium
     ```sql          statements for psql, in a page that says `<!-- with PostgreSQL -->`
 
-`<!-- not run: WHY -->` before a block leaves it out. `<!-- node: SETTINGS -->` anywhere in a page starts its node
+`<!-- not run: WHY -->` before a block leaves it out. After `<!-- from: FILE -->`, it must be a quote from that file,
+which another test runs. `<!-- node: SETTINGS -->` anywhere in a page starts its node
 with them, `<!-- node: none -->` leaves that to the page. What was not run is listed. The samples of docs/reference/openapi.json are run three times, once in each
 language, and their answers compared.
 """
