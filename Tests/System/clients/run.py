@@ -10,6 +10,7 @@ from functools import partial
 from node import Node
 
 from harness import TOP
+from harness.packages import installing
 from harness.run import binary, case, main, need, results_of
 
 HERE, HOME, NODE_MODULES = TOP + "/Tests/System/clients", TOP + "/.build/clients", "/usr/share/nodejs"
@@ -40,10 +41,8 @@ def succeeds(*words):
     return subprocess.run(words, capture_output=True).returncode == 0
 
 
-@contextmanager
-def installed(home):
-    """Yields a Python that has the packages. What cannot be had is left out, and its clients are skipped."""
-    os.environ["NEEDLETAIL_BINARY"] = binary()
+def install():
+    """Returns a Python that has the packages. What cannot be had is left out, and its clients are skipped."""
     python = HOME + "/bin/python"
     if not os.path.exists(python) and not succeeds(sys.executable, "-m", "venv", HOME):
         python = sys.executable
@@ -54,6 +53,14 @@ def installed(home):
         if os.geteuid() == 0 and not (os.path.exists(file) or shutil.which(file)):
             succeeds("timeout", "120", "env", "DEBIAN_FRONTEND=noninteractive",
                      "apt-get", "install", "-y", "-qq", "--no-install-recommends", package)
+    return python
+
+
+@contextmanager
+def installed(home):
+    os.environ["NEEDLETAIL_BINARY"] = binary()
+    with installing(HOME):
+        python = install()
     yield python, home
 
 

@@ -24,6 +24,7 @@ sys.path += [sys.path[0] + "/..", sys.path[0] + "/../clients"]
 import pages
 import reference
 from harness import TOP, Failure
+from harness.packages import installing
 from harness.run import Case, Skipped, main, options
 
 
@@ -40,7 +41,9 @@ def play(name):
 
 # The samples and Chromium's driver need the packages that any run of the clients' tests installs.
 PYTHON = TOP + "/.build/clients/bin/python"
-if not os.path.exists(PYTHON):
+with installing(TOP + "/.build/clients"):
+    is_installed = os.path.exists(PYTHON)
+if not is_installed:
     print("installing the clients' packages into .build/clients", flush=True)
     subprocess.run([TOP + "/Tests/System/clients/run.py", "token_client"], stdout=subprocess.DEVNULL, check=False)
 if os.path.exists(PYTHON) and sys.prefix == sys.base_prefix:

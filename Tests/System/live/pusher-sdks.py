@@ -24,16 +24,17 @@ from harness import MEASURING, SEED, TIMEOUT_S, TOP, Failure, until
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN
 from harness.node import Node
+from harness.packages import installing, pip
 from harness.ports import free_port
 from harness.receiver import Receiver
 from harness.run import binary, case, main, option, options, same
 from harness.spread import Spread
 
 PACKAGES = f"{TOP}/.build/pusher"
-if not os.path.isdir(PACKAGES):
-    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--upgrade", "--target", PACKAGES + ".new",
-                    "pusher==3.3.4", "pysher==1.0.8"], check=True, env={**os.environ, "PIP_ROOT_USER_ACTION": "ignore"})
-    os.rename(PACKAGES + ".new", PACKAGES)
+with installing(PACKAGES):
+    if not os.path.isdir(PACKAGES):
+        pip("install", "--upgrade", "--target", PACKAGES + ".new", "pusher==3.3.4", "pysher==1.0.8")
+        os.rename(PACKAGES + ".new", PACKAGES)
 sys.path.insert(1, PACKAGES)
 import nacl.secret
 import pusher
