@@ -28,6 +28,7 @@ private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Voi
         #expect(engines.provide(1, members: 3) == nil, "twice is as good as once")
 
         // Live, with an answer.
+        try #require(engines.hearEachOther())
         let inbox = engines.links[0].newInbox()
         engines.links[0].publish("l.5", Array("who?".utf8), replyTo: inbox)
         let replyTo = engines.hear(1) { event -> String? in

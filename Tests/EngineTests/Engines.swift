@@ -127,6 +127,27 @@ final class Engines: @unchecked Sendable {
         return false
     }
 
+    /// Waits until each engine knows the others' subscriptions. NATS drops a live message before
+    /// that, and a stream can have a leader while two followers still lack their route.
+    func hearEachOther() -> Bool {
+        links.indices.allSatisfy { listener in
+            links.indices.allSatisfy { $0 == listener || probe(from: $0, to: listener) }
+        }
+    }
+
+    private func probe(from sender: Int, to listener: Int) -> Bool {
+        let subject = "probe.\(sender).\(listener)"
+        links[listener].subscribe(subject)
+        for _ in 0..<150 {
+            links[sender].publish(subject, [1])
+            let hasArrived = hear(listener, for: 0.2) { event -> Bool? in
+                if case .message(subject, _, _) = event { true } else { nil }
+            }
+            if hasArrived == true { return true }
+        }
+        return false
+    }
+
     /// The failure, if any, once an errand is done.
     func hearDone(_ index: Int, _ ticket: UInt64) -> String?? {
         hear(index) { event -> String?? in
