@@ -1,4 +1,4 @@
-"""Installs what our Python client needs, for the programs that use it."""
+"""Installs the Python packages that test programs need."""
 import fcntl
 import importlib.util
 import os
