@@ -10,6 +10,8 @@ import Synchronization
 struct RollCalls {
     struct Reply: Sendable {
         var address: String
+        /// The address that this node named as its own.
+        var ownAddress: String
         var answer: RollCall?
         /// The local address of the connection.
         var host: String?
@@ -151,10 +153,11 @@ extension ClusterThread {
             !calls.pending.contains(address)
         else { return }
         let port = MemberPort(member: member, keys: keys, timeoutMs: Self.callTimeoutMs)
+        let ownAddress = settings.address
         do throws(SystemError) {
             _ = try Thread.start(name: "roll-call") { [replies = calls.replies, exchange] in
                 let said = port.ask(purpose, saying: question, answeredFor: "roll call")
-                var reply = RollCalls.Reply(address: address)
+                var reply = RollCalls.Reply(address: address, ownAddress: ownAddress)
                 reply.answer = said.flatMap { RollCall(packed: $0.answer) }
                 reply.host = said?.local.map(ClusterBootstrap.host)
                 reply.aheadMs = (reply.answer?.wallMs ?? 0) - Int64(Clock.wallMs())
@@ -183,6 +186,8 @@ extension ClusterThread {
             calls.farClocks[answer.sender.origin] =
                 abs(reply.aheadMs) > JoinMessages.clockDriftMaxMs
             learnAddresses(from: answer, ownHost: reply.host)
+            // The call named this node's former host, and that member would keep it.
+            if reply.ownAddress != settings.address { call(reply.address, for: "member search") }
         }
     }
 

@@ -82,6 +82,16 @@ def await_cluster(nodes, addresses=None):
     together(Member.wait_ready, nodes)
 
 
+def move(s, nodes):
+    """Stops the nodes, and gives their directories to nodes with other hosts and ports."""
+    together(Member.drain, nodes)
+    moved = s.listed()
+    for old, new in zip(nodes, moved):
+        os.rename(old.directory, new.directory)
+        new.command = old.command
+    return moved
+
+
 def keys_of(prefix):
     return [f"{prefix}{number}" for number in range(8)]
 
@@ -202,14 +212,22 @@ def a_single_node_grows_by_the_list_and_all_nodes_move(s):
     first.start().wait_ready().redis("SET", "gate", "B44")
     together(Member.start, others)
     await_cluster(nodes)
-    together(Member.drain, nodes)
-    moved = s.listed()
-    for old, new in zip(nodes, moved):
-        os.rename(old.directory, new.directory)
-        new.command = old.command
+    moved = move(s, nodes)
     together(Member.start, moved)
     await_cluster(moved)
     same([node.redis("GET", "gate") for node in moved], ["B44"] * 3)
+
+
+@case(mode="long")
+def the_first_of_the_moved_nodes_learns_the_new_hosts_of_the_others(s):
+    """Its own calls find nobody, and the first calls of the others still name their former hosts."""
+    nodes = s.listed()
+    together(Member.start, nodes)
+    await_cluster(nodes)
+    first, *others = moved = move(s, nodes)
+    await_line(first.start(), "cluster id=")
+    together(Member.start, others)
+    await_cluster(moved)
 
 
 @case(mode="long")
