@@ -1,5 +1,5 @@
 #!/bin/bash
-# Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in about 35 minutes.
+# Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in about 40 minutes.
 #
 # It needs root, release builds, the engine, and a machine that does nothing else. Each part replaces its own file in
 # Benchmarks/results. A part that fails does not stop the others.
