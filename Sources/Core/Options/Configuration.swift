@@ -143,6 +143,7 @@ public struct Configuration: Sendable {
     public static let testClockMsMax = 3650 * 86_400_000
     public var testTurnMs: Int?
     public var testCheapHash = false
+    public var testScarcity = false
 
     /// For each option that was given, the name of its flag or environment variable.
     var sources: [String: String] = [:]

@@ -511,6 +511,9 @@ extension Option {
         Option(
             "test-cheap-hash", .test, .toggle { $0.testCheapHash = $1 }, default: .none,
             doc: "Hash new passwords quickly and weakly."),
+        Option(
+            "test-scarcity", .test, .toggle { $0.testScarcity = $1 }, default: .none,
+            doc: "Make each shard's pools and queues tiny, so that they are often full."),
     ]
 
     private static let pusherNames = "1 to 128 of A-Z, a-z, 0-9, '.', '_' and '-'"

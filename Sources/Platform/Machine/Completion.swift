@@ -49,8 +49,11 @@ public struct DriverLimits: Sendable {
     /// replies buffered before the first is sent.
     public var batchMax: Int
 
+    public static let receiveBuffersDefault = 512
+
     public init(
-        socketsMax: Int, receiveBufferCount: Int = 512, receiveBufferBytes: Int = 8192,
+        socketsMax: Int, receiveBufferCount: Int = receiveBuffersDefault,
+        receiveBufferBytes: Int = 8192,
         batchMax: Int = 256
     ) {
         self.socketsMax = socketsMax

@@ -42,7 +42,9 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
     public let reader: Reader
 
     /// `capacity` is a power of two. Pages become resident when messages first use them.
-    public init(capacity: Int = capacityDefault) throws(SystemError) {
+    /// With more than `unreadBytesMax` the ring counts as full, so a test can fill one that must
+    /// still fit the longest message.
+    public init(capacity: Int = capacityDefault, unreadBytesMax: Int = .max) throws(SystemError) {
         invariant(
             capacity >= Mailbox.capacityMin && capacity.nonzeroBitCount == 1
                 && capacity <= 1 << 30,
@@ -58,7 +60,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         unsafe head.initialize(to: Atomic(0))
         let writing = unsafe (base + Mailbox.writingOffset)
             .bindMemory(to: Writing.self, capacity: 1)
-        unsafe writing.initialize(to: Writing())
+        unsafe writing.initialize(to: Writing(unreadMax: UInt64(min(unreadBytesMax, capacity))))
         let reading = unsafe (base + Mailbox.readingOffset)
             .bindMemory(to: Reading.self, capacity: 1)
         unsafe reading.initialize(to: Reading())
@@ -75,6 +77,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         @usableFromInline var published: UInt64 = 0
         @usableFromInline var lastRecord: UInt64 = 0
         @usableFromInline var headSeen: UInt64 = 0
+        @usableFromInline let unreadMax: UInt64
     }
 
     @usableFromInline struct Reading {
@@ -143,9 +146,11 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             let position = unsafe state.pointee.reserved
             let rest = capacity - Int(truncatingIfNeeded: position) & (capacity - 1)
             let end = position + UInt64(rest < need ? rest + need : need)
-            if unsafe end - state.pointee.headSeen > UInt64(capacity) {
+            if unsafe end - state.pointee.headSeen > state.pointee.unreadMax {
                 unsafe state.pointee.headSeen = head.pointee.load(ordering: .acquiring)
-                if unsafe end - state.pointee.headSeen > UInt64(capacity) { return nil }
+                let writing = unsafe state.pointee
+                if end - writing.headSeen > UInt64(capacity) { return nil }
+                if position - writing.headSeen > writing.unreadMax { return nil }
             }
             return end
         }

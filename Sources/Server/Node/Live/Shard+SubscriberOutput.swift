@@ -59,7 +59,9 @@ extension Shard {
             return count <= Self.copiedDataMax || clientMemory.hasRoom(0)
         }
         guard Int(heldBytes) + count <= settings.streamBufferBytes else { return false }
-        if !isMemoryShort, subscribers.pieces.count < Subscribers.piecesMax / 2 { return true }
+        if !isMemoryShort, subscribers.pieces.count < settings.capacities.eventPieces / 2 {
+            return true
+        }
         return mayUseReserve(stream, count)
     }
 
@@ -70,7 +72,7 @@ extension Shard {
         let bytes = Int(subscribers[stream].heldBytes) + count
         return !hasStopped(connection) && bytes <= 2 * Self.batchBytesMax
             && clientMemory.hasRoom(Self.reservePart * bytes)
-            && subscribers.pieces.count < Subscribers.piecesMax / 4 * 3
+            && subscribers.pieces.count < settings.capacities.eventPieces / 4 * 3
     }
 
     /// Whether messages may go beyond a stream's buffer: unlike records, they can't be asked for later.
@@ -85,7 +87,7 @@ extension Shard {
         let buffers = isBurst ? Self.burstBuffers : Self.messageBuffers
         let bytesMax = min(buffers * settings.streamBufferBytes + live.advancedBytes, 1 << 30)
         guard Int(subscribers[stream].heldBytes) + count <= bytesMax,
-            subscribers.pieces.count < Subscribers.piecesMax / 4
+            subscribers.pieces.count < settings.capacities.eventPieces / 4
         else { return false }
         if clientMemory.hasRoom(clientMemory.bytesMax / 2) { return true }
         let connection = transport.connection(subscribers[stream].connection)

@@ -7,12 +7,6 @@ import Wire
 
 /// This shard's subscribers, and the events on their way to them.
 struct Subscribers: ~Copyable {
-    /// The most subscriptions of one shard beside the first of each stream: at a hundred bytes each
-    /// they take 25 MiB. Beyond this limit, or beyond the share of the client's address, the node
-    /// asks the client to reconnect later.
-    static let subscriptionsMax = 262_144
-    /// The most parts of frames that all streams of a shard hold at a time.
-    static let piecesMax = 1 << 20
     /// The `SO_SNDBUF` of a stream's socket. The kernel doubles this value, and charges the
     /// buffered bytes to the node.
     static let sendBufferBytes: Int32 = 32 * 1024
@@ -27,8 +21,8 @@ struct Subscribers: ~Copyable {
     private var positions: [UInt64] = []
     private var freeRows: [Int] = []
     private let shardCount: Int
-    var furtherTopics = Pool(.subscriptions, capacity: subscriptionsMax)
-    var pieces = Slab<Piece>(countMax: piecesMax)
+    var furtherTopics: Pool
+    var pieces: Slab<Piece>
     let frames = Immortal(FramePool())
     /// How much memory of the frames is counted in `ClientMemory`.
     var countedFrameBytes = 0
@@ -54,8 +48,11 @@ struct Subscribers: ~Copyable {
 
     init(_ start: ShardStart) {
         let hashing = KeyHash(seed: start.keyspace.seed)
+        let capacities = start.settings.capacities
+        furtherTopics = Pool(.subscriptions, capacity: capacities.subscriptions)
+        pieces = Slab(countMax: capacities.eventPieces)
         topics = TopicIndex(
-            hashing: hashing, subscriptionsMax: start.slotCount + Self.subscriptionsMax)
+            hashing: hashing, subscriptionsMax: start.slotCount + capacities.subscriptions)
         slots = Slab(countMax: start.slotCount)
         shardCount = start.state.value.shardCount
         origin = start.eventOrigin

@@ -28,7 +28,7 @@ import Safety
     var timersDueMs = UInt64.max
     /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
     /// The work may go on after its client has left, so the connection limit does not bound it.
-    var prefixRequests = Pool(.prefixRequests, capacity: 256)
+    var prefixRequests: Pool
     /// The requests about many groups that this shard has asked for, or serves.
     var gatherings = 0
     /// Answers to each shard that found its mailbox full.
@@ -37,13 +37,17 @@ import Safety
     var awaitsMailRoom = false
 
     static func make(_ start: ShardStart) throws(SystemError) -> Mail {
-        Mail(
-            pending: try PendingReplies.make(countedIn: start.state.value.clientMemory),
-            shards: start.state.value.shardCount)
+        let capacities = start.settings.capacities
+        let shards = start.state.value.shardCount
+        let pending = try PendingReplies.make(
+            SlotLimits(capacity: capacities.pendingReplies, shardCount: shards),
+            countedIn: start.state.value.clientMemory)
+        return Mail(pending: pending, shards: shards, capacities: capacities)
     }
 
-    private init(pending: consuming PendingReplies, shards: Int) {
+    private init(pending: consuming PendingReplies, shards: Int, capacities: Capacities) {
         self.pending = pending
+        prefixRequests = Pool(.prefixRequests, capacity: capacities.prefixRequests)
         unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)
         unsafe askedReads = ImmortalArray(count: 2 * PlainRead.aheadMax) { _ in unsafe AskedRead() }
         backlogs = Array(repeating: [], count: shards)

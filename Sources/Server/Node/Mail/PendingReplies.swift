@@ -92,17 +92,7 @@ enum Recipient {
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a
 /// connection's next request waits.
 struct PendingReplies: ~Copyable {
-    /// The most requests of one shard that can be in flight on others.
-    static let capacity = 16 * 1024
-    /// Requests that may wait for seconds leave a quarter of the slots free.
-    static let lastingMax = capacity / 4 * 3
     static let none = UInt32.max
-    /// Slots that ordinary requests must leave free for transactions. A transaction that holds its
-    /// locks must never wait for a slot that is taken by a request for those keys: that would be a
-    /// deadlock.
-    private static let keptForTransactions = 1024
-    /// The part of those slots that is reserved for transactions that already hold their locks.
-    static let keptForLockOwners = 512
     /// The slots that a request may need: one for itself, and one for replies collected before it.
     private static let placesPerRequest = 2
     /// Buffers up to this size stay with their slot for reuse. The worst case, with every slot in
@@ -115,6 +105,7 @@ struct PendingReplies: ~Copyable {
     /// In a struct, a closure is stored without a second allocation.
     private struct Closure { let run: (inout Shard, WorkAnswer) -> Void }
 
+    let limits: SlotLimits
     private let clientMemory: ClientMemory
     private let places: ZeroedTable<PendingReply>
     private let free: ZeroedTable<UInt32>
@@ -127,19 +118,21 @@ struct PendingReplies: ~Copyable {
     private var serial: UInt32 = 1
 
     static func make(
-        countedIn clientMemory: ClientMemory
+        _ limits: SlotLimits, countedIn clientMemory: ClientMemory
     ) throws(SystemError) -> PendingReplies {
-        try unsafe PendingReplies(
+        let capacity = limits.capacity
+        return try unsafe PendingReplies(
             places: .init(count: capacity), free: .init(count: capacity),
             closures: .init(count: capacity), longParts: .init(count: capacity),
-            clientMemory: clientMemory)
+            limits: limits, clientMemory: clientMemory)
     }
 
     private init(
         places: ZeroedTable<PendingReply>, free: ZeroedTable<UInt32>,
         closures: ZeroedTable<Closure?>,
-        longParts: ZeroedTable<[LongPart]?>, clientMemory: ClientMemory
+        longParts: ZeroedTable<[LongPart]?>, limits: SlotLimits, clientMemory: ClientMemory
     ) {
+        self.limits = limits
         self.clientMemory = clientMemory
         self.places = places
         self.free = free
@@ -159,17 +152,17 @@ struct PendingReplies: ~Copyable {
     var count: Int { untouched - freeCount }
 
     /// Deep pipelines get only half of the slots.
-    var hasPlenty: Bool { count < Self.capacity / 2 }
+    var hasPlenty: Bool { count < limits.deepPipelines }
 
-    var isShort: Bool { count > Self.lastingMax - Self.lastingMax / 8 }
+    var isShort: Bool { count > limits.lastingRequests - limits.lastingRequests / 8 }
 
-    var hasFree: Bool { freeCount > 0 || untouched < Self.capacity }
+    var hasFree: Bool { freeCount > 0 || untouched < limits.capacity }
 
     /// Whether a request that may need slots can begin.
-    var hasFreeForRequest: Bool { hasFree(Self.keptForTransactions + Self.placesPerRequest) }
+    var hasFreeForRequest: Bool { count + Self.placesPerRequest <= limits.requests }
 
     /// Whether `count` slots can be taken.
-    func hasFree(_ count: Int) -> Bool { freeCount &+ Self.capacity &- untouched >= count }
+    func hasFree(_ count: Int) -> Bool { freeCount &+ limits.capacity &- untouched >= count }
 
     @inline(always)
     mutating func take(for connection: UInt32, _ shape: ReplyShape) -> UInt32 {

@@ -11,7 +11,9 @@ extension Shard {
     var hasDivertedWrites: Bool { mutating get { peers.logOrder.hasDivertedWrites } }
 
     /// Diverted requests hold reply slots for as long as other strong requests do.
-    var mayDivert: Bool { mutating get { peers.requests.count <= PendingReplies.lastingMax } }
+    var mayDivert: Bool {
+        mutating get { peers.requests.count <= mail.pending.limits.lastingRequests }
+    }
 
     mutating func writesStrongLog(_ work: TableWork) -> Bool {
         unsafe work.writesLog && store.hasStrongLogs(work.table)

@@ -29,7 +29,7 @@ extension Shard {
 
     /// Requests can wait for other nodes for seconds.
     var mayWaitForCluster: Bool {
-        mutating get { mail.pending.count <= PendingReplies.lastingMax }
+        mutating get { mail.pending.count <= mail.pending.limits.lastingRequests }
     }
 
     /// Whether client memory has room for a copy of a request. Short requests always pass, because

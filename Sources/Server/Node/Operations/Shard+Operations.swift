@@ -19,7 +19,7 @@ extension Shard {
         snapshot.isDraining = acceptsNoMoreRequests
         snapshot.bodyBytes = nodeState.bodies.withLock { $0.count }
         snapshot.bodyBytesMax = settings.bodyBudgetBytes
-        snapshot.blockPoolBytes = settings.blockPoolBytes
+        snapshot.blockPoolBytes = settings.capacities.blockPoolBytes
         snapshot.connectionsMax = settings.connectionsMax
         snapshot.bandwidth = nodeState.bandwidth.map { ($0.sentBytes, $0.bytesPerS) }
         snapshot.certificateEndsS = transport.certificates?.endsS

@@ -98,9 +98,8 @@ import Synchronization
     let loaded = Guarded([MoveBox<LoadedShard>]())
 
     static func make(
-        shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int,
-        valueBytesMax: Int, facts: NodeFacts,
-        files: FileStore, limitBytes: Int
+        shardCount: Int, socketsMax: Int, clientBytesMax: Int, mailboxBytes: Int,
+        bodyBytesMax: Int, valueBytesMax: Int, facts: NodeFacts, files: FileStore, limitBytes: Int
     ) throws(SystemError) -> Immortal<NodeState> {
         let counts = ImmortalArray(count: shardCount) { _ in Atomic(0) }
         let flags = ImmortalArray(count: shardCount) { _ in WakeFlag() }
@@ -108,7 +107,7 @@ import Synchronization
             try Waker.make()
         }
         let boxes = try ImmortalArray(count: shardCount * shardCount) { _ throws(SystemError) in
-            try Mailbox()
+            try Mailbox(unreadBytesMax: mailboxBytes)
         }
         return Immortal(
             NodeState(

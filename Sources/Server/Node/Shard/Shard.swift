@@ -88,7 +88,7 @@ struct Shard: ~Copyable {
         let turn = Turn(nowMs: Clock.monotonicMs())
         var transport = try Transport.make(
             driver: driver, slotCount: start.slotCount,
-            blockPoolBytes: start.settings.blockPoolBytes,
+            capacities: start.settings.capacities,
             certificates: start.certificates, nowMs: turn.nowMs)
         if let bandwidth = start.state.value.bandwidth {
             transport.pacer = Pacer(bandwidth, shardCount: start.state.value.shardCount)

@@ -18,8 +18,7 @@ import Wire
     var turnRequestsMax: Int32 = 64
     var turnBytesMax: Int32 = 64 * 1024
     var bodyBudgetBytes = 64 << 20
-    /// Memory for all short output and split input of this shard.
-    var blockPoolBytes = blockPoolBytesMax
+    var capacities = Capacities()
     var connectionsMax = 1024
     /// How many refused connections of one shard may wait for an error reply at a time. Further
     /// ones are closed without a reply.
@@ -92,8 +91,6 @@ import Wire
     static let deferredBytesMax: UInt32 = 256 * 1024
     /// How many blocks a streamed reply may be ahead of its reader: 64 KiB.
     static let streamBlocksMax: UInt32 = 4
-    /// The most that all short output and split input of a shard may take.
-    static let blockPoolBytesMax = 64 << 20
     /// 1/`poolsPart` of the client memory is reserved for the block pools of all shards. So short
     /// replies are possible even when the rest is used up.
     static let poolsPart = 4

@@ -74,7 +74,8 @@ public struct Node {
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
         let state = try NodeState.make(
             shardCount: shardCount, socketsMax: setup.connectionsMax,
-            clientBytesMax: setup.clientBytes - settings.blockPoolBytes * shardCount,
+            clientBytesMax: setup.clientBytes - settings.capacities.blockPoolBytes * shardCount,
+            mailboxBytes: settings.capacities.mailboxBytes,
             bodyBytesMax: settings.bodyBudgetBytes, valueBytesMax: limits.valueBytesMax,
             facts: setup.facts, files: files,
             limitBytes: limits.memoryBytesMax + setup.clientBytes)

@@ -21,6 +21,7 @@ struct Setup {
     let connectionsMax: Int
     /// The most memory that the node holds for clients.
     let clientBytes: Int
+    private let capacities: Capacities
     /// The directory as `--dir` names it.
     let path: String
     let disk: FileDisk
@@ -72,11 +73,15 @@ struct Setup {
         self.keyspace = keyspace
         connectionsMax = min(configuration.connectionsMax ?? .max, descriptors.connectionsMax)
         let recordBytes = keyspace.memoryBytesMax * shardCount
-        clientBytes =
-            configuration.clientBytesMax
-            ?? ClientMemory.bytes(
-                available: ShardMemory.bytesLeft(shards: shardCount), records: recordBytes,
-                valueBytesMax: configuration.valueBytesMax)
+        capacities =
+            configuration.testScarcity
+            ? .scarce(shardCount: shardCount, valueBytesMax: configuration.valueBytesMax)
+            : Capacities()
+        let affordableBytes = ClientMemory.bytes(
+            available: ShardMemory.bytesLeft(shards: shardCount), records: recordBytes,
+            valueBytesMax: configuration.valueBytesMax)
+        let defaultBytes = min(affordableBytes, capacities.clientBytes)
+        clientBytes = configuration.clientBytesMax ?? defaultBytes
         let bound = listeners.main.address.text
         facts = NodeFacts(
             version: OptionsText.number, nodeID: directory.nodeID, driver: choice.name,
@@ -125,8 +130,9 @@ struct Setup {
         settings.hasAdmin = configuration.adminPassword != nil
         settings.isLocalMode = listeners.areLoopback && !settings.hasAdmin
         settings.ftp = try FTPSettings(configuration)
-        settings.blockPoolBytes = min(
-            ShardSettings.blockPoolBytesMax, clientBytes / ShardSettings.poolsPart / shardCount)
+        settings.capacities = capacities
+        settings.capacities.blockPoolBytes = min(
+            capacities.blockPoolBytes, clientBytes / ShardSettings.poolsPart / shardCount)
         settings.refusalsMax = max(1, ShardSettings.refusalsOfNodeMax / shardCount)
         let scheme = certificates == nil ? "http" : "https"
         unsafe settings.nodeAddress = Self.kept("\"\(scheme)://\(facts.address)\"")

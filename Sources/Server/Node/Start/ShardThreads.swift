@@ -40,7 +40,8 @@ import Synchronization
     /// A shard's whole life, on its own thread.
     func run(_ report: ShardReport) {
         do throws(SystemError) {
-            let limits = DriverLimits(socketsMax: slotCount)
+            let limits = DriverLimits(
+                socketsMax: slotCount, receiveBufferCount: settings.capacities.receiveBuffers)
             let waker = state.value.wakers[number]
             let driver =
                 switch choice {

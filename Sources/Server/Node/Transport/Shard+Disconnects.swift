@@ -326,7 +326,9 @@ extension Shard {
             }
         }
         if mail.pending.isShort {
-            makeRoom(in: .pendingReplies, mail.pending.count, of: PendingReplies.lastingMax) {
+            makeRoom(
+                in: .pendingReplies, mail.pending.count, of: mail.pending.limits.lastingRequests
+            ) {
                 $0.isBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
             }
         }

@@ -34,8 +34,6 @@ extension Transport {
 /// `sharedText` made from the record. Memory is reserved before the reply begins, so a reply that
 /// has begun can be completed.
 extension Shard {
-    /// The most long parts in the output of one shard.
-    static var longLinksMax: Int { 1 << 18 }
     /// The most bytes of a long part in one send, so that a slow client's progress is visible.
     private static var sendBytesMax: UInt32 { 64 * 1024 }
 

@@ -37,7 +37,7 @@ import Synchronization
     /// Memory for long replies.
     var room = RoomWaiters()
     /// Parts of output that refer to a shared text instead of holding bytes of their own.
-    var longLinks = Slab<LongLink>(countMax: Shard.longLinksMax)
+    var longLinks: Slab<LongLink>
     /// Compresses replies in pieces. `compressedBytes` counts its input during `compressionTurn`.
     var compressor = PieceCompressor()
     var compressionTurn: UInt32 = 0
@@ -95,11 +95,11 @@ import Synchronization
     private static let streamRunSlots = 4096
 
     static func make(
-        driver: Driver, slotCount: Int, blockPoolBytes: Int, certificates: Certificates?,
+        driver: Driver, slotCount: Int, capacities: Capacities, certificates: Certificates?,
         nowMs: UInt64
     ) throws(SystemError) -> Transport {
         let pool = try BlockPool.make(
-            byteCountMax: blockPoolBytes, furtherLinks: Shard.longLinksMax)
+            byteCountMax: capacities.blockPoolBytes, furtherLinks: capacities.longParts)
         let timers = try TimerWheel(capacity: slotCount, nowMs: nowMs)
         let connections = try unsafe ZeroedTable<ConnectionSlot>(count: slotCount)
         let freeSlots = try unsafe ZeroedTable<UInt32>(count: slotCount)
@@ -110,14 +110,15 @@ import Synchronization
         return Transport(
             driver: driver, slotCount: slotCount, pool: pool, timers: timers,
             connections: connections, freeSlots: freeSlots, runnable: runnable,
-            dirty: dirty, corked: corked, carriers: carriers, certificates: certificates)
+            dirty: dirty, corked: corked, carriers: carriers, certificates: certificates,
+            longPartsMax: capacities.longParts)
     }
 
     private init(
         driver: Driver, slotCount: Int, pool: consuming BlockPool, timers: consuming TimerWheel,
         connections: ZeroedTable<ConnectionSlot>, freeSlots: ZeroedTable<UInt32>,
         runnable: consuming IndexQueue, dirty: consuming IndexQueue, corked: consuming IndexQueue,
-        carriers: consuming IndexQueue, certificates: Certificates?
+        carriers: consuming IndexQueue, certificates: Certificates?, longPartsMax: Int
     ) {
         self.driver = driver
         self.slotCount = slotCount
@@ -130,6 +131,7 @@ import Synchronization
         self.corked = corked
         self.carriers = carriers
         self.certificates = certificates
+        longLinks = Slab(countMax: longPartsMax)
         var layers = Slab<Layer>(countMax: slotCount + 1)
         streamLayer = layers.insert(Layer(.stream))!
         self.layers = layers

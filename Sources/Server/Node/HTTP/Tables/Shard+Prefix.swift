@@ -12,7 +12,7 @@ import Wire
 /// For a spread table, the shards of one replica of each group do.
 extension Shard {
     /// Addresses are cheap, so clients without a token must leave some places to those with one.
-    private static var placesForStrangers: Int { 192 }
+    private var placesForStrangers: Int { settings.capacities.prefixRequests / 4 * 3 }
 
     @inline(never)
     mutating func routePrefix(
@@ -60,7 +60,7 @@ extension Shard {
         }
         let address = client(of: request, on: connection)
         let payer = Payer(caller, network: address.network)
-        guard caller.isSignedIn || mail.prefixRequests.count < Self.placesForStrangers,
+        guard caller.isSignedIn || mail.prefixRequests.count < placesForStrangers,
             mail.prefixRequests.take(1, for: payer)
         else { return replyError(connection, shape, .serviceUnavailable, .tooBusy) }
         // Later requests of the connection must see the result.

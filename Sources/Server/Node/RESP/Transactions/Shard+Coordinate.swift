@@ -234,7 +234,7 @@ extension Shard {
         guard lockedCount < transaction.lockSets.count else {
             return locksGranted(transaction)
         }
-        guard mail.pending.hasFree(PendingReplies.keptForLockOwners + 1) else {
+        guard mail.pending.count < mail.pending.limits.lockRequests else {
             return stall(transaction)
         }
         guard let ticket = takePlace(transaction, RESPTransaction.grantSlot) else { return }
@@ -384,7 +384,8 @@ extension Shard {
         transaction.isSending = true
         for number in watched.indices {
             // If no slot is free for the reply, the key counts as changed.
-            guard mail.pending.hasFree(isWatch ? PendingReplies.keptForLockOwners + 1 : 1) else {
+            let limits = mail.pending.limits
+            guard mail.pending.count < (isWatch ? limits.lockRequests : limits.capacity) else {
                 continue
             }
             guard

@@ -1,0 +1,32 @@
+import Machine
+
+/// The sizes of a shard's pools and queues that no option sets.
+struct Capacities {
+    /// The most that all short output and split input may take.
+    var blockPoolBytes = 64 << 20
+    /// Parts of output that are sent from shared memory.
+    var longParts = 1 << 18
+    /// Requests that are in flight on other threads.
+    var pendingReplies = 16 * 1024
+    /// A mailbox with more unread bytes is full.
+    var mailboxBytes = Mailbox.capacityDefault
+    var receiveBuffers = DriverLimits.receiveBuffersDefault
+    /// The parts of events that all streams have yet to send.
+    var eventPieces = 1 << 20
+    /// Subscriptions beyond each stream's first. At a hundred bytes each they take 25 MiB.
+    var subscriptions = 262_144
+    /// Requests that count or delete by prefix.
+    var prefixRequests = 256
+    /// The most client memory, unless `--client-memory` is given.
+    var clientBytes = Int.max
+
+    /// For `--test-scarcity`. A few clients fill these, so the branches for a full pool run often.
+    static func scarce(shardCount: Int, valueBytesMax: Int) -> Capacities {
+        let blockPoolBytes = 16 * BlockPool.blockBytes
+        return Capacities(
+            blockPoolBytes: blockPoolBytes, longParts: 2048,
+            pendingReplies: max(64, 8 * shardCount), mailboxBytes: 1024, receiveBuffers: 4,
+            eventPieces: 1024, subscriptions: 256, prefixRequests: 4,
+            clientBytes: max(8 << 20, 4 * valueBytesMax) + shardCount * blockPoolBytes)
+    }
+}
