@@ -126,7 +126,7 @@ extension Shard {
     }
 
     mutating func order(_ order: AccountOrder, _ connection: Connection, _ shape: ReplyShape) {
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         if accounts.service != nil {
             return runOrder(order, for: LoginCaller(shard: number, ticket: ticket))
         }

@@ -13,7 +13,7 @@ extension Shard {
         _ database: DatabaseExchange, _ work: DatabaseExchange.Work, for user: Identifier,
         _ connection: Connection, _ shape: ReplyShape
     ) -> Bool {
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return false }
         if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
             return true
         }

@@ -81,13 +81,12 @@ extension Shard {
     private mutating func addUse(
         _ id: UnsafeRawBufferPointer, _ counts: UnsafeRawBufferPointer
     ) -> Bool {
-        guard mail.pending.hasFree else { return false }
         let work = unsafe TableWork(
             kind: .addUse, caller: .forUser, table: ReservedTable.usage,
             hash: store.keyspace.hashing.hash(ReservedTable.usage, id.bytes), key: id, value: counts
         )
         switch unsafe submit(
-            work, ticket: { $0.mail.pending.ticket { shard, _ in shard.usageSaved() } })
+            work, ticket: { $0.mail.pending.ticket(in: $1) { shard, _ in shard.usageSaved() } })
         {
         case .done: usageSaved()
         case .pending: break

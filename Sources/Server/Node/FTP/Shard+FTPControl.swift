@@ -237,8 +237,11 @@ extension Shard {
             metrics.counters.loginsRefused &+= 1
             return refuseLogin(session)
         }
+        guard let slot = replySlots.reserve(for: .request) else {
+            return endFTP(session, because: .busy)
+        }
         session.isAsking = true
-        let ticket = awaitAnswer(connection, [])
+        let ticket = awaitAnswer(connection, [], in: slot)
         let isSent = sendLogin(
             name.bytes, secret.bytes, from: session.peer, ticket: ticket, onlyKnown: true)
         if !isSent {

@@ -171,7 +171,7 @@ extension Shard {
             if change.ifNoneMatch != nil { unsafe work.ifNoneMatch = part(3) }
             if change.expiresAtMs > 0 { work.ttlMs = max(1, change.expiresAtMs - turn.wallMs) }
             work.needsSync = change.needsSync
-            if isStrong { return unsafe propose(work, ticket: mail.pending.ticket(then: then)) }
+            if isStrong { return unsafe propose(work, then: then) }
             unsafe submit(work, then: then)
         }
     }

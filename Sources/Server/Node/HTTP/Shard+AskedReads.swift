@@ -151,7 +151,7 @@ extension Shard {
             let target = reads[unsent.trailingZeroBitCount].shard
             let box = mailbox(to: target)
             guard var message = unsafe box.begin(head, partBytes: partBytes) else {
-                return invariant(false, "reads were served without room in a mailbox")
+                return refuseReads(unsent)
             }
             var rest = unsent
             unsent = 0
@@ -167,6 +167,15 @@ extension Shard {
                     .copyMemory(from: bytes + reads[place].key, byteCount: count)
             }
             box.trim(to: message.count)
+        }
+    }
+
+    @inline(never)
+    private mutating func refuseReads(_ chosen: UInt32) {
+        for index in 0..<PlainRead.aheadMax where chosen & (1 << index) != 0 {
+            sendAnswer(
+                .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(.tooBusy),
+                ticket: http.aheadReads[index].ticket)
         }
     }
 

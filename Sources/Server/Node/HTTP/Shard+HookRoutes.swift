@@ -32,7 +32,7 @@ extension Shard {
             return unsafe replyOutcome(connection, shape, refusal)
         }
         // Later requests of the connection must see the result.
-        let ticket = awaitAnswer(connection, shape, pauses: true)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape, pauses: true) else { return }
         let home = number
         run(on: 0) { shard in
             shard.carryOut(order) { shard, answer in

@@ -246,7 +246,7 @@ extension Shard {
         }
         unsafe address(&work, to: table, connection, request)
         if store.isInCluster { return countInCluster(connection, shape, path, work.caller) }
-        let submitted = unsafe submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+        let submitted = unsafe submit(work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
         unsafe replyUnlessPending(connection, shape, submitted)
     }
 
@@ -256,7 +256,7 @@ extension Shard {
     ) {
         let name = Array(path.table)
         let key = Array(path.key)
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         askPeers(.subscribers(table: name, key: key)) { shard, count in
             let submitted = count.map { shard.count(name, key, caller, adding: $0, ticket: ticket) }
             switch submitted ?? .busy {
@@ -282,7 +282,7 @@ extension Shard {
         guard let table else { return .done(countWithoutTable(others, for: caller)) }
         return unsafe withWork(.listeners, as: caller, in: table, key: key) { shard, work in
             unsafe work.with(subscribersCounted: others) {
-                unsafe shard.submit($0, mayPass: false, ticket: { _ in ticket })
+                unsafe shard.submit($0, mayPass: false, ticket: { _, _ in ticket })
             }
         }
     }

@@ -10,7 +10,7 @@ import Safety
 @safe struct Mail: ~Copyable {
     /// Replies that are pending, or that wait for earlier ones.
     var pending: PendingReplies
-    /// The buffer for a reply that must wait for earlier ones.
+    /// The buffer for a reply that must wait for earlier ones, or that finds no free block.
     let deferBuffer: UnsafeMutablePointer<UInt8>
     /// The slot of the deferred reply that is being written; `none` means the connection's last
     /// slot.
@@ -33,14 +33,14 @@ import Safety
     var gatherings = 0
     /// Answers to each shard that found its mailbox full.
     var backlogs: [[KeptMessage]]
-    /// In this turn a request waits for room in the mailbox of its key's shard.
+    /// In this turn a request waits for a slot, or for room in the mailbox of its key's shard.
     var awaitsMailRoom = false
 
     static func make(_ start: ShardStart) throws(SystemError) -> Mail {
         let capacities = start.settings.capacities
         let shards = start.state.value.shardCount
         let pending = try PendingReplies.make(
-            SlotLimits(capacity: capacities.pendingReplies, shardCount: shards),
+            SlotBudget(capacity: capacities.pendingReplies, shardCount: shards),
             countedIn: start.state.value.clientMemory)
         return Mail(pending: pending, shards: shards, capacities: capacities)
     }

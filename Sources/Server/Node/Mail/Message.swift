@@ -26,6 +26,8 @@ enum Message {
         case readAnswer
         case invalidated
         case abandoned
+        /// The space of a `MailReservation` that was dropped.
+        case unused
     }
 
     /// The most bytes that a request takes as a message, unless heads may be longer than by

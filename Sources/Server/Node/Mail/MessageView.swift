@@ -108,6 +108,29 @@ struct KeptMessage {
     }
 }
 
+/// Space for one message in a mailbox, for a sender that has more to do before it can write the
+/// message. Use it before the turn ends. If it is dropped, the receiver skips the space.
+///
+/// It is safe because a mailbox's memory is never freed, and the space fits the head and the body.
+@safe struct MailReservation<Head: MessageHead>: ~Copyable {
+    private let start: UnsafeMutableRawPointer
+    private let bodyCount: Int
+
+    /// nil: the mailbox is full.
+    @inline(always)
+    static func make(in mailbox: Mailbox.Writer, bodyCount: Int) -> Self? {
+        let size = Head.messageBytes(bodyCount: bodyCount)
+        guard let start = unsafe mailbox.reserve(size) else { return nil }
+        unsafe start.storeBytes(of: .unused, as: Message.Kind.self)
+        return unsafe Self(start: start, bodyCount: bodyCount)
+    }
+
+    @inline(always)
+    consuming func post(_ head: Head, body: (inout ByteWriter) -> Void) {
+        unsafe head.write(to: start, bodyCount: bodyCount, body: body)
+    }
+}
+
 extension Mailbox.Writer {
     /// False: the mailbox is full, and `head` was not evaluated.
     @inline(always)
@@ -115,10 +138,10 @@ extension Mailbox.Writer {
         _ head: @autoclosure () -> Head, bodyCount: Int = 0,
         body: (inout ByteWriter) -> Void = { _ in }
     ) -> Bool {
-        guard let place = unsafe reserve(Head.messageBytes(bodyCount: bodyCount)) else {
+        guard let space = MailReservation<Head>.make(in: self, bodyCount: bodyCount) else {
             return false
         }
-        unsafe head().write(to: place, bodyCount: bodyCount, body: body)
+        space.post(head(), body: body)
         return true
     }
 

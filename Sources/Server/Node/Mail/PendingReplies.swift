@@ -39,9 +39,9 @@ import Wire
     fileprivate(set) var hasParts = false
     /// How much this reply adds to `deferredBytes` of its connection.
     var weight: UInt32 = 0
-    /// The reply was charged to `ClientMemory` when the request was sent, with the size of the
-    /// longest answer that fits a message.
-    var isCounted = false
+    /// What `ClientMemory` counts for the reply until the slot is freed.
+    var countedBytes: UInt32 = 0
+    fileprivate var isSpare = false
     /// The Redis command that has failed if the reply is an error.
     var command: RESPCommand? = nil
 
@@ -70,7 +70,7 @@ enum Recipient {
     case manyKeys(SlotID<ManyKeysRequest>, slot: UInt32)
     /// A transaction over several shards, of which this is one part.
     case transaction(SlotID<RESPTransaction>, slot: UInt32)
-    /// The closure of `ticket(then:)`. A cold path uses this, and adds no case.
+    /// The closure of `ticket(in:then:)`. A cold path uses this, and adds no case.
     case closure
 }
 
@@ -93,10 +93,8 @@ enum Recipient {
 /// connection's next request waits.
 struct PendingReplies: ~Copyable {
     static let none = UInt32.max
-    /// The slots that a request may need: one for itself, and one for replies collected before it.
-    private static let placesPerRequest = 2
-    /// Buffers up to this size stay with their slot for reuse. The worst case, with every slot in
-    /// use at once, is 32 MiB a shard.
+    /// Buffers up to this size stay with their slot for reuse. The worst case, with every regular
+    /// slot in use at once, is 32 MiB a shard.
     static let keptBytesMax = 2048
     private static let keptBytesMin = 512
     /// For work whose answer nobody waits for: no slot has this ticket.
@@ -105,7 +103,7 @@ struct PendingReplies: ~Copyable {
     /// In a struct, a closure is stored without a second allocation.
     private struct Closure { let run: (inout Shard, WorkAnswer) -> Void }
 
-    let limits: SlotLimits
+    let budget: SlotBudget
     private let clientMemory: ClientMemory
     private let places: ZeroedTable<PendingReply>
     private let free: ZeroedTable<UInt32>
@@ -118,21 +116,22 @@ struct PendingReplies: ~Copyable {
     private var serial: UInt32 = 1
 
     static func make(
-        _ limits: SlotLimits, countedIn clientMemory: ClientMemory
+        _ budget: consuming SlotBudget, countedIn clientMemory: ClientMemory
     ) throws(SystemError) -> PendingReplies {
-        let capacity = limits.capacity
+        let capacity = budget.slotCount
         return try unsafe PendingReplies(
             places: .init(count: capacity), free: .init(count: capacity),
             closures: .init(count: capacity), longParts: .init(count: capacity),
-            limits: limits, clientMemory: clientMemory)
+            budget: budget, clientMemory: clientMemory)
     }
 
     private init(
         places: ZeroedTable<PendingReply>, free: ZeroedTable<UInt32>,
         closures: ZeroedTable<Closure?>,
-        longParts: ZeroedTable<[LongPart]?>, limits: SlotLimits, clientMemory: ClientMemory
+        longParts: ZeroedTable<[LongPart]?>, budget: consuming SlotBudget,
+        clientMemory: ClientMemory
     ) {
-        self.limits = limits
+        self.budget = budget
         self.clientMemory = clientMemory
         self.places = places
         self.free = free
@@ -151,22 +150,12 @@ struct PendingReplies: ~Copyable {
     /// The slots in use.
     var count: Int { untouched - freeCount }
 
-    /// Deep pipelines get only half of the slots.
-    var hasPlenty: Bool { count < limits.deepPipelines }
-
-    var isShort: Bool { count > limits.lastingRequests - limits.lastingRequests / 8 }
-
-    var hasFree: Bool { freeCount > 0 || untouched < limits.capacity }
-
-    /// Whether a request that may need slots can begin.
-    var hasFreeForRequest: Bool { count + Self.placesPerRequest <= limits.requests }
-
-    /// Whether `count` slots can be taken.
-    func hasFree(_ count: Int) -> Bool { freeCount &+ limits.capacity &- untouched >= count }
-
     @inline(always)
-    mutating func take(for connection: UInt32, _ shape: ReplyShape) -> UInt32 {
-        invariant(hasFree, "no free slot for a reply")
+    mutating func take(_ slot: consuming SlotReservation, for connection: UInt32, shape: ReplyShape)
+        -> UInt32
+    {
+        let isSpare = slot.isSpare
+        slot.use()
         let place: UInt32
         if freeCount > 0 {
             freeCount -= 1
@@ -180,7 +169,7 @@ struct PendingReplies: ~Copyable {
         entry.value = unsafe PendingReply(
             connection: connection, next: Self.none, serial: serial, shape: shape,
             isReady: false, isRemote: true, buffer: entry.value.buffer, count: 0,
-            capacity: entry.value.capacity)
+            capacity: entry.value.capacity, isSpare: isSpare)
         return place
     }
 
@@ -188,7 +177,8 @@ struct PendingReplies: ~Copyable {
     mutating func give(_ place: UInt32) {
         let entry = entry(place)
         invariant(entry.value.serial != 0, "the slot of a reply is freed twice")
-        if entry.value.isCounted || entry.value.hasParts
+        budget.release(isSpare: entry.value.isSpare)
+        if entry.value.countedBytes > 0 || entry.value.hasParts
             || entry.value.capacity > Self.keptBytesMax
         {
             releaseMemory(place)
@@ -202,9 +192,9 @@ struct PendingReplies: ~Copyable {
     @inline(never)
     private mutating func releaseMemory(_ place: UInt32) {
         let entry = entry(place)
-        if entry.value.isCounted {
-            entry.value.isCounted = false
-            clientMemory.releaseBuffer(ReplyMemory.inlineBytesMax)
+        if entry.value.countedBytes > 0 {
+            clientMemory.releaseBuffer(Int(entry.value.countedBytes))
+            entry.value.countedBytes = 0
         }
         if entry.value.hasParts {
             entry.value.hasParts = false
@@ -221,8 +211,8 @@ struct PendingReplies: ~Copyable {
     func recipient(_ place: UInt32) -> Recipient { places[Int(place)].recipient }
 
     /// Takes a slot that is in no connection's reply order, and returns its ticket.
-    mutating func ticket(for recipient: Recipient) -> UInt64 {
-        let place = take(for: ConnectionSlot.noBlock, [])
+    mutating func ticket(in slot: consuming SlotReservation, for recipient: Recipient) -> UInt64 {
+        let place = take(slot, for: ConnectionSlot.noBlock, shape: [])
         places[Int(place)].recipient = recipient
         return ticket(place)
     }
@@ -232,13 +222,15 @@ struct PendingReplies: ~Copyable {
     /// `then` runs once, even if its client has left, and holds what it captures until then. So it
     /// captures the ticket of its reply, not a `Connection` whose slot may be reused. The slots bound how many
     /// closures wait; one that captures a client's bytes must charge them to `ClientMemory`.
-    mutating func ticket(then: @escaping (inout Shard, WorkAnswer) -> Void) -> UInt64 {
-        let ticket = ticket(for: .closure)
+    mutating func ticket(
+        in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkAnswer) -> Void
+    ) -> UInt64 {
+        let ticket = ticket(in: slot, for: .closure)
         closures[Int(UInt32(truncatingIfNeeded: ticket))] = Closure(run: then)
         return ticket
     }
 
-    /// Frees a slot of `ticket(then:)`, and returns its closure.
+    /// Frees a slot of `ticket(in:then:)`, and returns its closure.
     mutating func takeClosure(_ place: UInt32) -> (inout Shard, WorkAnswer) -> Void {
         give(place)
         guard let closure = closures[Int(place)].take() else {

@@ -36,16 +36,25 @@ extension Shard {
         return true
     }
 
-    /// False: the mailbox is full. Try again next turn.
-    mutating func post(_ work: TableWork, to target: Int, ticket: UInt64) -> Bool {
-        let box = mailbox(to: target)
-        return unsafe box.post(head(of: work, ticket: ticket), bodyCount: work.mailedCount) {
-            unsafe work.writeMailed(into: &$0)
-        }
+    /// nil: the mailbox is full.
+    mutating func reserveMail(for work: TableWork, to target: Int) -> MailReservation<Message.Work>?
+    {
+        unsafe MailReservation.make(in: mailbox(to: target), bodyCount: work.mailedCount)
     }
 
-    mutating func hasRoom(for work: TableWork, at target: Int) -> Bool {
-        unsafe mailbox(to: target).hasRoom(Message.Work.messageBytes(bodyCount: work.mailedCount))
+    mutating func post(
+        _ work: TableWork, in space: consuming MailReservation<Message.Work>, ticket: UInt64
+    ) {
+        unsafe space.post(head(of: work, ticket: ticket)) { unsafe work.writeMailed(into: &$0) }
+    }
+
+    /// Runs work on its key's shard, which may be this one. If the mailbox is full, the work waits
+    /// in the backlog.
+    mutating func send(_ work: TableWork, ticket: UInt64) {
+        let target = unsafe store.shard(of: work.key.bytes, in: work.table)
+        let payer = replyMemory.payer
+        unsafe release(keep(work, ticket: ticket), to: target)
+        replyMemory.payer = payer
     }
 
     /// Keeps work on a key of this shard until no transaction locks the key. `shard` is nil for a
@@ -357,6 +366,7 @@ extension Shard {
         case .readAnswer: receiveReadAnswer(message)
         case .invalidated: receiveInvalidated(message)
         case .abandoned: receiveAbandoned(message, from: shard)
+        case .unused: break
         }
     }
 

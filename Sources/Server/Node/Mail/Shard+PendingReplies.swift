@@ -6,24 +6,53 @@ import Wire
 
 /// Keeps pipelined replies in order when some of them come from other threads.
 extension Shard {
-    /// Reserves the connection's next slot in the order of replies, and returns its ticket. There
-    /// must be room for a reply. With `pauses`, later requests wait for it.
+    var replySlots: SlotBudget { @_transparent _read { yield mail.pending.budget } }
+
+    /// Makes the slot the connection's next in the order of replies, and returns its ticket. With
+    /// `pauses`, later requests wait for it.
     @inline(__always)
-    mutating func awaitAnswer(_ connection: Connection, _ shape: ReplyShape, pauses: Bool = false)
-        -> UInt64
-    {
-        let ticket = mail.pending.ticket(awaitedPlace(connection, shape))
+    mutating func awaitAnswer(
+        _ connection: Connection, _ shape: ReplyShape, in slot: consuming SlotReservation,
+        pauses: Bool = false
+    ) -> UInt64 {
+        let place = awaitedPlace(connection, shape, in: slot)
+        let ticket = mail.pending.ticket(place)
         if pauses { pause(connection, until: ticket) }
         return ticket
+    }
+
+    /// Like `awaitAnswer`, for an HTTP request that has had no effect yet. nil: no slot is free, and
+    /// the client has got 503.
+    mutating func awaitAnswerOrRefuse(
+        _ connection: Connection, _ shape: ReplyShape, pauses: Bool = false
+    ) -> UInt64? {
+        guard let slot = replySlots.reserve(for: .request) else {
+            replyBody(
+                connection, shape, .serviceUnavailable, AnswerExtras(retryAfterS: 1),
+                .error(.tooBusy))
+            return nil
+        }
+        return awaitAnswer(connection, shape, in: slot, pauses: pauses)
     }
 
     /// Like `awaitAnswer`, for a loop that serves many requests. nil: the request has to wait.
     @inline(always)
     mutating func awaitAnswerIfRoom(_ connection: Connection, _ shape: ReplyShape) -> UInt64? {
         if let place = takeOverLastPlace(connection, shape) { return mail.pending.ticket(place) }
-        guard mayAppendPlace(connection) else { return nil }
-        let place = appendPlace(connection, shape)
+        guard mayAwaitMore(connection), let slot = replySlots.reserve(for: .request) else {
+            return nil
+        }
+        let place = appendPlace(connection, shape, in: slot)
         return mail.pending.ticket(place)
+    }
+
+    /// A slot for a reply that the client is owed, because its request has run or begun. nil: even
+    /// the spare slots are used up, and the connection was closed.
+    @inline(always)
+    mutating func reserveSlot(orDisconnect connection: Connection) -> SlotReservation? {
+        if let slot = replySlots.reserveOrSpare(for: .request) { return slot }
+        disconnect(connection, forLackOf: .pendingReplies)
+        return nil
     }
 
     /// Serves none of the connection's later requests until the ticket's reply is delivered. They
@@ -74,7 +103,7 @@ extension Shard {
     mutating func mayAwaitMore(_ connection: Connection) -> Bool {
         let count = connection.pendingCount
         return count < ShardSettings.uncountedAnswers
-            || (count < settings.pipelineDepthMax && mail.pending.hasPlenty
+            || (count < settings.pipelineDepthMax && replySlots.hasPlenty
                 && clientMemory.hasRoom(clientMemory.reserveBytes + clientMemory.bytesMax / 8))
     }
 
@@ -191,7 +220,7 @@ extension Shard {
     /// Keeps a reply, or a part of one, that must wait for earlier ones.
     @inline(never)
     mutating func deferReply(_ connection: Connection, _ bytes: RawSpan) {
-        let place = deferredPlace(connection)
+        guard let place = deferredPlace(connection) else { return }
         if !mail.pending[place].hasParts {
             mail.pending.append(place, bytes)
         } else {
@@ -202,7 +231,7 @@ extension Shard {
     }
 
     mutating func deferReply(_ connection: Connection, _ part: LongPart) {
-        let place = deferredPlace(connection)
+        guard let place = deferredPlace(connection) else { return }
         mail.pending.append(place, part)
         // A long part counts less than its size, because other replies may refer to the same bytes.
         weigh(connection, place, min(part.range.count, ReplyMemory.copiedBytesMax))
@@ -217,8 +246,10 @@ extension Shard {
         guard connection.deferredBytes < ShardSettings.deferredBytesMax else { return nil }
         var place = connection.lastPending
         if !hasOnlyLocalBytes(place, atMost: PendingReplies.keptBytesMax &- room) {
-            guard mayAppendPlace(connection) else { return nil }
-            place = appendLocalPlace(connection)
+            guard mayAwaitMore(connection), let slot = replySlots.reserve(for: .request) else {
+                return nil
+            }
+            place = appendLocalPlace(connection, in: slot)
         }
         weigh(connection, place, count)
         return unsafe mail.pending.extend(place, by: count, room: room)
@@ -232,18 +263,20 @@ extension Shard {
         connection.deferredBytes &+= weight
     }
 
-    /// The slot of the reply that is being written.
-    private mutating func deferredPlace(_ connection: Connection) -> UInt32 {
-        var place = mail.deferringPlace
-        if place == PendingReplies.none {
-            place = connection.lastPending
-            invariant(place != PendingReplies.none, "a reply is deferred behind no other")
-            // Replies made on this shard follow each other, so they share a slot.
-            if mail.pending[place].isReady == false || mail.pending[place].isRemote {
-                place = appendLocalPlace(connection)
-            }
+    /// The slot of the reply that is being written. nil: the connection was closed for lack of one.
+    private mutating func deferredPlace(_ connection: Connection) -> UInt32? {
+        // Writing one client's reply may push a message to another.
+        if mail.deferringPlace != PendingReplies.none,
+            mail.pending[mail.deferringPlace].connection == connection.number
+        {
+            return mail.deferringPlace
         }
-        return place
+        let last = connection.lastPending
+        invariant(last != PendingReplies.none, "a reply is deferred behind no other")
+        // Replies made on this shard follow each other, so they share a slot.
+        if mail.pending[last].isReady, !mail.pending[last].isRemote { return last }
+        guard let slot = reserveSlot(orDisconnect: connection) else { return nil }
+        return appendLocalPlace(connection, in: slot)
     }
 
     /// The connection is gone. Its slots stay reserved until their answers have come, and those are
@@ -276,9 +309,11 @@ extension Shard {
     }
 
     @inline(never)
-    private mutating func awaitedPlace(_ connection: Connection, _ shape: ReplyShape) -> UInt32 {
+    private mutating func awaitedPlace(
+        _ connection: Connection, _ shape: ReplyShape, in slot: consuming SlotReservation
+    ) -> UInt32 {
         if let place = takeOverLastPlace(connection, shape) { return place }
-        return appendPlace(connection, shape)
+        return appendPlace(connection, shape, in: slot)
     }
 
     /// If the last slot has short replies of this shard, it awaits the next answer too. They are
@@ -306,13 +341,10 @@ extension Shard {
     }
 
     @inline(always)
-    private mutating func mayAppendPlace(_ connection: Connection) -> Bool {
-        mail.pending.hasFreeForRequest && mayAwaitMore(connection)
-    }
-
-    @inline(always)
-    private mutating func appendLocalPlace(_ connection: Connection) -> UInt32 {
-        let place = appendPlace(connection, [])
+    private mutating func appendLocalPlace(
+        _ connection: Connection, in slot: consuming SlotReservation
+    ) -> UInt32 {
+        let place = appendPlace(connection, [], in: slot)
         let entry = mail.pending.entry(place)
         entry.value.isReady = true
         entry.value.isRemote = false
@@ -320,11 +352,14 @@ extension Shard {
     }
 
     @inline(always)
-    private mutating func appendPlace(_ connection: Connection, _ shape: ReplyShape) -> UInt32 {
-        let place = mail.pending.take(for: connection.number, shape)
+    private mutating func appendPlace(
+        _ connection: Connection, _ shape: ReplyShape, in slot: consuming SlotReservation
+    ) -> UInt32 {
+        let place = mail.pending.take(slot, for: connection.number, shape: shape)
         if connection.pendingCount >= ShardSettings.uncountedAnswers {
+            // This is the longest answer that fits a message.
             clientMemory.holdBuffer(ReplyMemory.inlineBytesMax)
-            mail.pending[place].isCounted = true
+            mail.pending[place].countedBytes = UInt32(ReplyMemory.inlineBytesMax)
         }
         if connection.lastPending == PendingReplies.none {
             connection.firstPending = place

@@ -12,7 +12,7 @@ extension Shard {
 
     /// Diverted requests hold reply slots for as long as other strong requests do.
     var mayDivert: Bool {
-        mutating get { peers.requests.count <= mail.pending.limits.lastingRequests }
+        mutating get { peers.requests.count <= replySlots.limit(for: .clusterRequest) }
     }
 
     mutating func writesStrongLog(_ work: TableWork) -> Bool {

@@ -29,7 +29,7 @@ extension Shard {
 
     /// Requests can wait for other nodes for seconds.
     var mayWaitForCluster: Bool {
-        mutating get { mail.pending.count <= mail.pending.limits.lastingRequests }
+        mutating get { replySlots.admits(.clusterRequest) }
     }
 
     /// Whether client memory has room for a copy of a request. Short requests always pass, because
@@ -59,10 +59,12 @@ extension Shard {
         _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ connection: Connection,
         _ shape: ReplyShape
     ) -> Bool {
-        guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return false }
+        guard let slot = replySlots.reserve(for: .clusterRequest),
+            unsafe mayPropose(bytes: work.value.count)
+        else { return false }
         let kept = unsafe KeptWork(work)
         let name = unsafe Array(table)
-        let ticket = awaitAnswer(connection, shape.union(.agreed), pauses: true)
+        let ticket = awaitAnswer(connection, shape.union(.agreed), in: slot, pauses: true)
         let request = StrongRequest(then: { shard, isAgreed in
             let table = shard.store.table(name.bytes, adding: false)
             guard isAgreed, let table else {

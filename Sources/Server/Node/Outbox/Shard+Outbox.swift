@@ -205,7 +205,7 @@ extension Shard {
                     hash: store.keyspace.hashing.hash(table, key.bytes), key: key, value: values)
                 unsafe work.with(step) { work in
                     if parcel.route.isStrong {
-                        unsafe propose(work, ticket: mail.pending.ticket(then: then))
+                        unsafe propose(work, then: then)
                     } else {
                         _ = unsafe submit(work, then: then)
                     }

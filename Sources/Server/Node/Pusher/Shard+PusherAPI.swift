@@ -58,7 +58,7 @@ extension Shard {
             return replyUnfit(why, connection, shape)
         }
         // The pause keeps a connection's events in order, and bounds what it holds to one request.
-        let ticket = awaitAnswer(connection, shape, pauses: true)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape, pauses: true) else { return }
         guard let query = call.query else { return finish(call, Census(), ticket) }
         takeCensus(query) { shard, census in
             if let census { return shard.finish(call, census, ticket) }

@@ -50,8 +50,10 @@ extension Shard {
     /// Like `awaitAnswer`. A command whose reply is discarded takes a slot too, which limits how
     /// many commands are in flight.
     @inline(__always)
-    mutating func awaitCommandReply(_ connection: Connection, pauses: Bool = false) -> UInt64 {
-        let ticket = awaitAnswer(connection, [], pauses: pauses)
+    mutating func awaitCommandReply(
+        _ connection: Connection, in slot: consuming SlotReservation, pauses: Bool = false
+    ) -> UInt64 {
+        let ticket = awaitAnswer(connection, [], in: slot, pauses: pauses)
         mail.pending[connection.lastPending].command = lastCommand(of: connection)
         if resp.mutes {
             mail.pending[connection.lastPending].isMuted = true
@@ -73,7 +75,7 @@ extension Shard {
         guard mustSend || target == number || mailbox(to: target).hasRoom(size) else {
             return false
         }
-        guard mail.pending.hasFreeForRequest else {
+        guard let slot = replySlots.reserve(for: .request) else {
             guard mustSend else { return false }
             resp.out.error(Self.busy)
             return true
@@ -85,7 +87,7 @@ extension Shard {
         flushReplies(connection)
         guard connection.state == .open else { return true }
         let blocks = facts.flags.contains(.blocking)
-        let ticket = awaitCommandReply(connection, pauses: blocks)
+        let ticket = awaitCommandReply(connection, in: slot, pauses: blocks)
         if blocks {
             mail.pending[connection.lastPending].waitsOn = UInt8(target + 1)
             connection.flags.insert(.waiting)

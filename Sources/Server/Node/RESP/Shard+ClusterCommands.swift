@@ -158,12 +158,13 @@ extension Shard {
         flushReplies(connection)
         guard connection.state == .open else { return .isAnswered }
         // The connection's earlier writes may still be on their way to other shards.
-        guard connection.pendingCount == 0, mail.pending.hasFreeForRequest else { return .waits }
-        guard mayWaitForCluster, receiptWaitCount < Self.waitsMax else {
+        guard connection.pendingCount == 0, replySlots.admits(.request) else { return .waits }
+        guard let slot = replySlots.reserve(for: .clusterRequest), receiptWaitCount < Self.waitsMax
+        else {
             return refuseCommand(Self.busy)
         }
         countCommand(facts)
-        let ticket = awaitAnswer(connection, [], pauses: true)
+        let ticket = awaitAnswer(connection, [], in: slot, pauses: true)
         let index = connection.number
         let id = sessions[session].id
         afterReceipts(

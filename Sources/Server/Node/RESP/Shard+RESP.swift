@@ -175,7 +175,7 @@ extension Shard {
         if connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
             return !connection.flags.contains(.closeAfterReply)
         }
-        return mayServe(connection) && hasReplyRoom(connection) && mail.pending.hasFreeForRequest
+        return mayServe(connection) && hasReplyRoom(connection) && replySlots.admits(.request)
     }
 
     /// Collects a command that arrives in several pieces. Its bytes count towards the memory limit
@@ -360,18 +360,14 @@ extension Shard {
         }
         let revealed = store.revealedWrite
         if store.commitPoint.waitsForDisk, store.commitPoint.mustDelay(revealed) {
-            guard mail.pending.hasFree else {
+            guard let slot = reserveSlot(orDisconnect: connection) else {
                 store.revealedWrite = 0
-                resp.out.removeAll()
-                return close(connection)
+                return resp.out.removeAll()
             }
-            let ticket = awaitAnswer(connection, [])
+            let ticket = awaitAnswer(connection, [], in: slot)
             unsafe delayReply(
                 resp.out.written.bytes, Self.parts(resp.out), telling: revealed,
                 to: number, ticket: ticket)
-        } else if connection.flags.contains(.defersReplies), !mail.pending.hasFree {
-            // The replies would have to wait behind pending ones, and no slot is free for that.
-            close(connection)
         } else {
             if revealed > 0 {
                 connection.revealedTurn = turn.number

@@ -137,10 +137,14 @@ extension Shard {
             sessions[session].helloAsked = nil
             return resp.out.error(Self.wrongPassword)
         }
+        guard let slot = replySlots.reserve(for: .request) else {
+            sessions[session].helloAsked = nil
+            return resp.out.error(Self.busy)
+        }
         flushReplies(connection)
         sessions[session].userAsked = Array(name)
         let address = PeerAddress.of(transport.fd(of: connection))
-        let ticket = awaitAnswer(connection, [], pauses: true)
+        let ticket = awaitAnswer(connection, [], in: slot, pauses: true)
         if !sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
             deliverInOrder(ticket) { shard, connection, _ in shard.logInEnded(connection, .busy) }
         }

@@ -97,7 +97,7 @@ extension Shard {
     mutating func propose(
         _ facts: CommandFacts, _ words: RESPWords, _ connection: Connection, _ context: RESPContext
     ) -> HookVerdict {
-        guard mail.pending.hasFreeForRequest else { return waitForSlot() }
+        guard replySlots.admits(.request) else { return waitForSlot() }
         let state = respState
         if facts.command.runsScript, !hasScript(facts, words, into: &state.value.out) {
             return .isAnswered
@@ -122,7 +122,7 @@ extension Shard {
         }
         let logUse = hasStrong ? .none : strongLogUse(of: queue, watched)
         guard hasStrong || logUse != .none else { return nil }
-        guard mail.pending.hasFreeForRequest else { return waitForSlot() }
+        guard replySlots.admits(.request) else { return waitForSlot() }
         sessions[session].discardTransaction()
         countCommand(facts)
         if logUse == .unsupported { return refuseCommand(Self.notInLogTransaction) }
@@ -160,7 +160,9 @@ extension Shard {
         _ queue: CommandQueue, watched: [WatchedKey]?, _ connection: Connection,
         _ context: RESPContext
     ) -> HookVerdict {
-        guard mayWaitForCluster else { return refuseCommand(Self.busy) }
+        guard let reservation = replySlots.reserve(for: .clusterRequest) else {
+            return refuseCommand(Self.busy)
+        }
         guard mayPropose(bytes: queue.bytes) else { return refuseCommand(RedisError.outOfRoom) }
         var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
         for (number, entry) in queue.entries.enumerated() {
@@ -183,7 +185,7 @@ extension Shard {
         flushReplies(connection)
         guard connection.state == .open else { return .isAnswered }
         for entry in queue.entries { countCommand(entry.facts) }
-        let ticket = awaitCommandReply(connection)
+        let ticket = awaitCommandReply(connection, in: reservation)
         let request = strongRequest(queue, watched, names, context, for: number, ticket: ticket)
         if isOfLogs {
             request.role = .logWrite

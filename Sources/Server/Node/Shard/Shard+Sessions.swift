@@ -33,13 +33,12 @@ extension Shard {
                 makeRunnable(connection)
                 break
             }
-            // Check both the output and the pending slots: the reply may come from another shard,
-            // and earlier replies may wait for the disk.
-            if !hasReplyRoom(connection) || !mail.pending.hasFreeForRequest {
+            if !hasReplyRoom(connection) {
                 makeRunnable(connection)
                 break
             }
-            if !hasMailRoom() {
+            // The request would be refused if it needed a slot or a mailbox, so it waits instead.
+            if !replySlots.admits(.request) || !hasMailRoom() {
                 mail.awaitsMailRoom = true
                 makeRunnable(connection)
                 break

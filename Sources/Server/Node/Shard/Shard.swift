@@ -275,7 +275,7 @@ struct Shard: ~Copyable {
             }
         }
         if transport.claims.arePending { settleClaims() }
-        if transport.pool.isExhausted || replyMemory.isWanted || mail.pending.isShort {
+        if transport.pool.isExhausted || replyMemory.isWanted || replySlots.isShort {
             closeMostStalled()
         }
     }

@@ -93,7 +93,7 @@ extension Shard {
                 return afterWrite(token: token, hold(key))
             }
             guard serves(key.name), !acceptsNoMoreRequests, key.guest.state == .open,
-                mail.pending.hasFreeForRequest, !isUnfit(for: key.flow.peer)
+                replySlots.admits(.request), !isUnfit(for: key.flow.peer)
             else {
                 key.isRefusing = true
                 continue
@@ -148,9 +148,9 @@ extension Shard {
         let isAgreed = unsafe connection != nil && needsAgreement(work)
         key.isAppending = unsafe writesStrongLog(work)
         let isRead = work.kind == .get
-        let submitted = unsafe submit(work, from: connection, mayPass: false) { shard in
+        let submitted = unsafe submit(work, from: connection, mayPass: false) { shard, slot in
             key.runningCount += 1
-            return shard.mail.pending.ticket { shard, result in
+            return shard.mail.pending.ticket(in: slot) { shard, result in
                 let answer = PassedAnswer(
                     status: result.status, tag: result.tag, extras: result.extras,
                     body: unsafe Array(result.body), reason: result.reason)

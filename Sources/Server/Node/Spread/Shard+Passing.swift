@@ -75,15 +75,17 @@ extension Shard {
     @inline(never)
     mutating func pass(
         _ work: TableWork, inUnknown table: [UInt8]? = nil, from connection: Connection?,
-        ticket: (inout Shard) -> UInt64
+        ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {
         if work.kind == .publish, let refusal = publishRefusal { return .done(refusal) }
         if work.kind != .get, connection != nil, let refusal = writeRefusal {
             return .done(refusal)
         }
-        guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return .busy }
+        guard let slot = replySlots.reserve(for: .clusterRequest),
+            unsafe mayPropose(bytes: work.value.count)
+        else { return .busy }
         let token = connection.flatMap { clientToken(of: $0) }
-        unsafe pass(work, inUnknown: table, token: token, ticket: ticket(&self))
+        unsafe pass(work, inUnknown: table, token: token, ticket: ticket(&self, slot))
         return .pending
     }
 

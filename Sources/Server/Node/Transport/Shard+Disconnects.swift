@@ -178,6 +178,15 @@ extension Shard {
         uncountConnection(connection)
     }
 
+    /// The last resort when output can neither wait nor be refused.
+    @inline(never)
+    mutating func disconnect(_ connection: Connection, forLackOf name: PoolName) {
+        guard connection.state == .open else { return }
+        name.counters.countRefusal(isUnfair: !isBackedUp(connection))
+        reportDisconnection(of: connection, in: name)
+        abort(connection)
+    }
+
     /// Call before a connection is closed because a pool is full.
     @inline(never)
     mutating func reportDisconnection(of connection: Connection, in name: PoolName) {
@@ -293,7 +302,7 @@ extension Shard {
         }
         var place = connection.firstPending
         while place != PendingReplies.none {
-            if mail.pending[place].isCounted { own += ReplyMemory.inlineBytesMax }
+            own += Int(mail.pending[place].countedBytes)
             for part in mail.pending.parts(of: place) {
                 count.add(part.bytes, to: connection.number)
             }
@@ -325,9 +334,9 @@ extension Shard {
                 $0.isBackedUp($1) ? Int($1.blockCount) : 0
             }
         }
-        if mail.pending.isShort {
+        if replySlots.isShort {
             makeRoom(
-                in: .pendingReplies, mail.pending.count, of: mail.pending.limits.lastingRequests
+                in: .pendingReplies, mail.pending.count, of: replySlots.limit(for: .clusterRequest)
             ) {
                 $0.isBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
             }

@@ -14,10 +14,7 @@ import Wire
 extension Shard {
     /// Whether a reply of `ShardSettings.replyRoomBytes` can be written now.
     mutating func hasReplyRoom(_ connection: Connection) -> Bool {
-        if connection.flags.contains(.defersReplies) {
-            return mail.pending.hasFree
-        }
-        return hasBlockRoom(connection)
+        connection.flags.contains(.defersReplies) || hasBlockRoom(connection)
     }
 
     /// Whether the output blocks have room for a reply that is written at once.

@@ -39,7 +39,10 @@ extension Shard {
         else {
             return sendError(connection, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
         }
-        let ticket = ask(connection, session, request.id)
+        guard let slot = replySlots.reserve(for: .request) else {
+            return sendError(connection, id: request.id, .serviceUnavailable, .tooBusy)
+        }
+        let ticket = ask(connection, session, request.id, in: slot)
         beginPresence(stream, wanted) { shard, refusal, _ in
             unsafe shard.sendAnswer(
                 refusal ?? Outcome(status: .ok, body: .none), to: shard.number, ticket: ticket)

@@ -145,7 +145,7 @@ extension Shard {
             if unsafe !work.grows, case let name = Array(request.table), isSpread(named: name) {
                 let id = request.id
                 let submitted = unsafe pass(work, inUnknown: name, from: connection) {
-                    $0.ask(connection, session, id)
+                    $0.ask(connection, session, id, in: $1)
                 }
                 return unsafe answer(connection, id, submitted)
             }
@@ -163,10 +163,10 @@ extension Shard {
         let submitted =
             unsafe work.kind == .append
             ? work.with(request.appending) { work in
-                unsafe submit(work, from: connection) { $0.ask(connection, session, id) }
+                unsafe submit(work, from: connection) { $0.ask(connection, session, id, in: $1) }
             }
             : unsafe submit(work, from: isMessage ? nil : connection) {
-                $0.ask(connection, session, id)
+                $0.ask(connection, session, id, in: $1)
             }
         unsafe answer(connection, id, submitted)
     }
@@ -188,12 +188,12 @@ extension Shard {
         _ connection: Connection, _ session: WebSocketID, _ request: SocketRequest
     ) -> Bool {
         guard needsAgreement(nil, .inherited, isRead: true) else { return false }
-        guard mayWaitForCluster else {
+        guard let slot = replySlots.reserve(for: .clusterRequest) else {
             sendError(connection, id: request.id, .serviceUnavailable, .tooBusy)
             return true
         }
         let name = Array(request.table)
-        let ticket = ask(connection, session, request.id)
+        let ticket = ask(connection, session, request.id, in: slot)
         let absent: Outcome =
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableMessage) : .keyNotFound
@@ -277,12 +277,16 @@ extension Shard {
 
     // MARK: Operations in flight
 
-    /// Reserves a pending-reply slot for an operation that is answered later. Returns its ticket.
-    mutating func ask(_ connection: Connection, _ session: WebSocketID, _ id: RawSpan) -> UInt64 {
+    /// Uses a slot for an operation that is answered later. Returns its ticket.
+    mutating func ask(
+        _ connection: Connection, _ session: WebSocketID, _ id: RawSpan,
+        in slot: consuming SlotReservation
+    ) -> UInt64 {
         let question = SocketQuestion(
             connection: connection.number, session: http.sockets[session].serial, id: Array(id))
         http.sockets[session].pendingCount += 1
-        return mail.pending.ticket(for: .question(http.socketQuestions.insertWithinLimit(question)))
+        return mail.pending.ticket(
+            in: slot, for: .question(http.socketQuestions.insertWithinLimit(question)))
     }
 
     /// Sends the answer of a pending operation to its client, if that is still connected.

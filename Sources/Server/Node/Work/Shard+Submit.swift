@@ -9,31 +9,45 @@ enum Submitted {
     case done(Outcome)
     /// The outcome will be delivered later, under the ticket.
     case pending
-    /// The shard that has the key takes no more requests at the moment.
+    /// No slot is free for the answer, or the mailbox of the key's shard is full.
     case busy
 }
 
 extension Shard {
     /// Submits work for a cold path. `then` gets the answer after the commit point, or nil at once if
     /// there is no room for the work. The result is false in that case.
+    ///
+    /// Work on a key of this node that has no `then` is never refused, because nobody would notice.
     @discardableResult
     mutating func submit(_ work: TableWork, then: ((inout Shard, WorkAnswer?) -> Void)?) -> Bool {
-        if then == nil || mail.pending.hasFree {
-            let take = { (shard: inout Shard) -> UInt64 in
-                guard let then else { return PendingReplies.noTicket }
-                return shard.mail.pending.ticket(then: then)
+        var ticket = PendingReplies.noTicket
+        if let then {
+            guard let slot = replySlots.reserveOrSpare(for: .request) else {
+                then(&self, nil)
+                return false
             }
-            switch unsafe submit(work, ticket: take) {
-            case .done(let outcome):
-                let ticket = take(&self)
-                unsafe postAnswer(outcome, to: number, ticket: ticket)
-                return true
-            case .pending: return true
-            case .busy: break
-            }
+            ticket = mail.pending.ticket(in: slot, then: then)
         }
-        then?(&self, nil)
-        return false
+        guard store.isInCluster, unsafe isPassed(work) else {
+            unsafe send(work, ticket: ticket)
+            return true
+        }
+        switch unsafe pass(work, from: nil, ticket: { [ticket] _, _ in ticket }) {
+        case .done(let outcome): unsafe postAnswer(outcome, to: number, ticket: ticket)
+        case .pending: break
+        case .busy:
+            if let place = mail.pending.place(of: ticket) { _ = mail.pending.takeClosure(place) }
+            then?(&self, nil)
+            return false
+        }
+        return true
+    }
+
+    /// The same for work that needs the cluster's consensus.
+    mutating func propose(_ work: TableWork, then: @escaping (inout Shard, WorkAnswer?) -> Void) {
+        guard let slot = replySlots.reserve(for: .clusterRequest) else { return then(&self, nil) }
+        let ticket = mail.pending.ticket(in: slot, then: then)
+        unsafe propose(work, ticket: ticket)
     }
 
     /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP
@@ -45,18 +59,20 @@ extension Shard {
     @inline(always)
     mutating func submit(
         _ work: TableWork, from connection: Connection? = nil, mayPass: Bool = true,
-        ticket: (inout Shard) -> UInt64
+        ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {
         if store.isInCluster, mayPass, unsafe isPassed(work) {
             return unsafe pass(work, from: connection, ticket: ticket)
         }
+        // Once the work has run, it is too late to refuse it.
+        guard let slot = replySlots.reserve(for: .request) else { return .busy }
         if let connection, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
             if unsafe needsAgreement(work) {
                 guard mayWaitForCluster, unsafe mayPropose(bytes: work.valueCount) else {
                     return .busy
                 }
-                unsafe propose(work, from: connection, ticket: ticket(&self))
+                unsafe propose(work, from: connection, ticket: ticket(&self, slot))
                 return .pending
             }
             switch unsafe work.readsFirst ? requestLease(for: work) : .here {
@@ -66,27 +82,27 @@ extension Shard {
                 return .done(.refused(block))
             case .waits:
                 guard mayWaitForCluster else { return .busy }
-                unsafe waitForLease(work, connection, ticket: ticket(&self))
+                unsafe waitForLease(work, connection, ticket: ticket(&self, slot))
                 return .pending
             }
         }
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         guard target == number else {
-            guard unsafe hasRoom(for: work, at: target) else { return .busy }
-            _ = unsafe post(work, to: target, ticket: ticket(&self))
+            guard let space = unsafe reserveMail(for: work, to: target) else { return .busy }
+            unsafe post(work, in: space, ticket: ticket(&self, slot))
             return .pending
         }
         if hasLocks, mustWait(work.hash) {
-            unsafe waitForLock(work, ticket: ticket(&self))
+            unsafe waitForLock(work, ticket: ticket(&self, slot))
             return .pending
         }
         let outcome = unsafe runWork(work)
         if outcome.mustWait {
-            unsafe waitForRoom(work, ticket: ticket(&self))
+            unsafe waitForRoom(work, ticket: ticket(&self, slot))
             return .pending
         }
         if store.commitPoint.mustDelay(outcome) {
-            unsafe postAnswer(outcome, to: number, ticket: ticket(&self))
+            unsafe postAnswer(outcome, to: number, ticket: ticket(&self, slot))
             return .pending
         }
         return unsafe .done(outcome.status == .forbidden ? namingKey(of: work, outcome) : outcome)

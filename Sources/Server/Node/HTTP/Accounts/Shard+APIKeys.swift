@@ -100,7 +100,7 @@ extension Shard {
     private mutating func store(
         _ key: StoredKey, secret: [UInt8], _ connection: Connection, _ shape: ReplyShape
     ) {
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         store(Array(key.id.text.utf8), key.encoded, in: ReservedTable.apiKeys, onlyNew: true) {
             shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
@@ -117,7 +117,7 @@ extension Shard {
     }
 
     private mutating func delete(_ key: StoredKey, _ connection: Connection, _ shape: ReplyShape) {
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         remove(Array(key.id.text.utf8), from: ReservedTable.apiKeys) { shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
                 // The key is still in the store, and would be back after a restart.

@@ -35,9 +35,9 @@ extension Shard {
 
         let mayCreate = maySignUp(connection, request)
         let isNear = address.isLoopback && !request.isForwarded
-        let ticket = awaitAnswer(connection, shape)
         // From here on the login has its own copy of the secret.
         defer { unsafe explicit_bzero(http.scratchMemory + name.count, secret.count) }
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         if unsafe !sendLogin(
             name.bytes, secret.bytes, from: address, ticket: ticket, onlyKnown: !mayCreate,
             isLocal: isNear)
@@ -169,7 +169,7 @@ extension Shard {
         }
         let peer = PeerAddress.of(transport.fd(of: connection))
         let address = client(of: request, from: peer)
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         let isAsked = unsafe sendLogin(
             store.owners.name(of: principal.owner), secret.bytes, from: address, ticket: ticket,
             onlyKnown: true, newSecret: newSecret.bytes)
@@ -203,7 +203,8 @@ extension Shard {
         user.append(to: &id)
         unsafe withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) {
             shard, work in
-            let submitted = unsafe shard.submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+            let submitted = unsafe shard.submit(
+                work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
             unsafe shard.replyUnlessPending(connection, shape, submitted)
         }
     }

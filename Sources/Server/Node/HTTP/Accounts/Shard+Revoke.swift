@@ -57,7 +57,7 @@ extension Shard {
         let nowS = asked.issuedUpToS
         let revocation = accounts.authenticator.joined(asked)
         let end = EndedLogins.End.application(revocation)
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         let home = number
         applyEnd(end)
         store(

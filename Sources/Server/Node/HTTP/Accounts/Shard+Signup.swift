@@ -84,7 +84,7 @@ extension Shard {
                 unsafe wipe($0.baseAddress.unsafelyUnwrapped, $0.count)
             }
         }
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         let isAsked = sendLogin(
             name.bytes, password.bytes, from: address, ticket: ticket, onlyKnown: form == .session,
             isLocal: isNear, email: asked.email, form: form)

@@ -152,7 +152,7 @@ extension Shard {
                 connection, shape, .serviceUnavailable,
                 "The cluster map does not list the table as spread yet: try again")
         }
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             let tally = PrefixResult(result)
             let body: ReplyBody =
@@ -172,7 +172,7 @@ extension Shard {
             return replyError(
                 connection, shape, .conflict, "A restore needs all nodes: start the missing ones")
         }
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         let options = nodeState.options.current
         let rules = RestoredOptions.required.map { "\"\($0.rule(options[$0]))\"" }.joined(
             separator: ",")
@@ -200,11 +200,14 @@ extension Shard {
         guard let snapshotter = store.durability.snapshotter else {
             return replyLoading(connection, shape)
         }
+        guard let slot = replySlots.reserve(for: .request) else {
+            return replyError(connection, shape, .serviceUnavailable, .tooBusy)
+        }
         guard snapshotter.request(at: turn.nowMs) else {
             return replyError(
                 connection, shape, .conflict, "A snapshot is being taken, or failed a moment ago")
         }
-        http.snapshotWaiters.append(awaitAnswer(connection, shape))
+        http.snapshotWaiters.append(awaitAnswer(connection, shape, in: slot))
         http.snapshotsEnded = store.durability.signals.ended.load(ordering: .relaxed)
     }
 

@@ -80,7 +80,7 @@ extension Shard {
     /// `GET /admin/problems`
     @inline(never)
     mutating func routeProblems(_ connection: Connection, _ shape: ReplyShape) {
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         let others = clusterNodes.filter { !$0.isMe }
         let finish = { (shard: inout Shard, answers: [Origin: ConnectionRows]) in
             let node = shard.ownAddress
@@ -106,8 +106,8 @@ extension Shard {
                 return replyError(connection, shape, .badRequest, "all must be 1 or 0")
             }
             let question = AdminQuestion.connections(ClientSearch(request, scratch: scratch))
-            return reply(to: question, ofAll: all == "1", ticket: awaitAnswer(connection, shape)) {
-                rows in
+            guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
+            return reply(to: question, ofAll: all == "1", ticket: ticket) { rows in
                 Array("\"count\":\(rows.count),\"connections\":[".utf8) + rows.text.dropLast()
                     + "]".utf8
             }
@@ -120,14 +120,14 @@ extension Shard {
         }
         let address = String(decoding: writer.bytes())
         guard let node = request.parameter("node", scratch: scratch), node != ownAddress else {
-            let ticket = awaitAnswer(connection, shape)
+            guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
             return answer(.close(address)) { $0.replyClosed($1, ticket: ticket) }
         }
         guard let member = clusterNodes.first(where: { $0.address == node })?.origin else {
             return replyError(
                 connection, shape, .notFound, "There is no such node: see GET /membership")
         }
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         askPeers(forRows: .clients(of: member, .close(address))) {
             $0.replyClosed($1[member], ticket: ticket)
         }
@@ -154,7 +154,8 @@ extension Shard {
             (1...1000).contains(limit)
         else { return replyError(connection, shape, .badRequest, "limit must be 1 to 1000") }
         let question = AdminQuestion.activity(ClientSearch(request, scratch: scratch), limit: limit)
-        reply(to: question, ofAll: true, ticket: awaitAnswer(connection, shape)) { rows in
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
+        reply(to: question, ofAll: true, ticket: ticket) { rows in
             Array("\"events\":[".utf8) + Activity.merge(rows.text, limit: limit) + "]".utf8
         }
     }
@@ -203,7 +204,7 @@ extension Shard {
             )
         }
         let body = Array(request.bodySpan)
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         var call = JoinCall(shard: number, ticket: ticket)
         call.host =
             SocketAddress.local(of: transport.fd(of: connection)).map(ClusterBootstrap.host) ?? ""

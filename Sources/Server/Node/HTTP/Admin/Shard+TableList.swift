@@ -8,7 +8,7 @@ extension Shard {
     @inline(never)
     mutating func routeTables(_ connection: Connection, _ shape: ReplyShape) {
         if isLoading { return replyLoading(connection, shape) }
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         runOnAllShards(SingleStep { $0.listenersByTable() }) { shard, parts in
             let listeners = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
             shard.takeCensus(.sizes) { shard, result in

@@ -90,9 +90,6 @@ extension Shard {
             shard.wait(call)
             shard.mail.postponed.append { then(&$0, value) }
         }
-        guard call.stepCount == 1 || mail.pending.hasFreeForRequest else {
-            return then(&self, .failure(.later(.tooBusy)))
-        }
         let submitted = unsafe name.key.withUnsafeBytes { key in
             var work = unsafe TableWork(
                 kind: writes ? .logStep : .get, form: .log,
@@ -103,9 +100,9 @@ extension Shard {
             work.needsSync = writes && call.consistency == .strong
             if store.isInCluster, unsafe needsAgreement(work) { call.shape.insert(.agreed) }
             return unsafe work.with(logStep) { work in
-                unsafe submit(work, from: connection) { shard in
+                unsafe submit(work, from: connection) { shard, slot in
                     shard.wait(call)
-                    return shard.mail.pending.ticket { shard, answer in
+                    return shard.mail.pending.ticket(in: slot) { shard, answer in
                         withExtendedLifetime(logStep) {}
                         unsafe answered(&shard, answer.status, answer.error)
                     }
@@ -193,8 +190,10 @@ extension Shard {
 
     /// Reserves the place of the reply. It must be called before the call is left for later.
     mutating func wait(_ call: DurableCall) {
-        guard let connection = call.connection.take() else { return }
-        call.ticket = awaitAnswer(connection, call.shape, pauses: call.pausesConnection)
+        guard let connection = call.connection.take(),
+            let slot = reserveSlot(orDisconnect: connection)
+        else { return }
+        call.ticket = awaitAnswer(connection, call.shape, in: slot, pauses: call.pausesConnection)
     }
 
     /// Gives `body` the connection when it is the call's turn to reply, unless the client has left.

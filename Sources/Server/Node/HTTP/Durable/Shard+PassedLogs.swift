@@ -242,7 +242,7 @@ extension Shard {
             guard flow.isOpen else { return }
             let isServed =
                 hasWrites && connection.state == .open && shard.serves(target)
-                && shard.hasReplyRoom(connection) && shard.mail.pending.hasFreeForRequest
+                && shard.hasReplyRoom(connection) && shard.replySlots.admits(.request)
                 && shard.withRequest(head, body: step == nil ? bytes : []) { shard, request in
                     let shape = shard.shape(connection, request)
                     connection.flags.insert(.closeAfterReply)

@@ -245,17 +245,19 @@ struct PrefixDeletion: GatherJob {
                 eventsAhead += 1
             }
             guard unsafe shard.mustDivert(work) else { return unsafe shard.runWork(work) }
-            guard shard.mayWaitForCluster else { return .later }
-            unsafe propose(work, on: &shard)
+            guard let slot = shard.replySlots.reserve(for: .clusterRequest) else { return .later }
+            unsafe propose(work, in: slot, on: &shard)
             return nil
         }
     }
 
-    private mutating func propose(_ work: TableWork, on shard: inout Shard) {
+    private mutating func propose(
+        _ work: TableWork, in slot: consuming SlotReservation, on shard: inout Shard
+    ) {
         let results = agreed ?? Guarded([])
         agreed = results
         proposedCount += 1
-        let ticket = shard.mail.pending.ticket { _, answer in
+        let ticket = shard.mail.pending.ticket(in: slot) { _, answer in
             var result = PrefixResult(count: answer.status == .ok ? 1 : 0)
             if answer.status.rawValue >= 500 {
                 result.failure = unsafe (answer.status, answer.error?.string ?? "")

@@ -30,7 +30,7 @@ extension Shard {
         }
         unsafe address(&work, to: table, connection, request)
         let submitted = unsafe work.with(options) { [shape] work in
-            unsafe submit(work, from: connection) { $0.awaitAnswer(connection, shape) }
+            unsafe submit(work, from: connection) { $0.awaitAnswer(connection, shape, in: $1) }
         }
         unsafe replyUnlessPending(connection, shape, submitted)
     }

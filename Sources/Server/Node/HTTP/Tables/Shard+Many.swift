@@ -104,9 +104,8 @@ extension Shard {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
             return replyError(connection, shape, status, refusal.message(in: request.bodySpan))
         }
-        let hasToken = store.isInCluster && kind == .store
-        let ticket = awaitAnswer(
-            connection, hasToken ? shape.union(.withToken) : shape, pauses: true)
+        let replyShape = store.isInCluster && kind == .store ? shape.union(.withToken) : shape
+        guard let ticket = awaitAnswerOrRefuse(connection, replyShape, pauses: true) else { return }
         let many = unsafe ManyKeysRequest(
             kind, ticket: ticket, work: work, items: items, held: held)
         many.unknownTable = unknownTable
@@ -178,16 +177,19 @@ extension Shard {
         work.hash = store.keyspace.hashing.hash(work.table, key)
         let slot = request.window.count
         let target = store.shard(of: key, in: work.table)
-        guard mail.pending.hasFreeForRequest else { return false }
+        // Requests like this one may hold all slots, and would wait for each other.
+        guard request.inFlight == 0 || replySlots.admits(.request),
+            let reservation = replySlots.reserveOrSpare(for: .request)
+        else { return false }
         if store.isInCluster, unsafe isPassed(work, of: request) {
             request.window.append(LongText(text(request, key)))
-            let ticket = awaitPart(slot, of: request)
+            let ticket = awaitPart(slot, of: request, in: reservation)
             unsafe pass(work, inUnknown: request.unknownTable, token: request.token, ticket: ticket)
             return true
         }
         if store.isInCluster, unsafe needsAgreement(work) {
             request.window.append(LongText(text(request, key)))
-            unsafe propose(work, ticket: awaitPart(slot, of: request))
+            unsafe propose(work, ticket: awaitPart(slot, of: request, in: reservation))
             return true
         }
         guard target != number else {
@@ -195,14 +197,14 @@ extension Shard {
             if hasLocks, mustWait(work.hash) {
                 // The answer arrives like one from another shard, once the transaction has unlocked
                 // the key.
-                unsafe waitForLock(work, ticket: awaitPart(slot, of: request))
+                unsafe waitForLock(work, ticket: awaitPart(slot, of: request, in: reservation))
                 return true
             }
             var outcome = unsafe runWork(work)
             if outcome.status == .forbidden { outcome = unsafe namingKey(of: work, outcome) }
             if outcome.mustWait {
                 // The answer comes as from another shard, once there is memory for it.
-                unsafe waitForRoom(work, ticket: awaitPart(slot, of: request))
+                unsafe waitForRoom(work, ticket: awaitPart(slot, of: request, in: reservation))
                 return true
             }
             request.position = max(request.position, outcome.position)
@@ -215,17 +217,19 @@ extension Shard {
             unsafe partReplied(request, slot, outcome.status, outcome.error, body.bytes, nil)
             return true
         }
-        guard unsafe hasRoom(for: work, at: target) else { return false }
-        _ = unsafe post(work, to: target, ticket: awaitPart(slot, of: request))
+        guard let space = unsafe reserveMail(for: work, to: target) else { return false }
+        unsafe post(work, in: space, ticket: awaitPart(slot, of: request, in: reservation))
         request.window.append(LongText(text(request, key)))
         return true
     }
 
     /// The ticket for a key whose answer comes later.
-    private mutating func awaitPart(_ slot: Int, of request: ManyKeysRequest) -> UInt64 {
+    private mutating func awaitPart(
+        _ slot: Int, of request: ManyKeysRequest, in reservation: consuming SlotReservation
+    ) -> UInt64 {
         request.inFlight += 1
         let id = http.awaitedKeys.insertWithinLimit(request)
-        return mail.pending.ticket(for: .manyKeys(id, slot: UInt32(slot)))
+        return mail.pending.ticket(in: reservation, for: .manyKeys(id, slot: UInt32(slot)))
     }
 
     @inline(never)

@@ -45,7 +45,7 @@ extension Shard {
         unsafe work.address(to: table, store.keyspace.hashing)
         work.isHead = shape.contains(.headOnly)
         let submitted = unsafe submit(
-            work, from: connection, ticket: { $0.awaitAnswer(connection, shape) })
+            work, from: connection, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
         unsafe replyUnlessPending(connection, shape, submitted)
     }
 

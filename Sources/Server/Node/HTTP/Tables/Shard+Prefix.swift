@@ -61,11 +61,12 @@ extension Shard {
         let address = client(of: request, on: connection)
         let payer = Payer(caller, network: address.network)
         guard caller.isSignedIn || mail.prefixRequests.count < placesForStrangers,
-            mail.prefixRequests.take(1, for: payer)
+            let slot = replySlots.reserve(for: .request), mail.prefixRequests.take(1, for: payer)
         else { return replyError(connection, shape, .serviceUnavailable, .tooBusy) }
         // Later requests of the connection must see the result.
         let ticket = awaitAnswer(
-            connection, store.isInCluster && deletes ? shape.union(.withToken) : shape, pauses: true
+            connection, store.isInCluster && deletes ? shape.union(.withToken) : shape, in: slot,
+            pauses: true
         )
         let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
             shard.mail.prefixRequests.give(1, from: payer)

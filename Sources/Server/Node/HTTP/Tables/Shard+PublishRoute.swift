@@ -22,7 +22,7 @@ extension Shard {
             return unsafe replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
         }
         unsafe address(&work, to: table, connection, request)
-        let submitted = unsafe submit(work, ticket: { $0.awaitAnswer(connection, shape) })
+        let submitted = unsafe submit(work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
         unsafe replyUnlessPending(connection, shape, submitted)
     }
 }

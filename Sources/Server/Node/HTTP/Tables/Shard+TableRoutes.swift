@@ -95,7 +95,7 @@ extension Shard {
     private mutating func replySettings(
         _ connection: Connection, _ shape: ReplyShape, ofUnknown name: [UInt8]
     ) {
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         findTable(name, having: []) { shard, result in
             shard.deliverInOrder(ticket) { shard, connection, shape in
                 switch result {
@@ -160,7 +160,7 @@ extension Shard {
         if changesLogs, !clusterNodes.allSatisfy(\.isAlive) {
             return unsafe replyOutcome(connection, shape, Self.needsAllNodes)
         }
-        let ticket = awaitAnswer(connection, shape)
+        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         let isStrong = store.isStrong(table)
         let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
         if store.isInCluster, changesConsistency || settings.spread == false && store.mapView != nil

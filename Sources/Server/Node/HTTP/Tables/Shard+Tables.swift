@@ -79,7 +79,8 @@ extension Shard {
         work.isHead = shape.contains(.headOnly)
 
         let submitted = unsafe submit(
-            work, from: connection, ticket: { [shape] in $0.awaitAnswer(connection, shape) })
+            work, from: connection, ticket: { [shape] in $0.awaitAnswer(connection, shape, in: $1) }
+        )
         unsafe replyUnlessPending(connection, shape, submitted)
     }
 
@@ -97,7 +98,8 @@ extension Shard {
         unsafe addLocalRights(&work, connection, request)
         work.isHead = shape.contains(.headOnly)
         let submitted = unsafe pass(
-            work, inUnknown: name, from: connection, ticket: { $0.awaitAnswer(connection, shape) })
+            work, inUnknown: name, from: connection,
+            ticket: { $0.awaitAnswer(connection, shape, in: $1) })
         unsafe replyUnlessPending(connection, shape, submitted)
         return true
     }

@@ -407,9 +407,6 @@ extension Shard {
             case (.refused, _): return peers.leaseWaiters.woken.append(ticket)
             }
         }
-        guard mail.pending.hasFreeForRequest else {
-            return resp.called.append(ticket)
-        }
         resp.parked[ticket] = nil
         countWaiting(-1)
         resp.waiting.remove(caller: Self.ownClock, ticket: ticket)

@@ -64,7 +64,7 @@ extension Shard {
     /// moment, and neither MONITOR nor CLIENT TRACKING may be watching it.
     private mutating func allowsDirectRun(_ session: RESPSessionID, _ words: RESPWords) -> Bool {
         guard words.count <= Self.directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
-            mail.pending.hasFreeForRequest, !store.commitPoint.waitsForDisk, !hasOverdueScript,
+            replySlots.admits(.request), !store.commitPoint.waitsForDisk, !hasOverdueScript,
             !transactions.blocksLongWriters
         else { return false }
         return sessions[session].tracking == nil && !nodeState.redisAdmin.hooks.contains(.monitors)
@@ -144,10 +144,10 @@ extension Shard {
         if !lockSet.isEmpty { transactions.locks.lock(lockSet, for: range.transaction) }
         flushReplies(connection)
         store.revealedWrite = 0
-        if connection.state == .open, !mail.pending.hasFree { close(connection) }
-        let ticket =
-            connection.state == .open
-            ? awaitAnswer(connection, [], pauses: true) : PendingReplies.noTicket
+        var ticket = PendingReplies.noTicket
+        if connection.state == .open, let slot = reserveSlot(orDisconnect: connection) {
+            ticket = awaitAnswer(connection, [], in: slot, pauses: true)
+        }
         let transaction = RESPTransaction(
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
             heldReplies: memory(for: run.context.caller))

@@ -13,6 +13,7 @@ extension Shard {
     /// SAVE: requests a dump, and replies once the dump is written. Other clients are served
     /// meanwhile. Later commands on this connection wait, as in Redis.
     mutating func save(_ connection: Connection, _ session: RESPSessionID) {
+        guard let slot = replySlots.reserve(for: .request) else { return resp.out.error(Self.busy) }
         guard let dump = store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts)
         else {
             return resp.out.error(Self.isSaving)
@@ -21,7 +22,7 @@ extension Shard {
         if resp.mutes { return }
         flushReplies(connection)
         guard connection.state == .open else { return }
-        let ticket = awaitAnswer(connection, [], pauses: true)
+        let ticket = awaitAnswer(connection, [], in: slot, pauses: true)
         resp.saves.append(SaveWaiter(ticket: ticket, dump: dump))
     }
 

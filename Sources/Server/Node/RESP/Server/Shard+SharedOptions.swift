@@ -57,12 +57,12 @@ extension Shard {
             return true
         }
         if !resp.mustSend, pauseForEarlier(connection) { return false }
-        guard mail.pending.hasFreeForRequest, mayWaitForCluster else {
+        guard let slot = replySlots.reserve(for: .clusterRequest) else {
             _ = refuseCommand(Self.busy)
             return true
         }
         countCommand(facts)
-        let ticket = awaitAnswer(connection, [], pauses: true)
+        let ticket = awaitAnswer(connection, [], in: slot, pauses: true)
         withMajority { shard, hasMajority in
             if hasMajority { return shard.storeOption(option, value, ticket: ticket) }
             shard.answerWaiting(ticket, "-CLUSTERDOWN \(Self.noMajority)\r\n")

@@ -55,8 +55,10 @@ extension Shard {
         -> ReplyTaker?
     {
         flushReplies(connection)
-        guard connection.state == .open else { return nil }
-        let ticket = awaitCommandReply(connection, pauses: pauses)
+        guard connection.state == .open, let slot = reserveSlot(orDisconnect: connection) else {
+            return nil
+        }
+        let ticket = awaitCommandReply(connection, in: slot, pauses: pauses)
         return { $0.answer(ticket, passed: $1, isNeeded: isNeeded) }
     }
 

@@ -36,7 +36,7 @@ extension Shard {
         let passing = sessions[session].passing ?? PassedCommands(connection: connection.number)
         sessions[session].passing = passing
         guard passing.bounced.isEmpty, passing.guests.allSatisfy({ $0.flow?.hasRoom != false }),
-            mail.pending.hasFreeForRequest
+            replySlots.admits(.request)
         else { return awaitPassed(connection, passing) }
         switch use {
         case .slot(let slot): return take(slot, connection, session, passing, facts, words)

@@ -65,7 +65,7 @@ extension Shard {
         watched: [WatchedKey]
     ) -> Bool {
         let state = respState
-        guard mail.pending.hasFreeForRequest else {
+        guard let slot = replySlots.reserve(for: .request) else {
             guard resp.mustSend else { return false }
             resp.out.error(Self.busy)
             return true
@@ -83,7 +83,7 @@ extension Shard {
             store.releaseJournalRoom(reservedBytes)
             return true
         }
-        let ticket = awaitAnswer(connection, [], pauses: true)
+        let ticket = awaitAnswer(connection, [], in: slot, pauses: true)
         let id = store.nextTransaction()
         let transaction = RESPTransaction(
             id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
@@ -234,10 +234,13 @@ extension Shard {
         guard lockedCount < transaction.lockSets.count else {
             return locksGranted(transaction)
         }
-        guard mail.pending.count < mail.pending.limits.lockRequests else {
-            return stall(transaction)
-        }
-        guard let ticket = takePlace(transaction, RESPTransaction.grantSlot) else { return }
+        // Those that wait for a first lock must leave slots for those that hold some already.
+        guard
+            let slot = lockedCount == 0
+                ? replySlots.reserve(for: .lockRequest)
+                : replySlots.reserveOrSpare(for: .lockRequest)
+        else { return stall(transaction) }
+        let ticket = awaitReply(RESPTransaction.grantSlot, of: transaction, in: slot)
         let (shard, lockSet) = transaction.lockSets[lockedCount]
         // All transactions lock the shards in one order, which rules out a deadlock.
         invariant(
@@ -247,13 +250,12 @@ extension Shard {
             lockSet, for: transaction.id, of: shard, ticket: ticket, user: transaction.caller)
     }
 
-    /// Reserves a slot for a pending reply. If none is free, the transaction tries again next turn.
-    mutating func takePlace(_ transaction: RESPTransaction, _ slot: Int) -> UInt64? {
-        guard mail.pending.hasFree else {
-            stall(transaction)
-            return nil
-        }
-        return unsafe mail.pending.ticket(for: .transaction(transaction.slotID, slot: UInt32(slot)))
+    /// The ticket for one of a transaction's replies. `transactionReplied` gets its `index`.
+    mutating func awaitReply(
+        _ index: Int, of transaction: RESPTransaction, in slot: consuming SlotReservation
+    ) -> UInt64 {
+        unsafe mail.pending.ticket(
+            in: slot, for: .transaction(transaction.slotID, slot: UInt32(index)))
     }
 
     /// Pauses a transaction until the next reply arrives, or until the next turn if no reply is
@@ -384,13 +386,10 @@ extension Shard {
         transaction.isSending = true
         for number in watched.indices {
             // If no slot is free for the reply, the key counts as changed.
-            let limits = mail.pending.limits
-            guard mail.pending.count < (isWatch ? limits.lockRequests : limits.capacity) else {
+            guard let slot = replySlots.reserve(for: isWatch ? .lockRequest : .lockOwner) else {
                 continue
             }
-            guard
-                let ticket = takePlace(transaction, RESPTransaction.partSlot + number)
-            else { continue }
+            let ticket = awaitReply(RESPTransaction.partSlot + number, of: transaction, in: slot)
             transaction.pending += 1
             var context = RESPContext(table: watched[number].table)
             context.caller = transaction.caller
@@ -527,7 +526,7 @@ extension Shard {
             // effects of the parts.
             guard transaction.pending == 0 else { return false }
             // The parts of a step are sent together or not at all.
-            guard mail.pending.hasFree(nodeState.shardCount) else {
+            guard replySlots.admits(.lockOwner, count: nodeState.shardCount) else {
                 stall(transaction)
                 return false
             }
@@ -551,9 +550,12 @@ extension Shard {
         var window = Self.windowMax
         if entry.facts.flags.contains(.costly) { window = Self.costlyWindowMax }
         if mayBeLong { window = Self.longWindowMax }
-        guard transaction.pending < window,
-            let ticket = takePlace(transaction, number)
-        else { return false }
+        guard transaction.pending < window else { return false }
+        guard let slot = replySlots.reserve(for: .lockOwner) else {
+            stall(transaction)
+            return false
+        }
+        let ticket = awaitReply(number, of: transaction, in: slot)
         transaction.pending += 1
         post(entry.facts, words, context, to: target, ticket: ticket)
         return true

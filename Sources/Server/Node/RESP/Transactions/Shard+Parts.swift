@@ -118,12 +118,12 @@ extension Shard {
     ) {
         let shard = transaction.parts[part].shard
         transaction.parts[part].reply = []
-        guard mail.pending.hasFree else {
+        guard let slot = replySlots.reserveOrSpare(for: .lockOwner) else {
+            // Other parts may have run, so this is no TRYAGAIN.
             transaction.parts[part].reply = RESPText.error("ERR the server is too busy")
             return
         }
-        let slot = UInt32(RESPTransaction.partSlot + part)
-        let ticket = unsafe mail.pending.ticket(for: .transaction(transaction.slotID, slot: slot))
+        let ticket = awaitReply(RESPTransaction.partSlot + part, of: transaction, in: slot)
         transaction.pending += 1
         PackedCommand(words).withWords { post(facts, $0, context, to: shard, ticket: ticket) }
     }

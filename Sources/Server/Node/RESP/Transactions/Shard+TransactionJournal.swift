@@ -7,7 +7,7 @@ import Wire
 
 /// Begins and commits the transactions of Redis clients. `Store` journals them.
 extension Shard {
-    static var busy: StaticString { "ERR the server is too busy" }
+    static var busy: StaticString { "TRYAGAIN the server is too busy" }
 
     // MARK: On this shard alone
 

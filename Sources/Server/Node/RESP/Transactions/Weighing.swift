@@ -54,7 +54,9 @@ extension Shard {
             transaction.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
         {
             let window = transaction.weighing?.target == nil ? Self.windowMax : 1
-            guard transaction.pending < window, mail.pending.hasFree(nodeState.shardCount) else {
+            guard transaction.pending < window,
+                replySlots.admits(.lockOwner, count: nodeState.shardCount)
+            else {
                 stall(transaction)
                 return false
             }
@@ -158,9 +160,12 @@ extension Shard {
             shards.insert(store.shard(of: words[place], in: context.table))
         }
         for shard in shards {
-            guard let ticket = takePlace(transaction, RESPTransaction.partSlot) else {
-                invariantBroken("a reply slot that was free is gone")
+            guard let slot = replySlots.reserveOrSpare(for: .lockOwner) else {
+                // What can't be weighed counts as too heavy.
+                transaction.weighing?.effortUs += StoreLimits.effortUsMax + 1
+                return
             }
+            let ticket = awaitReply(RESPTransaction.partSlot, of: transaction, in: slot)
             transaction.pending += 1
             post(entry.facts, words, context, to: shard, ticket: ticket)
         }
