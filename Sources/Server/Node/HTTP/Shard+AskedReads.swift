@@ -130,8 +130,9 @@ extension Shard {
         if connection.flags.contains(.defersReplies) {
             return unsafe reserveDeferred(connection, count: size.count, room: size.total)
         }
-        // `serve` has checked the room for the first reply, so only that one may add a block.
-        var output = unsafe isFirst ? writer(connection) : restOfLastBlock(connection)
+        // Only the first reply may add a block, so that `serve` limits the connection's output.
+        guard !isFirst || prepareLastBlock(connection) else { return nil }
+        var output = unsafe restOfLastBlock(connection)
         guard output.hasRoom(size.total) else { return nil }
         let place = unsafe UnsafeMutableRawPointer(output.reserve(size.count))
         commitToLastBlock(connection, output)

@@ -283,7 +283,6 @@ extension Shard {
         expectRefusal(of: event, on: connection)
         dropArriving(connection)
         connection.flags.insert(.closeAfterReply)
-        guard hasReplyRoom(connection) else { return close(connection) }
         replyError(connection, shape, status, message)
     }
 

@@ -220,7 +220,6 @@ extension Shard {
             connection.flags.insert(.closeAfterReply)
             shape.insert(.closes)
         }
-        guard hasReplyRoom(connection) else { return close(connection) }
         if refusal.status == .serviceUnavailable {
             postponeStream(connection, shape, refusal.status, refusal.message)
         } else {

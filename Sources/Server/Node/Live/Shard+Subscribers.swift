@@ -310,7 +310,6 @@ extension Shard {
     private mutating func sendWaitingHead(_ stream: SubscriberID) {
         subscribers[stream].flags.remove(.headWaits)
         let connection = transport.connection(subscribers[stream].connection)
-        guard hasReplyRoom(connection) else { return close(connection) }
         writeStreamHead(connection, subscribers[stream].shape)
     }
 

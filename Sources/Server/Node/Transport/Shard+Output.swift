@@ -1,4 +1,5 @@
 import Monitoring
+import Pools
 import Safety
 import Storage
 import Buffers
@@ -11,8 +12,11 @@ import Wire
 ///
 /// A reply may be added to the block that is being sent, because the length of a send is fixed when
 /// it begins. The block returns to the pool when all of it has been sent.
+///
+/// Writing never needs a free block: without one, the bytes get client memory of their own size.
 extension Shard {
-    /// Whether a reply of `ShardSettings.replyRoomBytes` can be written now.
+    /// Whether a reply would find a block, or needs none yet. Work that can wait does not begin
+    /// otherwise. That bounds the replies without a block to the work that is in progress.
     mutating func hasReplyRoom(_ connection: Connection) -> Bool {
         connection.flags.contains(.defersReplies) || hasBlockRoom(connection)
     }
@@ -65,21 +69,25 @@ extension Shard {
         connection.blockCount &+= weight
     }
 
-    /// A writer with room for a reply: the rest of the last block, or a new block. The caller must
-    /// write and commit, because a block without bytes would be sent as it is.
+    /// Gives the last block room for a reply. False: that needs a new block, and none is free. The
+    /// caller must write and commit, because a block without bytes would be sent as it is.
+    @inline(always)
+    mutating func prepareLastBlock(_ connection: Connection) -> Bool {
+        lastBlockHasRoom(connection) || addBlock(connection)
+    }
+
+    /// A writer with at least `ShardSettings.replyRoomBytes`. The caller must write and commit
+    /// before any other output is made.
     ///
-    /// If earlier requests of the connection still wait for their answers, the writer uses a buffer
-    /// of the shard, and `commit` keeps the reply until its turn comes.
+    /// Usually it writes into the last block. If no block is free, or earlier requests still wait
+    /// for their answers, it uses a buffer of the shard, and `commit` makes a copy.
     @unsafe @_lifetime(immortal)
     mutating func writer(_ connection: Connection) -> ByteWriter {
-        if connection.flags.contains(.defersReplies) {
-            return unsafe ByteWriter(mail.deferBuffer, capacity: BlockPool.blockBytes)
-        }
-        if !lastBlockHasRoom(connection) {
-            let added = addBlock(connection)
-            invariant(added, "a reply was begun without room for it")
-        }
-        return unsafe restOfLastBlock(connection)
+        let isDeferred = connection.flags.contains(.defersReplies)
+        if !isDeferred, prepareLastBlock(connection) { return unsafe restOfLastBlock(connection) }
+        // Client memory can't refuse the copy, so a longer body has to ask for itself.
+        let capacity = isDeferred ? BlockPool.blockBytes : ShardSettings.replyRoomBytes
+        return unsafe ByteWriter(mail.deferBuffer, capacity: capacity)
     }
 
     @inline(always)
@@ -94,10 +102,18 @@ extension Shard {
     /// Adds what was written to the reply.
     @inline(__always)
     mutating func commit(_ connection: Connection, _ writer: ByteWriter) {
-        if connection.flags.contains(.defersReplies) {
-            return deferReply(connection, writer.bytes())
+        if connection.flags.contains(.defersReplies) || !lastBlockHasRoom(connection) {
+            return commitCopy(connection, writer.bytes())
         }
         commitToLastBlock(connection, writer)
+    }
+
+    @inline(never)
+    private mutating func commitCopy(_ connection: Connection, _ bytes: RawSpan) {
+        if connection.flags.contains(.defersReplies) { return deferReply(connection, bytes) }
+        if !append(connection, bytes, isNeeded: true) {
+            disconnect(connection, forLackOf: .replyBlocks)
+        }
     }
 
     /// Copies replies that are next in order to the output. False: they need `append`, or must wait.
@@ -149,12 +165,15 @@ extension Shard {
         var at = 0
         while at < bytes.count {
             guard lastBlockHasRoom(connection, for: 1) || addBlock(connection) else {
-                return appendCopy(connection, bytes.extracting(droppingFirst: at), isNeeded)
+                // A short rest is not worth the loss of a connection.
+                let rest = bytes.extracting(droppingFirst: at)
+                return appendCopy(
+                    connection, rest, isNeeded || rest.count <= ShardSettings.replyRoomBytes)
             }
             var writer = unsafe restOfLastBlock(connection)
             let count = min(writer.remaining, bytes.count - at)
             writer.write(bytes.extracting(at..<at + count))
-            commit(connection, writer)
+            commitToLastBlock(connection, writer)
             at += count
         }
         return true

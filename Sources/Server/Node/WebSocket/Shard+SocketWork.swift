@@ -91,7 +91,6 @@ extension Shard {
     mutating func sendMessage(
         _ connection: Connection, _ kind: WebSocketFrame.Kind, _ message: RawSpan
     ) -> Bool {
-        guard hasReplyRoom(connection) else { return false }
         var writer = unsafe writer(connection)
         WebSocketFrame.head(kind, message.count, into: &writer)
         guard !writer.hasRoom(message.count) else {
@@ -302,14 +301,10 @@ extension Shard {
         guard connection.state == .open, http.sockets[session].ending.stage == .open else {
             return
         }
-        if hasReplyRoom(connection) {
-            let shown = unsafe SocketAnswer(
-                id: question.id.bytes, status: answer.status, body: answer.body.bytes,
-                isRecord: answer.tag != nil)
-            unsafe sendSocketAnswer(connection, shown, answer.error, long)
-        } else {
-            close(connection)
-        }
+        let shown = unsafe SocketAnswer(
+            id: question.id.bytes, status: answer.status, body: answer.body.bytes,
+            isRecord: answer.tag != nil)
+        unsafe sendSocketAnswer(connection, shown, answer.error, long)
         // Other operations may have waited for this one.
         makeRunnable(connection)
     }
@@ -389,7 +384,6 @@ extension Shard {
     /// A page of keys: `{"id":1,"status":200,"keys":["a"],"cursor":"…"}`; false: there is no room.
     mutating func sendKeys(_ question: SocketQuestion, _ keys: [UInt8], last: [UInt8]?) -> Bool {
         let connection = transport.connection(question.connection)
-        guard hasReplyRoom(connection) else { return false }
         let head = Array("{\"id\":".utf8) + question.id + ",\"status\":200,\"keys\":".utf8
         let cursorName: StaticString = ",\"cursor\":\""
         var count = head.count + keys.count + 1
@@ -400,7 +394,7 @@ extension Shard {
         WebSocketFrame.head(.text, count, into: &writer)
         writer.write(head.bytes)
         commit(connection, writer)
-        guard append(connection, keys.bytes), hasReplyRoom(connection) else { return false }
+        guard append(connection, keys.bytes) else { return false }
         writer = unsafe self.writer(connection)
         if let last {
             writer.write(cursorName)

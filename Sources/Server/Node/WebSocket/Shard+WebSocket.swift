@@ -171,7 +171,7 @@ extension Shard {
         case .pong(_, let consumed): return consumed
         case .close(let code, _, _):
             if case .echo(let code) = http.sockets[session].ending.receivedClose(code) {
-                _ = sendClose(connection, code, "")
+                sendClose(connection, code, "")
             }
             connection.flags.insert(.closeAfterReply)
             return count
@@ -290,7 +290,7 @@ extension Shard {
             http.sockets[session].incompleteBytes = 0
         }
         if turn.nowMs >= http.sockets[session].beatMs {
-            guard http.sockets[session].ending.pingIsDue(), hasReplyRoom(connection) else {
+            guard http.sockets[session].ending.pingIsDue() else {
                 recordEnding(connection, because: "The client did not answer pings")
                 return abort(connection)
             }
@@ -310,17 +310,17 @@ extension Shard {
         _ code: WebSocketCode, _ reason: StaticString
     ) {
         guard http.sockets[session].ending.begin() else { return }
-        guard sendClose(connection, code, reason) else { return close(connection) }
+        sendClose(connection, code, reason)
         let waitMs =
             acceptsNoMoreRequests ? ShardSettings.hurriedLingerMs : WebSocketSession.closeMs
         http.sockets[session].beatMs = turn.nowMs + waitMs
         settle(connection)
     }
 
-    /// Sends Close behind all events that are on their way. False: there is no room for it.
+    /// Sends Close behind all events that are on their way.
     private mutating func sendClose(
         _ connection: Connection, _ code: WebSocketCode?, _ reason: StaticString
-    ) -> Bool {
+    ) {
         let purpose = connection.webSocket.map { http.sockets[$0].purpose }
         let code = purpose == .pusher ? code?.forPusher : code
         if case .events(let stream) = connection.stream {
@@ -329,14 +329,11 @@ extension Shard {
             }
             subscribers[stream].flags.insert(.ended)
             stopListening(stream)
-            makeDirty(connection)
-            return true
+            return makeDirty(connection)
         }
-        guard hasReplyRoom(connection) else { return false }
         var writer = unsafe writer(connection)
         WebSocketFrame.close(code, reason, into: &writer)
         commit(connection, writer)
-        return true
     }
 
     /// The node shuts down or is not fit to serve, so this connection ends.
@@ -357,9 +354,7 @@ extension Shard {
         _ code: WebSocketCode, _ reason: StaticString
     ) {
         recordEnding(connection, because: "\(reason)")
-        if http.sockets[session].ending.begin(), !sendClose(connection, code, reason) {
-            return close(connection)
-        }
+        if http.sockets[session].ending.begin() { sendClose(connection, code, reason) }
         connection.flags.insert(.closeAfterReply)
     }
 

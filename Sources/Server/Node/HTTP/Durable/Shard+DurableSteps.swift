@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
+import Machine
 import Monitoring
 import Pools
 import Safety
@@ -247,7 +248,9 @@ extension Shard {
         commit(connection, writer)
         // `Location` can be longer than the room of a head.
         var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
-        let long = body.flatMap { hasBody && $0.count > ReplyMemory.inlineBytesMax ? $0 : nil }
+        // The body is counted already, and a copy outside the blocks might be refused.
+        let copiedMax = transport.pool.isExhausted ? 0 : ReplyMemory.inlineBytesMax
+        let long = body.flatMap { hasBody && $0.count > copiedMax ? $0 : nil }
         if let body, hasBody, long == nil { rest.append(bytes: body.span) }
         let isSent = append(connection, rest.bytes)
         if !isSent || long.map({ append(connection, LongPart($0)) }) == false { close(connection) }

@@ -91,7 +91,7 @@ extension Shard {
                 shard.peers.passing.logRequests[connection.number] = nil
                 connection.phase = .head
                 connection.stream = .none
-                if let failure, !passed.hasBytes, shard.hasReplyRoom(connection) {
+                if let failure, !passed.hasBytes {
                     shard.send(failure, on: connection, shape)
                 } else if failure != nil || live == .events {
                     connection.flags.insert(.closeAfterReply)

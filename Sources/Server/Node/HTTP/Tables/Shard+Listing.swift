@@ -184,7 +184,6 @@ extension Shard {
         let shape = listing.shape
         let question = listing.question
         dropListing(connection)
-        guard hasReplyRoom(connection) else { return close(connection) }
         guard let question else { return replyError(connection, shape, status, message) }
         sendError(connection, id: question.id.bytes, status, message)
     }
@@ -363,7 +362,6 @@ extension Shard {
         }
         let isFramed = !connection.flags.contains(.unframed)
         if isFramed {
-            guard hasReplyRoom(connection) else { return false }
             var head = unsafe writer(connection)
             HTTPChunkWriter.head(bytes.count + (long?.count ?? 0), into: &head)
             commit(connection, head)
@@ -382,10 +380,7 @@ extension Shard {
             if !sendCoded(connection, listing, reply, endsReply: true) { return close(connection) }
             return dropListing(connection)
         }
-        guard
-            sendPart(connection, listing, closing.bytes),
-            hasReplyRoom(connection)
-        else { return close(connection) }
+        guard sendPart(connection, listing, closing.bytes) else { return close(connection) }
         if listing.stage == .collecting {
             guard sendGathered(connection, listing) else { return close(connection) }
         } else if !connection.flags.contains(.unframed) {
@@ -438,7 +433,7 @@ extension Shard {
         query.prefix = prefix.bytes
         query.limit = listing.limit
         query.writeLink(path: path.bytes, last: last.bytes, into: &writer)
-        return append(connection, writer.bytes()) && hasReplyRoom(connection)
+        return append(connection, writer.bytes())
     }
 
     /// Whether a listing is in progress and has sent nothing yet.
@@ -450,7 +445,7 @@ extension Shard {
 
     /// Replies with 503 to a listing that has waited too long for memory.
     mutating func refuseListing(_ connection: Connection) {
-        guard let shape = http.listing(of: connection)?.shape, hasReplyRoom(connection) else {
+        guard let shape = http.listing(of: connection)?.shape else {
             return close(connection)
         }
         dropListing(connection)
