@@ -1,6 +1,7 @@
 import Buffers
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 
@@ -65,7 +66,10 @@ extension Shard {
         note("parked_commands", resp.parked.count)
         note("memory_waiters", transport.room.waiters.count)
         note("tickets", mail.pending.count)
+        note("slot_reservations", replySlots.count - mail.pending.count)
+        note("ended_polls", live.endedPolls.count)
         note("blocks", transport.pool.used)
+        note("long_parts", transport.longLinks.count)
         // Flows between nodes serve many clients, and stay open.
         let flowBytes = peers.flows.open.values.reduce(0) { $0 + $1.heldBytes }
         return Leftovers(counts: counts, lastingBytes: lastingClientBytes + flowBytes)

@@ -46,7 +46,7 @@ final class FollowedLogs {
     var dialect = LogDialect.events
     /// The cursor that a reader of Durable Streams was given first. Later ones are not smaller.
     var cursor: UInt64 = 0
-    var onPollEnd: ((inout Shard, Connection) -> Void)?
+    var onPollEnd: EndedPolls.Reply?
 
     init(heldBy held: HeldBytes) { self.held = held }
 

@@ -32,6 +32,8 @@ extension Shard {
     /// Ends the streams, listings, WebSockets, and sessions of Redis and FTP of revoked logins.
     mutating func endSessions() {
         let ends = accounts.authenticator.takeEnds()
+        let owners = store.owners
+        live.endedPolls.revoke { $0.isEnded(by: ends, owners) }
         for index in transport.connectionNumbers where transport.connection(index).state == .open {
             let connection = transport.connection(index)
             // A listing's reply has begun, so only closing the connection can signal that it is

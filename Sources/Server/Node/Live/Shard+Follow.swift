@@ -66,11 +66,11 @@ extension Shard {
     }
 
     /// Takes over the connection until the log has entries after `offset`, is closed or is gone,
-    /// the time is over, or the node drains. Then the connection has room for a reply, and `then`
-    /// is called, unless the client has left. False: there are too many streams.
+    /// the time is over, or the node drains. Then `then` is called, unless the client has left.
+    /// False: there are too many streams.
     mutating func awaitEntries(
         _ connection: Connection, _ log: Wanted, after offset: LogOffset, _ listener: Listener,
-        timeoutMs: UInt64, then: @escaping (inout Shard, Connection) -> Void
+        timeoutMs: UInt64, then: @escaping EndedPolls.Reply
     ) -> Bool {
         var log = log
         var listener = listener
@@ -93,15 +93,36 @@ extension Shard {
         guard let then = subscribers[stream].logs?.onPollEnd else {
             return false
         }
+        let poll = EndedPolls.Poll(
+            connection: connection.number, credential: subscribers[stream].credential, reply: then)
         dropStream(connection)
-        guard hasReplyRoom(connection) else {
-            close(connection)
-            return true
-        }
-        then(&self, connection)
-        if connection.state == .open, connection.input.count > 0 { makeRunnable(connection) }
+        connection.stream = .endedPoll
+        connection.phase = .streaming
         settle(connection)
+        let isFirst = live.endedPolls.count == 0
+        live.endedPolls.add(poll)
+        if isFirst { answerEndedPolls() }
         return true
+    }
+
+    /// Answers as many as this turn has time and room for, and comes back for the rest.
+    private mutating func answerEndedPolls() {
+        while live.endedPolls.count > 0 {
+            guard replySlots.admits(.request), hasMailRoom() else {
+                return after(ms: 1) { $0.answerEndedPolls() }
+            }
+            guard let poll = live.endedPolls.next(inTurn: turn.number) else {
+                return after(ms: 0) { $0.answerEndedPolls() }
+            }
+            let connection = transport.connection(poll.connection)
+            guard connection.state == .open, case .endedPoll = connection.stream else { continue }
+            connection.stream = .none
+            connection.phase = .head
+            replyMemory.payer = payer(of: connection)
+            poll.reply(&self, connection, poll.credential)
+            if connection.state == .open, connection.input.count > 0 { makeRunnable(connection) }
+            settle(connection)
+        }
     }
 
     // MARK: Events of the feed

@@ -56,6 +56,9 @@ struct SlotBudget: ~Copyable {
     /// The most slots that can be in use, with the spare ones.
     var slotCount: Int { 2 * capacity }
 
+    /// The slots that are reserved or in use.
+    var count: Int { usedCount.value + usedSpareCount.value }
+
     /// Deep pipelines get only half of the slots.
     var hasPlenty: Bool { usedCount.value < capacity &>> 1 }
 

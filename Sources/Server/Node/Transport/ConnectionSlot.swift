@@ -179,6 +179,8 @@ enum AnswerStream {
     case file(SlotID<FileExchange>)
     /// Another node makes the reply: see `PassedLogRequest`.
     case passed
+    /// A long poll that waits among the `EndedPolls`.
+    case endedPoll
     /// Live updates: the number of the stream.
     case events(SubscriberID)
 }

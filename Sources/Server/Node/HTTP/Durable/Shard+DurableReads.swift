@@ -219,8 +219,9 @@ extension Shard {
                 mayFollow
                 && shard.awaitEntries(
                     connection, wanted, after: found.end, listener, timeoutMs: Self.longPollMs
-                ) { shard, connection in
+                ) { shard, connection, credential in
                     call.connection = connection
+                    call.credential = credential
                     call.request.place = .after(found.end)
                     call.stepCount = 0
                     shard.read(call, mayCatchUp: false, mayWait: false)

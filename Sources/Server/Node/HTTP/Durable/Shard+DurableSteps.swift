@@ -14,7 +14,7 @@ import Wire
 final class DurableCall {
     let name: LogName
     var request: DurableRequest
-    let credential: Credential
+    var credential: Credential
     let consistency: TableConsistency
     var shape: ReplyShape
     var retention = AppendOptions()
