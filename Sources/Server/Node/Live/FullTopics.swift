@@ -1,6 +1,7 @@
 import Keyspace
 import Machine
 import Pools
+import Safety
 import Synchronization
 
 /// Who has to wait for which topic, because its `MessageShares` are full on some shard.
@@ -10,6 +11,8 @@ final class FullTopics: Sendable {
         case prefix(TableNumber, [UInt8])
         /// All topics of a shard together. Backends don't wait for this.
         case all
+        /// A channel of Redis that is no topic; nil stands for all of them.
+        case channel([UInt8]?)
 
         init(_ topic: Topic) {
             self = topic.isKey ? .key(hash: topic.hash) : .prefix(topic.table, topic.key)
@@ -49,6 +52,12 @@ final class FullTopics: Sendable {
             if !own.prefixes.isEmpty || !own.others.isEmpty { names[change.publisher] = own }
         }
         count.add(step, ordering: .relaxed)
+    }
+
+    func cover(channel: RawSpan, of publisher: Principal) -> Bool {
+        guard count.load(ordering: .relaxed) > 0, let own = names.withLock({ $0[publisher] })
+        else { return false }
+        return own.others[.channel(nil)] != nil || own.others[.channel(Array(channel))] != nil
     }
 
     /// Whether the message of `work` has to wait for a publisher's share, or for that of all users.

@@ -11,7 +11,7 @@ extension Shard {
     /// A subscriber keeps up as long as it gets one eighth of the link.
     private static var linkShareDivisor: Int { 8 }
     /// Publishers on other nodes do not pause, and must not add up for ever.
-    private static var pauseNsMax: UInt64 { 10_000_000_000 }
+    static var pauseNsMax: UInt64 { 10_000_000_000 }
 
     /// Makes a topic full for a publisher, whose `bytes` wait for the link.
     @inline(never)
@@ -20,7 +20,11 @@ extension Shard {
     ) {
         let slowed = SlowedPublisher(publisher: publisher, topic: topic)
         let known = live.slowedUntilNs[slowed]
-        let pauseNs = transport.pacer.bandwidth.ns(of: Self.linkShareDivisor * bytes)
+        let weighedBytes = Self.linkShareDivisor * bytes
+        // Without `--bandwidth`, the shard itself is the link: it sends about a byte a nanosecond.
+        let pauseNs =
+            transport.isPaced
+            ? transport.pacer.bandwidth.ns(of: weighedBytes) : UInt64(weighedBytes)
         live.slowedUntilNs[slowed] = min(
             (known ?? turn.startNs) + pauseNs, turn.startNs + Self.pauseNsMax)
         guard known == nil else { return }

@@ -237,6 +237,15 @@ extension Shard {
         weigh(connection, place, min(part.range.count, ReplyMemory.copiedBytesMax))
     }
 
+    /// Keeps a pushed message behind the pending replies. No request bounds these, so they are
+    /// counted. The caller has had `countedBytes` admitted.
+    mutating func deferMessage(_ connection: Connection, _ bytes: RawSpan, countedBytes: Int) {
+        guard let place = deferredPlace(connection) else { return }
+        clientMemory.holdBuffer(countedBytes)
+        mail.pending[place].countedBytes += UInt32(countedBytes)
+        deferReply(connection, bytes)
+    }
+
     /// The place for a whole reply of `count` bytes that must wait for earlier ones. The caller fills
     /// it, and may touch `room` bytes. nil: the request has to wait.
     @inline(always)

@@ -396,9 +396,8 @@ extension Shard {
         case .ping where hasOverdueScript && mayAdminister(session):
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
             resp.out.error(Self.busyScript)
-        case .publish
-        where !sessions[session].context.hasWaited
-            && Self.isTopicChannel(words[1]):
+        case .publish where !sessions[session].context.hasWaited,
+            .spublish where !sessions[session].context.hasWaited:
             return publishInTurn(connection, session, facts, words)
         case .save:
             // The connection's earlier writes may still be on their way to other shards.

@@ -90,7 +90,7 @@ extension Shard {
         switch facts.command {
         case .publish: publish(words, context, into: &out)
         case .pubsub: pubsubCommand(words, into: &out)
-        case .spublish: publishSharded(words, into: &out)
+        case .spublish: publishSharded(words, by: context.caller, into: &out)
         case .slowlog: SlowLog.run(words, on: nodeState.redisAdmin.slowLog, into: &out)
         case .latency:
             let admin = nodeState.redisAdmin

@@ -13,6 +13,12 @@ enum KernelBuffers {
         return press?.elementsEqual("yes".utf8) == true
     }
 
+    /// Whether a send would have to wait for the peer.
+    static func isFull(_ fd: Int32) -> Bool {
+        var wanted = pollfd(fd: fd, events: Int16(POLLOUT), revents: 0)
+        return unsafe poll(&wanted, 1, 0) == 0
+    }
+
     /// Limits the bytes that wait or are in flight to twice `bytes`. That also limits throughput.
     static func limitAll(of fd: Int32, to bytes: Int32) { set(fd, SOL_SOCKET, SO_SNDBUF, bytes) }
 

@@ -296,7 +296,7 @@ extension Shard {
             if Int(block) >= transport.pool.capacity {
                 let long = transport.longLinks[transport.longLinkID(block)]
                 count.add(long.bytes, to: connection.number)
-                own += long.piece?.count ?? 0
+                own += long.piece?.count ?? long.backlog?.heldBytes ?? 0
             }
             block = transport.pool[link: block].next
         }
@@ -366,6 +366,13 @@ extension Shard {
     {
         connection.isSending && connection.deadlineMeaning == .send
             && connection.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - waitMs
+    }
+
+    /// Whether output waits because the client does not read it, and not for the node or its link.
+    mutating func waitsForClient(_ connection: Connection) -> Bool {
+        guard connection.flags.contains(.sendInFlight) else { return false }
+        return !transport.hasSocket(connection)
+            || KernelBuffers.isFull(transport.fd(of: connection))
     }
 
     /// The sends of a turn begin at its end, but their deadlines count from its start. A long turn

@@ -9,13 +9,15 @@ import Wire
 /// A part of a reply that is sent from shared memory. Like a block, it has a link in its
 /// connection's chain.
 struct LongLink {
-    let bytes: SharedBytes
+    var bytes: SharedBytes
     /// How many blocks this part counts as in its connection's output.
-    let weight: UInt32
+    var weight: UInt32
     /// Set if the bytes are the elements of a list.
     var elements: ElementsText?
     /// Set if the part is compressed.
     var coded: CodedPart?
+    /// Set if the part is a run of messages. Then `bytes` is the batch that is being sent.
+    var backlog: MessageBacklog?
 
     /// The text that is being sent, if it is made from `bytes` piece by piece.
     var piece: OwnedBytes? { elements?.window ?? coded?.chunk }
@@ -64,14 +66,51 @@ extension Shard {
             start = BlockPool.blockBytes
             end = start
         }
+        return append(connection, link, start: start, end: end)
+    }
+
+    private mutating func append(_ connection: Connection, _ link: LongLink, start: Int, end: Int)
+        -> Bool
+    {
         guard let id = transport.longLinks.insert(link) else { return false }
         // The part ends beyond the size of a block, so no text is ever added behind it.
         let number = UInt32(transport.pool.capacity) + id.rawValue
         transport.pool[link: number] = BlockPool.Link(
             next: ConnectionSlot.noBlock, start: UInt32(start), end: UInt32(end))
-        chain(connection, number, weight: weight)
+        chain(connection, number, weight: link.weight)
         makeDirty(connection)
         return true
+    }
+
+    /// Adds a message to the output by reference. A run of messages takes only one part. False: there
+    /// are too many parts.
+    mutating func append(_ connection: Connection, message: SharedMessage) -> Bool {
+        if let backlog = lastBacklog(of: connection) {
+            backlog.append(message)
+            updateWeight(ofLong: connection.lastBlock, in: connection)
+            return true
+        }
+        var link = LongLink(bytes: message.bytes, weight: 1)
+        link.backlog = MessageBacklog(countedIn: clientMemory)
+        link.backlog?.append(message)
+        return append(connection, link, start: BlockPool.blockBytes, end: BlockPool.blockBytes)
+    }
+
+    /// The run of messages with which the connection's output ends, if it does.
+    mutating func lastBacklog(of connection: Connection) -> MessageBacklog? {
+        let last = connection.lastBlock
+        guard last != ConnectionSlot.noBlock, Int(last) >= transport.pool.capacity else {
+            return nil
+        }
+        return transport.longLinks[transport.longLinkID(last)].backlog
+    }
+
+    private mutating func updateWeight(ofLong number: UInt32, in connection: Connection) {
+        let id = transport.longLinkID(number)
+        guard let backlog = transport.longLinks[id].backlog else { return }
+        let weight = UInt32(1 + backlog.lagBytes / BlockPool.blockBytes)
+        connection.blockCount = connection.blockCount - transport.longLinks[id].weight + weight
+        transport.longLinks[id].weight = weight
     }
 
     /// Adds text and the long values in it. Memory for the text was reserved while it was put
@@ -130,14 +169,16 @@ extension Shard {
 
     /// The next bytes of a long part, and how many to send now.
     @unsafe
-    mutating func nextBytes(ofLong number: UInt32) -> (UnsafePointer<UInt8>, UInt32) {
-        let long = transport.longLinks[transport.longLinkID(number)]
+    mutating func nextBytes(ofLong number: UInt32, in connection: Connection) -> (
+        UnsafePointer<UInt8>, UInt32
+    ) {
         var link = transport.pool[link: number]
         if link.start == link.end {
             link.start = UInt32(BlockPool.blockBytes)
-            link.end = link.start + UInt32(makePiece(of: long))
+            link.end = link.start + UInt32(makePiece(ofLong: number, in: connection))
             transport.pool[link: number] = link
         }
+        let long = transport.longLinks[transport.longLinkID(number)]
         // The link keeps these bytes until they are sent.
         let text =
             unsafe long.piece.map { unsafe UnsafeRawBufferPointer($0.memory) } ?? long.bytes.bytes
@@ -149,7 +190,14 @@ extension Shard {
     }
 
     /// Generates the next text of a long part, and returns its length.
-    private mutating func makePiece(of long: LongLink) -> Int {
+    private mutating func makePiece(ofLong number: UInt32, in connection: Connection) -> Int {
+        let id = transport.longLinkID(number)
+        let long = transport.longLinks[id]
+        if let batch = long.backlog?.nextBatch() {
+            transport.longLinks[id].bytes = batch
+            updateWeight(ofLong: number, in: connection)
+            return batch.count
+        }
         if let elements = long.elements { return elements.fill(from: long.bytes) }
         guard let coded = long.coded else { invariantBroken("a long part has nothing to send") }
         transport.compressedBytes += PieceCompressor.pieceBytesMax
@@ -160,6 +208,7 @@ extension Shard {
     /// sent.
     mutating func continues(_ number: UInt32) -> Bool {
         let long = transport.longLinks[transport.longLinkID(number)]
+        if let backlog = long.backlog { return backlog.count > 0 }
         return long.coded?.isAtEnd == false || long.elements?.isAtEnd == false
     }
 

@@ -37,7 +37,7 @@ extension Shard {
     }
 
     @inline(__always)
-    private mutating func lastBlockHasRoom(
+    mutating func lastBlockHasRoom(
         _ connection: Connection, for bytes: Int = ShardSettings.replyRoomBytes
     ) -> Bool {
         let last = connection.lastBlock
@@ -235,7 +235,7 @@ extension Shard {
                 connection, UnsafePointer(transport.pool.bytes(of: block) + Int(link.start)),
                 count: Int(connection.sendCount))
         } else {
-            let (bytes, count) = unsafe nextBytes(ofLong: block)
+            let (bytes, count) = unsafe nextBytes(ofLong: block, in: connection)
             guard admitSend(connection, count: count) else { return false }
             hasLeft = unsafe transport.sendBytes(
                 connection, bytes, count: Int(connection.sendCount))

@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import Machine
+import Pools
 import RedisCommands
 import Safety
 import Storage
@@ -9,9 +10,12 @@ import Wire
 /// SUBSCRIBE, PUBLISH and similar commands. A shard knows the channels of its own connections. A
 /// published message goes to every shard, and each delivers it to its own subscribers.
 extension Shard {
-    /// The blocks of output that may wait for one subscriber: 4 MiB. Past that the connection is
-    /// closed, as in Redis.
+    /// The blocks of output that may wait for one subscriber: 4 MiB. Past that, one that does not
+    /// read loses its connection, as in Redis.
     private static var waitingBlocksMax: UInt32 { 256 }
+    /// When so many blocks or messages wait for the node to send them, their publisher pauses.
+    private static var laggingBlocks: UInt32 { 64 }
+    private static var laggingMessages: Int { 64 }
     /// The most channels and patterns that one connection may subscribe to.
     private static var subscriptionsMax: Int { 16_384 }
     /// The most patterns per connection that are not of the form `prefix*`. Each may have to be
@@ -201,8 +205,9 @@ extension Shard {
         if Self.isTopicChannel(words[1]) {
             return publishToTopic(words, context, into: &out)
         }
-        let count = deliverToSubscribers(words[1], words[2]) { _, _ in true }
-        out.integer(count)
+        let broadcast = deliverToSubscribers(words[1], words[2]) { _, _ in true }
+        slowPublisher(context.caller, of: words, after: broadcast)
+        out.integer(broadcast.subscriberCount)
         // Every shard runs this, so only one of them forwards the message to the other nodes.
         if number == 0 {
             unsafe publishToNodes(words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: false)
@@ -222,31 +227,39 @@ extension Shard {
 
     /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
     /// number. Patterns never match.
-    mutating func publishSharded(_ words: RESPWords, into out: inout RESPWriter) {
-        out.integer(deliverSharded(words[1], words[2]))
+    mutating func publishSharded(_ words: RESPWords, by caller: Caller, into out: inout RESPWriter)
+    {
+        let broadcast = deliverSharded(words[1], words[2])
+        slowPublisher(caller, of: words, after: broadcast)
+        out.integer(broadcast.subscriberCount)
         if number == 0 {
             unsafe publishToNodes(words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: true)
         }
     }
 
-    private mutating func deliverSharded(_ channel: RawSpan, _ message: RawSpan) -> Int {
+    private mutating func slowPublisher(
+        _ caller: Caller, of words: RESPWords, after broadcast: Broadcast
+    ) {
+        guard broadcast.laggingCount > 0 else { return }
+        let bytes = broadcast.laggingCount * Bandwidth.wireBytes(words[1].count + words[2].count)
+        let channel = broadcast.hasLaggingPattern ? nil : Array(words[1])
+        slowPublisher(caller.author, of: .channel(channel), forBytes: bytes)
+    }
+
+    private mutating func deliverSharded(_ channel: RawSpan, _ message: RawSpan) -> Broadcast {
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
-        var delivered = 0
-        var next = resp.channels.firstSubscription(of: channel, kind: .sharded)
-        while next != .null {
-            let index = resp.channels.connection(of: next)
-            next = resp.channels.subscription(after: next)
-            guard let index else { continue }
-            push(to: transport.connection(index)) { out in
+        var broadcast = Broadcast()
+        let first = resp.channels.firstSubscription(of: channel, kind: .sharded)
+        deliver(
+            &broadcast, from: first, where: { _, _ in true },
+            write: { out in
                 out.push(3)
                 out.bulk("smessage")
                 out.bulk(channel)
                 out.bulk(message)
-            }
-            delivered += 1
-        }
-        return delivered
+            })
+        return broadcast
     }
 
     /// Delivers a keyspace notification to those of this shard's subscribers that may read the
@@ -262,56 +275,66 @@ extension Shard {
     }
 
     mutating func deliverToSubscribers(
-        _ channel: RawSpan, _ message: RawSpan,
-        visit: (Connection, _ isPattern: Bool) -> Void = { _, _ in },
-        where mayRead: (inout Shard, Caller) -> Bool
-    ) -> Int {
-        guard !resp.channels.isEmpty else { return 0 }
+        _ channel: RawSpan, _ message: RawSpan, where mayRead: (inout Shard, Caller) -> Bool
+    ) -> Broadcast {
+        var broadcast = Broadcast()
+        guard !resp.channels.isEmpty else { return broadcast }
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
-        var delivered = 0
-        var next = resp.channels.firstSubscription(of: channel)
-        while next != .null {
-            let index = resp.channels.connection(of: next)
-            next = resp.channels.subscription(after: next)
-            guard let index else { continue }
-            let reader = caller(on: transport.connection(index))
-            guard mayRead(&self, reader) else { continue }
-            visit(transport.connection(index), false)
-            push(to: transport.connection(index)) { out in
-                out.push(3)
-                out.bulk("message")
-                out.bulk(channel)
-                out.bulk(message)
-            }
-            delivered += 1
+        let first = resp.channels.firstSubscription(of: channel)
+        deliver(&broadcast, from: first, where: mayRead) { out in
+            out.push(3)
+            out.bulk("message")
+            out.bulk(channel)
+            out.bulk(message)
         }
-        guard resp.channels.patternCount > 0 else { return delivered }
+        guard resp.channels.patternCount > 0 else { return broadcast }
         turn.isClockDue = true
         var patterns: [Channels.NameID] = []
         resp.channels.findPatterns(for: channel, into: &patterns)
         for number in patterns {
             let pattern = resp.channels.pattern(number)
             guard Glob.matches(pattern.bytes, channel) else { continue }
-            next = resp.channels.firstSubscription(ofPattern: number)
-            while next != .null {
-                let index = resp.channels.connection(of: next)
-                next = resp.channels.subscription(after: next)
-                guard let index else { continue }
-                let reader = caller(on: transport.connection(index))
-                guard mayRead(&self, reader) else { continue }
-                visit(transport.connection(index), true)
-                push(to: transport.connection(index)) { out in
-                    out.push(4)
-                    out.bulk("pmessage")
-                    out.bulk(pattern)
-                    out.bulk(channel)
-                    out.bulk(message)
-                }
-                delivered += 1
+            let first = resp.channels.firstSubscription(ofPattern: number)
+            deliver(&broadcast, from: first, isPattern: true, where: mayRead) { out in
+                out.push(4)
+                out.bulk("pmessage")
+                out.bulk(pattern)
+                out.bulk(channel)
+                out.bulk(message)
             }
         }
-        return delivered
+        return broadcast
+    }
+
+    /// Sends the same text to the subscribers of one channel or pattern.
+    private mutating func deliver(
+        _ broadcast: inout Broadcast, from first: Channels.SubscriptionID, isPattern: Bool = false,
+        where mayRead: (inout Shard, Caller) -> Bool, write: (inout RESPWriter) -> Void
+    ) {
+        var copies = Broadcast.Copies()
+        var next = first
+        while next != .null {
+            let index = resp.channels.connection(of: next)
+            next = resp.channels.subscription(after: next)
+            guard let index else { continue }
+            let connection = transport.connection(index)
+            let reader = caller(on: connection)
+            guard mayRead(&self, reader) else { continue }
+            broadcast.addSubscriber(isLagging: isLagging(connection), hasPattern: isPattern)
+            push(to: connection, sharing: &copies, write)
+            turn.isClockDue = true
+        }
+    }
+
+    /// Whether a subscriber is behind through no fault of its own.
+    private mutating func isLagging(_ connection: Connection) -> Bool {
+        let blocks =
+            connection.flags.contains(.paced) ? ShardSettings.streamBlocksMax : Self.laggingBlocks
+        let isBehind =
+            connection.blockCount >= blocks
+            || lastBacklog(of: connection)?.count ?? 0 >= Self.laggingMessages
+        return isBehind && connection.state == .open && !waitsForClient(connection)
     }
 
     private mutating func caller(on connection: Connection) -> Caller {
@@ -322,20 +345,86 @@ extension Shard {
     /// Sends a message that is not a reply to a connection of this shard. Nothing follows a
     /// connection's last reply, such as that to QUIT.
     mutating func push(to connection: Connection, _ write: (inout RESPWriter) -> Void) {
+        var copies = Broadcast.Copies()
+        push(to: connection, sharing: &copies, write)
+    }
+
+    /// The same for one of many receivers. `write` must make the same text for all of them.
+    mutating func push(
+        to connection: Connection, sharing copies: inout Broadcast.Copies,
+        _ write: (inout RESPWriter) -> Void
+    ) {
         guard connection.state == .open, !connection.flags.contains(.closeAfterReply),
             let session = connection.resp
         else { return }
         // A subscriber sends no command that could notice the end of its key.
         guard turn.wallMs < sessions[session].apiKeyEndsAtMs else { return close(connection) }
-        guard connection.blockCount < Self.waitingBlocksMax, hasReplyRoom(connection) else {
+        guard !isTooSlow(connection) else {
             recordEnding(connection, because: "The client was too slow for its Redis channels")
             return abort(connection)
         }
-        resp.pushed.removeAll()
-        resp.pushed.version = sessions[session].context.version
+        let version = sessions[session].context.version
+        if let text = copies[isRESP3: version == 3]?.bytes {
+            return push(text.span, to: connection, sharing: &copies[isRESP3: version == 3])
+        }
+        resp.pushed.version = version
         write(&resp.pushed)
-        _ = unsafe writer(connection)
-        if unsafe !append(connection, resp.pushed.written.bytes) { close(connection) }
+        unsafe push(
+            resp.pushed.written.bytes, to: connection, sharing: &copies[isRESP3: version == 3])
+        resp.pushed.removeAll()
+    }
+
+    private mutating func isTooSlow(_ connection: Connection) -> Bool {
+        // Messages wait behind the reply to a blocked command.
+        if Int(connection.deferredBytes) / BlockPool.blockBytes >= Self.waitingBlocksMax {
+            return true
+        }
+        return connection.blockCount >= Self.waitingBlocksMax && waitsForClient(connection)
+    }
+
+    /// Messages take blocks only while half of the pool is free, so that they leave some for replies.
+    /// Beyond that, and if it is long, a message is shared.
+    private mutating func push(
+        _ text: RawSpan, to connection: Connection, sharing copy: inout SharedMessage?
+    ) {
+        let isShort = text.count <= BlockPool.blockBytes
+        let isDeferred = connection.flags.contains(.defersReplies)
+        if isShort, isDeferred {
+            // The buffer of a slot doubles.
+            let cost = SharedMessage.cost(ofBytes: 2 * text.count)
+            guard admitsMessage(ofCost: cost, orDisconnect: connection) else { return }
+            return deferMessage(connection, text, countedBytes: cost)
+        }
+        let mayTakeBlock =
+            transport.pool.used < transport.pool.capacity / 2 && lastBacklog(of: connection) == nil
+        if isShort, mayTakeBlock || lastBlockHasRoom(connection, for: text.count) {
+            if !append(connection, text) { disconnect(connection, forLackOf: .replyBlocks) }
+            return
+        }
+        let copyCost = copy == nil ? SharedMessage.cost(ofBytes: text.count) : 0
+        guard admitsMessage(ofCost: MessageBacklog.entryBytes + copyCost, orDisconnect: connection)
+        else { return }
+        let message = copy ?? SharedMessage(copying: text, countedIn: clientMemory)
+        copy = message
+        let isAdded =
+            isDeferred
+            ? append(connection, LongPart(message.bytes)) : append(connection, message: message)
+        if !isAdded { disconnect(connection, forLackOf: .replyBlocks) }
+    }
+
+    /// Redis' protocol can't say that a message was left out. So a subscriber that reads may go a
+    /// little beyond client memory, while the largest holder gives way.
+    private mutating func admitsMessage(ofCost bytes: Int, orDisconnect connection: Connection)
+        -> Bool
+    {
+        replyMemory.dropUnusedTexts(for: bytes)
+        if clientMemory.admits(bytes, for: payer(of: connection)) { return true }
+        replyMemory.callForRoom()
+        if clientMemory.hasRoom(bytes - clientMemory.reserveBytes), !waitsForClient(connection) {
+            return true
+        }
+        disconnect(connection, forLackOf: .clientMemory)
+        return false
     }
 
     // MARK: PUBSUB

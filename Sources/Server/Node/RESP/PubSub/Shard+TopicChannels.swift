@@ -20,17 +20,19 @@ extension Shard {
         return RecordPath(Array(channel.extracting(droppingFirst: topicPrefix.utf8CodeUnitCount)))
     }
 
-    /// Runs a client's PUBLISH once its topic has room, or has had none for a second. False: the
-    /// command is tried again later.
+    /// Runs a client's PUBLISH or SPUBLISH once its channel has room. A topic refuses it after a
+    /// second. Any other channel never does, as in Redis. False: the command is tried again later.
     @inline(never)
     mutating func publishInTurn(
         _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         let caller = sessions[session].context.caller
-        let delay = messageDelay(of: words, by: caller)
+        let delay = facts.command == .publish ? messageDelay(of: words, by: caller) : nil
+        let isSlowed = nodeState.fullTopics.cover(channel: words[1], of: caller.author)
+        let waitMs = delay == nil ? Self.pauseNsMax / 1_000_000 : Self.messageWaitMs
         let sinceMs = sessions[session].publishWaitsSinceMs.take() ?? turn.nowMs
-        if delay != nil, turn.nowMs < sinceMs + Self.messageWaitMs {
+        if delay != nil || isSlowed, turn.nowMs < sinceMs + waitMs {
             sessions[session].publishWaitsSinceMs = sinceMs
             if sessions[session].isPaused { return false }
             sessions[session].isPaused = true
@@ -122,22 +124,14 @@ extension Shard {
         let start = Array("\(Self.topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
         let key = message.key
         let channel = start + key
-        var waiting = 0
-        var hasPattern = false
-        func countWaiting(_ connection: Connection, isPattern: Bool) {
-            guard connection.flags.intersection([.paced, .sendInFlight]) == .paced,
-                connection.blockCount >= ShardSettings.streamBlocksMax
-            else { return }
-            waiting += 1
-            if isPattern { hasPattern = true }
-        }
-        _ = deliverToSubscribers(channel.bytes, message.value.bytes, visit: countWaiting) {
+        let broadcast = deliverToSubscribers(channel.bytes, message.value.bytes) {
             unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
         }
-        guard waiting > 0 else { return }
+        guard broadcast.laggingCount > 0 else { return }
         let hash = store.keyspace.hashing.hash(table, key.bytes)
         slowPublisher(
-            owner, of: hasPattern ? .prefix(table, []) : .key(hash: hash),
-            forBytes: waiting * Bandwidth.wireBytes(channel.count + message.value.count))
+            owner, of: broadcast.hasLaggingPattern ? .prefix(table, []) : .key(hash: hash),
+            forBytes: broadcast.laggingCount
+                * Bandwidth.wireBytes(channel.count + message.value.count))
     }
 }

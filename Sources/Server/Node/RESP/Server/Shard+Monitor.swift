@@ -239,13 +239,14 @@ extension Shard {
     /// commands contain their private data.
     mutating func deliverToMonitors(_ words: RESPWords, _ context: RESPContext) {
         let monitors = resp.monitors
+        var copies = Broadcast.Copies()
         for number in monitors {
             guard let session = transport.connection(number).resp else { continue }
             let caller = sessions[session].context.caller
             guard caller.mayAdminister || caller.principal == context.caller.principal else {
                 continue
             }
-            push(to: transport.connection(number)) { out in out.add(words[1]) }
+            push(to: transport.connection(number), sharing: &copies) { out in out.add(words[1]) }
         }
     }
 }
