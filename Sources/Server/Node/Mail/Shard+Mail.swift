@@ -39,7 +39,7 @@ extension Shard {
     /// nil: the mailbox is full.
     mutating func reserveMail(for work: TableWork, to target: Int) -> MailReservation<Message.Work>?
     {
-        unsafe MailReservation.make(in: mailbox(to: target), bodyCount: work.mailedCount)
+        MailReservation.make(in: mailbox(to: target), bodyCount: work.mailedCount)
     }
 
     mutating func post(
@@ -477,12 +477,14 @@ extension Outcome {
 
 /// The body of a `Message.Work`.
 extension TableWork {
-    fileprivate var hasLongValue: Bool { unsafe value.count > ReplyMemory.inlineBytesMax }
+    /// It is safe because it reads no bytes.
+    @safe fileprivate var hasLongValue: Bool { valueCount > ReplyMemory.inlineBytesMax }
 
+    /// It is safe because it reads no bytes.
     @inline(always)
-    fileprivate var mailedCount: Int {
+    @safe fileprivate var mailedCount: Int {
         let fields = unsafe key.count + (ifMatch?.count ?? 0) + argument.bytes.count
-        return unsafe hasLongValue ? fields : fields + value.count
+        return hasLongValue ? fields : fields + valueCount
     }
 
     @inline(always)
@@ -490,6 +492,6 @@ extension TableWork {
         unsafe writer.write(key)
         if let ifMatch = unsafe ifMatch { unsafe writer.write(ifMatch) }
         unsafe writer.write(argument.bytes)
-        if unsafe !hasLongValue { unsafe writer.write(value) }
+        if !hasLongValue { unsafe writer.write(value) }
     }
 }

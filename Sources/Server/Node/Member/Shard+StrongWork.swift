@@ -84,7 +84,7 @@ extension Shard {
     mutating func propose(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
         let kept = unsafe KeptWork(work)
         let caller = divertedFrom ?? number
-        let request = unsafe StrongRequest(
+        let request = StrongRequest(
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
             growthBytes: work.grows

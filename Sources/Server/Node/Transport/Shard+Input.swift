@@ -144,7 +144,7 @@ extension Shard {
     /// Input may take only a part of the block pool. Otherwise many half-received requests would
     /// block all replies. Beyond that part, a connection gets a separate allocation.
     private mutating func makeRoom(_ connection: Connection, for count: Int) -> Bool {
-        if unsafe connection.input.base == nil, count <= BlockPool.blockBytes,
+        if connection.input.capacity == 0, count <= BlockPool.blockBytes,
             let block = takeInputBlock()
         {
             connection.input = unsafe Input(

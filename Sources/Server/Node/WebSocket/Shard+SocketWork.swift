@@ -140,15 +140,15 @@ extension Shard {
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = request.ifMatch?.unsafeBuffer
         unsafe work.ifNoneMatch = request.ifNoneMatch?.unsafeBuffer
-        guard let table = unsafe store.table(request.table, for: caller, writes: work.grows) else {
-            if unsafe !work.grows, case let name = Array(request.table), isSpread(named: name) {
+        guard let table = store.table(request.table, for: caller, writes: work.grows) else {
+            if !work.grows, case let name = Array(request.table), isSpread(named: name) {
                 let id = request.id
                 let submitted = unsafe pass(work, inUnknown: name, from: connection) {
                     $0.ask(connection, session, id, in: $1)
                 }
                 return unsafe answer(connection, id, submitted)
             }
-            if unsafe !work.grows, confirmsAbsence(connection, session, request) { return }
+            if !work.grows, confirmsAbsence(connection, session, request) { return }
             return unsafe sendSocketAnswer(
                 connection, request.id,
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)

@@ -53,8 +53,8 @@ extension Shard {
         }
 
         // The reply contains the record, so there must be memory for it before anything is written.
-        if unsafe work.valueCount > ReplyMemory.inlineBytesMax,
-            unsafe !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.caller))
+        if work.valueCount > ReplyMemory.inlineBytesMax,
+            !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.caller))
         {
             replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
@@ -68,7 +68,7 @@ extension Shard {
         {
             return refusal
         }
-        if store.isHeldBack(work.caller), unsafe work.grows, !work.isDraft {
+        if store.isHeldBack(work.caller), work.grows, !work.isDraft {
             var outcome = Outcome.error(
                 .serviceUnavailable,
                 "Writes arrive faster than snapshots can compact the journal: try again")

@@ -69,7 +69,7 @@ extension Shard {
         if let connection, store.isInCluster {
             if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
             if unsafe needsAgreement(work) {
-                guard mayWaitForCluster, unsafe mayPropose(bytes: work.valueCount) else {
+                guard mayWaitForCluster, mayPropose(bytes: work.valueCount) else {
                     return .busy
                 }
                 unsafe propose(work, from: connection, ticket: ticket(&self, slot))

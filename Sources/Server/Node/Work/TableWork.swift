@@ -80,11 +80,12 @@ import Storage
     var ifMatch: UnsafeRawBufferPointer? = nil
     var argument = Argument()
 
-    var valueCount: Int { unsafe value.count }
+    /// It is safe because it reads no bytes.
+    @safe var valueCount: Int { unsafe value.count }
 
-    /// Whether the work may need more memory.
-    var grows: Bool {
-        unsafe kind == .put || kind == .patch || kind == .append
+    /// Whether the work may need more memory. It is safe because it reads no bytes.
+    @safe var grows: Bool {
+        kind == .put || kind == .patch || kind == .append
             || (kind == .logStep && valueCount > 0)
     }
 

@@ -151,7 +151,7 @@ extension Shard {
         let refusal =
             unsafe work.kind == .get ? readRefusal(work, record) : accessRefusal(work, record)
         if let refusal { throw unsafe DurableReply(namingKey(of: work, refusal)) }
-        if unsafe work.grows, !work.isDraft, store.isHeldBack(work.caller) {
+        if work.grows, !work.isDraft, store.isHeldBack(work.caller) {
             throw .later("Writes arrive faster than snapshots can compact the journal: try again")
         }
         return unsafe record

@@ -204,7 +204,7 @@ extension Shard {
         let request = call.request
         let record = try unsafe livingLog(for: work, key)
         let log = unsafe Log(record)
-        let hasBody = unsafe work.valueCount > 0
+        let hasBody = work.valueCount > 0
         let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
         let sequenceSide = request.sequence.map { _ in Array("sequence".utf8) }
         var rules = unsafe AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)

@@ -73,7 +73,7 @@ extension Shard {
         case .malformed: return (.badRequest, .badTTL)
         }
         unsafe work.value = request.body
-        let count = unsafe work.valueCount
+        let count = work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }

@@ -162,7 +162,7 @@ extension Shard {
                 return (.badRequest, BodyMember.value.message(fault, in: request.bodySpan))
             }
         }
-        let count = unsafe work.valueCount
+        let count = work.valueCount
         if count > store.limits.valueBytesMax {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
