@@ -71,9 +71,11 @@ struct RESPSession: ~Copyable {
     /// CLIENT TRACKING; nil while it is off.
     var tracking: ClientTracking? = nil
     /// CLIENT REPLY: whether replies are sent.
-    var replies = Replies.on { didSet { isUnusual = logsRefusals || replies != .on } }
-    var logsRefusals = false { didSet { isUnusual = logsRefusals || replies != .on } }
-    /// Replies are dropped or refusals are logged. An ordinary command tests only this.
+    var replies = Replies.on { didSet { updateIsUnusual() } }
+    var logsRefusals = false { didSet { updateIsUnusual() } }
+    /// The next command had to wait, after MONITOR had shown it.
+    var isNextMonitored = false { didSet { updateIsUnusual() } }
+    /// One of the three above needs attention. An ordinary command tests only this.
     private(set) var isUnusual = false
     /// Set once the client has used a spread table.
     var passing: PassedCommands? = nil
@@ -116,6 +118,10 @@ struct RESPSession: ~Copyable {
     var isGuest: Bool { refusedGroups != nil }
     var isSubscribed: Bool { subscriptionCount > 0 }
     var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
+
+    private mutating func updateIsUnusual() {
+        isUnusual = logsRefusals || replies != .on || isNextMonitored
+    }
 }
 
 /// The commands of a transaction. Short ones are packed into blocks; a long one keeps the buffer

@@ -14,6 +14,7 @@ extension Shard {
     mutating func command(
         _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
+        var wasMonitored = false
         if sessions[session].isUnusual {
             if sessions[session].replies != .on, !resp.mutes {
                 return commandWithoutReply(connection, session, words)
@@ -21,6 +22,7 @@ extension Shard {
             if sessions[session].logsRefusals, !metrics.notes.isOpen {
                 return notedCommand(connection, session, words)
             }
+            wasMonitored = exchange(&sessions[session].isNextMonitored, with: false)
         }
         // Reads that stand together share one check of the session's ID.
         let hasExpired = turn.wallMs >= sessions[session].apiKeyEndsAtMs
@@ -92,10 +94,13 @@ extension Shard {
         }
         let hooks = nodeState.redisAdmin.hooks
         if !hooks.isEmpty {
-            switch take(hooks, connection, session, facts, words) {
+            let dueHooks = wasMonitored ? hooks.subtracting(.monitors) : hooks
+            switch take(dueHooks, connection, session, facts, words) {
             case .proceed: break
             case .isAnswered: return true
-            case .waits: return false
+            case .waits:
+                sessions[session].isNextMonitored = wasMonitored
+                return false
             }
         }
         if !isOrdinary, answersWithoutRunning(session, facts, words) { return true }
@@ -106,7 +111,9 @@ extension Shard {
         }
         resp.served = connection.number
         defer { resp.served = nil }
-        return runCommand(connection, session, facts, words)
+        if runCommand(connection, session, facts, words) { return true }
+        sessions[session].isNextMonitored = hooks.contains(.monitors)
+        return false
     }
 
     /// True: the command was queued after MULTI, or answered as a subscriber's.
