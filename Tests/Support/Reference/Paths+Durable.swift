@@ -145,7 +145,9 @@ extension Paths {
                 method: "DELETE", name: "deleteLog", title: "Delete a log",
                 text: "Its forks keep their entries.", access: .owner, parameters: [.table, .key],
                 replies: [
-                    Reply(status: 204, text: "The log is deleted."), .noToken, .noLog,
+                    Reply(status: 204, text: "The log is deleted."),
+                    .error(400, "The query has `offset`, `before` or `limit`. Nothing is deleted."),
+                    .noToken, .noLog,
                     .error(409, "The key does not hold a log."), .gone,
                 ],
                 sample: .ofLog("DELETE", nil)),

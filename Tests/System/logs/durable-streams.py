@@ -109,6 +109,17 @@ def rules_owners_and_topic_lists_hold(home):
 
 
 @case
+def a_delete_that_names_entries_leaves_the_log(home):
+    with start(home) as node:
+        alice = Client(node, log_in(node, "alice"))
+        offset = alice(201, "PUT", "/t/log/a", TEXT, "kept").headers["Stream-Next-Offset"]
+        for query in f"offset={offset}", f"before={offset}", "other=1&limit=1", "offset=", "offset":
+            alice(400, "DELETE", "/t/log/a?" + query)
+        same(alice(200, "GET", "/t/log/a").body, b"kept")
+        alice(204, "DELETE", "/t/log/a?other=1")
+
+
+@case
 def a_live_reader_gets_nothing_after_its_table_is_closed(home):
     with start(home) as node:
         alice = Client(node, log_in(node, "alice"))

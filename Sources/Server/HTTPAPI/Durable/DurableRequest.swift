@@ -70,7 +70,19 @@ public struct DurableRequest {
             guard contentType != nil || request.bodySpan.isEmpty else {
                 throw .bad("An append needs the log's Content-Type")
             }
+        case .delete: try Self.refuseEntryParameters(of: request)
         default: break
+        }
+    }
+
+    /// A client that names entries does not mean to delete the whole log.
+    private static func refuseEntryParameters(of request: borrowing Request) throws(DurableReply) {
+        var items = request.queryItems
+        while let item = items.next(in: request.span) {
+            let name = String(decoding: request.slice(item.name))
+            if ["offset", "before", "limit"].contains(name) {
+                throw .bad("DELETE removes the whole log, so it takes no offset, before or limit")
+            }
         }
     }
 
