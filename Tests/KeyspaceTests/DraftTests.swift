@@ -17,7 +17,7 @@ import Testing
     }
 
     @Test func `a draft keeps to the quota, and leaves record and quota as they were`() throws {
-        let quota = Quota(Quota.Amount(keys: 1, bytes: 100))
+        let quota = Quota(Quota.Amount(keys: 1, bytes: 100 + 64))
         defer { quota.destroy() }
         var settings = Keyspace.Settings(seed: 1)
         settings.quota = quota
@@ -33,7 +33,7 @@ import Testing
             let sizes = [real.get(key, at: 1)?.valueCount, draft.liveBytes]
             #expect(sizes == [60, 0])
         }
-        #expect(quota.used(by: owner) == Quota.Amount(keys: 1, bytes: 61))
+        #expect(quota.used(by: owner) == Quota.Amount(keys: 1, bytes: 61 + 64))
     }
 
     @Test func `they are not evicted`() throws {

@@ -71,7 +71,8 @@ import Testing
 
         #expect(try redis.ask("RPUSH", "l", "a", "b", "c") == "3")
         #expect(try redis.ask("SADD", "s", "a", "b") == "2")
-        let room = try left()
+        // Besides its value, the record takes 64 bytes and its key.
+        let room = try left() - 64
         expect(507, try program.put("k", String(repeating: "x", count: room)))
         expect(200, try program.put("k", String(repeating: "x", count: room - 1)))
         for command in [

@@ -12,7 +12,8 @@ import Safety
 @safe public struct Quota: @unchecked Sendable {
     public struct Amount: Equatable, Sendable {
         public var keys: Int
-        /// The size of keys and values. A collection counts with the room that it keeps for growth.
+        /// The size of keys and values, and `recordOverheadBytes` for each record. A collection
+        /// counts with the room that it keeps for growth.
         public var bytes: Int
 
         public init(keys: Int, bytes: Int) {
@@ -20,6 +21,9 @@ import Safety
             self.bytes = bytes
         }
     }
+
+    /// About what a record's header, index entries and expiry take. They are most of a tiny record.
+    public static var recordOverheadBytes: Int { 64 }
 
     /// The limits, each owner's usage, and each owner's mark as a backend. Copying a keyspace copies
     /// only this pointer.
@@ -100,13 +104,14 @@ import Safety
         unsafe count(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner, old)
     }
 
-    /// The parts of a log count with their bytes, but not as keys.
+    /// Adds the overhead of each record. The parts of a log count with their bytes, but not as keys.
     private func count(_ more: Amount, for owner: Principal, _ record: Record) {
         guard let place = unsafe place(of: owner) else { return }
         if more.keys != 0, unsafe record.table != LogParts.table {
             unsafe keyspace_counter_add(place, more.keys)
         }
-        if more.bytes != 0 { unsafe keyspace_counter_add(place + 1, more.bytes) }
+        let bytes = more.bytes + more.keys * Self.recordOverheadBytes
+        if bytes != 0 { unsafe keyspace_counter_add(place + 1, bytes) }
     }
 
     private func place(of owner: Principal) -> UnsafeMutablePointer<Int>? {
@@ -137,7 +142,7 @@ extension Keyspace {
         }
         if unsafe live == nil {
             more.keys = unsafe command.key.table == LogParts.table ? 0 : 1
-            more.bytes += unsafe command.key.bytes.count
+            more.bytes += unsafe command.key.bytes.count + Quota.recordOverheadBytes
         }
         var owner = command.principal
         if let live = unsafe live, !owner.isPartOfNode { owner = unsafe live.owner }
@@ -163,7 +168,7 @@ extension Keyspace {
             let record = unsafe records[ref]
             var amount = unsafe owned[record.owner] ?? Quota.Amount(keys: 0, bytes: 0)
             if unsafe record.table != LogParts.table { amount.keys += 1 }
-            unsafe amount.bytes += record.keyCount + record.valueCount
+            unsafe amount.bytes += record.keyCount + record.valueCount + Quota.recordOverheadBytes
             unsafe owned[record.owner] = amount
         }
         for (owner, amount) in owned {

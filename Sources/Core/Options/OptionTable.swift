@@ -326,8 +326,8 @@ extension Option {
                 + "it get 507 or -OOM. The admin and backends are exempt."),
         Option(
             "quota-bytes", .access, .size(1...(1 << 45)) { $0.quotaBytes = $1 }, default: .none,
-            doc: "The maximum size of all keys and values per user. It is enforced like "
-                + "--quota-keys."),
+            doc: "The maximum size of all records per user. Each counts with its key, its value "
+                + "and 64 bytes. It is enforced like --quota-keys."),
         Option(
             "max-file", .access, .size(1...(1 << 45)) { $0.fileBytesMax = $1 },
             default: .value("4GiB"),

@@ -27,7 +27,7 @@ extension Call {
     /// Whether the journal and the quota have room for all parts. Without this check, only a part
     /// of the value would be written.
     private func canBegin(_ bytes: Int, _ caller: Caller) -> Bool {
-        guard store.fitsQuota(keys: 0, bytes: bytes, caller) else {
+        guard store.fitsQuota(keys: 0, bytes: bytes + Quota.recordOverheadBytes, caller) else {
             refuse(.overQuota)
             return false
         }

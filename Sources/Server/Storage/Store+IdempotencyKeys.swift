@@ -87,7 +87,7 @@ extension Store {
         // Nothing can undo the append, so whatever could refuse the key is checked before it.
         let name = unsafe name(of: digest, write.key)
         let writer = keyspace.writer
-        let bytes = name.count + RememberedAppend.valueBytes
+        let bytes = name.count + RememberedAppend.valueBytes + Quota.recordOverheadBytes
         guard fitsQuota(keys: 0, bytes: bytes, writer) else {
             return unsafe LogReply(.refused(.overQuota))
         }

@@ -113,6 +113,30 @@ def pages_go_although_the_node_is_killed_right_after_the_delete(place):
 
 
 @case
+def each_record_takes_64_more_bytes_of_the_quota(place):
+    options = ["--quota-keys", "100", "--quota-bytes", str(10 * (2 + 1 + 64))]
+    node = place.node(*options)
+    ada = User(node)
+    eleven = [word for letter in "abcdefghijk" for word in ("k" + letter, "v")]
+    same(("quota" in refusal(ada, "MSET", *eleven), ada.left()), (True, (100, 670)))
+    ada("MSET", *eleven[:20])
+    same("quota" in refusal(ada, "SET", "k", ""), True)
+    ada("SET", "ka", "w")
+    ada("DEL", "kb")
+    same(ada.left(), (91, 67))
+    node.kill()
+    same(User(place.node(*options)).left(), (91, 67))
+
+
+@case
+def a_quota_above_a_quarter_of_a_shard_gives_a_warning(place):
+    for quota, warns in ("8MiB", False), ("9MiB", True):
+        node = place.node("--max-memory", "64MiB", "--quota-bytes", quota, shards=2)
+        same("warn one quota can fill" in node.log(), warns)
+        node.kill()
+
+
+@case
 def a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(place):
     ada = User(place.node(*QUOTA))
     fill(ada, "log", 10, 100_000)

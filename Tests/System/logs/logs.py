@@ -462,7 +462,7 @@ def an_idempotency_key_lasts_five_minutes_through_a_trim_and_a_crash(home):
 
 @case
 def idempotency_keys_count_against_the_quota_until_they_expire(home):
-    with start(home, "--quota-bytes", "16KiB", "--test-routes") as node:
+    with start(home, "--quota-bytes", "32KiB", "--test-routes") as node:
         def append(writer, key):
             return writer.ask("POST", "/t/append/k?keep=1", {"value": 1}, writer.own, [f"Idempotency-Key: {key}"]).status
         alice = Writer(node)

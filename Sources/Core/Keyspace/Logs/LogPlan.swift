@@ -530,7 +530,7 @@ extension Keyspace {
         // An append that retention makes room for is allowed at the quota, too.
         plan.growthBytes =
             unsafe live == nil
-            ? plan.writtenBytes + write.key.bytes.count
+            ? plan.writtenBytes + write.key.bytes.count + Quota.recordOverheadBytes
             : planned.fresh.isEmpty
                 || planned.reply.removed > 0 && planned.state.bytes <= planned.log?.bytes ?? 0
                 ? 0 : planned.fresh.count

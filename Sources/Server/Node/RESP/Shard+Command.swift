@@ -220,7 +220,9 @@ extension Shard {
             guard store.limits.quota != nil else { return nil }
             // The keys may be on other shards, so each counts as new.
             let bytes = (1..<words.count).reduce(0) { $0 + words[$1].count }
-            return store.fitsQuota(keys: words.count / 2, bytes: bytes, context.caller)
+            let keys = words.count / 2
+            let overheadBytes = keys * Quota.recordOverheadBytes
+            return store.fitsQuota(keys: keys, bytes: bytes + overheadBytes, context.caller)
                 ? nil : RedisError.overQuota
         case .publish where words[1].equals(Self.topologyChannel):
             // Clients trust this channel: they send their passwords to the members that its

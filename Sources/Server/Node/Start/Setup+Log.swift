@@ -16,6 +16,7 @@ extension Setup {
             ("memory", "\((keyspace.memoryBytesMax * shardCount) >> 20)MiB"),
             ("client_memory", "\(clientBytes >> 20)MiB"), ("dir", path))
         logIO()
+        warnOfLargeQuota()
         warnOfNoTLS(listeners.main.address)
         if configuration.clusterSecret != nil, configuration.listen.isUnspecified,
             configuration.advertise == nil
@@ -93,6 +94,17 @@ extension Setup {
         log.info(
             "strangers can read", ("in_tables_without_a_rule", others),
             ("other_public_tables", registry.publicCount))
+    }
+
+    /// A user can choose keys that are all on one shard. `--quota-keys` alone limits no memory,
+    /// because one log can have any length.
+    private func warnOfLargeQuota() {
+        let quarterBytes = keyspace.memoryBytesMax / 4
+        guard let quota = keyspace.quota, quota.limit.bytes > quarterBytes else { return }
+        let hint =
+            "set --quota-bytes to at most \(quarterBytes >> 10)KiB, "
+            + "raise --max-memory, or use fewer --shards"
+        log.warn("one quota can fill more than a quarter of a shard", ("hint", hint))
     }
 
     private func warnOfNoTLS(_ address: SocketAddress) {
