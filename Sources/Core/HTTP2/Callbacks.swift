@@ -38,12 +38,7 @@ enum Callbacks {
 
     private static let beginFrame: nghttp2_on_begin_frame_callback = { _, head, data in
         guard let head = unsafe head?.pointee else { return 0 }
-        let session = unsafe session(data)
-        switch nghttp2_frame_type(UInt32(head.type)) {
-        case NGHTTP2_HEADERS: unsafe session.pointee.fieldBytes = head.length
-        case NGHTTP2_CONTINUATION: unsafe session.pointee.fieldBytes += head.length
-        default: unsafe session.pointee.fieldBytes = 0
-        }
+        unsafe session(data).pointee.frameBegins(head)
         return 0
     }
 

@@ -177,8 +177,9 @@ public struct HTTP2Limits: Sendable {
     public var headBytesMax = 16 * 1024
     /// What `HTTP2Stream.sendHeartbeat` sends.
     public var heartbeat: StaticString = ""
-    /// Whether HPACK may remember fields. Its tables take about 4 KB of a browser's connection.
-    public var hasFieldTables = true
+    /// HPACK remembers no fields, as far as the client supports that. Its tables take about 4 KB of
+    /// a browser's connection.
+    public var avoidsFieldTables = false
 
     public init() {}
 }

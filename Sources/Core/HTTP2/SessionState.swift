@@ -39,6 +39,8 @@ import Safety
     /// The table that compresses replies' fields. It holds those of a usual reply; a larger one
     /// fills with old dates.
     private static let replyTableBytes = 512
+    /// The initial value of SETTINGS_HEADER_TABLE_SIZE (RFC 9113, 6.5.2).
+    private static let defaultTableBytes: UInt32 = 4096
 
     let limits: HTTP2Limits
     let frameBuffer: HTTP2FrameBuffer
@@ -91,7 +93,7 @@ import Safety
         unsafe nghttp2_option_set_no_closed_streams(options, 1)
         unsafe nghttp2_option_set_max_outbound_ack(options, 100)
         unsafe nghttp2_option_set_max_deflate_dynamic_table_size(
-            options, limits.hasFieldTables ? Self.replyTableBytes : 0)
+            options, limits.avoidsFieldTables ? 0 : Self.replyTableBytes)
         let result = unsafe frameBuffer.lend { allocator in
             unsafe nghttp2_session_server_new3(
                 &session, Callbacks.shared, place, options, allocator)
@@ -99,7 +101,7 @@ import Safety
         unsafe nghttp2_option_del(options)
         invariant(result == 0, "out of memory for an HTTP/2 connection")
         unsafe handle = session!
-        var settings = [
+        let settings = [
             nghttp2_settings_entry(
                 settings_id: Int32(NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS.rawValue),
                 value: UInt32(limits.streamsMax)),
@@ -112,11 +114,6 @@ import Safety
             nghttp2_settings_entry(
                 settings_id: Int32(NGHTTP2_SETTINGS_ENABLE_CONNECT_PROTOCOL.rawValue), value: 1),
         ]
-        if !limits.hasFieldTables {
-            settings.append(
-                nghttp2_settings_entry(
-                    settings_id: Int32(NGHTTP2_SETTINGS_HEADER_TABLE_SIZE.rawValue), value: 0))
-        }
         unsafe nghttp2_submit_settings(
             session, UInt8(NGHTTP2_FLAG_NONE.rawValue), settings, settings.count)
         unsafe nghttp2_session_set_local_window_size(
@@ -272,7 +269,29 @@ import Safety
         if unfinishedCount == 0 { request = RequestText() }
     }
 
+    /// Asks the client to give up the table that compresses its requests, if it is sure to obey.
+    ///
+    /// Go 1.19 acknowledges the setting and ignores it, so its next request would end the connection.
+    /// Chromium and Firefox show that they implement it: they announce a larger table of their own.
+    /// A browser's fields prove nothing, because a proxy forwards them.
+    private func dropRequestTableIfSupported() {
+        let id = NGHTTP2_SETTINGS_HEADER_TABLE_SIZE
+        let announcedBytes = unsafe nghttp2_session_get_remote_settings(handle, id)
+        guard announcedBytes > Self.defaultTableBytes else { return }
+        let settings = [nghttp2_settings_entry(settings_id: Int32(id.rawValue), value: 0)]
+        unsafe nghttp2_submit_settings(
+            handle, UInt8(NGHTTP2_FLAG_NONE.rawValue), settings, settings.count)
+    }
+
     // MARK: What nghttp2 reports
+
+    mutating func frameBegins(_ head: nghttp2_frame_hd) {
+        switch nghttp2_frame_type(UInt32(head.type)) {
+        case NGHTTP2_HEADERS: fieldBytes = head.length
+        case NGHTTP2_CONTINUATION: fieldBytes += head.length
+        default: fieldBytes = 0
+        }
+    }
 
     mutating func requestReceived(_ stream: UnsafeMutablePointer<StreamState>, ends: Bool) {
         let request = request
@@ -288,6 +307,8 @@ import Safety
                 .length
             } else { .chunks }
         unsafe stream.pointee.framing = framing
+        let isFirstRequest = streamCountMost == 0
+        if isFirstRequest, limits.avoidsFieldTables { dropRequestTableIfSupported() }
         unsafe announce(stream)
         unsafe addText(stream) { request.write(into: &$0, framing: framing) }
         if ends, request.isTunnel {

@@ -3,6 +3,7 @@
 import os
 import resource
 import ssl
+import struct
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -20,16 +21,19 @@ FIELDS = {":method": "GET", ":scheme": "https", ":authority": "live.example.com"
           "accept": "text/event-stream", "accept-language": "en-GB,en;q=0.9", "cache-control": "no-cache",
           "user-agent": "Mozilla/5.0 " + "x" * 100, "referer": "https://app.example.com/", "sec-fetch-mode": "cors",
           "sec-fetch-site": "same-site", "sec-fetch-dest": "empty", "cookie": "session=" + "s" * 200}
+#: SETTINGS_HEADER_TABLE_SIZE, as Chromium announces it, and as the node answers.
+LARGE_TABLE, NO_TABLE = struct.pack(">HI", 1, 65_536), struct.pack(">HI", 1, 0)
 
 
 class Browser(Link):
     """It asks the node to remember its fields, as browsers do before they have read its settings."""
 
-    def __init__(self, node, context):
+    def __init__(self, node, context, settings=LARGE_TABLE):
         super().__init__(node)
+        self.received_settings = []
         self.socket = context.wrap_socket(self.socket, server_hostname="localhost")
         fields = b"".join(b"\x40" + literal(name.encode()) + literal(value.encode()) for name, value in FIELDS.items())
-        self.send(preface() + frame(HEADERS, END_HEADERS | END_STREAM, 1, fields))
+        self.send(preface() + frame(SETTINGS, 0, 0, settings) + frame(HEADERS, END_HEADERS | END_STREAM, 1, fields))
 
     def hears(self, text):
         """False: the stream has ended first."""
@@ -37,6 +41,7 @@ class Browser(Link):
             head = self.take(9)
             payload = self.take(int.from_bytes(head[:3], "big"))
             if head[3:5] == bytes([SETTINGS, 0]):
+                self.received_settings += [payload[start:start + 6] for start in range(0, len(payload), 6)]
                 self.send(frame(SETTINGS, 1, 0))
             if head[3] == DATA and (text in payload or head[4] & END_STREAM):
                 return text in payload
@@ -69,6 +74,21 @@ class Scene(ExitStack):
     def anonymous_bytes(self):
         with open(f"/proc/{self.node.process.pid}/status") as status:
             return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) << 10
+
+
+@case
+def a_browser_gives_up_its_header_table_and_a_proxy_in_go_keeps_it(home):
+    """Go 1.19 ignores SETTINGS_HEADER_TABLE_SIZE. As a proxy, it sends a browser's fields."""
+    with Scene(home) as s:
+        same(NO_TABLE in s.listen().received_settings, True)
+        proxy = Browser(s.node, s.context, settings=b"")
+        s.callback(proxy.close)
+        same(proxy.hears(b"first"), True)
+        # The newest entry of the dynamic table has the index 62.
+        indexed_fields = bytes(0x80 | index for index in reversed(range(62, 62 + len(FIELDS))))
+        for stream in 3, 5:
+            proxy.send(frame(HEADERS, END_HEADERS | END_STREAM, stream, indexed_fields))
+            same(proxy.hears(b"first"), True)
 
 
 @case(measures="too")

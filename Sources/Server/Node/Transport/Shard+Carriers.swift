@@ -22,7 +22,7 @@ extension Shard {
         var limits = settings.http2
         limits.heartbeat = EventStream.heartbeat
         // Browsers come over TLS, each on a socket of its own. A proxy's many requests repay the tables.
-        limits.hasFieldTables = !transport.isSecure(connection)
+        limits.avoidsFieldTables = transport.isSecure(connection)
         let session = unsafe HTTP2Session(limits, frameBuffer: transport.frameBuffer)
         unsafe session.connection = connection.number
         connection.session = unsafe .http2(session)

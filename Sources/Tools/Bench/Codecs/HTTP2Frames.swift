@@ -12,10 +12,10 @@ enum HTTP2Frames {
     static let streamMax: UInt32 = 0x7FFF_FFFF
 
     /// The preface, settings that turn push off and widen the streams' window, and the
-    /// connection's window.
+    /// connection's window. Like Chromium, the client announces a header table of 64 KiB.
     static let opening: [UInt8] =
         Array("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".utf8)
-        + frame(type: 4, [0, 2, 0, 0, 0, 0, 0, 4] + bytes(windowBytes))
+        + frame(type: 4, [0, 1, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 4] + bytes(windowBytes))
         + windowUpdate(stream: 0, windowBytes - 65_535)
 
     static let settingsAcknowledgement = frame(type: 4, flags: 1, [])
