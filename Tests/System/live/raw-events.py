@@ -5,7 +5,7 @@ import sys
 
 sys.path[0] += "/.."
 from harness import until
-from harness.http1 import Connection
+from harness.http1 import Connection, Origin
 from harness.listeners import Socket, Stream, granted
 from harness.run import case, main, same
 from live.scene import KEYS, Scene, listening, messages_cross_protocols, refusal, texts
@@ -120,6 +120,70 @@ def a_star_among_the_origins_lets_all_others_read_without_credentials(scene):
 
 
 # Messages that are not stored
+
+def fill(scene, count, value):
+    same(scene.node.ask("POST", "/t/store", {f"k{number}": value for number in range(count)}, scene.alice).status, 200)
+
+
+def stalled(node):
+    """A client whose events stay in the node until the test reads them."""
+    return Origin(node, "127.0.0.1", is_slow=True)
+
+
+@case
+def messages_reach_a_listener_that_still_gets_its_records(scene):
+    node = scene.start()
+    fill(scene, 800, "x" * 1000)
+    paths = "/t/subscribe", "/subscribe?topic=t/*&topic=t/z*&topic=t/z0"
+    listeners = [kind(stalled(node), path=path) for kind in (Stream, Socket) for path in paths]
+    keys = [f"z{number}" for number in range(8)]
+    same({scene.status("POST", f"/t/publish/{key}", 1) for key in keys}, {202})
+    for listener in listeners:
+        events = [listener.event() for _ in range(800 + len(keys))]
+        same(sorted(event["key"] for event in events if event["event"] == "Published"), keys)
+
+
+@case
+def a_message_during_a_replay_arrives_and_moves_no_id(scene):
+    node = scene.start("--stream-buffer", "64KiB", shards=1)
+    scene.put("/t/key/first", 1)
+    first = Stream(node, "/t/subscribe")
+    first.event()
+    first.close()
+    fill(scene, 500, "x" * 1000)
+    stream = Stream(stalled(node), "/t/subscribe", last_id=first.id)
+    same(scene.status("POST", "/t/publish/z", 1), 202)
+    events = [(stream.next()[0], stream.id) for _ in range(501)]
+    same([name for name, _ in events if name != "Updated"], ["Published"])
+    same(len({event_id for name, event_id in events if name == "Updated"}), 500)
+
+
+@case
+def a_message_right_after_the_head_reaches_the_stream(scene):
+    node = scene.start()
+    publisher = Connection(node)
+    for number in range(300):
+        stream = Stream(node, f"/t/subscribe/k{number}")
+        publisher.expect(202, "POST", f"/t/publish/k{number}", {"value": 1}, scene.alice)
+        same(stream.next(), ("Published", f"k{number}"))
+        stream.close()
+
+
+@case
+def lost_messages_are_counted_before_a_listing_begins_again(scene):
+    node = scene.start("--stream-buffer", "64KiB", shards=1)
+    fill(scene, 800, "x" * 1000)
+    stream = Stream(stalled(node), "/t/subscribe")
+    same(stream.next(), ("Updated", "k0"))
+    same({scene.status("POST", "/t/publish/z", "x" * 30_000) for _ in range(30)}, {202})
+    # This change finds the buffer full, and is counted too.
+    scene.put("/t/key/k0", 1)
+    count = 0
+    while count < 31:
+        event = stream.event()
+        count += 1 if event["event"] == "Published" or event.get("value", {}).get("value") == 1 else event.get("skipped", 0)
+    same(count, 31)
+
 
 @case
 def a_message_reaches_every_protocol_from_every_protocol(scene):

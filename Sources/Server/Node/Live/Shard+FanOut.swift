@@ -421,10 +421,14 @@ extension Shard {
         let stream = subscribers.topics[subscription].stream
         let state = subscribers.topics[subscription].state
         guard mayReceive(stream, frame) else { return }
-        guard state.isLive || wants(subscription, state, event) else { return }
-        guard markReceived(frame, by: stream) else { return }
-
         let isMessage = frame.change.isMessage
+        if !state.isLive, isMessage, state.missing != .stale {
+            guard acceptDuringCatchUp(message: event, for: subscription) else { return }
+        } else {
+            guard state.isLive || wants(subscription, state, event) else { return }
+            guard markReceived(frame, by: stream) else { return }
+        }
+
         let isTranslated = subscribers[stream].isTranslated
         // An event without text says that the key's record has to be asked for.
         guard !event.isLost, !frame.json.isEmpty,
@@ -469,6 +473,31 @@ extension Shard {
     private mutating func skip(_ event: TopicQueue.Event, _ stream: SubscriberID) {
         subscribers[stream].skipped &+= event.changeCount
         metrics.counters.eventsConflated &+= 1
+    }
+
+    /// Whether a message is sent to a subscription that still gets its first records or a replay.
+    /// Neither contains messages, so it can't be left to them.
+    @inline(never)
+    private mutating func acceptDuringCatchUp(
+        message: TopicQueue.Event, for subscription: SubscriptionID
+    ) -> Bool {
+        let frame: EventFrame = message.frame
+        let stream = subscribers.topics[subscription].stream
+        guard !subscribers[stream].flags.contains(.headWaits) else { return false }
+        var mayAdvance = true
+        if let replay = subscribers.catchUps[subscription], replay.missing == .replay {
+            // The client may have received an older message before it reconnected.
+            guard frame.change.seq > replay.parts[frame.shard].seq else { return false }
+            // The replay of a single topic has ids, which must not pass the changes still to come.
+            mayAdvance = subscribers[stream].subscriptionCount > 1
+        }
+        if mayAdvance, !markReceived(frame, by: stream) { return false }
+        // Pages are requested when the buffer drains, so a flood must not keep it full.
+        guard subscribers[stream].skipped == 0 else {
+            skip(message, stream)
+            return false
+        }
+        return true
     }
 
     /// Whether a subscription that is not live yet gets an event.

@@ -97,7 +97,8 @@ extension Shard {
             value: Array(work.value), isJSON: isJSON, timeMs: turn.wallMs, ownerHigh: id.high,
             ownerLow: id.low, ownerName: Array(store.owners.name(of: owner.rawValue)))
         spread(message)
-        store.publish(message, in: work.table, by: owner)
+        let subscribing = nodeState.subscriptionsInFlight.possibleSenders(to: number)
+        store.publish(message, in: work.table, by: owner, alsoTo: subscribing)
         deliverToChannel(message, in: work.table, by: owner)
     }
 
@@ -230,9 +231,10 @@ extension Shard {
         else { return }
         if !message.isLost { deliverToChannel(message, in: table, by: Principal(rawValue: owner)) }
         guard store.shard(of: message.key.bytes, in: table) == number else { return }
+        let subscribing = nodeState.subscriptionsInFlight.possibleSenders(to: number)
         // The other node has accepted the message, so it can't wait.
         store.publish(
             store.hasRoomForMessage ? message : message.lost, in: table,
-            by: Principal(rawValue: owner))
+            by: Principal(rawValue: owner), alsoTo: subscribing)
     }
 }

@@ -184,6 +184,7 @@ extension Shard {
         let topic = Topic(
             head.table, isKey: head.isKey, hash: head.hash, Array(body.take(head.byteCount)))
         listen(topic, head.subscription, from: shard, begins: head.begins, isLast: head.isLast)
+        if head.begins { nodeState.subscriptionsInFlight.countReceived(by: number) }
     }
 
     mutating func listen(

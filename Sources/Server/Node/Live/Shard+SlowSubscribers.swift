@@ -98,10 +98,10 @@ extension Shard {
             }
             count += 1
         }
-        if subscribers[stream].skipped > 0 { translator?.miss(in: &self) }
+        // The present state does not replace the messages among the skipped events.
+        if subscribers[stream].skipped > 0 { reportLag(stream) }
         subscribers[stream].pending = count
         subscribers[stream].asked = 0
-        subscribers[stream].skipped = 0
         subscribers[stream].flags.subtract([.lagging, .isCurrent])
         // Logs that are named by key go on from their offsets.
         guard subscribers[stream].logs?.places.count != Int(count),

@@ -223,6 +223,7 @@ extension Shard {
         guard owner != number else {
             return listen(topic, subscription, from: number, begins: begins, isLast: isLast)
         }
+        if begins { nodeState.subscriptionsInFlight.countSent(to: owner) }
         let count = topic.key.count
         let head = Message.Listen(
             subscription: subscription, begins: begins, isLast: isLast, isKey: topic.isKey,

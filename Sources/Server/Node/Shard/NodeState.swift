@@ -83,6 +83,7 @@ import Synchronization
     let countedBefore = Guarded(RedisInfo.Counts([]))
     /// Connections of each shard. The next one goes to the shard that has the fewest.
     let shardConnections: ImmortalArray<Atomic<Int>>
+    let subscriptionsInFlight: SubscriptionsInFlight
     let shardCount: Int
     /// A mailbox for each pair of shards: `[from * shardCount + to]`.
     let mailboxes: ImmortalArray<Mailbox>
@@ -128,6 +129,7 @@ import Synchronization
         bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
     ) {
         self.shardConnections = shardConnections
+        subscriptionsInFlight = SubscriptionsInFlight(shardCount: shardCount)
         self.shardCount = shardCount
         self.mailboxes = mailboxes
         self.wakeFlags = wakeFlags

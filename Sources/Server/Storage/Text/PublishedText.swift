@@ -96,25 +96,30 @@ extension Store {
         }
     }
 
-    /// Puts a message among the events of its key, which must be on this shard.
+    /// Puts a message among the events of its key, which must be on this shard. It goes to the
+    /// shards with known subscribers, and to `shards`.
     public mutating func publish(
-        _ message: TopicMessage, in table: TableNumber, by owner: Principal
+        _ message: TopicMessage, in table: TableNumber, by owner: Principal, alsoTo shards: ShardSet
     ) {
-        message.lend { publish($0, in: table, by: owner, isLost: message.isLost) }
+        if !shards.isEmpty { events.hasSubscribers = true }
+        message.lend { publish($0, in: table, by: owner, isLost: message.isLost, alsoTo: shards) }
     }
 
     public mutating func publish(
-        _ message: LentMessage, in table: TableNumber, by owner: Principal, isLost: Bool = false
+        _ message: LentMessage, in table: TableNumber, by owner: Principal, isLost: Bool = false,
+        alsoTo shards: ShardSet = ShardSet()
     ) {
         guard events.hasSubscribers else { return }
         let key = message.key
         let hash = keyspace.hashing.hash(table, key)
         let interest = events.interest.interest(in: table, hash, key)
-        guard interest.hasListeners else { return }
+        guard interest.hasListeners || !shards.isEmpty else { return }
+        var targets = interest.shards
+        targets.formUnion(shards)
         let text = isLost ? [] : PublishedText.make(message)
         var entry = RecentChanges.Entry(
             .updated, stamp: Stamp(rawValue: 0), position: 0, hash: hash, table: table,
-            owner: owner, interest: interest.shards, atNs: turnStartNs, keyCount: key.count,
+            owner: owner, interest: targets, atNs: turnStartNs, keyCount: key.count,
             textCount: text.count)
         entry.isMessage = true
         let memory = unsafe events.recent.append(entry)
