@@ -59,6 +59,8 @@ public struct TableInfo: Sendable {
     /// The table has no records and exists only because of subscriptions. Its number may be reused
     /// for another name, so a shard must check its cached entry with the registry.
     public var isAwaited = false
+    /// The generation of the node's table settings in which the read rule last changed.
+    public var readRuleGeneration = 0
 }
 
 /// Maps each table's space and name to its number, and back.

@@ -167,6 +167,14 @@ extension Store {
         return table(name, adding: true)
     }
 
+    /// Whether the rules let the client subscribe to a key or a prefix, whoever owns its records.
+    public mutating func maySubscribe(
+        to name: RawSpan, isKey: Bool, in table: TableNumber, as caller: Caller
+    ) -> Bool {
+        let access = reading(table, caller)
+        return unsafe isKey ? access.admits(name) : access.admits(prefix: name)
+    }
+
     /// Whether the client could write any key of a table that does not exist yet.
     @inline(never)
     public mutating func mayWrite(inNew name: RawSpan, _ caller: Caller) -> Bool {

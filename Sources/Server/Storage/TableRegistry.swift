@@ -143,6 +143,10 @@ public final class TableRegistry: @unchecked Sendable {
             if known.tables[number].isAwaited { Self.keep(number, &known) }
             var info = known.tables[number]
             change.apply(to: &info, inherited: known.tables.inherited)
+            let generation = known.note(number)
+            if info.rules.shownRead != known.tables[number].rules.shownRead {
+                info.readRuleGeneration = generation
+            }
             known.tables[number] = info
             if let spread = change.spread,
                 let name = unsafe known.tables.name(number).map(Array.init)
@@ -152,7 +156,7 @@ public final class TableRegistry: @unchecked Sendable {
                     known.spreadExceptions.insert(name)
                 }
             }
-            settings.store(known.note(number), ordering: .releasing)
+            settings.store(generation, ordering: .releasing)
         }
     }
 
@@ -162,13 +166,17 @@ public final class TableRegistry: @unchecked Sendable {
         known.withLock { known in
             guard rules != known.tables.inherited || notifiesAnyway else { return }
             known.tables.inherited = rules
-            for number in 0..<TableNumber(known.tables.count) {
-                let info = known.tables[number]
-                if info.space == .shared { known.tables[number].rules = info.own.over(rules) }
-            }
             // Dropping the list of changes forces every shard to compare its whole copy.
             known.forgotten += known.changes.count + 1
             known.changes = []
+            for number in 0..<TableNumber(known.tables.count) {
+                var info = known.tables[number]
+                guard info.space == .shared else { continue }
+                let formerRead = info.rules.read
+                info.rules = info.own.over(rules)
+                if info.rules.read != formerRead { info.readRuleGeneration = known.forgotten }
+                known.tables[number] = info
+            }
             settings.store(known.forgotten, ordering: .releasing)
         }
     }

@@ -2,6 +2,7 @@
 """Raw and named events, CORS, messages that are not stored, and listeners whose credentials expire."""
 import json
 import sys
+from contextlib import suppress
 
 sys.path[0] += "/.."
 from harness import until
@@ -274,6 +275,42 @@ def a_stream_that_outlives_its_token_shows_only_public_records(scene):
     same(idle("subscribe"), 200)
     scene.put("/default/key/public", 1)
     same([stream.event()["key"] for stream in [*streams, idle]], ["public"] * 3)
+
+
+@case
+def a_stream_ends_when_a_new_rule_denies_one_of_its_topics(scene):
+    node = scene.start()
+    carol = granted("carol", read=["for-granted/other"])
+    for rule, token in ("admin", scene.bob), ("granted", carol), ("owner", scene.bob):
+        table = "for-" + rule
+        for key in KEYS:
+            scene.put(f"/{table}/key/{key}", 1)
+        paths = [f"/subscribe?topic=open/k&topic={table}/{key}" for key in KEYS]
+        streams = [Stream(node, path, token) for path in paths]
+        sockets = [Socket(node, token, paths[0]), Socket(node, token)]
+        same(sockets[1]("subscribe", table=table, key="k0"), 200)
+        allowed = Stream(node, paths[0], scene.alice if rule == "owner" else scene.admin)
+        same({listener.event()["event"] for listener in [*streams, *sockets, allowed]}, {"Updated"})
+        scene.rules(table, read=rule)
+        same([stream.message() for stream in streams], [None] * len(KEYS))
+        same([socket_.receive() for socket_ in sockets], [1008, 1008])
+        scene.put(f"/{table}/key/k0", 2)
+        same(allowed.next(), ("Updated", "k0"))
+
+
+@case
+def a_new_rule_ends_a_listing_and_the_readers_of_a_log(scene):
+    node = scene.start()
+    fill(scene, 800, "x" * 1000)
+    same(scene.status("POST", "/t/append/log", 1), 201)
+    paths = "/t/subscribe", "/t/subscribe/log", "/t/log/log?offset=now&live=sse"
+    streams = [Stream(stalled(node), path, scene.bob) for path in paths]
+    same(all(stream.message() for stream in streams), True)
+    scene.rules("t", read="admin")
+    for stream in streams:
+        # The node cuts off a client that takes long to read its last events.
+        with suppress(ConnectionError):
+            same(len(list(stream.events())) < 799, True)
 
 
 @case

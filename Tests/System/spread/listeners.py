@@ -276,10 +276,23 @@ def a_new_rule_holds_for_a_stream_that_is_open(cluster):
     node = cluster.stranger("k", "closing")
     anonymous, signed = Stream(node, "/closing/subscribe/k"), Stream(node, "/closing/subscribe", bob)
     same((change(anonymous), len(changes(signed, 2))), (("Updated", "k", 1), 2))
+    owner, other = (Stream(node, "/closing/subscribe/k", token) for token in (alice, bob))
+    same([change(owner), change(other)], [("Updated", "k", 1)] * 2)
     cluster.rules("closing", read="owner")
+    same(other.message(), None)
     cluster.put("closing", "k", 2)
+    same(change(owner), ("Updated", "k", 2))
     cluster.put("closing", "{k}bob", 2, bob)
     same((anonymous.message(), change(signed)), (None, ("Updated", "{k}bob", 2)))
+
+
+@case
+def a_message_right_after_the_head_reaches_a_stream_on_any_node(cluster):
+    for number, node in enumerate(cluster.nodes * 5):
+        stream = Stream(node, f"/early/subscribe?prefix={number}-")
+        same(node.ask("POST", f"/early/publish/{number}-k", {"value": 1}, alice).status, 202)
+        same(change(stream), ("Published", f"{number}-k", 1))
+        stream.close()
 
 
 @case

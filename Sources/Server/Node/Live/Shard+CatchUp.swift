@@ -17,6 +17,8 @@ import Wire
 extension Shard {
     /// The most catch-up requests in flight for one stream. Their answers have to fit its buffer.
     private static let askedMax: UInt16 = 8
+    /// The serial of `requestOwnerCheck`. No catch-up request has it.
+    private static let ownerCheckSerial: UInt32 = 0
 
     // MARK: Requesting
 
@@ -113,6 +115,26 @@ extension Shard {
             log: logRequest(topic, missing, isKeyUnderPrefix: isKeyUnderPrefix, stream),
             place: place,
             endsAtMs: subscribers[stream].credential.endsAtMs)
+        post(head, about: topic, after: after, to: shard)
+    }
+
+    /// Asks a key's shard whether its record belongs to another user, which ends the stream. The
+    /// subscription goes on meanwhile, because each event is checked by itself.
+    mutating func requestOwnerCheck(for subscription: SubscriptionID) {
+        let subscriber = subscribers[subscribers.topics[subscription].stream]
+        let topic = subscribers.topics.topic(of: subscription)
+        let head = Message.Ask(
+            connection: subscriber.connection, stream: subscriber.serial,
+            subscription: subscription, serial: Self.ownerCheckSerial, missing: .fromNow,
+            caller: subscriber.credential.caller(atMs: turn.wallMs), isKey: true,
+            isKeyUnderPrefix: false, table: topic.table, byteCount: UInt32(topic.key.count),
+            afterCount: 0, hash: topic.hash, seq: 0, payer: subscriber.payer, log: nil)
+        post(head, about: topic, after: [], to: store.shard(of: topic.key.bytes, in: topic.table))
+    }
+
+    private mutating func post(
+        _ head: Message.Ask, about topic: Topic, after: [UInt8], to shard: Int
+    ) {
         guard shard != number else {
             return answer(head, topic.key, after: after, from: shard)
         }
@@ -154,6 +176,11 @@ extension Shard {
         invariant(
             subscribers[stream].pending <= subscribers[stream].subscriptionCount,
             "more subscriptions catch up than there are")
+        if head.serial == Self.ownerCheckSerial {
+            if head.isUnavailable { return endUnavailableStream(connection) }
+            if head.isRefused { endDeniedStream(connection) }
+            return
+        }
         var isSingleReplay = false
 
         if let catchUp = subscribers.catchUps[subscription] {

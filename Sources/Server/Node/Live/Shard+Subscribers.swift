@@ -474,29 +474,46 @@ extension Shard {
         if connection.flags.contains(.peerEnded) { close(connection) }
     }
 
-    /// A table is no longer public: ends the streams without a token that have subscribed to it.
-    mutating func recheckStreams() {
+    /// Ends the streams that a new rule denies a topic or a held key.
+    mutating func recheckStreams(forRulesAfter generation: Int) {
         guard subscribers.count > 0 else { return }
         for index in transport.connectionNumbers {
-            guard case .events(let stream) = transport.connection(index).stream,
-                transport.connection(index).state == .open
-            else { continue }
-            if endIfPresenceIsLost(transport.connection(index), stream) { continue }
-            var isClosed = false
-            for subscription in subscribers.subscriptions(of: stream) {
-                let table = subscribers.topics.table(of: subscription)
-                if store.reading(table, .nobody).reach == .nothing { isClosed = true }
+            let connection = transport.connection(index)
+            guard case .events(let stream) = connection.stream, connection.state == .open else {
+                continue
             }
-            guard isClosed else { continue }
-            if !subscribers[stream].credential.hasSignedIn {
-                recordEnding(
-                    transport.connection(index),
-                    because: "The table is no longer public, and the stream has no token")
-                endStream(transport.connection(index))
-            } else {
-                subscribers[stream].flags.insert(.needsToken)
-                setStreamDeadline(transport.connection(index), stream)
-            }
+            if endIfPresenceIsLost(connection, stream) { continue }
+            recheckTopics(of: stream, on: connection, forRulesAfter: generation)
         }
+    }
+
+    private mutating func recheckTopics(
+        of stream: SubscriberID, on connection: Connection, forRulesAfter generation: Int
+    ) {
+        let credential = subscribers[stream].credential
+        let caller = credential.caller(atMs: turn.wallMs)
+        var needsToken = false
+        for subscription in subscribers.subscriptions(of: stream) {
+            let table = subscribers.topics.table(of: subscription)
+            guard store.tables[table].readRuleGeneration > generation else { continue }
+            let topic = subscribers.topics.topic(of: subscription)
+            guard store.maySubscribe(to: topic.key.bytes, isKey: topic.isKey, in: table, as: caller)
+            else {
+                if credential.endsAtMs <= turn.wallMs { return expireStream(connection, stream) }
+                return endDeniedStream(connection)
+            }
+            if topic.isKey, !store.reading(table, caller).reach.contains(.others) {
+                requestOwnerCheck(for: subscription)
+            }
+            if store.reading(table, .nobody).reach == .nothing { needsToken = true }
+        }
+        guard needsToken else { return }
+        subscribers[stream].flags.insert(.needsToken)
+        setStreamDeadline(connection, stream)
+    }
+
+    mutating func endDeniedStream(_ connection: Connection) {
+        recordEnding(connection, because: "A new read rule denies the stream one of its topics")
+        endStream(connection)
     }
 }

@@ -286,9 +286,10 @@ struct Shard: ~Copyable {
     @inline(__always)
     mutating func takeNewRules() {
         guard store.registry.generation != store.registryGeneration else { return }
+        let formerGeneration = store.registryGeneration
         store.registryGeneration = store.registry.generation
         store.registry.update(&store.tables)
-        recheckStreams()
+        recheckStreams(forRulesAfter: formerGeneration)
         forgetTracked()
         reviewLogRules()
     }

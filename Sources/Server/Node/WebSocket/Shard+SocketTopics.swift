@@ -47,11 +47,8 @@ extension Shard {
         let caller = listener.credential.caller(atMs: turn.wallMs)
         listener.needsToken = store.rules(of: table).read != .open
         let wanted = topics(of: request, in: table)
-        let access = store.reading(table, caller)
         let refused = wanted.first { topic in
-            let name = topic.key.bytes
-            let isAdmitted = unsafe topic.isKey ? access.admits(name) : access.admits(prefix: name)
-            return !isAdmitted
+            !store.maySubscribe(to: topic.key.bytes, isKey: topic.isKey, in: table, as: caller)
         }
         if listener.needsToken, let refused {
             return sendRefusal(connection, session, request.id, refused, caller)

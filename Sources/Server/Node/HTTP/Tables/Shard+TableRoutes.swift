@@ -207,6 +207,8 @@ extension Shard {
         let makesLogsStrong = settings.logs == .strong && store.logsRule(of: table) != .strong
         store.registry.change(table, settings)
         store.registry.update(&store.tables)
+        // An idle shard must end the streams that the new rules deny.
+        nodeState.wakeAll()
         let reply = { (shard: inout Shard, isKnown: Bool) in
             shard.deliverInOrder(ticket) { shard, connection, shape in
                 if isKnown { return shard.replySettings(connection, shape, table) }
