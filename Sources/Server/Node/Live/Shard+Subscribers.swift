@@ -514,6 +514,11 @@ extension Shard {
 
     mutating func endDeniedStream(_ connection: Connection) {
         recordEnding(connection, because: "A new read rule denies the stream one of its topics")
+        // Only the refusal of its next request tells an EventSource why the stream has ended.
+        if case .events(let stream) = connection.stream, subscribers[stream].format != .webSocket {
+            let milliseconds = Self.retryByeMs + subscribers.roll(Self.retryByeSpreadMs)
+            sendEvent(stream, capacity: 32) { EventStream.retry(milliseconds, into: &$1) }
+        }
         endStream(connection)
     }
 }
