@@ -41,6 +41,8 @@ public struct EndedLogins: ~Copyable {
     private var issuedUpToS: [Identifier: UInt64] = [:]
     /// The tag of each account's present password.
     private var passwordTags: [Identifier: UInt32] = [:]
+    /// The tags of `ADMIN_PASSWORD`. New logins get the first.
+    private var adminTags: [UInt32] = []
     /// Begins the id of a login that has a tag. The ids of earlier versions are random throughout.
     private static let tagMarker: UInt64 = 0x9d3a_51c7
     /// How many entries may be written before the expired ones are removed.
@@ -59,7 +61,14 @@ public struct EndedLogins: ~Copyable {
         {
             return false
         }
+        if claims.subject == .admin, !hasPresentAdminPassword(claims) { return false }
         return issuedUpToS[claims.subject].map { claims.issuedAtS > $0 } ?? true
+    }
+
+    /// A login of an earlier version has no tag. It ends, because its password is unknown.
+    private func hasPresentAdminPassword(_ claims: Claims) -> Bool {
+        if adminTags.isEmpty || claims.token.isForLocalAdmin { return true }
+        return adminTags.contains { claims.login.high == Self.tagMarker << 32 | UInt64($0) }
     }
 
     /// The `iat` of a user's next token: now, but at least a second after all revoked tokens.
@@ -69,7 +78,7 @@ public struct EndedLogins: ~Copyable {
 
     /// The id of a new login with the user's present password.
     public func newLogin(of user: Identifier, random: Identifier) -> Identifier {
-        guard let tag = passwordTags[user] else { return random }
+        guard let tag = user == .admin ? adminTags.first : passwordTags[user] else { return random }
         return Identifier(high: Self.tagMarker << 32 | UInt64(tag), low: random.low)
     }
 
@@ -152,6 +161,10 @@ public struct EndedLogins: ~Copyable {
     public mutating func adopt(_ account: Account) -> Bool {
         let tag = account.password.tag
         return passwordTags.updateValue(tag, forKey: account.id).map { $0 != tag } ?? false
+    }
+
+    public mutating func adopt(adminTags tags: [AdminPasswordTag]) {
+        adminTags = tags.map(\.password)
     }
 
     /// Applies a decision of this node, or a stored one. Returns the keys of the records that it

@@ -56,6 +56,9 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
     /// Tells an account's passwords apart. It comes from the salt, so it reveals nothing about them.
     public var tag: UInt32 { (0..<4).reduce(0) { $0 << 8 | UInt32(salt[$1]) } }
 
+    /// The first 32 bits of the hash.
+    var prefix: UInt32 { (0..<4).reduce(0) { $0 << 8 | UInt32(derived.bytes[$1]) } }
+
     /// Hashes `secret`; blocks. `salt` is 16 random bytes.
     public static func derive(
         _ secret: borrowing Secret, salt: RawSpan, cost: Cost = .standard

@@ -113,6 +113,11 @@ public final class LoginEnds: Sendable {
         }
     }
 
+    /// Call before any token is checked.
+    func adopt(adminTags: [AdminPasswordTag]) {
+        state.withLock { $0.ended.adopt(adminTags: adminTags) }
+    }
+
     /// `session` is that of an application's token, or else the user.
     public func era(of user: Identifier, session: Identifier, isPrivileged: Bool, nowS: UInt64)
         -> EndedLogins.Era

@@ -249,7 +249,9 @@ extension Paths {
         operations: [
             Operation(
                 method: "POST", name: "changePassword", title: "Change your secret",
-                text: "All your logins end. The response has a new token.", access: .signedIn,
+                text:
+                    "All your logins end. The response has a new token. The admin gets 403, and changes `ADMIN_PASSWORD` instead.",
+                access: .signedIn,
                 body: Body(
                     text: "The current secret and the new one.",
                     schema:

@@ -181,6 +181,24 @@ def any_member_gives_whole_transactions_and_the_problems_of_all(s):
     eventually(lambda: "backup_overdue" not in first.status(), "the problem stays")
 
 
+@case
+def a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_nodes(s):
+    def statuses(token):
+        return [node.ask("GET", "/admin/users", None, token).status for node in nodes]
+
+    nodes = together(Member.start, s.listed(2))
+    await_cluster(nodes)
+    for node in nodes:
+        stolen = log_in(nodes[-1].wait_ready(), "admin", ADMIN)
+        eventually(lambda: statuses(stolen)[-1] == 200, "a node refuses its own password")
+        node.drain()
+        node.environment["ADMIN_PASSWORD"] = "another password"
+        node.start().wait_ready()
+        eventually(lambda: statuses(stolen) == [401, 401], "the old login goes on")
+    for node in nodes:
+        eventually(lambda: statuses(log_in(node.wait_ready(), "admin", "another password")) == [200, 200], "the admin is locked out")
+
+
 @case(mode="long")
 def the_others_join_a_restored_node_wherever_the_list_names_it(s):
     old = s.member(has_network=False).start().wait_ready()

@@ -136,6 +136,48 @@ def alice_signs_out_of_one_browser_and_then_of_all(s, nodes):
         until(lambda: hooks(node) == [("app:bob", "tablet")], "alice keeps her hook in bob's browser", pause=0.05)
 
 
+def log_in_as_admin(node, password):
+    return ask(node, 200, "POST", "/login", {"username": "admin", "password": password}, None).json
+
+
+def refresh(node, login, status):
+    return ask(node, status, "POST", "/token/refresh", {"refresh_token": login["refresh_token"]}, None).json
+
+
+def check_ended(node, login):
+    same(is_accepted(node, login["access_token"]), False)
+    refresh(node, login, 401)
+
+
+@case
+def another_admin_password_ends_the_admins_logins_for_good(s):
+    node = s.start()
+    stolen = log_in_as_admin(node, ADMIN)
+    node.env.update(JWT_SECRET=SIGNING_KEY[::-1], JWT_SECRET_OLD=SIGNING_KEY)
+    restart(node)
+    stolen = refresh(node, stolen, 200)
+    same(is_accepted(node, stolen["access_token"]), True)
+    for password in "another password", ADMIN:
+        node.env["ADMIN_PASSWORD"] = password
+        restart(node)
+        check_ended(node, stolen)
+        token = log_in_as_admin(node, password)["access_token"]
+        same([is_accepted(node, token), is_accepted(node, ROOT)], [True, True])
+    restart(node)
+    check_ended(node, stolen)
+    refusal = ask(node, 403, "POST", "/password", {"secret": ADMIN, "new_secret": "x"}, token)
+    same("another ADMIN_PASSWORD" in refusal.json["error"], True)
+    node.drain()
+
+
+@case
+def another_admin_password_ends_logins_that_the_directory_knows_nothing_of(s):
+    """So it is after a restore."""
+    stolen = log_in_as_admin(s.start(), ADMIN)
+    with Node(binary(), s.home + "/new", env={**SECRETS, "ADMIN_PASSWORD": "another password"}, shards=1) as node:
+        check_ended(node.wait_ready(), stolen)
+
+
 @case
 def a_user_signs_out_of_three_nodes(s):
     alice_signs_out_of_one_browser_and_then_of_all(s, s.cluster(3, None))

@@ -22,6 +22,7 @@ public struct Node {
     /// What the shards are given.
     private let parts: ShardStart
     private let database: DatabaseThread?
+    private let adminPassword: AdminPassword
     private let report: ShardReport
 
     private var log: Logger { setup.log }
@@ -96,6 +97,7 @@ public struct Node {
         let owners = OwnerNumbers.make()
         let usage = UsageCounters(shards: shardCount)
         let accounts = try setup.accounts(isLocalMode: settings.isLocalMode)
+        adminPassword = try AdminPassword(accounts, directory: setup.path, log: log)
         let wakers = (0..<shardCount).map { state.value.wakers[$0] }
         let database = try postgres.map {
             let mirror = AccountMirror(
@@ -157,6 +159,12 @@ public struct Node {
             policy: configuration.fsync,
             stampMin: (setup.cluster ?? setup.bootstrap.alone)?.reserved ?? Stamp(rawValue: 0))
         parts.accounts.shared.adopt(loaded)
+        if adminPassword.revokeLoginsIfChanged(nowS: Clock.wallMs() / 1000) {
+            let store = state.value.files.inboxes[0].later { (shard, revocation: AdminRevocation) in
+                revocation.store(on: &shard)
+            }
+            store(AdminRevocation(password: adminPassword))
+        }
         if let conflict = configuration.takeOver(setup.bootstrap.savedRules + loaded.found.rules) {
             throw LoadFailure(conflict)
         }

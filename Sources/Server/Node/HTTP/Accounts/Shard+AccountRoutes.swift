@@ -157,6 +157,11 @@ extension Shard {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         guard let principal = person(connection, request, shape) else { return }
+        guard principal.user != .admin else {
+            return replyError(
+                connection, shape, .forbidden,
+                "To change the admin's password, restart the node with another ADMIN_PASSWORD")
+        }
         let room = unsafe UnsafeMutableRawBufferPointer(
             start: http.scratchMemory, count: HTTPState.scratchBytes)
         defer { unsafe wipe(http.scratchMemory, HTTPState.scratchBytes) }
