@@ -18,6 +18,23 @@ public struct HookOrder: Sendable {
         case pushKey
     }
 
+    private struct Page {
+        var hooks: [StoredHook] = []
+        /// The cursor of the next page.
+        var next: String?
+
+        /// Hooks of one name stay on one page, because the cursor is a name.
+        mutating func mergeByName(_ others: [StoredHook], limit: Int) {
+            hooks += others
+            hooks.sort { HookService.name($0.id) < HookService.name($1.id) }
+            if hooks.count > limit {
+                let last = HookService.name(hooks[limit - 1].id)
+                next = min(next ?? last, last)
+            }
+            if let next { hooks.removeAll { HookService.name($0.id) > next } }
+        }
+    }
+
     public typealias HTTPReply = (status: HTTPStatus, body: ReplyBody)
 
     /// Users can make no more hooks when the node has this many records of hooks.
@@ -30,9 +47,11 @@ public struct HookOrder: Sendable {
     /// A page of one owner's hooks looks at this many hooks at most.
     private static let skippedMax = 20_000
 
+    private static let adminName = Array("admin".utf8)
+
     public var verb: Verb
     /// The hook's id; for a list, what all ids begin with.
-    let id: [UInt8]
+    private var id: [UInt8]
     let caller: Caller
     /// It came to `/admin/hooks`.
     let isOfAll: Bool
@@ -60,7 +79,25 @@ public struct HookOrder: Sendable {
         }
     }
 
+    /// All credentials of the admin own the same hooks.
+    private var isForAdminHooks: Bool { caller.mayAdminister && !isOfAll }
+
+    /// Does a slice of the work that must precede `run`. False: call it again in the next turn.
+    public func prepare(_ service: HookService, _ store: inout Store) -> Bool {
+        !caller.mayAdminister || service.legacyAdminHooks.scan(&store)
+    }
+
     public func run(_ service: HookService, _ store: inout Store) -> HTTPReply {
+        var order = self
+        if isForAdminHooks {
+            let user = store.owners.identifier(of: caller.principal.rawValue)
+            let name = Array(HookService.name(id).utf8)
+            order.id = service.legacyAdminHooks.id(named: name, for: user, &store)
+        }
+        return order.execute(service, &store)
+    }
+
+    private func execute(_ service: HookService, _ store: inout Store) -> HTTPReply {
         if case .list(let after, let limit, let owner) = verb {
             return (.ok, ReplyBody(json: list(after, limit: limit, owner: owner, service, &store)))
         }
@@ -203,25 +240,43 @@ public struct HookOrder: Sendable {
     {
         let prefix = HookRecord.hook(id: id).key
         var place = after.isEmpty ? [] : prefix + after
-        var texts: [String] = []
+        func listed(_ id: [UInt8]) -> StoredHook? {
+            guard owner == nil || owner == ownerName(ofHook: id, service, &store),
+                let stored = service.living(store.hook(id), &store), isShown(stored.hook, &store)
+            else { return nil }
+            return stored
+        }
+        var page = Page()
         var left = owner == nil ? limit : Self.skippedMax
-        while left > 0, texts.count < limit,
-            let keys = store.hookKeys(prefix, after: &place, count: limit - texts.count)
+        while left > 0, page.hooks.count < limit,
+            let keys = store.hookKeys(prefix, after: &place, count: limit - page.hooks.count)
         {
-            left -= limit - texts.count
+            left -= limit - page.hooks.count
             for key in keys {
-                guard case .hook(let id) = HookRecord(key),
-                    owner == nil || owner == store.ownerName(ofHook: id),
-                    let stored = service.living(store.hook(id), &store),
-                    isShown(stored.hook, &store)
-                else { continue }
-                texts.append(text(stored, service, &store))
+                guard case .hook(let id) = HookRecord(key), let stored = listed(id) else {
+                    continue
+                }
+                page.hooks.append(stored)
             }
         }
         let last = String(decoding: place.dropFirst(prefix.count), as: UTF8.self)
-        let isMore = !place.isEmpty && store.hookKeys(prefix, after: &place, count: 1) != nil
-        return
-            "{\"hooks\":[\(texts.joined(separator: ","))],\"next\":\(isMore ? "\"\(last)\"" : "null")}"
+        if !place.isEmpty, store.hookKeys(prefix, after: &place, count: 1) != nil {
+            page.next = last
+        }
+        if isForAdminHooks {
+            let cursor = String(decoding: after, as: UTF8.self)
+            let later = service.legacyAdminHooks.ids.filter { HookService.name($0) > cursor }
+            page.mergeByName(later.compactMap { listed($0) }, limit: limit)
+        }
+        let texts = page.hooks.map { text($0, service, &store) }
+        let next = page.next.map { "\"\($0)\"" } ?? "null"
+        return "{\"hooks\":[\(texts.joined(separator: ","))],\"next\":\(next)}"
+    }
+
+    private func ownerName(ofHook id: [UInt8], _ service: HookService, _ store: inout Store)
+        -> [UInt8]?
+    {
+        service.legacyAdminHooks.ids.contains(id) ? Self.adminName : store.ownerName(ofHook: id)
     }
 
     private func text(_ stored: StoredHook, _ service: HookService, _ store: inout Store) -> String
@@ -232,7 +287,7 @@ public struct HookOrder: Sendable {
         let hook = stored.hook
         let status = service.status(of: stored, &store)
         let owner = service.caller(of: hook, &store).map {
-            Array(store.owners.name(of: $0.principal.rawValue))
+            hook.isOfAdmin ? Self.adminName : Array(store.owners.name(of: $0.principal.rawValue))
         }
         // The path of an endpoint is the browser's secret.
         let url = hook.isPush ? Destination(hook.url)?.origin : hook.url

@@ -53,6 +53,7 @@ public final class HookService {
     var indexes = [HookIndex(), HookIndex()]
     /// The push hooks of each browser's subscription.
     var browsers = HookIndex()
+    var legacyAdminHooks = LegacyAdminHooks()
     var queue = DeliveryQueue()
     var flights: [UInt64: Flight] = [:]
     var lastFlight: UInt64 = 0
@@ -183,6 +184,7 @@ public final class HookService {
 
     /// Follows a record that was loaded, written or deleted.
     public func adopt(_ key: [UInt8], _ store: inout Store) {
+        legacyAdminHooks.update(key: key, &store)
         guard let filter, let name = HookRecord(key) else { return }
         switch name {
         case .hook(let id):

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
 sys.path[0] += "/.."
-from harness import TIMEOUT_S, Failure, until
+from harness import TIMEOUT_S, TOP, Failure, until
 from harness.http1 import Connection, request
 from harness.members import ADMIN, Member
 from harness.node import Node
@@ -150,6 +150,32 @@ def a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
     s.webhook("all", "default/*")
     s.put("/default/key/heard", 1)
     same(s.events("all", 7)[6:], [("Updated", "heard")])
+
+
+@case
+def all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_version(s):
+    """In the backup, a login has put b and twice, `token --admin` a and twice, and an admin with the sub root c."""
+    def names(token, cursor=""):
+        page = s.ask(200, "GET", "/hooks?limit=2" + cursor, token=token).json
+        return [hook["name"] for hook in page["hooks"]] + (names(token, "&cursor=" + page["next"]) if page["next"] else [])
+
+    backup = TOP + "/Tests/Support/Fixtures/admin-hooks-1.2.0.backup"
+    subprocess.run([binary(), "restore", backup, s.home + "/data"], check=True, capture_output=True)
+    s.start()
+    key = s.ask(201, "POST", "/apikeys", {"name": "k", "scopes": ["read", "write", "admin"]}).json["key"]
+    admins = [s.signed("admin", "--admin"), s.admin, key, s.signed("root", "--admin")]
+    for s.admin in admins:
+        s.webhook("new", "t/*", status=201 if s.admin == admins[0] else 200)
+        same([s.webhook(name, "t/*", status=200)["owner"] for name in "abc"], ["admin"] * 3)
+        same(names(s.admin), ["a", "b", "c", "new", "twice", "twice"])
+    same(len(s.ask(200, "GET", "/admin/hooks?owner=admin").json["hooks"]), 6)
+    same([names(s.signed("admin")), names(s.signed("root", "--admin", "--read", "t/*"))], [[], []])
+    s.put("/t/key/k", 1)
+    same(s.events("a", 1), [("Updated", "k")])
+    for name in "a", "new", "twice", "twice":
+        s.ask(204, "DELETE", "/hooks/" + name)
+    s.restart()
+    same(names(key), ["b", "c"])
 
 
 @case

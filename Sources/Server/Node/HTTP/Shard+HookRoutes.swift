@@ -163,6 +163,9 @@ extension Shard {
                 then(&shard, HookOrder.error(.serviceUnavailable, refusal))
             }
         }
+        guard order.prepare(hooks.service, &store) else {
+            return runLater(on: 0) { $0.carryOut(order, then) }
+        }
         let answer = order.run(hooks.service, &store)
         if order.writes { hooks.call() }
         let wroteMs = turn.wallMs
