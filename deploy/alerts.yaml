@@ -27,6 +27,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write to its disk, so it refuses writes. /ready says why."
+      - alert: NeedletailDiskLow
+        expr: needletail_problem{name="disk_low"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full. Free space before it refuses writes."
       - alert: NeedletailSnapshotsFail
         expr: increase(needletail_snapshots_failed_total[30m]) > 0
         labels: {severity: warning}

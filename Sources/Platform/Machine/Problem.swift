@@ -19,6 +19,7 @@ public enum Problem: String, CaseIterable, Sendable {
     case lockStalled = "lock_stalled"
     case snapshotStalled = "snapshot_stalled"
     case snapshotFailed = "snapshot_failed"
+    case diskLow = "disk_low"
     case backupStalled = "backup_stalled"
     case memberDead = "member_dead"
     case copiesMissing = "copies_missing"
@@ -57,6 +58,7 @@ public enum Problem: String, CaseIterable, Sendable {
         case .lockStalled: "Check the disk, and stop any script with SCRIPT KILL."
         case .snapshotStalled: "Check the disk and CPU load, and look for a long script."
         case .snapshotFailed: "The node's log says why. The next try is in a minute."
+        case .diskLow: "Free space on the disk of --dir, or enlarge it."
         case .backupStalled: "Check the client that reads the backup, and the disk."
         case .memberDead: "Start the unreachable nodes. Remove a lost one with CLUSTER FORGET."
         case .copiesMissing:

@@ -26,6 +26,16 @@ tests:
         eval_time: 3m
         exp_samples:
           - {labels: '{alertname="NeedletailDiskTrouble", instance="a"}', value: 1}
+  - name: a disk that stays low becomes critical
+    interval: 1m
+    input_series:
+      - {series: 'needletail_problem{instance="a", name="disk_low"}', values: 1+0x6}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="NeedletailProblem", instance="a"}', value: 1}
+          - {labels: '{alertname="NeedletailDiskLow", instance="a"}', value: 1}
   - name: memory is low on a store, but not on a cache that evicts
     interval: 1m
     input_series:

@@ -6,7 +6,9 @@ A single node's clock is moved. A cluster has the real clock, and its cases most
 import errno
 import itertools
 import os
+import random
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -15,7 +17,7 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 sys.path[0] += "/.."
-from harness import TOP, Failure, until
+from harness import SEED, TOP, Failure, until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection
 from harness.node import Node
@@ -160,6 +162,32 @@ def a_full_disk_is_a_problem_until_a_minute_after_it_has_room(home):
         node.advance_clock(60)
         ends(node, "disk_refuses_writes")
         is_well(node)
+
+
+@case
+def a_disk_is_low_under_a_twentieth_or_without_space_for_the_next_snapshot(home):
+    def leave_free(mebibytes):
+        with open(disk + "/ballast", "wb") as ballast:
+            os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk).free - (mebibytes << 20))
+
+    os.mkdir(home + "/disk")
+    launcher = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=100m tmpfs "$0" && exec "$@"', home + "/disk"]
+    need(subprocess.run([*launcher, "true"], capture_output=True).returncode == 0, "a mount namespace")
+    with Node(binary(), home + "/disk/data", launcher=launcher, log=home + "/log", shards=1).wait_ready() as node:
+        disk = f"/proc/{node.process.pid}/root{home}/disk"
+        leave_free(4)
+        same(status(node)[0], 1)
+        same("under 5 %" in begins(node, "disk_low"), True)
+        os.remove(disk + "/ballast")
+        ends(node, "disk_low")
+        with closing(Redis(node, PATIENCE_S)) as redis:
+            for number in range(24):
+                redis("SET", number, random.Random(SEED + number).randbytes(1 << 19))
+        is_well(node)
+        leave_free(10)
+        wait(lambda: "the next snapshot" in status(node)[1], "the snapshot seems to fit", node)
+        os.remove(disk + "/ballast")
+        ends(node, "disk_low")
 
 
 @case

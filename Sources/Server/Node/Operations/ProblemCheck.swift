@@ -68,6 +68,7 @@ final class ProblemCheck: @unchecked Sendable {
             for shard in seen.indices { check(shard, &seen[shard]) }
             checkPools()
             checkTCPMemory()
+            checkDiskSpace()
         }
     }
 
@@ -118,6 +119,36 @@ final class ProblemCheck: @unchecked Sendable {
             "The machine's TCP memory is under pressure, which slows all its connections.")
         // This may end without a turn of any shard.
         problems.checkSoon()
+    }
+
+    private func checkDiskSpace() {
+        let wasSnapshotRunning = durability.signals.isRunning
+        guard let disk = DiskUsage(of: state.value.facts.directory) else { return }
+        let free = "The disk has \(disk.freeBytes >> 20) MiB free"
+        problems.set(.diskLow, disk.isNearlyFull ? "\(free), which is under 5 %." : nil)
+        let neededBytes = nextSnapshotBytes
+        let lacksSpace = disk.freeBytes < neededBytes
+        // This may end without a turn of any shard.
+        if disk.isNearlyFull || lacksSpace { problems.checkSoon() }
+        // A running snapshot has already taken a part of what it needs.
+        if lacksSpace, wasSnapshotRunning || durability.signals.isRunning { return }
+        problems.set(
+            .diskLow,
+            lacksSpace
+                ? "\(free), and the next snapshot may need \(neededBytes >> 20 + 1) MiB." : nil,
+            source: 1)
+    }
+
+    /// An upper estimate: nobody knows how well the new records will compress.
+    private var nextSnapshotBytes: UInt64 {
+        let storedBytes =
+            durability.signals.bytes.load(ordering: .relaxed)
+            &+ durability.signals.journalBytes.load(ordering: .relaxed)
+        var memoryBytes: UInt64 = 0
+        for shard in 0..<state.value.shardCount {
+            memoryBytes += state.value.metrics[shard].counters.keyspaceBytes
+        }
+        return min(storedBytes, memoryBytes)
     }
 
     private func check(_ shard: Int, _ seen: inout Seen) {
