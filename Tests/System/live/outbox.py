@@ -188,12 +188,30 @@ def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
     s.node.expect(201, "POST", "/items/append/log", {"value": 0}, alice)
     guest("INSERT INTO items VALUES (1, 'one', 'no')")
     s.drain("SELECT needletail.append('items/log', '1')")
+    same(s.entries("items/log"), [0])
+    s.drain("SELECT needletail.delete('items/log'), needletail.append('items/log', '1')")
     for path in ("/items/key/1", "/items/log/log"):
         same([s.node.ask("GET", path, None, token).status for token in (None, alice, granted("b", needletail="backend"))],
              [401, 403, 200])
     s.rules("items", read="public", write="admin")
     record = s.node.expect(200, "GET", "/items/key/1").json
     same((record["value"], record["owner"], s.entries("items/log")), ({"v": "one"}, "node:postgres", [1]))
+
+
+@case
+def an_append_never_replaces_the_log_of_another_owner(s):
+    s.start()
+    backend = granted("b", needletail="backend")
+    s.rules("owned", read="owner")
+    for table in "unruled", "owned":
+        s.node.expect(201, "POST", f"/{table}/append/log", {"value": 1}, backend)
+        s.drain(f"SELECT needletail.append('{table}/log', '2')")
+        same(s.entries(f"{table}/log"), [1])
+        same("read rule to granted" in s.sql.one("DELETE FROM needletail.failed RETURNING reason"), True)
+        s.rules(table, read="granted")
+        s.drain(f"SELECT needletail.append('{table}/log', '2')")
+        s.node.expect(201, "POST", f"/{table}/append/log", {"value": 3}, backend)
+        same(s.entries(f"{table}/log"), [1, 2, 3])
 
 
 @case

@@ -70,6 +70,18 @@ extension Shard {
         let repeatedCount = run.calls.prefix { $0.number <= applied }.count
         guard repeatedCount == 0 else { return repeatedCount }
 
+        // A log keeps its owner. Where that decides who reads, a user who made the log first
+        // would see entries that are not meant for them.
+        let rules = store.rules(of: key.table)
+        let goesByOwner =
+            rules.read == .owner
+            || !rules.isReadSet && (rules.read == .open || rules.read == .authenticated)
+        guard unsafe record.owner.isHidden || !goesByOwner else {
+            throw .error(
+                .conflict,
+                "The log has another owner, so the wrong clients could read this entry: set the table's read rule to granted, or delete the log. Then repeat the call"
+            )
+        }
         let log = unsafe Log(record)
         guard unsafe log.holdsJSON else { throw .error(.conflict, "This is not a JSON log") }
         var options = AppendOptions()
@@ -91,14 +103,7 @@ extension Shard {
             guard unsafe record.kind == .log else {
                 throw .error(.conflict, "The key holds a value that is not a log")
             }
-            // A log keeps its owner. Where that decides who reads, a user's log has to go.
-            let rules = store.rules(of: key.table)
-            let goesByOwner =
-                rules.read == .owner
-                || !rules.isReadSet && (rules.read == .open || rules.read == .authenticated)
-            if unsafe record.owner.isHidden || !goesByOwner { return unsafe record }
-            let deletion = unsafe outcome(of: Command(.delete, key, by: .postgres, reach: .all))
-            guard deletion.status == .ok else { throw unsafe DurableReply(deletion) }
+            return unsafe record
         }
         let type: StaticString = "application/json"
         var write = unsafe LogWrite(key, by: .postgres, reach: .all)
