@@ -13,6 +13,7 @@ from select import select
 
 sys.path[0] += "/.."
 from harness import SEED, until
+from harness.ftp import make_certificate
 from harness.http1 import Connection, Origin, request
 from harness.listeners import Stream
 from harness.node import Node
@@ -280,6 +281,24 @@ def a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(home):
             same([event["value"]["value"][0] for event in iter(listener.event, {"event": "bye"})], numbers)
             listener.close()
         node.process.wait(node.timeout_s)
+
+
+@case
+def a_plain_read_that_is_too_long_for_a_redirect_is_refused(home):
+    origin = "https://" + "o" * 255
+    longest_head = "--cors-origin", origin, "--quota-keys", "10"
+    with Node(binary(), home + "/data", "--tls-only", *make_certificate(binary(), home), *longest_head) as node:
+        http = Connection(node.wait_listening())
+        longest = "/".ljust(1024 - len("node"), "a")
+        for path, status in ("/" + "a" * 3000, 403), (longest + "a", 403), (longest, 308):
+            # The earlier replies leave less and less of the block.
+            for earlier in range(20):
+                http.send(b"".join(request("GET", one, headers=[f"Origin: {origin}"]) for one in ["/"] * earlier + [path]))
+                replies = [http.read() for _ in range(earlier + 1)]
+                same([reply.status for reply in replies], [308] * earlier + [status])
+        same(replies[-1].headers["location"], "https://node" + longest)
+        http.send(b"GET / HTTP/1.1\r\nHost: " + b"h" * 16_300 + b"\r\n\r\n")
+        same(http.read().status, 403)
 
 
 main()

@@ -4,6 +4,10 @@ import Wire
 
 /// Plain connections of a node that speaks only TLS.
 extension Shard {
+    /// The longest host and target that a redirect repeats. They must fit `replyRoomBytes` beside
+    /// the rest of the reply, which takes about 800 bytes with the longest CORS fields.
+    private static var redirectBytesMax: Int { 1024 }
+
     /// Redirects a plain read to `https://`, and refuses other requests. A read with a credential
     /// is refused too, so that its sender notices the leak.
     mutating func refuseInsecure(
@@ -24,7 +28,7 @@ extension Shard {
             if request.slice(item.name).equals("access_token") { hasSecret = true }
         }
         guard reads, !hasSecret, let host = request.value(of: .host),
-            request.target == .origin
+            request.target == .origin, host.count + request.rawTarget.count <= Self.redirectBytesMax
         else {
             return replyError(
                 connection, shape, .forbidden, "This node answers over TLS only: use https://")
