@@ -278,6 +278,24 @@ def a_publisher_goes_on_as_soon_as_its_pause_ends(scene):
 
 
 @case
+def a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
+    node = scene.start(*SLOWEST, "--test-scarcity", shards=1)
+    scene.put("/t/key/first", 1)
+    stream, writer = Stream(node, "/t/subscribe"), Connection(node)
+    same(stream.next(), ("Updated", "first"))
+
+    def store(numbers):
+        return request("POST", "/t/store", {f"k{number}": 1 for number in numbers}, scene.alice)
+    # The messages wait for the link behind the first records, until the others overflow the queue.
+    writer.send(store(range(200)) + request("POST", "/t/publish/m", {"value": 1}, scene.alice) * 5 + store(range(200, 2000)))
+    same([writer.read().status for _ in range(7)], [200] + [202] * 5 + [200])
+    count = 0
+    while (event := stream.event())["event"] != "reset":
+        count += 1 if event["event"] == "Published" else event.get("skipped", 0)
+    at_least(count, 5)
+
+
+@case
 def prometheus_sees_the_link(scene):
     lines = scene.start(*SLOWEST).ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body.decode().splitlines()
     samples = dict(line.split() for line in lines if line.startswith("needletail_bandwidth"))

@@ -28,11 +28,9 @@ extension Shard {
     /// own. A turn opens hundreds of such streams, and events would wait behind their pages.
     private static let freePagesPerTurn = 2048
     private static let smallPageBytesMax = 2048
-    /// If a topic has more events after conflation, its subscribers begin again with the present
-    /// state. The second limit holds while client memory is used up.
-    private static let queuedEventsMax = 64 * 1024
+    /// The limit of `Capacities.topicEvents` while client memory is used up.
     private static let queuedWhenShortMax = 1024
-    /// While a shard's frames take more, all topics share `queuedEventsMax`, down to a few events each.
+    /// While a shard's frames take more, all topics share one topic's limit, down to a few events each.
     private static let crowdedBytes = 32 << 20
     private static let queuedWhenCrowdedMin = 16
     /// Other nodes do not wait for a full topic. Beyond this limit, their messages are dropped.
@@ -99,7 +97,9 @@ extension Shard {
             case .event(let frame): sort(frame)
             case .page(var page):
                 // Events wait behind pages, but not without a limit.
-                if subscribers.queue.count > Self.queuedEventsMax { sends = max(sends, 1) }
+                if subscribers.queue.count > settings.capacities.topicEvents {
+                    sends = max(sends, 1)
+                }
                 guard sends > 0 else { return subscribers.queue.putBack(item) }
                 let isSmall = page.count + Int(page.head.runBytes) <= Self.smallPageBytesMax
                 var cost = isSmall ? 1 : Self.pageSends
@@ -551,9 +551,9 @@ extension Shard {
     private mutating func shorten(_ queue: TopicQueue) {
         queue.conflate()
         let hasMemory = clientMemory.hasRoom(0)
-        var most = hasMemory ? Self.queuedEventsMax : Self.queuedWhenShortMax
+        var most = min(settings.capacities.topicEvents, hasMemory ? .max : Self.queuedWhenShortMax)
         if !hasMemory || queue.messageBytes == 0, isCrowded {
-            let share = Self.queuedEventsMax / subscribers.queues.count
+            let share = settings.capacities.topicEvents / subscribers.queues.count
             most = min(most, max(share, Self.queuedWhenCrowdedMin))
         }
         if queue.events.count - queue.taken > most { restartStreams(of: queue) }
@@ -561,6 +561,7 @@ extension Shard {
 
     /// A topic has more events than conflation can bound, so its streams restart.
     private mutating func restartStreams(of queue: TopicQueue) {
+        countMessagesAsSkipped(in: queue)
         subscribers.abandon(queue)
         // Its frames must not wait for its turn.
         endRound(of: queue)
@@ -571,6 +572,20 @@ extension Shard {
             recordLag(of: stream, because: Self.nodeFellBehind)
             restart(stream)
             askNext(stream)
+        }
+    }
+
+    /// The present state replaces a queue's changes, but not its messages. Checking each of them for
+    /// each stream would take too long, so the count includes those that a client may not read.
+    private mutating func countMessagesAsSkipped(in queue: TopicQueue) {
+        let counts = queue.messageCounts()
+        var subscription = subscribers.topics.firstSubscription(ofTopic: queue.topic)
+        while subscription != .null {
+            let stream = subscribers.topics[subscription].stream
+            subscription = subscribers.topics[subscription].next
+            guard takesMessages(stream) else { continue }
+            let missed = counts[queue.index(after: subscribers[stream].served)]
+            subscribers[stream].skipped &+= missed
         }
     }
 

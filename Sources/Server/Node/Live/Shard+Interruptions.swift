@@ -57,13 +57,17 @@ extension Shard {
         }
     }
 
-    private mutating func reportMissed(_ count: UInt32, to stream: SubscriberID) {
+    /// Whether a stream can miss messages. The entries of a log are stored, so its reader can't.
+    mutating func takesMessages(_ stream: SubscriberID) -> Bool {
         let subscriber = subscribers[stream]
-        // The entries of a log are stored, so its reader has missed none.
-        guard Int(subscriber.subscriptionCount) > subscriber.logs?.namedCount ?? 0,
-            subscriber.logs?.dialect ?? .events == .events,
-            subscriber.flags.isDisjoint(with: [.ended, .headWaits])
-        else { return }
+        return Int(subscriber.subscriptionCount) > subscriber.logs?.namedCount ?? 0
+            && subscriber.logs?.dialect ?? .events == .events
+            && subscriber.flags.isDisjoint(with: [.ended, .headWaits])
+    }
+
+    private mutating func reportMissed(_ count: UInt32, to stream: SubscriberID) {
+        guard takesMessages(stream) else { return }
+        let subscriber = subscribers[stream]
         recordLag(of: stream, because: Self.messagesWereLost)
         subscribers[stream].skipped += min(count, .max - subscriber.skipped)
         subscribers[stream].flags.insert(.lagging)

@@ -129,6 +129,17 @@ final class TopicQueue {
         return low
     }
 
+    /// For each index of `events`, and for its end: how many messages wait from there on.
+    func messageCounts() -> [UInt32] {
+        var counts = [UInt32](repeating: 0, count: events.count + 1)
+        for index in (first..<events.count).reversed() {
+            let event = events[index]
+            counts[index] =
+                counts[index + 1] &+ (event.frame.change.isMessage ? event.changeCount : 0)
+        }
+        return counts
+    }
+
     // MARK: Rounds
 
     /// Begins or continues a round, with as many events as fit `bytesMax`, and at least one.

@@ -13,6 +13,8 @@ struct Capacities {
     var receiveBuffers = DriverLimits.receiveBuffersDefault
     /// The parts of events that all streams have yet to send.
     var eventPieces = 1 << 20
+    /// If a topic has more events after conflation, its subscribers begin again with the present state.
+    var topicEvents = 64 * 1024
     /// Subscriptions beyond each stream's first. At a hundred bytes each they take 25 MiB.
     var subscriptions = 262_144
     /// Requests that count or delete by prefix.
@@ -26,7 +28,7 @@ struct Capacities {
         return Capacities(
             blockPoolBytes: blockPoolBytes, longParts: 2048,
             pendingReplies: max(64, 8 * shardCount), mailboxBytes: 1024, receiveBuffers: 4,
-            eventPieces: 1024, subscriptions: 256, prefixRequests: 4,
+            eventPieces: 1024, topicEvents: 256, subscriptions: 256, prefixRequests: 4,
             clientBytes: max(8 << 20, 4 * valueBytesMax) + shardCount * blockPoolBytes)
     }
 }
