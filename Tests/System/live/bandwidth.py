@@ -264,6 +264,28 @@ def a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
 
 
 @case
+def an_ordinary_channel_slows_nobody_while_memory_lasts(scene):
+    scene.start(*SLOWEST, shards=1)
+    subscribers, publisher = [scene.redis("bob") for _ in range(20)], scene.redis()
+    for redis in subscribers:
+        redis("PSUBSCRIBE", "*")
+    # Each pause would take ten seconds.
+    same([publisher("PUBLISH", "news", text(70_000)) for _ in range(40)], [20] * 40)
+    at_most(metrics(scene)["bandwidth"]["sent_bytes"], 20 << 20)
+
+
+@case
+def a_reader_gets_more_messages_than_memory_holds(scene):
+    scene.start("--bandwidth", "100Mbit", "--test-scarcity", "--max-value", "1MiB", shards=1)
+    subscriber, publisher, message = scene.redis(), scene.redis(), text(100_000)
+    subscriber("SUBSCRIBE", "news")
+    with ThreadPoolExecutor(1) as pool:
+        received = pool.submit(lambda: {texts(subscriber.reply())[-1] for _ in range(150)})
+        same({publisher("PUBLISH", "news", message) for _ in range(150)}, {1})
+        same(received.result() == {message}, True)
+
+
+@case
 def a_publisher_goes_on_as_soon_as_its_pause_ends(scene):
     """If only the time limit woke a message, those behind it would be refused."""
     node = scene.start("--bandwidth", "32Mbit", shards=1)

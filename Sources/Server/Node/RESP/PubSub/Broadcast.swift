@@ -1,4 +1,5 @@
 import Buffers
+import Pools
 
 /// One message on its way to the Redis subscribers of a shard.
 struct Broadcast {
@@ -13,16 +14,25 @@ struct Broadcast {
         }
     }
 
-    private(set) var subscriberCount = 0
-    /// Subscribers that read, but that the node or its link has not kept up with.
-    private(set) var laggingCount = 0
-    /// Whether one of those has subscribed to a pattern, and may lag for other channels too.
+    var subscriberCount = 0
+    /// Whether a lagging subscriber has a pattern, and so may lag for other channels too.
     private(set) var hasLaggingPattern = false
+    /// Each payer's subscribers that read, but that the node or its link has not kept up with.
+    private var lagging: [Payer: Int] = [:]
 
-    mutating func addSubscriber(isLagging: Bool, hasPattern: Bool) {
-        subscriberCount += 1
-        guard isLagging else { return }
-        laggingCount += 1
+    var laggingCount: Int { lagging.values.reduce(0, +) }
+
+    mutating func addLagging(of payer: Payer, hasPattern: Bool) {
+        lagging[payer, default: 0] += 1
         if hasPattern { hasLaggingPattern = true }
+    }
+
+    /// Any user may subscribe to a channel. So another user counts once, however many connections
+    /// it opens to slow the publisher.
+    func laggingCount(against publisher: Payer) -> Int {
+        lagging.reduce(0) { sum, entry in
+            let isTrusted = entry.key == .backend || entry.key == publisher
+            return sum + (isTrusted ? entry.value : 1)
+        }
     }
 }

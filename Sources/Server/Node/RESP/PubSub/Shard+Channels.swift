@@ -13,7 +13,7 @@ extension Shard {
     /// The blocks of output that may wait for one subscriber: 4 MiB. Past that, one that does not
     /// read loses its connection, as in Redis.
     private static var waitingBlocksMax: UInt32 { 256 }
-    /// When so many blocks or messages wait for the node to send them, their publisher pauses.
+    /// A subscriber lags when so many blocks or messages wait for the node to send them.
     private static var laggingBlocks: UInt32 { 64 }
     private static var laggingMessages: Int { 64 }
     /// The most channels and patterns that one connection may subscribe to.
@@ -237,11 +237,16 @@ extension Shard {
         }
     }
 
+    /// Whether messages may go on piling up for subscribers that lag.
+    var hasMemoryForBacklogs: Bool { clientMemory.hasRoom(clientMemory.bytesMax / 2) }
+
+    /// In Redis, PUBLISH never waits. Here it does only before memory would run out.
     private mutating func slowPublisher(
         _ caller: Caller, of words: RESPWords, after broadcast: Broadcast
     ) {
-        guard broadcast.laggingCount > 0 else { return }
-        let bytes = broadcast.laggingCount * Bandwidth.wireBytes(words[1].count + words[2].count)
+        let count = broadcast.laggingCount(against: Payer(caller))
+        guard count > 0, !hasMemoryForBacklogs else { return }
+        let bytes = count * Bandwidth.wireBytes(words[1].count + words[2].count)
         let channel = broadcast.hasLaggingPattern ? nil : Array(words[1])
         slowPublisher(caller.author, of: .channel(channel), forBytes: bytes)
     }
@@ -321,7 +326,10 @@ extension Shard {
             let connection = transport.connection(index)
             let reader = caller(on: connection)
             guard mayRead(&self, reader) else { continue }
-            broadcast.addSubscriber(isLagging: isLagging(connection), hasPattern: isPattern)
+            broadcast.subscriberCount += 1
+            if isLagging(connection) {
+                broadcast.addLagging(of: payer(of: connection), hasPattern: isPattern)
+            }
             push(to: connection, sharing: &copies, write)
             turn.isClockDue = true
         }

@@ -127,7 +127,7 @@ extension Shard {
         let broadcast = deliverToSubscribers(channel.bytes, message.value.bytes) {
             unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
         }
-        guard broadcast.laggingCount > 0 else { return }
+        guard broadcast.laggingCount > 0, transport.isPaced || !hasMemoryForBacklogs else { return }
         let hash = store.keyspace.hashing.hash(table, key.bytes)
         slowPublisher(
             owner, of: broadcast.hasLaggingPattern ? .prefix(table, []) : .key(hash: hash),
