@@ -3,6 +3,7 @@
 
 Where something must pass a queue, that queue lasts far longer than a client of the tests waits. bench-scripts/link.sh has the times.
 """
+import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -283,6 +284,16 @@ def a_reader_gets_more_messages_than_memory_holds(scene):
         received = pool.submit(lambda: {texts(subscriber.reply())[-1] for _ in range(150)})
         same({publisher("PUBLISH", "news", message) for _ in range(150)}, {1})
         same(received.result() == {message}, True)
+
+
+@case
+def a_half_closed_publisher_keeps_the_commands_that_wait(scene):
+    scene.start("--bandwidth", "8Mbit", shards=1)
+    subscriber, publisher = scene.redis(), scene.redis("alice")
+    subscriber("SUBSCRIBE", "__topic__:t/busy")
+    publisher.post(*[("PUBLISH", "__topic__:t/busy", text(1000))] * 90)
+    publisher.socket.shutdown(socket.SHUT_WR)
+    same([publisher.reply() for _ in range(90)], [1] * 90)
 
 
 @case

@@ -149,7 +149,7 @@ extension Shard {
 
         if !hasOutput, connection.phase != .streaming, !flags.contains(.runnable) {
             if flags.contains(.closeAfterReply) { return linger(connection) }
-            if flags.contains(.peerEnded) { return close(connection) }
+            if flags.contains(.peerEnded), !waitsToPublish(connection) { return close(connection) }
             // A connection that was busy when the drain began closes when it is done.
             let isIdle = connection.phase == .head && connection.isRequestReply
             if acceptsNoMoreRequests, isIdle, connection.input.count == 0 {
@@ -187,6 +187,13 @@ extension Shard {
             // A refused connection keeps its first deadline, whatever it sends.
             rest(connection)
         }
+    }
+
+    /// A client that has sent its last command still wants those to run that wait in its input.
+    @inline(never)
+    private mutating func waitsToPublish(_ connection: Connection) -> Bool {
+        guard let session = connection.resp else { return false }
+        return sessions[session].isPaused && sessions[session].publishWaitsSinceMs != nil
     }
 
     /// Whether the client waits for a reply from the node. The connection does not time out then.
