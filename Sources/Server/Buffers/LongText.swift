@@ -9,6 +9,8 @@ public struct LongPart {
     /// The compression state of the reply, or nil; and whether this is the reply's last part.
     public var coded: CodedReply? = nil
     public var endsReply = false
+    /// Set if the part is a run of messages, of which `bytes` is the first.
+    public var backlog: MessageBacklog?
 
     public init(_ bytes: SharedBytes, _ range: Range<Int>? = nil) {
         self.bytes = bytes

@@ -7,8 +7,11 @@ public final class SharedMessage {
     private static let overheadBytes = 160
 
     public let bytes: SharedBytes
-    private let clientMemory: ClientMemory
+    fileprivate let clientMemory: ClientMemory
     fileprivate var backlogCount = 0
+
+    /// How far the message puts a subscriber behind. A long one alone must not make it look slow.
+    public var lagBytes: Int { min(bytes.count, 256 * 1024) }
 
     /// The client memory that a message of `count` bytes takes.
     public static func cost(ofBytes count: Int) -> Int { count + overheadBytes }
@@ -28,8 +31,6 @@ public final class SharedMessage {
 public final class MessageBacklog {
     /// A reference, in an array that doubles and is compacted when half of it is sent.
     public static let entryBytes = 32
-    /// A longer message counts as this much lag, so that it alone does not make a reader look slow.
-    private static let lagBytesOfMessageMax = 256 * 1024
     private static let batchBytesMax = 16 * 1024
     /// So many subscribers can have a batch in flight, and still leave a third of the free memory.
     private static let batchesInFlight = 16 * 1024
@@ -62,7 +63,7 @@ public final class MessageBacklog {
     public func append(_ message: SharedMessage) {
         messages.append(message)
         message.backlogCount += 1
-        lagBytes += min(message.bytes.count, Self.lagBytesOfMessageMax)
+        lagBytes += message.lagBytes
         clientMemory.holdBuffer(Self.entryBytes)
     }
 
@@ -93,8 +94,17 @@ public final class MessageBacklog {
             first = 0
         }
         message.backlogCount -= 1
-        lagBytes -= min(message.bytes.count, Self.lagBytesOfMessageMax)
+        lagBytes -= message.lagBytes
         clientMemory.releaseBuffer(Self.entryBytes)
         return message.bytes
+    }
+}
+
+extension LongPart {
+    /// A run of messages, to which more can be added until it is sent.
+    public init(beginningWith message: SharedMessage) {
+        self.init(message.bytes)
+        backlog = MessageBacklog(countedIn: message.clientMemory)
+        backlog?.append(message)
     }
 }

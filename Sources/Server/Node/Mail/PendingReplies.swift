@@ -39,8 +39,9 @@ import Wire
     fileprivate(set) var hasParts = false
     /// How much this reply adds to `deferredBytes` of its connection.
     var weight: UInt32 = 0
-    /// What `ClientMemory` counts for the reply until the slot is freed.
-    var countedBytes: UInt32 = 0
+    /// The reply was charged to `ClientMemory` when the request was sent, with the size of the
+    /// longest answer that fits a message.
+    var isCounted = false
     fileprivate var isSpare = false
     /// The Redis command that has failed if the reply is an error.
     var command: RESPCommand? = nil
@@ -178,7 +179,7 @@ struct PendingReplies: ~Copyable {
         let entry = entry(place)
         invariant(entry.value.serial != 0, "the slot of a reply is freed twice")
         budget.release(isSpare: entry.value.isSpare)
-        if entry.value.countedBytes > 0 || entry.value.hasParts
+        if entry.value.isCounted || entry.value.hasParts
             || entry.value.capacity > Self.keptBytesMax
         {
             releaseMemory(place)
@@ -192,9 +193,9 @@ struct PendingReplies: ~Copyable {
     @inline(never)
     private mutating func releaseMemory(_ place: UInt32) {
         let entry = entry(place)
-        if entry.value.countedBytes > 0 {
-            clientMemory.releaseBuffer(Int(entry.value.countedBytes))
-            entry.value.countedBytes = 0
+        if entry.value.isCounted {
+            entry.value.isCounted = false
+            clientMemory.releaseBuffer(ReplyMemory.inlineBytesMax)
         }
         if entry.value.hasParts {
             entry.value.hasParts = false
@@ -258,6 +259,12 @@ struct PendingReplies: ~Copyable {
         parts.append(part)
         longParts[Int(place)] = parts
         self[place].hasParts = true
+    }
+
+    /// A run of messages takes only one part.
+    func append(_ place: UInt32, message: SharedMessage) {
+        if let backlog = parts(of: place).last?.backlog { return backlog.append(message) }
+        append(place, LongPart(beginningWith: message))
     }
 
     func parts(of place: UInt32) -> [LongPart] { longParts[Int(place)] ?? [] }

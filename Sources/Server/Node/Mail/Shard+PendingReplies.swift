@@ -223,9 +223,9 @@ extension Shard {
         guard let place = deferredPlace(connection) else { return }
         if !mail.pending[place].hasParts {
             mail.pending.append(place, bytes)
-        } else {
-            let copy = SharedBytes(bytes.count, countedIn: clientMemory) { $0.write(bytes) }
-            mail.pending.append(place, LongPart(copy))
+        } else if !bytes.isEmpty {
+            mail.pending.append(
+                place, message: SharedMessage(copying: bytes, countedIn: clientMemory))
         }
         weigh(connection, place, bytes.count)
     }
@@ -237,13 +237,10 @@ extension Shard {
         weigh(connection, place, min(part.range.count, ReplyMemory.copiedBytesMax))
     }
 
-    /// Keeps a pushed message behind the pending replies. No request bounds these, so they are
-    /// counted. The caller has had `countedBytes` admitted.
-    mutating func deferMessage(_ connection: Connection, _ bytes: RawSpan, countedBytes: Int) {
+    mutating func deferReply(_ connection: Connection, message: SharedMessage) {
         guard let place = deferredPlace(connection) else { return }
-        clientMemory.holdBuffer(countedBytes)
-        mail.pending[place].countedBytes += UInt32(countedBytes)
-        deferReply(connection, bytes)
+        mail.pending.append(place, message: message)
+        weigh(connection, place, message.lagBytes)
     }
 
     /// The place for a whole reply of `count` bytes that must wait for earlier ones. The caller fills
@@ -366,9 +363,8 @@ extension Shard {
     ) -> UInt32 {
         let place = mail.pending.take(slot, for: connection.number, shape: shape)
         if connection.pendingCount >= ShardSettings.uncountedAnswers {
-            // This is the longest answer that fits a message.
             clientMemory.holdBuffer(ReplyMemory.inlineBytesMax)
-            mail.pending[place].countedBytes = UInt32(ReplyMemory.inlineBytesMax)
+            mail.pending[place].isCounted = true
         }
         if connection.lastPending == PendingReplies.none {
             connection.firstPending = place

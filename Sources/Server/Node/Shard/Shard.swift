@@ -275,7 +275,9 @@ struct Shard: ~Copyable {
             }
         }
         if transport.claims.arePending { settleClaims() }
-        if transport.pool.isExhausted || replyMemory.isWanted || replySlots.isShort {
+        if transport.pool.isExhausted || replyMemory.isWanted || replySlots.isShort
+            || areLongPartsShort
+        {
             closeMostStalled()
         }
     }

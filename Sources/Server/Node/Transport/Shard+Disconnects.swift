@@ -302,9 +302,10 @@ extension Shard {
         }
         var place = connection.firstPending
         while place != PendingReplies.none {
-            own += Int(mail.pending[place].countedBytes)
+            if mail.pending[place].isCounted { own += ReplyMemory.inlineBytesMax }
             for part in mail.pending.parts(of: place) {
                 count.add(part.bytes, to: connection.number)
+                own += part.backlog?.heldBytes ?? 0
             }
             place = mail.pending[place].next
         }
@@ -334,6 +335,12 @@ extension Shard {
                 $0.isBackedUp($1) ? Int($1.blockCount) : 0
             }
         }
+        if areLongPartsShort {
+            makeRoom(in: .replyBlocks, transport.longLinks.count, of: settings.capacities.longParts)
+            {
+                $0.isBackedUp($1) ? $0.longPartCount(of: $1) : 0
+            }
+        }
         if replySlots.isShort {
             makeRoom(
                 in: .pendingReplies, mail.pending.count, of: replySlots.limit(for: .clusterRequest)
@@ -341,6 +348,21 @@ extension Shard {
                 $0.isBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
             }
         }
+    }
+
+    @inline(always)
+    var areLongPartsShort: Bool {
+        mutating get { transport.longLinks.count > settings.capacities.longParts / 8 * 7 }
+    }
+
+    private mutating func longPartCount(of connection: Connection) -> Int {
+        var count = 0
+        var link = connection.firstBlock
+        while link != ConnectionSlot.noBlock {
+            if Int(link) >= transport.pool.capacity { count += 1 }
+            link = transport.pool[link: link].next
+        }
+        return count
     }
 
     private mutating func makeRoom(

@@ -66,18 +66,17 @@ extension Shard {
             start = BlockPool.blockBytes
             end = start
         }
-        return append(connection, link, start: start, end: end)
-    }
-
-    private mutating func append(_ connection: Connection, _ link: LongLink, start: Int, end: Int)
-        -> Bool
-    {
+        if let backlog = part.backlog {
+            link.backlog = backlog
+            end = start
+        }
         guard let id = transport.longLinks.insert(link) else { return false }
         // The part ends beyond the size of a block, so no text is ever added behind it.
         let number = UInt32(transport.pool.capacity) + id.rawValue
         transport.pool[link: number] = BlockPool.Link(
             next: ConnectionSlot.noBlock, start: UInt32(start), end: UInt32(end))
-        chain(connection, number, weight: link.weight)
+        chain(connection, number, weight: weight)
+        if part.backlog != nil { updateWeight(ofLong: number, in: connection) }
         makeDirty(connection)
         return true
     }
@@ -85,15 +84,16 @@ extension Shard {
     /// Adds a message to the output by reference. A run of messages takes only one part. False: there
     /// are too many parts.
     mutating func append(_ connection: Connection, message: SharedMessage) -> Bool {
-        if let backlog = lastBacklog(of: connection) {
-            backlog.append(message)
-            updateWeight(ofLong: connection.lastBlock, in: connection)
+        if connection.flags.contains(.defersReplies) {
+            deferReply(connection, message: message)
             return true
         }
-        var link = LongLink(bytes: message.bytes, weight: 1)
-        link.backlog = MessageBacklog(countedIn: clientMemory)
-        link.backlog?.append(message)
-        return append(connection, link, start: BlockPool.blockBytes, end: BlockPool.blockBytes)
+        guard let backlog = lastBacklog(of: connection) else {
+            return append(connection, LongPart(beginningWith: message))
+        }
+        backlog.append(message)
+        updateWeight(ofLong: connection.lastBlock, in: connection)
+        return true
     }
 
     /// The run of messages with which the connection's output ends, if it does.

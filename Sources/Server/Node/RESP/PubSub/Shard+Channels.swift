@@ -391,21 +391,15 @@ extension Shard {
     }
 
     /// Messages take blocks only while half of the pool is free, so that they leave some for replies.
-    /// Beyond that, and if it is long, a message is shared.
+    /// Beyond that a message is shared, and also if it is long or waits behind a reply.
     private mutating func push(
         _ text: RawSpan, to connection: Connection, sharing copy: inout SharedMessage?
     ) {
-        let isShort = text.count <= BlockPool.blockBytes
-        let isDeferred = connection.flags.contains(.defersReplies)
-        if isShort, isDeferred {
-            // The buffer of a slot doubles.
-            let cost = SharedMessage.cost(ofBytes: 2 * text.count)
-            guard admitsMessage(ofCost: cost, orDisconnect: connection) else { return }
-            return deferMessage(connection, text, countedBytes: cost)
-        }
+        let mayCopy =
+            text.count <= BlockPool.blockBytes && !connection.flags.contains(.defersReplies)
         let mayTakeBlock =
             transport.pool.used < transport.pool.capacity / 2 && lastBacklog(of: connection) == nil
-        if isShort, mayTakeBlock || lastBlockHasRoom(connection, for: text.count) {
+        if mayCopy, mayTakeBlock || lastBlockHasRoom(connection, for: text.count) {
             if !append(connection, text) { disconnect(connection, forLackOf: .replyBlocks) }
             return
         }
@@ -414,10 +408,7 @@ extension Shard {
         else { return }
         let message = copy ?? SharedMessage(copying: text, countedIn: clientMemory)
         copy = message
-        let isAdded =
-            isDeferred
-            ? append(connection, LongPart(message.bytes)) : append(connection, message: message)
-        if !isAdded { disconnect(connection, forLackOf: .replyBlocks) }
+        if !append(connection, message: message) { disconnect(connection, forLackOf: .replyBlocks) }
     }
 
     /// Redis' protocol can't say that a message was left out. So a subscriber that reads may go a
