@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Attacks a node over every protocol at once, and looks whether it holds.
 
-    Tests/System/attacks/attack.py [--rounds N] [--seconds N] [--seed N] [--sanitize]
+    Tests/System/attacks/attack.py [--rounds N] [--seconds N] [--seed N] [--scarce] [--sanitize]
     Tests/System/attacks/attack.py --seed N --battle M [--only PLACES]      the same battle again, or the parts of it that matter
 
 A battle is a node with small limits. Strangers send it every Redis command with odd arguments, requests about
@@ -9,6 +9,10 @@ anything, streams, WebSockets, HTTP/2, halves of everything, and ask for more th
 The node has to live, to give each command one answer, to show nobody what is closed to them, to stay within its
 memory, to pass its own checks of memory, time and rest, and to have every acknowledged write after a kill. It also has
 to serve the bystander (harness/bystander.py), until trusted local clients turn greedy too.
+
+With --scarce every pool is tiny (harness/scarcity.py), on one shard and on four in turn, and crowds of Redis subscribers and
+long polls fill them (attacks/crowds.py). The node may then refuse requests and disconnect strangers. It must serve the
+bystander when they have left, and keep nothing of them.
 
 What a client does follows from the seed. A failure is brought down to the steps it takes, and the line that repeats
 them is printed. --sanitize builds the node with AddressSanitizer and attacks that, unless NEEDLETAIL_BINARY names such a build.
@@ -20,9 +24,10 @@ import subprocess
 import sys
 import tempfile
 import time
+import traceback
 
 sys.path[0] += "/.."
-from attacks.battle import Battle, Cast, fight
+from attacks.battle import Battle, Cast, ScarceBattle, fight
 from harness import SEED, TOP, Failure
 from harness.run import binary, case, main, option, options
 
@@ -60,12 +65,13 @@ class Attack:
         if time.monotonic() > self.cast_ends:
             self.make_cast()
         with tempfile.TemporaryDirectory(dir=self.home, ignore_cleanup_errors=True) as place:
-            battle = Battle(
+            battle = (ScarceBattle if options.scarce else Battle)(
                 self.binary, place + "/data", self.cast, options.seed, number, options.sanitize)
             failure = fight(battle, places, verifies)
             if failure and battle.node:
-                said = [line for line in battle.node.log().splitlines() if " info " not in line]
-                battle.log += ["the node's log ends with:"] + [line[:300] for line in said[-12:]]
+                # The frames of a crash would push out its message. Its last line has their addresses.
+                said = [line for line in battle.node.log().splitlines() if not re.search(r" info |^ +#\d", line)]
+                battle.log += ["the node's log ends with:"] + [line[:600] for line in said[-12:]]
             return battle, failure
 
     def shrink(self, battle, failure):
@@ -117,9 +123,13 @@ def battles(home):
 
 def result(battle, failure, places=None):
     name = f"battle {battle.number}: {len(battle.done)} talks and commands, at most {battle.bytes_most >> 20} MiB"
+    if battle.refusals is not None:
+        name += f", {battle.refusals} refusals by full pools"
     if not failure:
         return name, None
     lines = [str(failure), " ".join(["node", *map(str, battle.options)]), *(line[:2000] for line in battle.log[-40:])]
+    if not isinstance(failure, Failure):
+        lines.insert(1, "in " + ", ".join(frame.name for frame in traceback.extract_tb(failure.__traceback__)))
     error = Failure("\n  ".join(lines))
     error.repeat_with = ["--battle", str(battle.number)]
     if places:
@@ -130,6 +140,7 @@ def result(battle, failure, places=None):
 option("--rounds", type=int, default=4, help="the number of battles")
 option("--seconds", type=float, default=0, help="more battles follow until this time is over")
 option("--seed", type=int, default=SEED)
+option("--scarce", action="store_true")
 option("--sanitize", action="store_true")
 option("--battle", type=int)
 option("--only")

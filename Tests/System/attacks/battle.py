@@ -11,8 +11,9 @@ import subprocess
 from contextlib import suppress
 
 from attacks import http2_talk, http_talk, redis_talk, socket_talk
-from attacks.peer import Closed, Peer, carry_out, resident_bytes
-from harness import Failure
+from attacks.crowds import Crowds
+from attacks.peer import Closed, Peer, carry_out, resident_bytes, unless_disconnected
+from harness import Failure, scarcity, until
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Connection, request
 from harness.node import Node
@@ -86,6 +87,9 @@ class Choice:
 
 
 class Battle:
+    client_memory_bytes = CLIENT_MEMORY_BYTES
+    record_memories_mib = [16, 32, 64]
+
     def __init__(self, binary, directory, cast, seed, number, has_sanitizer=False):
         self.binary, self.directory, self.cast = binary, directory, cast
         self.seed, self.number = f"{seed}/{number}", number
@@ -98,15 +102,18 @@ class Battle:
         self.ledger = {}
         self.written = 0
         self.bytes_most = 0
+        self.refusals = None
         self.is_verifying = False
         rng = random.Random(self.seed)
-        self.max_memory = rng.choice([16, 32, 64]) * MIB
+        self.max_memory = rng.choice(self.record_memories_mib) * MIB
         self.evicts = rng.random() < 0.25
+        # Only a clean stop shows whether the node comes to rest.
+        self.drains = number % 2 == 1
         self.options = [
-            "--shards", str(rng.choice([1, 2, 3])), "--io", rng.choice(["auto", "epoll"]),
+            "--shards", str(self.shard_count(rng)), "--io", rng.choice(["auto", "epoll"]),
             "--fsync", rng.choice(["always", "everysec", "no"]), "--max-memory", str(self.max_memory),
-            "--eviction", "lru" if self.evicts else "none", "--max-value", "1MiB", "--body-budget", "8MiB",
-            "--max-connections", "400", "--stream-buffer", rng.choice(["1KiB", "64KiB"]), "--snapshot-after", "1MiB"]
+            "--eviction", "lru" if self.evicts else "none", "--max-connections", "400", "--snapshot-after", "1MiB",
+            *self.limits(rng)]
         Peer.tls = None
         if rng.random() < 0.4:
             self.options += ["--tls-cert", cast.tls + "/cert.pem", "--tls-key", cast.tls + "/key.pem"]
@@ -118,8 +125,15 @@ class Battle:
 
     # The setting: who is there, and what is whose.
 
+    def shard_count(self, rng):
+        return rng.choice([1, 2, 3])
+
+    def limits(self, rng):
+        return ["--max-value", "1MiB", "--body-budget", "8MiB", "--client-memory", str(CLIENT_MEMORY_BYTES),
+                "--stream-buffer", rng.choice(["1KiB", "64KiB"])]
+
     def start(self):
-        environment = {"ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_CLIENT_MEMORY": str(CLIENT_MEMORY_BYTES), **SETTINGS}
+        environment = {"ADMIN_PASSWORD": ADMIN, **SETTINGS}
         self.node = Node(self.binary, self.directory, *self.options, env=environment).wait_ready()
 
     def set_the_scene(self):
@@ -180,6 +194,15 @@ class Battle:
 
     # The steps.
 
+    def run(self, choice):
+        steps = [number for number in range(STEPS) if (number,) in choice]
+        with self.bystander() as bystander:
+            while steps and steps[0] < STEPS_WITH_BYSTANDER:
+                self.step(steps.pop(0), choice)
+                bystander.raise_failure()
+        for number in steps:
+            self.step(number, choice)
+
     def step(self, number, choice):
         """Some talks at once; afterwards the node is there, and no larger than it may be."""
         rng = random.Random(f"{self.seed}/{number}")
@@ -197,16 +220,19 @@ class Battle:
                 self.done.append(path)
                 talk = kind(rng, path, choice, taken)
                 talks += [talk] if talk else []
-        carry_out(self.node, talks)
+        self.drive(talks)
         while len(self.held) > HELD_MAX:
             self.held.pop(0).close()
         self.measure()
+
+    def drive(self, talks):
+        carry_out(self.node, talks)
 
     def measure(self):
         if self.node.process.poll() is not None:
             raise Failure(f"the node ended with {self.node.process.returncode}")
         self.bytes_most = max(self.bytes_most, resident_bytes(self.node.process))
-        limit = self.max_memory + CLIENT_MEMORY_BYTES + FIXED_BYTES
+        limit = self.max_memory + self.client_memory_bytes + FIXED_BYTES
         if self.bytes_most > limit and not self.has_sanitizer:
             raise Failure(f"the node holds {self.bytes_most // MIB} MiB; --max-memory is {self.max_memory // MIB}")
 
@@ -319,8 +345,7 @@ class Battle:
         self.close()
         if not self.has_sanitizer:
             self.node.check_books()
-        # Only a clean stop shows whether the node comes to rest.
-        self.node.drain() if self.number % 2 else self.node.kill()
+        self.node.drain() if self.drains else self.node.kill()
         sound = subprocess.run([self.binary, "check", self.directory], capture_output=True, text=True)
         if sound.returncode != 0:
             raise Failure(f"after a kill `needletail check` exits {sound.returncode}: {sound.stdout}{sound.stderr}")
@@ -351,18 +376,80 @@ class Battle:
             self.node.kill()
 
 
+class ScarceBattle(Battle):
+    """The node has tiny pools, and crowds fill them. Strangers may be disconnected, and the bystander comes after them."""
+    client_memory_bytes = scarcity.VALUES_IN_CLIENT_MEMORY * MIB
+    #: Each of four shards has space for the large records, and for those of the crowds.
+    record_memories_mib = [40, 48, 64]
+    STEPS = 48
+    #: A crowd comes in the first of so many steps, and leaves after the last.
+    CROWD_STEPS = 4
+    #: The places of a step's hoarders and its crowd, after those of its other talks.
+    HOARDERS, CROWD = 6, 7
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.drains = True
+        self.crowds = None
+        self.crowd_talks = []
+
+    def shard_count(self, rng):
+        return scarcity.SHARD_COUNTS[self.number % 2]
+
+    def limits(self, rng):
+        bandwidth = ["200Mbit", "200Mbit", None, "1Gbit", "50Mbit"][self.number % 5]
+        return [*scarcity.options(MIB, bandwidth), "--notify-keyspace-events", "KEA"]
+
+    def run(self, choice):
+        self.crowds = Crowds(self.node, ADMIN)
+        self.crowds.secrets = HIDDEN
+        for number in range(self.STEPS):
+            if number % self.CROWD_STEPS == 0:
+                self.crowds.leave()
+                self.gather(number, choice)
+            if (number,) in choice:
+                self.step(number, choice)
+        self.close()
+        # The owner's connection stays, and one asks.
+        until(lambda: scarcity.metric(self.node, "connections_open") <= 2, "connections outlive their clients", pause=0.01)
+        self.refusals = scarcity.metric(self.node, "pool_refusals_total")
+        with self.bystander() as bystander:
+            bystander.check()
+
+    def peer(self, name, **more):
+        # When an address holds most of a pool, even its newest connection may be closed.
+        return super().peer(name, may_lose_handshake=True, **more)
+
+    def gather(self, number, choice):
+        for path in (number, self.CROWD), (number, self.HOARDERS):
+            if path not in choice:
+                continue
+            self.done.append(path)
+            rng = random.Random(f"{self.seed}/{path}")
+            if path[1] == self.HOARDERS:
+                self.note(path, "clients that keep blocks or pending slots")
+                self.crowds.hoard(rng)
+            else:
+                crowd = rng.choice([self.crowds.subscribers, self.crowds.long_polls])
+                self.note(path, f"a crowd: {crowd.__name__}")
+                self.crowd_talks = crowd(rng)
+
+    def drive(self, talks):
+        super().drive(map(unless_disconnected, talks + self.crowd_talks))
+        self.crowd_talks = []
+
+    def close(self):
+        super().close()
+        if self.crowds:
+            self.crowds.leave()
+
+
 def fight(battle, places=None, verifies=True):
     """The failure, or None. Without places all steps happen."""
     choice = Choice(places)
     try:
         battle.set_the_scene()
-        steps = [number for number in range(STEPS) if (number,) in choice]
-        with battle.bystander() as bystander:
-            while steps and steps[0] < STEPS_WITH_BYSTANDER:
-                battle.step(steps.pop(0), choice)
-                bystander.raise_failure()
-        for number in steps:
-            battle.step(number, choice)
+        battle.run(choice)
         if verifies:
             battle.verify()
         return None

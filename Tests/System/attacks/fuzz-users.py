@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Several users send every command, route and FTP verb of a node at each other's records.
 
-    Tests/System/attacks/fuzz-users.py [--seconds N] [--seed N] [--sanitized] [--without NAME,…]
+    Tests/System/attacks/fuzz-users.py [--seconds N] [--seed N] [--scarce] [--sanitized] [--without NAME,…]
     Tests/System/attacks/fuzz-users.py --seed N --rounds FIRST-LAST        the same rounds again
 
 A round gives three tables random rules, and fills them with records of every type. Then up to three users work at once.
@@ -12,6 +12,9 @@ secret. If nobody may write it, it must not change. Besides, the node must live,
 At the end a snapshot must finish, and the node's checks of its memory, its time and its rest must have found nothing.
 The bystander (harness/bystander.py) must be served in every round without the admin, who may flush its records.
 
+--scarce makes every pool tiny (harness/scarcity.py), and crowds fill them in each round (attacks/crowds.py). The node may
+then refuse and disconnect the users. After every few rounds it must serve the bystander and come to rest, and a new
+node follows, with one shard or four.
 --sanitized is for a binary under AddressSanitizer: only crashes, hangs and rest count.
 --without takes commands and routes, as in 'MOVE,CLIENT LIST,GET /ws', to look past a known defect.
 """
@@ -21,6 +24,7 @@ import re
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -28,10 +32,11 @@ from random import Random
 
 sys.path[0] += "/.."
 from attacks import http_talk, socket_talk
+from attacks.crowds import Crowds
 from attacks.peer import SILENCE_S_MAX, Closed, Peer, carry_out
 from attacks.redis_talk import Error, RedisPeer, shown
 from attacks.tables import FIELDS, SCRIPTS, STRINGS, command_forms, route_forms
-from harness import SEED, Failure, channels, ftp, until
+from harness import SEED, Failure, channels, ftp, scarcity, until
 from harness.bystander import Bystander
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, UPGRADE, Socket, granted
@@ -56,7 +61,7 @@ OPERATIONS = {"get": "key", "put": "key value ttl? ifMatch? ifNoneMatch?", "appe
 
 PASSWORD = "known to no generated request"
 OPTIONS = [*ftp.OPTIONS, "--scripts", "everyone", "--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8",
-           "--quota-bytes", "4MiB", "--quota-keys", "5000", "--file-quota", "1MiB", "--max-value", "256KiB",
+           "--quota-bytes", "4MiB", "--quota-keys", "5000", "--file-quota", "1MiB",
            "--max-memory", "256MiB", "--rate", "1000000/s,1000000", "--snapshot-after", "1MiB",
            "--notify-keyspace-events", "KEA", "--pusher-client-events"]
 READ_RULES = ["public", "authenticated", "owner", "granted", "admin"]
@@ -71,6 +76,8 @@ RECORD_KINDS = ["string", "number", "json", "list", "hash", "set", "zset", "stre
 DAY_S = 86400
 #: The least number of rounds in a whole run.
 ROUNDS = 100
+#: The rounds of one scarce node.
+SCARCE_ROUNDS = 16
 
 
 @dataclass
@@ -91,6 +98,11 @@ class User:
         if listed is None:
             return rule == "authenticated" and self.token is not None
         return rule in ("authenticated", "granted") and table in listed
+
+
+def timer(seconds):
+    end = time.monotonic() + seconds
+    return lambda: time.monotonic() > end
 
 
 def database(table):
@@ -181,7 +193,7 @@ class Fuzzer:
 
     def run_rounds(self):
         first, last = options.rounds or (0, sys.maxsize)
-        end = time.monotonic() + options.seconds
+        is_time_over = timer(options.seconds)
         for self.number in range(first, last + 1):
             try:
                 round = Round(self)
@@ -191,12 +203,15 @@ class Fuzzer:
             except Exception as error:
                 error.repeat_with = ["--rounds", f"{first}-{self.number}"]
                 raise
-            is_long_enough = self.number + 1 >= ROUNDS and time.monotonic() > end
+            is_long_enough = self.number + 1 >= ROUNDS and is_time_over()
             # Some seeds need more rounds to send everything.
             has_sent_all = self.names <= set(self.answered) or self.number > 1000
             if not options.rounds and is_long_enough and has_sent_all:
                 break
         print(f"{self.number + 1 - first} rounds, {sum(self.answered.values())} requests")
+
+    def drive(self, round, talks):
+        carry_out(self.node, talks)
 
     def check_coverage(self):
         need(not options.rounds, "a whole run")
@@ -213,6 +228,35 @@ class Fuzzer:
     def leave(self):
         for link in (self.http, *self.links.values(), *(session.peer for session in self.sessions.values())):
             link.close()
+
+
+class ScarceFuzzer(Fuzzer):
+    """Crowds fill the pools while the users work. They leave before the records are compared."""
+
+    def __init__(self, node, receiver):
+        super().__init__(node, receiver)
+        self.bystander = Bystander(node)
+        self.crowds = Crowds(node, PASSWORD)
+
+    def run_and_drain(self, numbers):
+        for self.number in numbers:
+            Round(self).run()
+        with self.bystander:
+            self.check_snapshot()
+        if not options.sanitized:
+            self.node.check_books()
+        self.leave()
+        self.node.drain()
+
+    def drive(self, round, talks):
+        crowds, random = self.crowds, Random(f"{options.seed} {round.number} crowds")
+        crowds.secrets = round.hidden
+        crowd = random.choice([crowds.subscribers, crowds.long_polls])
+        self.recent["the crowd"].append(crowd.__name__)
+        crowd_talks = crowd(random)
+        crowds.hoard(random)
+        crowds.run(talks + crowd_talks)
+        crowds.leave()
 
 
 class Round:
@@ -254,7 +298,7 @@ class Round:
             self.fill(holder)
             self.fill_channels()
             before = self.closed_records()
-            carry_out(fuzzer.node, [talk for user in self.users for talk in Visit(self, user).talks()])
+            fuzzer.drive(self, [talk for user in self.users for talk in Visit(self, user).talks()])
             for name, state in self.closed_records().items():
                 if state != before[name]:
                     fuzzer.object_to(f"{name} has changed from {before[name]} to {state}")
@@ -543,6 +587,9 @@ class Visit:
             peer.say(channels.message(event, data, channel=channel))
         peer.say(channels.message("pusher:ping"))
         while (said := (yield from socket_talk.message(peer)))[0] != 1 or json.loads(said[1])["event"] != "pusher:pong":
+            # 4100, "over capacity", is the 503 of Pusher's protocol.
+            if options.scarce and said[0] == 8 and said[1][:2] == (4100).to_bytes(2, "big"):
+                return
             if said[0] == 8:
                 return self.fuzzer.object_to(f"Pusher's socket of {self.user.name} was closed: {said[1]!r}")
             self.fuzzer.answered["Pusher"] += 1
@@ -582,10 +629,10 @@ class Visit:
 
 
 @contextmanager
-def fuzzing(home):
+def fuzzing(home, kind=Fuzzer, limits=("--max-value", "256KiB"), shards=2):
     environment = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": SIGNING_KEY, "JWT_EXPIRATION": f"{DAY_S}s", **channels.APP}
-    with Receiver() as receiver, Node(binary(), home + "/data", *OPTIONS, env=environment, shards=2) as node:
-        yield Fuzzer(node.wait_ready(), receiver)
+    with Receiver() as receiver, Node(binary(), home + "/data", *OPTIONS, *limits, env=environment, shards=shards) as node:
+        yield kind(node.wait_ready(), receiver)
 
 
 @contextmanager
@@ -620,9 +667,34 @@ def nothing_is_left_at_rest(fuzzer):
     fuzzer.node.drain()
 
 
+@case(mode="scarce", shared=nullcontext)
+def scarce_nodes(home):
+    first, last = options.rounds or (0, sys.maxsize)
+    is_time_over = timer(options.seconds)
+    for start in range(first, last + 1, SCARCE_ROUNDS):
+        numbers = range(start, min(start + SCARCE_ROUNDS, last + 1))
+        rounds = f"{start}-{numbers[-1]}"
+        shards = scarcity.SHARD_COUNTS[start // SCARCE_ROUNDS % 2]
+        failure = None
+        try:
+            with tempfile.TemporaryDirectory(dir=home) as folder:
+                with fuzzing(folder, ScarceFuzzer, scarcity.options(), shards) as fuzzer, explaining(fuzzer):
+                    fuzzer.run_and_drain(numbers)
+        except Exception as error:
+            failure = error
+            failure.repeat_with = ["--rounds", rounds]
+        yield f"rounds {rounds}, with --shards {shards}", failure
+        if not options.rounds and start > first and is_time_over():
+            return
+
+
+def scene(given):
+    return nullcontext(given) if options.scarce else explaining(given)
+
+
 option("--seconds", type=float, default=0, help="more rounds follow until this time is over")
 option("--seed", type=int, default=SEED)
 option("--rounds", type=lambda text: tuple(map(int, text.split("-"))))
 option("--sanitized", action="store_true")
 option("--without", type=lambda text: [name if "/" in name else name.upper() for name in text.split(",")], default=[])
-main(explaining, shared=fuzzing, stops=True)
+main(scene, shared=fuzzing, stops=True)

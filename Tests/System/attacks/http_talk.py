@@ -100,7 +100,7 @@ def pipeline(peer, batch):
         try:
             status, fields, body = yield from answer(peer, method)
         except Closed as closed:
-            raise Failure(f"{closed}; no answer to: {asked}") from None
+            raise Closed(f"{closed}; no answer to: {asked}") from None
         if status >= 400 and method != "HEAD":
             check_error(peer, asked, status, fields, body)
         if data.startswith(b"GET /marks/key/"):

@@ -9,6 +9,7 @@ import socket
 import ssl
 import struct
 import time
+from contextlib import suppress
 
 from harness import Failure
 
@@ -27,22 +28,36 @@ class Peer:
     # Set for a battle that is fought over TLS.
     tls = None
 
-    def __init__(self, port, name, secrets, address="127.0.0.2", receive_buffer=None, application=None):
+    def __init__(self, port, name, secrets, address="127.0.0.2", receive_buffer=None, application=None,
+                 is_slow=False, is_plain=False, may_lose_handshake=False):
         self.name = name
         self.secrets = secrets
         self.unsent = bytearray()
         self.unread = bytearray()
         self.is_open = True
+        self.heartbeats = 0
         self.socket = socket.socket()
+        if is_slow:
+            # The kernel's buffers stay small, so what the client does not read stays in the node.
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+            receive_buffer = 4096
         if receive_buffer:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
         self.socket.bind((address, 0))
         self.socket.settimeout(SILENCE_S_MAX)
         self.socket.connect(("127.0.0.1", port))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if is_plain:
+            self.tls = None
         if self.tls:
             self.tls.set_alpn_protocols([application] if application else [])
-            self.socket = self.tls.wrap_socket(self.socket)
+            try:
+                self.socket = self.tls.wrap_socket(self.socket)
+            except (ConnectionError, ssl.SSLEOFError):
+                if not may_lose_handshake:
+                    raise
+                self.close()
+                return
         self.socket.setblocking(False)
 
     def say(self, data):
@@ -118,6 +133,12 @@ class Peer:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.socket.close()
         self.is_open = False
+
+
+def unless_disconnected(talk):
+    """The same talk, for a client that the node may disconnect."""
+    with suppress(Closed):
+        yield from talk
 
 
 def carry_out(node, talks):

@@ -99,7 +99,7 @@ class RedisPeer:
             try:
                 answer = yield from self.answer()
             except Closed as closed:
-                raise Failure(f"{closed}; no reply to: {shown(words)}") from None
+                raise Closed(f"{closed}; no reply to: {shown(words)}") from None
             self.answered(words, answer)
             if isinstance(answer, Error) and not (queued is None and refuses_channel(name, answer)):
                 if answer.startswith(b"ERR Protocol error"):

@@ -7,6 +7,8 @@ from attacks import http_talk
 from attacks.peer import Closed
 from harness import Failure
 
+# Those of a minute.
+HEARTBEATS_MAX = 4
 MEMBERS = {
     "table": ["open", "closed", "default", "db1", "_accounts", "", 7], "key": ["a", "owned1", "owned-list", "", "k" * 1025],
     "value": [1, "x", None, {"a": [1]}, "v" * 30_000], "prefix": ["", "o"], "keys": [["a", "owned1"], []],
@@ -37,7 +39,14 @@ def message(peer):
     count = second & 127
     if count > 125:
         count = int.from_bytes((yield from peer.take(2 if count == 126 else 8)), "big")
-    return first & 15, (yield from peer.take(count))
+    opcode, payload = first & 15, (yield from peer.take(count))
+    if opcode == 9:
+        # Without a pong the node would close the socket, and that would hide a reply that never comes.
+        peer.say(frame(payload, opcode=10))
+        peer.heartbeats += 1
+        if peer.heartbeats > HEARTBEATS_MAX:
+            raise Failure(f"{peer.name}: heartbeats come, but no answer")
+    return opcode, payload
 
 
 def operations(peer, random, tokens):
@@ -59,7 +68,7 @@ def operations(peer, random, tokens):
         try:
             opcode, payload = yield from message(peer)
         except Closed as closed:
-            raise Failure(f"{closed}; no answer to: {str(open_ids)[:300]}") from None
+            raise Closed(f"{closed}; no answer to: {str(open_ids)[:300]}") from None
         # 1013, "try again later", is what 503 is to a request: the memory for long messages is used up.
         if opcode == 8 and payload[:2] == (1013).to_bytes(2, "big"):
             return peer.close()
