@@ -1,0 +1,142 @@
+#!/usr/bin/env python3
+"""One event needs more blocks or pending slots than a shard has. Every client that reads is served all the same.
+
+Most cases use a scarce node (harness/scarcity.py), so that a few hundred clients are enough.
+"""
+import os
+import resource
+import sys
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+
+sys.path[0] += "/.."
+from attacks.crowds import CHANNEL, DATABASE, ENDINGS, TABLE, TOPIC, Crowds, LongPolls, exchange
+from attacks.peer import carry_out
+from harness import scarcity, until
+from harness.limits import limited
+from harness.listeners import SIGNING_KEY, Socket
+from harness.node import Node
+from harness.resp import Redis, encoded
+from harness.run import binary, case, main, need, same
+
+PASSWORD = "the operator's secret"
+SETTINGS = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": SIGNING_KEY}
+SUBSCRIBERS = 200
+
+
+@contextmanager
+def scarce_node(home, shards):
+    options = [*scarcity.options(bandwidth=None), "--notify-keyspace-events", "KEA"]
+    with Node(binary(), home + "/data", *options, env=SETTINGS, shards=shards) as node:
+        crowds = Crowds(node.wait_ready(), PASSWORD)
+        try:
+            yield crowds
+        finally:
+            crowds.leave()
+        node.drain()
+
+
+def scarce_case(function, name=None):
+    """The case runs once for each number of shards."""
+    def run(home, shards):
+        with scarce_node(home, shards) as crowds:
+            function(crowds)
+    name = name or function.__name__.replace("_", " ")
+    for shards in scarcity.SHARD_COUNTS:
+        case(partial(run, shards=shards), name=f"{name}, with --shards {shards}")
+
+
+def subscribe(crowds, channel):
+    return [crowds.redis("reader", channel, [("SUBSCRIBE", channel)]) for _ in range(SUBSCRIBERS)]
+
+
+def receive(redis, channel, messages):
+    """Gets exactly these messages, and is still connected afterwards."""
+    for message in messages:
+        same((yield from redis.reply()), [b"message", channel.encode(), message])
+    redis.peer.say(encoded("PING"))
+    same((yield from redis.reply()), [b"pong", b""])
+
+
+def check_publish(crowds, messages):
+    def publish(redis):
+        replies = yield from exchange(redis, [("PUBLISH", CHANNEL, message) for message in messages])
+        same(replies, [b"%d" % SUBSCRIBERS] * len(messages))
+    readers = [receive(redis, CHANNEL, messages) for redis in subscribe(crowds, CHANNEL)]
+    carry_out(crowds.node, [*readers, publish(crowds.redis("writer", "publisher"))])
+
+
+@scarce_case
+def publishes_over_http_and_websocket_reach_all_redis_subscribers(crowds):
+    subscribers, token = subscribe(crowds, TOPIC), crowds.tokens["writer"]
+    same(crowds.node.ask("POST", f"/{TABLE}/publish/a", {"value": 1}, token).status, 202)
+    carry_out(crowds.node, [receive(redis, TOPIC, [b"1"]) for redis in subscribers])
+    with closing(Socket(crowds.node, token)) as socket:
+        same(socket("publish", table=TABLE, key="a", value=2), 202)
+    carry_out(crowds.node, [receive(redis, TOPIC, [b"2"]) for redis in subscribers])
+
+
+@scarce_case
+def a_put_reaches_all_subscribers_of_keyspace_notifications(crowds):
+    channel = f"__keyevent@{DATABASE}__:set"
+    subscribers = subscribe(crowds, channel)
+    for key in "abcd":
+        same(crowds.node.ask("PUT", f"/{TABLE}/key/{key}", {"value": 1}, crowds.tokens["writer"]).status, 201)
+        carry_out(crowds.node, [receive(redis, channel, [key.encode()]) for redis in subscribers])
+
+
+@scarce_case
+def a_short_publish_reaches_all_subscribers(crowds):
+    check_publish(crowds, [b"hello"])
+
+
+@scarce_case
+def a_publish_of_100_kb_reaches_all_subscribers(crowds):
+    check_publish(crowds, [b"0123456789" * 10_000])
+
+
+@scarce_case
+def pipelined_publishes_reach_all_subscribers_in_order(crowds):
+    check_publish(crowds, [b"%d," % number * (1000 if number % 10 == 5 else 1) for number in range(100)])
+
+
+def check_long_polls(crowds, ending):
+    polls = LongPolls(crowds, ending)
+    polls.open_streams(100)
+    polls.open_sockets(100)
+    until(lambda: scarcity.metric(crowds.node, "streams_open") == 200, "not all polls wait", pause=0.01)
+    carry_out(crowds.node, polls.talks(lockers=2, appends=False))
+    same(polls.resets, 0)
+    expected = {"append": {200}, "timeout": {204}}.get(ending, {204, 401})
+    same(set(polls.statuses) - expected - {503}, set())
+
+
+for ending in ENDINGS:
+    scarce_case(partial(check_long_polls, ending=ending), f"long polls that end together by {ending} all get an answer")
+
+
+@case
+def in_512_mib_one_publish_reaches_10000_subscribers(home):
+    need(resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= 16_000, "16,000 open files")
+    with ExitStack() as stack:
+        # Only root can make a control group. The options give the node the same pools without one.
+        launcher = stack.enter_context(limited("fan-out", 2))[0] if os.geteuid() == 0 else ()
+        options = ["--max-memory", "300MiB", "--client-memory", "106MiB"]
+        node = stack.enter_context(Node(binary(), home + "/data", *options, shards=2, launcher=launcher)).wait_ready()
+        subscribers = []
+        for _ in range(100):
+            group = [stack.enter_context(closing(Redis(node))) for _ in range(100)]
+            for redis in group:
+                redis.post(("SUBSCRIBE", "news"))
+            for redis in group:
+                same(redis.reply(), ["subscribe", "news", 1])
+            subscribers += group
+        publisher = stack.enter_context(closing(Redis(node)))
+        same(publisher("PUBLISH", "news", "hello"), 10_000)
+        for redis in subscribers:
+            same(redis.reply(), ["message", "news", "hello"])
+        same(publisher("PUBSUB", "NUMSUB", "news"), ["news", 10_000])
+
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+main()
