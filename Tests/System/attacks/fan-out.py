@@ -100,6 +100,28 @@ def pipelined_publishes_reach_all_subscribers_in_order(crowds):
     check_publish(crowds, [b"%d," % number * (1000 if number % 10 == 5 else 1) for number in range(100)])
 
 
+@scarce_case
+def blocked_subscribers_get_all_messages_after_their_reply(crowds):
+    """A copy for each would not fit client memory, and a part for each message not the long parts."""
+    subscribers = [crowds.redis("reader", "blocked", [("HELLO", 3)]) for _ in range(16)]
+    for redis in subscribers:
+        carry_out(crowds.node, [exchange(redis, [("SUBSCRIBE", CHANNEL)])])
+        redis.peer.say(encoded("BLPOP", "queue", 0))
+        redis.peer.send_some()
+    with closing(Redis(crowds.node)) as admin:
+        admin.pipeline(("AUTH", "admin", PASSWORD), ("SELECT", DATABASE))
+        until(lambda: "blocked_clients:16" in admin("INFO", "clients"), "the subscribers do not block")
+        messages = [b"l" * 20_000] + [b"%03d," % number * 100 for number in range(200)]
+        same({admin("PUBLISH", CHANNEL, message) for message in messages}, {16})
+
+    def read(redis):
+        same((yield from redis.reply()), [b"queue", b"go"])
+        for message in messages:
+            same((yield from redis.reply()), [b"message", CHANNEL.encode(), message])
+    push = exchange(crowds.redis("reader", "pusher"), [("RPUSH", "queue", *["go"] * 16)])
+    carry_out(crowds.node, [*map(read, subscribers), push])
+
+
 def check_long_polls(crowds, ending):
     polls = LongPolls(crowds, ending)
     polls.open_streams(100)
@@ -107,7 +129,7 @@ def check_long_polls(crowds, ending):
     until(lambda: scarcity.metric(crowds.node, "streams_open") == 200, "not all polls wait", pause=0.01)
     carry_out(crowds.node, polls.talks(lockers=2, appends=False))
     same(polls.resets, 0)
-    expected = {"append": {200}, "timeout": {204}}.get(ending, {204, 401})
+    expected = {"append": {200}, "timeout": {204}}.get(ending, {401})
     same(set(polls.statuses) - expected - {503}, set())
 
 
