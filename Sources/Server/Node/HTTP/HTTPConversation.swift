@@ -4,7 +4,7 @@ import Wire
 
 /// HTTP/1.1 on a connection: requests with their bodies, and event streams.
 enum HTTPConversation: Conversation {
-    @inline(__always)
+    @inline(always)
     static func receive(_ connection: Connection, _ bytes: RawSpan, in shard: inout Shard) -> Int {
         if connection.phase == .body { return shard.takeBody(connection, bytes) }
         return shard.takeRequest(connection, bytes)

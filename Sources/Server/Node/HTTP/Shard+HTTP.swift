@@ -11,7 +11,7 @@ import Wire
 extension Shard {
     /// Takes one request, with its body if that has arrived completely; otherwise only its head.
     /// Returns how many bytes were used, or 0 if more are needed.
-    @inline(__always)
+    @inline(always)
     mutating func takeRequest(_ connection: Connection, _ raw: RawSpan) -> Int {
         let count = raw.count
         let bytes = unsafe raw.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self)
@@ -264,6 +264,7 @@ extension Shard {
     }
 
     /// `raw` begins with the request, for the log.
+    @inline(never)
     mutating func refuseRequest(
         _ connection: Connection, _ status: HTTPStatus, _ message: ErrorText, toHead: Bool,
         raw: RawSpan?
