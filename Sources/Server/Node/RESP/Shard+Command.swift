@@ -37,15 +37,7 @@ extension Shard {
             return true
         }
         guard let facts = resp.lookup.find(words[0]) else {
-            if words[0].isOption("post") || words[0].isOption("host:") {
-                // Browsers let a web page send a form to this port, with Redis commands in the
-                // body. Close the connection before the body is parsed.
-                connection.flags.insert(.closeAfterReply)
-                return true
-            }
-            breakQueue(session)
-            resp.out.unknownCommand(words)
-            countWrittenError(connection, of: nil)
+            refuseUnknownCommand(words, on: connection, in: session)
             return true
         }
         sessions[session].lastCommand = facts.command
@@ -114,6 +106,21 @@ extension Shard {
         if runCommand(connection, session, facts, words) { return true }
         sessions[session].isNextMonitored = hooks.contains(.monitors)
         return false
+    }
+
+    @inline(never)
+    private mutating func refuseUnknownCommand(
+        _ words: RESPWords, on connection: Connection, in session: RESPSessionID
+    ) {
+        if words[0].isOption("post") || words[0].isOption("host:") {
+            // Browsers let a web page send a form to this port, with Redis commands in the body.
+            // Close the connection before the body is parsed.
+            connection.flags.insert(.closeAfterReply)
+            return
+        }
+        breakQueue(session)
+        resp.out.unknownCommand(words)
+        countWrittenError(connection, of: nil)
     }
 
     /// True: the command was queued after MULTI, or answered as a subscriber's.
