@@ -257,6 +257,15 @@ class ScarceFuzzer(Fuzzer):
         crowds.hoard(random)
         crowds.run(talks + crowd_talks)
         crowds.leave()
+        self.replace_links()
+
+    def replace_links(self):
+        """A user who held most of client memory may have lost all connections, also those that prepare the rounds."""
+        logins = {user.name: user.login for user in self.users}
+        for name in "alice", "mallory", "tenant":
+            self.links[name].close()
+            self.links[name] = Bytes(self.node, SILENCE_S_MAX)
+            self.links[name]("AUTH", *logins[name])
 
 
 class Round:
