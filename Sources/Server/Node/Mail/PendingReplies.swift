@@ -234,7 +234,9 @@ struct PendingReplies: ~Copyable {
     /// Frees a slot of `ticket(in:then:)`, and returns its closure.
     mutating func takeClosure(_ place: UInt32) -> (inout Shard, WorkAnswer) -> Void {
         give(place)
-        guard let closure = closures[Int(place)].take() else {
+        // For ThreadSanitizer: see docs/internals/compiler-workarounds.md.
+        let entry = closures.entry(Int(place))
+        guard let closure = entry.value.take() else {
             invariantBroken("a slot has lost its closure")
         }
         return closure.run

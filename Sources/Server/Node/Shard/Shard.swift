@@ -356,7 +356,9 @@ struct Shard: ~Copyable {
         guard turn.nowMs >= due else { return }
         let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
         let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
-        let framesLeft = subscribers.frames.value.giveBack(
+        // For ThreadSanitizer: see docs/internals/compiler-workarounds.md.
+        let frames = subscribers.frames
+        let framesLeft = frames.value.giveBack(
             most: Self.releasedPerTurnMax * 4, freed: &transport.freedFrames)
         if buffersLeft || blocksLeft || framesLeft {
             transport.giveBackDueMs = turn.nowMs + 1
