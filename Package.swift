@@ -65,8 +65,11 @@ func program(
 
 /// A program that we ship. It needs no Swift on the machine. It exports no symbol, because libraries
 /// that are loaded later, such as libcurl, must not bind to the executable's code.
+///
+/// A sanitizer has to replace `malloc` in the libraries too, so its build goes without these flags.
 func shipped(_ name: String, _ uses: [Target.Dependency], path: String) -> Target {
-    let flags = ["-static-stdlib", "-Xlinker", "--no-export-dynamic"]
+    let isSanitized = Context.environment["NEEDLETAIL_SANITIZED"] != nil
+    let flags = isSanitized ? [] : ["-static-stdlib", "-Xlinker", "--no-export-dynamic"]
     return .executableTarget(
         name: name, dependencies: uses, path: path, swiftSettings: strict,
         linkerSettings: [.unsafeFlags(flags, .when(configuration: .release))])
