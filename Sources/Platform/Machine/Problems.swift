@@ -80,11 +80,12 @@ public final class Problems: Sendable {
 
     /// The worst come first.
     public var all: [Entry] {
-        let entries = state.withLock { state in
+        state.withLock { state in
             Self.update(&state, at: Clock.monotonicMs())
-            return state.entries
+            return Problem.allCases.compactMap { problem in
+                state.entries.first { $0.problem == problem }
+            }
         }
-        return Problem.allCases.compactMap { problem in entries.first { $0.problem == problem } }
     }
 
     /// The problems as JSON objects, each followed by a comma.
