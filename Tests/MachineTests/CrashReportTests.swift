@@ -81,7 +81,9 @@ import Testing
     }
 
     @Test func `a runaway recursion fills the report and no more`() throws {
-        #expect(try probe("overflow").frames.count == 32)
+        let count = try probe("overflow").frames.count
+        // The stack may overflow inside ThreadSanitizer, whose callers can't be followed.
+        #expect(isThreadSanitized ? (1...32).contains(count) : count == 32)
     }
 
     @Test func `a broken invariant says which, then reports its caller first`() throws {
