@@ -47,7 +47,8 @@ import Testing
                 repeating: "GET /_test/bytes?n=8000 HTTP/1.1\r\nHost: t\r\n\r\n", count: 2000
             ).utf8)
         var deaf: [Client] = []
-        for _ in 0..<160 {
+        // These need far more than the memory, so the node has to close many, and not just one.
+        for _ in 0..<220 {
             let client = try server.connect(receiveBuffer: 4096)
             _ = try client.sendWhatFits(requests)
             deaf.append(client)
