@@ -27,6 +27,12 @@ private func isValid(_ bytes: [UInt8]) -> Bool {
 
 private func validate(_ input: [UInt8]) {
     check(isValid(input) == (JSONTree(input) != nil), "the validator and the reference disagree")
+    var cursor = JSONCursor(input.bytes)
+    let isSkipped = cursor.skipValue(depthMax: JSONValidator.depthMax)
+    let stop = JSONAutomaton.skipValue(in: input.bytes, from: 0, depthMax: JSONValidator.depthMax)
+    check(
+        isSkipped ? stop == (cursor.at, nil) : stop.fault != nil,
+        "the automaton and the cursor disagree")
     let isUTF8 = unsafe input.withUnsafeBytes { unsafe UTF8Text.isValid($0.bytes) }
     check(
         isUTF8 == (String(validating: input, as: UTF8.self) != nil),

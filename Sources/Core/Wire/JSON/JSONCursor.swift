@@ -4,8 +4,9 @@ import Safety
 /// A cursor in JSON text. It advances by one whole token or value at a time, and stops at the first
 /// byte that RFC 8259 does not allow.
 ///
-/// All JSON readers here use this cursor, so there is one grammar: a search for a member checks the
-/// skipped text just as the validator does. It does not recurse, so nesting costs no stack.
+/// All JSON readers here use this cursor, so a search for a member checks the skipped text just as
+/// the validator does. It does not recurse, so nesting costs no stack. In a long text, it lets
+/// `JSONAutomaton` skip arrays, objects and strings that are not plain ASCII.
 ///
 /// The private loads check no bounds, so each one must follow a comparison with `end`.
 ///
@@ -118,9 +119,17 @@ struct JSONCursor: ~Escapable {
 
     @inline(never)
     private func afterString(from start: Int) -> Rest {
+        if end &- start >= JSONAutomaton.textBytesMin { return afterStringInLongText(from: start) }
         var cursor = self
         let isValid = cursor.skipString(from: start)
         return (cursor.at, cursor.fault, cursor.sawEscape, isValid)
+    }
+
+    @inline(never)
+    private func afterStringInLongText(from start: Int) -> Rest {
+        let stop = JSONAutomaton.skipRestOfString(in: bytes, from: start)
+        let backslash = ByteScan.first(of: 0x5C, or: 0x5C, in: bytes, from: start, to: stop.offset)
+        return (stop.offset, stop.fault ?? fault, backslash < stop.offset, stop.fault == nil)
     }
 
     /// Skips the rest of a string that is not plain ASCII text, from `start` on.
@@ -306,6 +315,14 @@ struct JSONCursor: ~Escapable {
     }
 
     @inline(always)
+    private mutating func passValueInLongText(depthMax: Int) -> Bool {
+        let stop = JSONAutomaton.skipValue(in: bytes, from: at, depthMax: depthMax)
+        at = stop.offset
+        fault = stop.fault ?? fault
+        return stop.fault == nil
+    }
+
+    @inline(always)
     private mutating func passValue(depthMax: Int) -> Bool {
         var kinds: UInt128 = 0
         var depth = 0
@@ -322,13 +339,16 @@ struct JSONCursor: ~Escapable {
             } else if wantsName {
                 return fail(.missingName, at: at)
             } else if byte == 0x7B || byte == 0x5B {
+                if depth == 0, end &- at >= JSONAutomaton.textBytesMin {
+                    return passValueInLongText(depthMax: depthMax)
+                }
                 guard depth < depthMax else { return fail(.tooDeep, at: at) }
                 at &+= 1
                 // In ASCII, each closing bracket is its opening bracket plus two.
                 if byteAfterSpace() == byte &+ 2 {
-                    at += 1
+                    at &+= 1
                 } else {
-                    depth += 1
+                    depth &+= 1
                     wantsName = byte == 0x7B
                     kinds = kinds &<< 1 | (wantsName ? 1 : 0)
                     continue
@@ -349,13 +369,13 @@ struct JSONCursor: ~Escapable {
                 guard let next = byteAfterSpace() else { return fail(.unexpectedEnd, at: end) }
                 let isObject = kinds & 1 == 1
                 if next == 0x2C {
-                    at += 1
+                    at &+= 1
                     wantsName = isObject
                     break
                 }
                 guard next == (isObject ? 0x7D : 0x5D) else { return fail(.missingComma, at: at) }
-                at += 1
-                depth -= 1
+                at &+= 1
+                depth &-= 1
                 kinds = kinds &>> 1
             }
         }
