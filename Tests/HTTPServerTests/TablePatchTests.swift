@@ -95,6 +95,39 @@ import Testing
         #expect(record["value"]?.names?.count == 4 * each)
     }
 
+    @Test func `a patch that would take too long is refused, and changes nothing`() throws {
+        let node = try TableNode.shared(NodeShape.few[1])
+        let (path, alice) = ("/\(node.table())/key/k", try node.asAlice())
+        func expectRefusal(of patch: String, saying limit: String) throws {
+            #expect(expect(413, try alice.patch(path, patch)).text.contains(limit))
+        }
+        expect(201, try alice.put(path, fields(100_000)))
+        expect(200, try alice.patch(path, fields(32_768)))
+        try expectRefusal(of: fields(32_769), saying: "32768 fields")
+        let blanks = String(repeating: " ", count: (1 << 20) - 2)
+        expect(200, try alice.patch(path, "{\(blanks)}"))
+        try expectRefusal(of: "{\(blanks) }", saying: "1 MiB")
+        let escapes = String(repeating: "\\n", count: 250_001)
+        try expectRefusal(of: "{\"\(escapes)\":1}", saying: "250000 escapes")
+        expect(200, try alice.patch(path, #"{"one more":1}"#))
+        try expectRefusal(of: "{}", saying: "100000 fields")
+        #expect(try alice.get(path).text.contains(#""one more":1},"version":4,"#))
+    }
+
+    @Test func `a patch for a hash has at most 16384 fields`() throws {
+        let node = try TableNode.shared(NodeShape.few[1])
+        let (key, alice) = (node.table("hash"), try node.asAlice())
+        let redis = try node.asAliceOverRESP()
+        _ = try redis.ask("HSET", key, "0", "0")
+        #expect(expect(413, try alice.patch("/key/\(key)", fields(16_385))).text.contains("16384"))
+        expectRecord(try alice.get("/key/\(key)"), #"{"0":"0"}"#, version: 1)
+        expect(200, try alice.patch("/key/\(key)", fields(16_384)))
+    }
+
+    private func fields(_ count: Int) -> String {
+        "{" + (0..<count).map { "\"\($0)\":1" }.joined(separator: ",") + "}"
+    }
+
     /// Equal but for the order of members; numbers as they are written.
     private func isSame(_ one: JSON, _ other: JSON) -> Bool {
         switch (one.kind, other.kind) {

@@ -161,40 +161,70 @@ import Testing
         }
     }
 
-    @Test func `merges a hundred thousand members with as many`() {
-        let count = 100_000
-        // Compared each with each this would take the better part of an hour.
-        let target = "{" + (0..<count).map { "\"key\($0)\":\($0)" }.joined(separator: ",") + "}"
-        let patch =
-            "{"
-            + (0..<count).reversed().map { "\"key\($0)\":\($0 % 2 == 0 ? "null" : "1")" }
-            .joined(separator: ",") + "}"
-        let wanted =
-            "{" + (0..<count).filter { $0 % 2 == 1 }.map { "\"key\($0)\":1" }.joined(separator: ",")
-            + "}"
-        #expect(merged(target, patch) == wanted)
+    @Test func `hashes each name of a large patch and its target once`() {
+        let count = 32_000
+        let target = object((0..<count).map { "\"key\($0)\":\($0)" })
+        let patch = object(
+            (0..<count).reversed().map { "\"key\($0)\":\($0 % 2 == 0 ? "null" : "1")" })
+        let wanted = object((0..<count).filter { $0 % 2 == 1 }.map { "\"key\($0)\":1" })
+        var hashCount = 0
+        let (_, result) = apply(Array(patch.utf8), Array(target.utf8)) {
+            hashCount += 1
+            return Self.hash($0, $1)
+        }
+        #expect(text(result) == wanted)
+        #expect(hashCount == 2 * count)
     }
 
-    @Test func `still merges quickly when every name has the same hash`() {
-        // This name brings the hash to 0, and there zero bytes keep it.
-        let names = (0..<500).map { "!0IC=VloaY" + String(repeating: "\\u0000", count: $0) }
-        let object = "{" + names.map { "\"\($0)\":1" }.joined(separator: ",") + "}"
-        let removal = "{" + names.reversed().map { "\"\($0)\":null" }.joined(separator: ",") + "}"
-        #expect(merged(object, removal) == "{}")
-        let oneLeft = "{" + names.dropLast().map { "\"\($0)\":null" }.joined(separator: ",") + "}"
-        #expect(merged(object, oneLeft) == "{\"\(names.last!)\":1}")
+    @Test func `tells names and objects apart when all have the same hash`() {
+        let target = #"{"a":{"a":1,"b":2},"b":{"a":3},"c":4}"#
+        let patch = #"{"b":{"a":null,"c":5},"a":{"b":6}}"#
+        let (_, result) = apply(Array(patch.utf8), Array(target.utf8)) { _, _ in 0 }
+        #expect(text(result) == #"{"a":{"a":1,"b":6},"b":{"c":5},"c":4}"#)
     }
 
     @Test func `refuses a patch of more members than it has a table for`() {
-        let most = 131_072
-        let members = [String](repeating: "\"a\":1", count: most).joined(separator: ",")
-        #expect(merged("{}", "{\(members)}") == "{\"a\":1}")
-        let patch = Array("{\(members),\"a\":1}".utf8)
-        #expect(apply(patch, Array("{}".utf8)).outcome == .tooManyMembers)
+        let members = [String](repeating: "\"a\":1", count: JSONMergePatch.patchMembersMax)
+        #expect(merged("{}", object(members)) == "{\"a\":1}")
+        #expect(outcome("{}", object(members + ["\"a\":1"])) == .tooManyMembers)
+    }
+
+    @Test func `limits the target's members only in the objects that the patch changes`() {
+        let widest = object([String](repeating: "\"a\":1", count: JSONMergePatch.targetMembersMax))
+        #expect(merged(widest, #"{"a":2}"#) == #"{"a":2}"#)
+        let nested = "{\"wide\":\(widest)}"
+        #expect(outcome(nested, #"{"wide":{"a":2}}"#) == .tooManyTargetMembers)
+        #expect(merged(nested, #"{"b":2}"#) == "{\"wide\":\(widest),\"b\":2}")
+        #expect(merged(nested, #"{"wide":null}"#) == "{}")
+    }
+
+    @Test func `limits the escapes in names, but not in values`() {
+        let most = String(repeating: "\\n", count: JSONString.escapesMax)
+        let named = "{\"\(most)\":1}"
+        #expect(merged(named, "{}") == named)
+        #expect(merged("{}", named) == named)
+        #expect(outcome(named, #"{"\n":1}"#) == .tooManyEscapes)
+        #expect(outcome("{}", "{\"\(most)\\n\":1}") == .tooManyEscapes)
+        let valued = "{\"a\":\"\(most)\(most)\"}"
+        #expect(merged(valued, valued) == valued)
+    }
+
+    private func object(_ members: [String]) -> String { "{\(members.joined(separator: ","))}" }
+
+    private func outcome(_ target: String, _ patch: String) -> JSONMergePatch.Outcome {
+        apply(Array(patch.utf8), Array(target.utf8)).outcome
+    }
+
+    private static func hash(_ object: UInt32, _ name: RawSpan) -> UInt64 {
+        var hasher = Hasher()
+        hasher.combine(object)
+        name.withUnsafeBytes { hasher.combine(bytes: $0) }
+        return UInt64(truncatingIfNeeded: hasher.finalize())
     }
 
     private func apply(
-        _ patch: [UInt8], _ target: [UInt8], room: Int? = nil
+        _ patch: [UInt8], _ target: [UInt8], room: Int? = nil,
+        hash: JSONMergePatch.Hash = Self.hash
     ) -> (outcome: JSONMergePatch.Outcome, result: [UInt8]) {
         patch.withUnsafeBytes { patch in
             target.withUnsafeBytes { target in
@@ -204,7 +234,7 @@ import Testing
                 let outcome = output.withUnsafeMutableBytes {
                     JSONMergePatch.apply(
                         patch.bytes, to: target.bytes,
-                        into: UnsafeMutableRawBufferPointer(rebasing: $0.dropLast()))
+                        into: UnsafeMutableRawBufferPointer(rebasing: $0.dropLast()), hash: hash)
                 }
                 if output.last != 0xAA { Issue.record("wrote past the output") }
                 guard case .merged(let count) = outcome else { return (outcome, []) }

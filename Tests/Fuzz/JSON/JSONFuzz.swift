@@ -71,7 +71,9 @@ private func merged(
     let outcome = unsafe target.withUnsafeBytes { target in
         unsafe patch.withUnsafeBytes { patch in
             unsafe output.withUnsafeMutableBytes {
-                unsafe JSONMergePatch.apply(patch.bytes, to: target.bytes, into: $0)
+                unsafe JSONMergePatch.apply(
+                    patch.bytes, to: target.bytes, into: $0, hash: { _, name in UInt64(name.count) }
+                )
             }
         }
     }

@@ -137,7 +137,8 @@ extension Paths {
                 method: "PATCH", name: "patchRecord", title: "Change fields of a record",
                 text: """
                     The body is a JSON merge patch (RFC 7396): it sets the fields that it names, removes those that are \
-                    `null`, and keeps all others.
+                    `null`, and keeps all others. A patch may have 1 MiB and 32,768 fields, and the objects that it changes \
+                    100,000 fields. Beyond these [limits](transactions.md#limits-for-json) it gets 413.
                     """,
                 access: .owner, parameters: [.table, .key, .ttl, .ifMatch],
                 body: Body(

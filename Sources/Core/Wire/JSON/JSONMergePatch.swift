@@ -2,22 +2,38 @@ public import Safety
 
 /// JSON merge patch, RFC 7396: what PATCH does to a stored value.
 ///
-/// No tree is built for the target. It is walked twice: once to find the last occurrence of each
-/// patched name, once to write. So for any input the time is linear in both sizes, times the
-/// logarithm of the patch's member count. Members that the patch does not name keep their bytes and
-/// their order. Replaced members keep their position, and new ones come last in the patch's order.
+/// No tree is built for the target. One walk notes where its members are and which of them the patch
+/// names, and the result is copied together from these notes. So each text is parsed once. Members
+/// that the patch does not name keep their bytes and their order. Replaced members keep their
+/// position, and new ones come last in the patch's order.
 ///
 /// The RFC does not define repeated names. As in most parsers, the last occurrence wins, in the
 /// patch and in the target. If the patch has that name, the result drops the other occurrences.
 public enum JSONMergePatch {
+    /// A merge is one step of its shard, and the target alone may take most of that step's time.
+    public static let patchBytesMax = 1 << 20
+    /// The most members of a patch, over all levels. A member that is looked up costs far more than
+    /// its bytes. Real patches have a handful.
+    public static let patchMembersMax = 32_768
+    /// The most members of the target that are looked up: those of the objects that the patch
+    /// changes. Members of other objects, and all that is inside arrays, don't count.
+    public static let targetMembersMax = 100_000
+
+    /// Hashes a name together with a number for its object. A client must not be able to predict it.
+    public typealias Hash = (_ object: UInt32, _ name: RawSpan) -> UInt64
+
     @frozen
     public enum Outcome: Equatable, Sendable {
         /// How many bytes of the output are the result.
         case merged(count: Int)
         /// The output is too small. `countMax` bytes are always enough.
         case tooLarge
-        /// The patch has more than 131,072 members.
+        /// See `patchMembersMax`.
         case tooManyMembers
+        /// See `targetMembersMax`.
+        case tooManyTargetMembers
+        /// The names that had to be compared have more than `JSONString.escapesMax` escapes.
+        case tooManyEscapes
         case invalidPatch(offset: Int, reason: JSONFault)
         case invalidTarget(offset: Int, reason: JSONFault)
     }
@@ -34,8 +50,10 @@ public enum JSONMergePatch {
     /// not an object counts as an empty object. The target is then read only as far as needed. To
     /// refuse these cases, check `JSONKind(of:)` first.
     public static func apply(
-        _ patch: RawSpan, to target: RawSpan, into output: UnsafeMutableRawBufferPointer
+        _ patch: RawSpan, to target: RawSpan, into output: UnsafeMutableRawBufferPointer,
+        hash: Hash
     ) -> Outcome {
+        guard max(patch.count, target.count) <= Int32.max else { return .tooLarge }
         var writer = unsafe JSONMergeWriter(ByteWriter(over: output))
         guard JSONKind(of: patch) == .object else {
             var cursor = JSONCursor(patch)
@@ -48,52 +66,61 @@ public enum JSONMergePatch {
                 passed = cursor.fail(.trailingBytes, at: cursor.at)
             }
             guard passed else { return .invalidPatch(offset: cursor.at, reason: cursor.fault) }
-            writer.put(patch, value)
+            writer.put(patch, Range(narrowing: value))
             return writer.outcome
         }
         var table = JSONPatchTable()
-        switch table.read(patch) {
+        switch table.read(patch, hash: hash) {
         case .read: break
         case .tooManyMembers: return .tooManyMembers
+        case .tooManyEscapes: return .tooManyEscapes
         case .invalid(let offset, let reason):
             return .invalidPatch(offset: offset, reason: reason)
         }
         if JSONKind(of: target) == .object {
-            var cursor = JSONCursor(target)
-            guard findPlaces(in: target, &cursor, &table) else {
-                return .invalidTarget(offset: cursor.at, reason: cursor.fault)
+            var parts: [Part] = []
+            if let refusal = findParts(of: target, &table, hash: hash, into: &parts) {
+                return refusal
             }
-            cursor.at = 0
-            guard merge(target, &cursor, patch, table, &writer) else {
-                return .invalidTarget(offset: cursor.at, reason: cursor.fault)
-            }
+            write(parts, of: target, patch, table, &writer)
         } else {
             writeFresh(JSONPatchTable.none, patch, table, &writer)
         }
         return writer.outcome
     }
 
-    // MARK: The first walk
+    // MARK: Reading the target
 
-    /// For each member of the patch, records the value offset of the target's last member with that
-    /// name. Descends into an object only if the patch does. Validates the whole target.
+    /// A piece of the target, in an object that the patch changes.
+    private enum Part {
+        /// Members that the patch does not name, with only a comma between them.
+        case kept(Range<Int32>)
+        /// The patch has this member. `place` is the offset of its value.
+        case named(member: Int32, name: Range<Int32>, place: Int32)
+        /// The same, and both values are objects. Its parts follow, up to an `end`.
+        case entered(member: Int32, name: Range<Int32>, place: Int32)
+        case end
+    }
+
+    /// Lists the parts, and records for each member of the patch the value offset of the target's
+    /// last member with that name. Validates the whole target. Returns nil, or why it gave up.
     ///
-    /// If the target repeats a name, members inside an earlier occurrence record offsets too. The
-    /// second walk recognises these offsets because they are smaller than their parent's.
-    private static func findPlaces(
-        in target: RawSpan, _ cursor: inout JSONCursor, _ table: inout JSONPatchTable
-    ) -> Bool {
+    /// If the target repeats a name, members inside an earlier occurrence record offsets too.
+    /// `writeNew` recognises these offsets because they are smaller than their parent's.
+    private static func findParts(
+        of target: RawSpan, _ table: inout JSONPatchTable, hash: Hash, into parts: inout [Part]
+    ) -> Outcome? {
+        var cursor = JSONCursor(target)
         var parent = JSONPatchTable.none
         var depth = 1
-        guard cursor.skip(0x7B, else: .notAnObject) else { return false }
+        var memberCount = 0
+        guard cursor.skip(0x7B, else: .notAnObject) else { return invalidTarget(cursor) }
         var isFirst = true
         while true {
             cursor.skipSpace()
             if isFirst ? cursor.byte == 0x7D : cursor.byte != 0x2C {
-                guard cursor.byte == 0x7D else {
-                    return cursor.fail(.missingComma, at: cursor.at)
-                }
-                cursor.at += 1
+                guard cursor.skip(0x7D, else: .missingComma) else { return invalidTarget(cursor) }
+                parts.append(.end)
                 isFirst = false
                 depth -= 1
                 if parent == JSONPatchTable.none { break }
@@ -102,17 +129,27 @@ public enum JSONMergePatch {
             }
             if !isFirst { cursor.at += 1 }
             isFirst = false
+            memberCount += 1
+            guard memberCount <= targetMembersMax else { return .tooManyTargetMembers }
             cursor.skipSpace()
-            guard cursor.byte == 0x22 else { return cursor.fail(.missingName, at: cursor.at) }
+            guard cursor.byte == 0x22 else {
+                _ = cursor.fail(.missingName, at: cursor.at)
+                return invalidTarget(cursor)
+            }
             let nameStart = cursor.at
-            guard cursor.skipString() else { return false }
-            let name = target.extracting(nameStart..<cursor.at)
-            let found = table.find(name, hasEscapes: cursor.sawEscape, in: parent)
-            guard cursor.skip(0x3A, else: .missingColon) else { return false }
+            guard cursor.skipString() else { return invalidTarget(cursor) }
+            let name = Range(narrowing: nameStart..<cursor.at)
+            let found = table.find(
+                target.extracting(nameStart..<cursor.at), hasEscapes: cursor.sawEscape, in: parent,
+                hash: hash)
+            guard !table.hasTooManyEscapes else { return .tooManyEscapes }
+            guard cursor.skip(0x3A, else: .missingColon) else { return invalidTarget(cursor) }
             cursor.skipSpace()
             if found != JSONPatchTable.none {
                 table.note(place: cursor.at, of: found)
+                let place = Int32(cursor.at)
                 if table.members[found].kind == .object, cursor.byte == 0x7B {
+                    parts.append(.entered(member: Int32(found), name: name, place: place))
                     // The depth never exceeds that of the patch, which is bounded.
                     cursor.at += 1
                     parent = found
@@ -120,67 +157,68 @@ public enum JSONMergePatch {
                     isFirst = true
                     continue
                 }
+                parts.append(.named(member: Int32(found), name: name, place: place))
             }
-            guard cursor.skipValue(depthMax: JSONValidator.depthMax - depth) else { return false }
+            guard cursor.skipValue(depthMax: JSONValidator.depthMax - depth) else {
+                return invalidTarget(cursor)
+            }
+            if found == JSONPatchTable.none { keep(name.lowerBound..<Int32(cursor.at), in: &parts) }
         }
         cursor.skipSpace()
-        return cursor.at == cursor.end || cursor.fail(.trailingBytes, at: cursor.at)
+        if cursor.at == cursor.end { return nil }
+        return .invalidTarget(offset: cursor.at, reason: .trailingBytes)
     }
 
-    // MARK: The second walk
+    private static func keep(_ member: Range<Int32>, in parts: inout [Part]) {
+        if case .kept(let before) = parts.last, before.upperBound + 1 == member.lowerBound {
+            parts[parts.count - 1] = .kept(before.lowerBound..<member.upperBound)
+        } else {
+            parts.append(.kept(member))
+        }
+    }
 
-    /// Writes the target with the patch's members merged in. Returns false only if the target
-    /// changed between the two passes.
-    private static func merge(
-        _ target: RawSpan, _ cursor: inout JSONCursor,
-        _ patch: RawSpan, _ table: borrowing JSONPatchTable, _ writer: inout JSONMergeWriter
-    ) -> Bool {
+    private static func invalidTarget(_ cursor: JSONCursor) -> Outcome {
+        .invalidTarget(offset: cursor.at, reason: cursor.fault)
+    }
+
+    // MARK: Writing the result
+
+    /// Writes the target with the patch's members merged in.
+    private static func write(
+        _ parts: [Part], of target: RawSpan, _ patch: RawSpan, _ table: borrowing JSONPatchTable,
+        _ writer: inout JSONMergeWriter
+    ) {
         var parent = JSONPatchTable.none
-        guard cursor.skip(0x7B, else: .notAnObject) else { return false }
+        // How many of the open objects are left out, because a later member has the same name.
+        var droppedDepth = 0
         writer.put(0x7B)
-        while !writer.isFull {
-            cursor.skipSpace()
-            if cursor.byte == 0x2C {
-                cursor.at += 1
-                cursor.skipSpace()
-            }
-            if cursor.byte == 0x7D {
-                cursor.at += 1
-                writeNew(in: parent, patch, table, &writer)
-                writer.put(0x7D)
-                if parent == JSONPatchTable.none { return true }
-                parent = Int(table.members[parent].parent)
-                continue
-            }
-            guard cursor.byte == 0x22 else { return cursor.fail(.missingName, at: cursor.at) }
-            let nameStart = cursor.at
-            guard cursor.skipString() else { return false }
-            let name = nameStart..<cursor.at
-            let found = table.find(
-                target.extracting(name), hasEscapes: cursor.sawEscape, in: parent)
-            guard cursor.skip(0x3A, else: .missingColon) else { return false }
-            cursor.skipSpace()
-            let place = cursor.at
-            if found != JSONPatchTable.none, table.members[found].place == place,
-                table.members[found].kind == .object, cursor.byte == 0x7B
-            {
+        for part in parts {
+            switch part {
+            case .entered(let member, let name, let place):
+                guard droppedDepth == 0, table.members[Int(member)].place == place else {
+                    droppedDepth += 1
+                    continue
+                }
                 writer.putName(target, name)
                 writer.put(0x7B)
-                cursor.at += 1
-                parent = found
-                continue
-            }
-            // The first walk checked the depth. This walk only skips the value.
-            guard cursor.skipValue(depthMax: JSONValidator.depthMax) else { return false }
-            if found == JSONPatchTable.none {
+                parent = Int(member)
+            case .end where droppedDepth > 0: droppedDepth -= 1
+            case _ where droppedDepth > 0: continue
+            case .end:
+                writeNew(in: parent, patch, table, &writer)
+                writer.put(0x7D)
+                if parent != JSONPatchTable.none { parent = Int(table.members[parent].parent) }
+            case .kept(let members):
                 writer.putComma()
-                writer.put(target, nameStart..<cursor.at)
-            } else if table.members[found].place == place, table.members[found].kind != .null {
+                writer.put(target, members)
+            case .named(let member, let name, let place):
+                let index = Int(member)
+                guard table.members[index].place == place, table.members[index].kind != .null
+                else { continue }
                 writer.putName(target, name)
-                writeValue(found, patch, table, &writer)
+                writeValue(index, patch, table, &writer)
             }
         }
-        return true
     }
 
     /// Appends those members of the patch's `parent` that the target's object of that name lacks.
@@ -266,12 +304,12 @@ private struct JSONMergeWriter: ~Escapable {
         output.write(byte: byte)
     }
 
-    mutating func put(_ text: RawSpan, _ range: Range<Int>) {
+    mutating func put(_ text: RawSpan, _ range: Range<Int32>) {
         guard output.hasRoom(range.count) else {
             isFull = true
             return
         }
-        output.write(text.extracting(range))
+        output.write(text.extracting(Range(widening: range)))
     }
 
     /// Writes a comma, unless the next member is the first of its object. Checking the last byte is
@@ -280,7 +318,7 @@ private struct JSONMergeWriter: ~Escapable {
         if let last = output.bytes().last, last != 0x7B { put(0x2C) }
     }
 
-    mutating func putName(_ text: RawSpan, _ name: Range<Int>) {
+    mutating func putName(_ text: RawSpan, _ name: Range<Int32>) {
         putComma()
         put(text, name)
         put(0x3A)

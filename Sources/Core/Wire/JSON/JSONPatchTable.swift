@@ -2,54 +2,55 @@ import Safety
 
 /// The members of a merge patch, all levels of it, in one flat table that is looked up by name.
 ///
-/// A patch and its target may each have a hundred thousand members, and comparing all pairs would
-/// take hours. So names are hashed, sorted and searched. The hash only saves comparisons. If all
-/// hashes collide, the lookup is still a binary search over the names.
+/// Comparing all pairs of names would take minutes, so names are hashed. The caller's hash has a
+/// secret seed, so a client can't choose names that collide.
 struct JSONPatchTable: ~Copyable {
-    /// The most members of a patch, over all levels. It limits a patch's memory to about 20 MB.
-    /// Real patches have a handful.
-    static let membersMax = 131_072
-
     /// The null index. It is the parent of top-level members, and it ends a chain of siblings.
     static let none = -1
 
+    /// Offsets have 32 bits, so that the table of a large patch stays in the processor's cache.
     struct Member {
         /// The name as sent, with its quotes.
-        var name: Range<Int>
+        var name: Range<Int32>
         /// The decoded name. It is a range of `names`.
-        var text: Range<Int>
+        var text: Range<Int32>
         /// The value as sent. For an object, only the first byte: objects are never copied whole.
-        var value: Range<Int>
-        var hash: UInt64
+        var value: Range<Int32>
+        var hash: UInt32
         var parent: Int32
         var firstChild: Int32 = -1
         var nextSibling: Int32 = -1
-        /// The range of the children in `order`.
-        var childrenStart: Int32 = 0
-        var childrenEnd: Int32 = 0
+        var nextInBucket: Int32 = -1
         /// The value offset of the target's last member with this name; 0 if none was found yet.
-        var place = 0
+        var place: Int32 = 0
         var kind: JSONKind
         /// A later member of the patch has the same name and overrides this one.
         var isOverridden = false
     }
 
     private(set) var members: [Member] = []
-    /// Member indices, sorted by parent, hash, name and position in the patch.
-    private var order: [Int32] = []
+    /// The first member of each chain of `nextInBucket`. The count is a power of two.
+    private var buckets: [Int32] = []
     /// The names of all members, so that each is decoded once and not at each comparison.
     private var names: [UInt8] = []
     private var rootFirstChild: Int32 = -1
-    private var rootEnd = 0
+    /// The escapes in all names that were read or looked up.
+    private var escapeCount = 0
 
     enum Reading: Equatable {
         case read
         case tooManyMembers
+        case tooManyEscapes
         case invalid(offset: Int, reason: JSONFault)
     }
 
+    /// Once this is true, `find` finds nothing.
+    var hasTooManyEscapes: Bool { escapeCount > JSONString.escapesMax }
+
     /// Reads the patch, which must be an object. Call it once, before any other method.
-    mutating func read(_ patch: RawSpan) -> Reading {
+    mutating func read(_ patch: RawSpan, hash: JSONMergePatch.Hash) -> Reading {
+        // The shortest member has five bytes, with its comma.
+        members.reserveCapacity(min(patch.count / 5, JSONMergePatch.patchMembersMax))
         var cursor = JSONCursor(patch)
         guard cursor.skip(0x7B, else: .notAnObject) else { return Self.invalid(cursor) }
         var parent = Self.none
@@ -71,10 +72,11 @@ struct JSONPatchTable: ~Copyable {
                 guard cursor.skip(0x2C, else: .missingComma) else { return Self.invalid(cursor) }
                 cursor.skipSpace()
             }
-            guard members.count < Self.membersMax else { return .tooManyMembers }
-            guard let member = readMember(&cursor, parent: parent, depth: depth) else {
+            guard members.count < JSONMergePatch.patchMembersMax else { return .tooManyMembers }
+            guard let member = readMember(&cursor, parent: parent, depth: depth, hash: hash) else {
                 return Self.invalid(cursor)
             }
+            guard !hasTooManyEscapes else { return .tooManyEscapes }
             let index = members.count
             members.append(member)
             if previous != Self.none {
@@ -99,13 +101,14 @@ struct JSONPatchTable: ~Copyable {
             _ = cursor.fail(.trailingBytes, at: cursor.at)
             return Self.invalid(cursor)
         }
-        sort()
+        fillBuckets()
         return .read
     }
 
     /// Reads a name and its value. For an object value, reads only the opening brace.
-    private mutating func readMember(_ cursor: inout JSONCursor, parent: Int, depth: Int) -> Member?
-    {
+    private mutating func readMember(
+        _ cursor: inout JSONCursor, parent: Int, depth: Int, hash: JSONMergePatch.Hash
+    ) -> Member? {
         guard cursor.byte == 0x22 else {
             _ = cursor.fail(.missingName, at: cursor.at)
             return nil
@@ -131,15 +134,15 @@ struct JSONPatchTable: ~Copyable {
             guard cursor.skipValue(depthMax: JSONValidator.depthMax - depth) else { return nil }
         }
         let start = names.count
-        let hash = Self.withText(of: cursor.bytes.extracting(name), hasEscapes: nameHasEscapes) {
-            text in
-            names.append(bytes: text)
-            return Self.hash(text)
-        }
+        let quoted = cursor.bytes.extracting(name)
+        if nameHasEscapes { escapeCount += JSONString.escapeCount(quoted) }
+        Self.withText(of: quoted, hasEscapes: nameHasEscapes) { names.append(bytes: $0) }
         let text = start..<names.count
+        let code = hash(UInt32(parent + 1), names.bytes.extracting(text))
         return Member(
-            name: name, text: text, value: valueStart..<cursor.at, hash: hash,
-            parent: Int32(parent), kind: kind)
+            name: Range(narrowing: name), text: Range(narrowing: text),
+            value: Range(narrowing: valueStart..<cursor.at),
+            hash: UInt32(truncatingIfNeeded: code), parent: Int32(parent), kind: kind)
     }
 
     private static func invalid(_ cursor: JSONCursor) -> Reading {
@@ -153,106 +156,72 @@ struct JSONPatchTable: ~Copyable {
     }
 
     /// The member of `parent` with this name. If the patch repeats the name, the last one.
-    func find(_ quoted: RawSpan, hasEscapes: Bool, in parent: Int) -> Int {
-        Self.withText(of: quoted, hasEscapes: hasEscapes) { find($0, in: parent) }
+    mutating func find(
+        _ quoted: RawSpan, hasEscapes: Bool, in parent: Int, hash: JSONMergePatch.Hash
+    ) -> Int {
+        if hasEscapes { escapeCount += JSONString.escapeCount(quoted) }
+        guard !hasTooManyEscapes else { return Self.none }
+        return Self.withText(of: quoted, hasEscapes: hasEscapes) { name in
+            let code = hash(UInt32(parent + 1), name)
+            return find(name, hash: UInt32(truncatingIfNeeded: code), in: parent)
+        }
     }
 
-    private func find(_ name: RawSpan, in parent: Int) -> Int {
-        var low = parent == Self.none ? 0 : Int(members[parent].childrenStart)
-        let end = parent == Self.none ? rootEnd : Int(members[parent].childrenEnd)
-        if low == end { return Self.none }
-        let hash = Self.hash(name)
-        var high = end
-        // Finds the first entry that is greater than `name`.
-        while low < high {
-            let middle = (low + high) / 2
-            let index = Int(order[middle])
-            let isGreater: Bool
-            if members[index].hash != hash {
-                isGreater = members[index].hash > hash
-            } else {
-                isGreater = compareName(of: index, with: name) > 0
+    mutating func note(place: Int, of member: Int) {
+        members[member].place = Int32(place)
+    }
+
+    private func find(_ name: RawSpan, hash: UInt32, in parent: Int) -> Int {
+        var index = Int(buckets[Int(hash) & (buckets.count - 1)])
+        while index != Self.none {
+            let member = members[index]
+            if member.hash == hash, member.parent == parent,
+                names.bytes.extracting(Range(widening: member.text)).equals(name)
+            {
+                break
             }
-            if isGreater { high = middle } else { low = middle + 1 }
-        }
-        let start = parent == Self.none ? 0 : Int(members[parent].childrenStart)
-        guard low > start else { return Self.none }
-        let index = Int(order[low - 1])
-        guard members[index].hash == hash, compareName(of: index, with: name) == 0 else {
-            return Self.none
+            index = Int(member.nextInBucket)
         }
         return index
     }
 
-    mutating func note(place: Int, of member: Int) {
-        members[member].place = place
+    /// Goes backwards, so that only the last member with a name enters a bucket.
+    private mutating func fillBuckets() {
+        var count = 16
+        while count < 2 * members.count { count *= 2 }
+        buckets = [Int32](repeating: Int32(Self.none), count: count)
+        let names = names
+        for index in members.indices.reversed() {
+            let member = members[index]
+            let name = names.bytes.extracting(Range(widening: member.text))
+            guard find(name, hash: member.hash, in: Int(member.parent)) == Self.none else {
+                members[index].isOverridden = true
+                continue
+            }
+            let bucket = Int(member.hash) & (count - 1)
+            members[index].nextInBucket = buckets[bucket]
+            buckets[bucket] = Int32(index)
+        }
     }
-
-    // MARK: Names
 
     /// Lends the decoded form of a valid name in quotes.
     private static func withText<Result>(
         of quoted: RawSpan, hasEscapes: Bool, _ body: (RawSpan) -> Result
     ) -> Result {
         guard hasEscapes else { return body(quoted.extracting(1..<quoted.count - 1)) }
-        let text = JSONString.decoded(quoted) ?? []
-        return body(text.bytes)
-    }
-
-    /// FNV-1a.
-    private static func hash(_ name: RawSpan) -> UInt64 {
-        var hash: UInt64 = 0xCBF2_9CE4_8422_2325
-        for i in 0..<name.count { hash = (hash ^ UInt64(name[i])) &* 0x100_0000_01B3 }
-        return hash
-    }
-
-    private func compareName(of member: Int, with name: RawSpan) -> Int {
-        let names = names
-        return names.bytes.extracting(members[member].text).compare(name)
-    }
-
-    private func compareNames(_ one: Int, _ other: Int) -> Int {
-        let names = names
-        return compareName(of: one, with: names.bytes.extracting(members[other].text))
-    }
-
-    // MARK: Sorting
-
-    private mutating func sort() {
-        var sorted = [Int32](0..<Int32(members.count))
-        sorted.sort { precedes(Int($0), Int($1)) }
-        order = sorted
-        var at = 0
-        while at < order.count {
-            let parent = Int(members[Int(order[at])].parent)
-            let start = at
-            while at < order.count, Int(members[Int(order[at])].parent) == parent {
-                let index = Int(order[at])
-                if at > start {
-                    let before = Int(order[at - 1])
-                    if members[before].hash == members[index].hash,
-                        compareNames(before, index) == 0
-                    {
-                        members[before].isOverridden = true
-                    }
-                }
-                at += 1
-            }
-            if parent == Self.none {
-                rootEnd = at
-            } else {
-                members[parent].childrenStart = Int32(start)
-                members[parent].childrenEnd = Int32(at)
-            }
+        return ByteWriter.withScratch(capacity: quoted.count) { writer in
+            _ = JSONString.writeDecoded(quoted, bytesMax: quoted.count, into: &writer)
+            return body(writer.bytes())
         }
     }
+}
 
-    private func precedes(_ a: Int, _ b: Int) -> Bool {
-        if members[a].parent != members[b].parent { return members[a].parent < members[b].parent }
-        if members[a].hash != members[b].hash { return members[a].hash < members[b].hash }
-        let compared = compareNames(a, b)
-        return compared == 0 ? a < b : compared < 0
-    }
+extension Range<Int32> {
+    init(narrowing range: Range<Int>) { self = Int32(range.lowerBound)..<Int32(range.upperBound) }
+}
+
+extension Range<Int> {
+    init(widening range: Range<Int32>) { self = Int(range.lowerBound)..<Int(range.upperBound) }
 }
 
 extension JSONCursor {

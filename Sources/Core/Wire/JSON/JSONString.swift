@@ -10,6 +10,17 @@ public enum JSONString {
         max(0, raw.count - 2)
     }
 
+    /// The most escapes to decode in one step, where the work may be refused. An escape costs as
+    /// much as a hundred plain bytes, and this many take about 5 ms.
+    public static let escapesMax = 250_000
+
+    /// How many backslashes the text has, which is what `escapesMax` limits.
+    public static func escapeCount(_ raw: RawSpan) -> Int {
+        var count = 0
+        for index in 0..<raw.count { count &+= raw[index] == 0x5C ? 1 : 0 }
+        return count
+    }
+
     /// Decodes `raw` and returns the number of bytes written. Returns nil if `raw` is not exactly
     /// one quoted JSON string, or if the result doesn't fit. An escaped surrogate pair becomes one
     /// character.
@@ -48,6 +59,8 @@ public enum JSONString {
 
     /// Whether `raw`, a JSON string with its quotes, stands for exactly `text`.
     public static func decodes(_ raw: RawSpan, to text: RawSpan) -> Bool {
+        // No byte takes more than the six of `\u0061`, so a long string need not be read.
+        guard raw.count <= 6 * text.count + 2 else { return false }
         var pieces = JSONStringPieces(raw)
         var matched = 0
         while let piece = pieces.next() {

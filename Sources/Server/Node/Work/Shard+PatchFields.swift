@@ -7,6 +7,9 @@ extension Shard {
     /// The encoding overhead of one field's edit, beyond its name and value.
     private static var overheadBytes: Int { MemberEdits.bytesMax(name: 0) }
 
+    /// About as many as a user's HSET takes. Each costs a microsecond, all in one step.
+    private static var patchedFieldsMax: Int { 16_384 }
+
     /// Gives fields other values, and removes those that the patch says are `null`. A number or an object
     /// becomes its text, as a Redis client would write it.
     @unsafe mutating func patchFields(_ command: consuming Command, _ patch: RawSpan) -> Outcome {
@@ -37,6 +40,11 @@ extension Shard {
             case .invalid(let offset, let reason):
                 return Outcome(status: .badRequest, body: .notJSON(offset, reason))
             case .member(let member):
+                guard edits.count < Self.patchedFieldsMax else {
+                    return .error(
+                        .contentTooLarge,
+                        "A patch for a hash may have at most 16384 fields: apply it in parts")
+                }
                 let name = patch.extracting(member.name)
                 let value = patch.extracting(member.value)
                 let nameCount = unsafe JSONString.decode(name, into: text) ?? 0

@@ -244,6 +244,10 @@ extension Shard {
     private mutating func patch(
         _ command: consuming Command, _ record: Record, _ patch: RawSpan
     ) -> Outcome {
+        guard patch.count <= JSONMergePatch.patchBytesMax else {
+            return .error(
+                .contentTooLarge, "A patch may have at most 1 MiB: apply it in parts, or use PUT")
+        }
         if unsafe record.kind == .hash { return unsafe patchFields(command, patch) }
         guard unsafe record.kind == .json, unsafe JSONKind(of: record.value.bytes) == .object else {
             return .error(
@@ -262,7 +266,10 @@ extension Shard {
         _ patch: RawSpan, into record: Record, _ command: consuming Command,
         room: UnsafeMutableRawBufferPointer
     ) -> Outcome {
-        switch unsafe JSONMergePatch.apply(patch, to: record.value.bytes, into: room) {
+        let hashing = store.keyspace.hashing
+        switch unsafe JSONMergePatch.apply(
+            patch, to: record.value.bytes, into: room, hash: { hashing.hash($0, $1) })
+        {
         case .merged(let count):
             guard count <= store.limits.valueBytesMax else {
                 return .error(
@@ -272,8 +279,20 @@ extension Shard {
             var made = unsafe outcome(of: command)
             if made.status == .created { made.status = .ok }
             return made
-        case .tooLarge, .tooManyMembers:
-            return .error(.contentTooLarge, "The patch has too many fields: apply it in parts")
+        case .tooLarge: return outcome(refused: .tooLarge)
+        case .tooManyMembers:
+            return .error(
+                .contentTooLarge, "A patch may have at most 32768 fields: apply it in parts")
+        case .tooManyTargetMembers:
+            return .error(
+                .contentTooLarge,
+                "The objects that a patch changes may have at most 100000 fields together: replace the value with PUT"
+            )
+        case .tooManyEscapes:
+            return .error(
+                .contentTooLarge,
+                "The field names of a patch and of the objects that it changes may have at most 250000 escapes: replace the value with PUT"
+            )
         case .invalidPatch(let offset, let reason):
             return Outcome(status: .badRequest, body: .notJSON(offset, reason))
         case .invalidTarget:
