@@ -81,6 +81,18 @@ import Wire
                 == "The body is not JSON at byte 12: there is extra data after the JSON value")
     }
 
+    @Test func `a body with very many fields is refused without reading them all`() {
+        func body(repeating member: String, count: Int) -> String {
+            "{\"value\":1" + String(repeating: ",\(member):0", count: count)
+        }
+        let most = BodyMember.extraMembersMax
+        #expect(value(body(repeating: "\"owner\"", count: most) + "}") == "1")
+        // These bodies have no end, which would be the error if they were read that far.
+        #expect(value(body(repeating: "\"owner\"", count: most + 1)).contains("too many fields"))
+        #expect(value(body(repeating: "\"value\"", count: most + 1)).contains("more than one"))
+        #expect(value(body(repeating: "\"x\"", count: most + 1)).hasPrefix("Unknown field 'x'"))
+    }
+
     @Test func `every truncation of a body is refused`() {
         let whole = "{\"owner\":[\"\\u00e4\"],\"value\":{\"b\":1.5e3}}"
         for count in 0..<whole.utf8.count {

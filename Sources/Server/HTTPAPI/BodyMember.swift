@@ -23,7 +23,13 @@ public enum BodyMember: Equatable {
         /// The name, with its quotes.
         case unknown(Range<Int>)
         case invalid(offset: Int, JSONFault)
+        /// More than `extraMembersMax`.
+        case tooMany
     }
+
+    /// A sensible body has at most three members beside the wanted one. Without a limit, millions
+    /// of them would each be compared with the known names.
+    static var extraMembersMax: Int { 64 }
 
     private var name: StaticString {
         switch self {
@@ -37,15 +43,21 @@ public enum BodyMember: Equatable {
         var members = JSONMembers(body)
         var found: Range<Int>? = nil
         var fault: Fault? = nil
+        var extraCount = 0
         while true {
             switch members.next() {
             case .member(let member):
                 if member.isNamed(name, in: body) {
-                    if found != nil { fault = fault ?? .repeated }
-                    found = member.value
+                    if found == nil {
+                        found = member.value
+                        continue
+                    }
+                    fault = fault ?? .repeated
                 } else if fault == nil, !isShown(member, in: body) {
                     fault = .unknown(member.name)
                 }
+                extraCount += 1
+                if extraCount > Self.extraMembersMax { return .refused(fault ?? .tooMany) }
             case .end:
                 if let fault { return .refused(fault) }
                 guard let found else { return .refused(.missing) }
@@ -67,6 +79,7 @@ public enum BodyMember: Equatable {
         switch fault {
         case .missing: return "The body has no field '\(name)': it should look like \(example)"
         case .repeated: return "The body has more than one field '\(name)'"
+        case .tooMany: return "The body has too many fields: it should look like \(example)"
         case .unknown(let place):
             let name = SentText(member: place, in: body)
             let hint: StaticString =
