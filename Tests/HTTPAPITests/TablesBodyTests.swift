@@ -17,6 +17,16 @@ import Wire
 
     enum Form: CaseIterable { case store, keys }
 
+    private func check(
+        _ walk: ManyBody, in body: RawSpan, scratch: ByteWriter
+    ) -> (last: ManyBodyCheck.Step, isOverridden: [Bool]) {
+        var check = ManyBodyCheck(walk, bodyBytes: body.byteCount)
+        while true {
+            let step = check.next(in: body, hashing: KeyHash(seed: 7), scratch: scratch)
+            if step != .item { return (step, check.isOverridden) }
+        }
+    }
+
     /// The keys and values a walk yields, then how it ended.
     private func walk(_ form: Form, _ body: [UInt8]) -> [String] {
         withExact(body) { body in
@@ -26,7 +36,7 @@ import Wire
                     form == .store
                     ? ManyBody.store(body.bytes)
                     : ManyBody.keys(body.bytes)
-                let checked = walk.check(body.bytes, scratch: scratch)
+                let checked = check(walk, in: body.bytes, scratch: scratch)
                 var steps: [String] = []
                 while true {
                     switch walk.next(in: body.bytes, scratch: scratch) {
@@ -34,11 +44,13 @@ import Wire
                         steps.append(text(key) + (value.isEmpty ? "" : "=" + text(value)))
                         continue
                     case .end:
-                        if checked != .success(steps.count) { steps.append("check disagrees") }
+                        if checked.last != .end || checked.isOverridden.count != steps.count {
+                            steps.append("check disagrees")
+                        }
                         if case .end = walk.next(in: body.bytes, scratch: scratch) { return steps }
                         return steps + ["goes on"]
                     case .refused(let refusal):
-                        if checked != .failure(refusal) { steps.append("check disagrees") }
+                        if checked.last != .refused(refusal) { steps.append("check disagrees") }
                         steps.append("! \(refusal.message(in: body.bytes).text)")
                         if case .refused(refusal) = walk.next(in: body.bytes, scratch: scratch) {
                             return steps
@@ -121,11 +133,8 @@ import Wire
                         form == .store
                         ? ManyBody.store(body.bytes)
                         : ManyBody.keys(body.bytes)
-                    guard case .success(let count) = walk.check(body.bytes, scratch: scratch) else {
-                        return [-1]
-                    }
-                    return walk.overridden(
-                        in: body.bytes, count: count, hashing: KeyHash(seed: 7), scratch: scratch)
+                    let flags = check(walk, in: body.bytes, scratch: scratch).isOverridden
+                    return flags.indices.filter { flags[$0] }
                 }
             }
         }

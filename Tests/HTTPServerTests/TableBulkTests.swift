@@ -148,4 +148,35 @@ import Testing
             #expect(byKey[key]?["value"]?["n"]?.int == number)
         }
     }
+
+    @Test(arguments: NodeShape.few)
+    func `a body that takes many turns is still checked before any key is stored`(
+        _ shape: NodeShape
+    ) throws {
+        let node = try TableNode.shared(shape)
+        let (table, alice) = (node.table(), try node.asAlice())
+        let long = "[" + String(repeating: "0,", count: 200_000) + "0]"
+        let many = (0..<5000).map { "\"k\($0)\":1" }.joined(separator: ",")
+        let members = "\"k0\":\(long),\(many),\"long\":\(long),\"k1\":2"
+        expect(400, try alice.post("/\(table)/store", "{\(members),}"))
+        expect(404, try alice.get("/\(table)/key/k2"))
+        #expect(try alice.post("/\(table)/store", "{\(members)}").text == "{\"stored\":5001}")
+        expectRecord(try alice.get("/\(table)/key/k0"), "1", version: 1)
+        expectRecord(try alice.get("/\(table)/key/k1"), "2", version: 1)
+        #expect(try alice.get("/\(table)/key/long").text.contains(long))
+        let keys = (0..<5000).map { "\"k\($0)\"" }.joined(separator: ",")
+        #expect(try alice.post("/\(table)/keys", "{\"keys\":[\(keys)]}").json?.names?.count == 5000)
+    }
+
+    @Test func `other clients get their turns while many keys are read`() throws {
+        let node = try TableNode.shared(NodeShape.few[0])
+        let (table, alice, admin) = (node.table(), try node.asAlice(), try node.asAdmin())
+        func turns() throws -> Int { try #require(try admin.get("/metrics").json?["turns"]?.int) }
+        expect(201, try alice.put("/\(table)/key/k", "1"))
+        let keys = (0..<50_000).map { "\"\($0)\"" }.joined(separator: ",")
+        let before = try turns()
+        #expect(try alice.post("/\(table)/keys", "[\(keys)]").text == "{}")
+        // A step has at most 1,024 keys, and the body is walked twice.
+        #expect(try turns() - before >= 2 * 48)
+    }
 }

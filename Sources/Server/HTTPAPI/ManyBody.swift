@@ -1,4 +1,4 @@
-public import Keyspace
+import Keyspace
 import Safety
 public import Wire
 
@@ -6,12 +6,15 @@ public import Wire
 /// `{"keys":["a","b"]}` of `POST /{t}/keys`.
 ///
 /// The body is parsed in place, so an error appears only when the parser reaches it. A caller that
-/// must not stop halfway calls `check` first. The walk holds only positions, so it can go on in a
+/// must not stop halfway runs a `ManyBodyCheck` first. The walk holds only positions, so it can go on in a
 /// later turn. Each call must get the same body.
 public struct ManyBody {
     /// One request must not keep a node busy with more keys than this. With 1,024 bytes each, they
     /// would not fit a body anyway.
     static let keysMax = 100_000
+
+    /// A request does this much of `work` in one step of its shard, and then one more item at most.
+    public static let stepWork = 256 * 1024
 
     /// Room for one decoded key.
     public static let scratchBytesMin = Key.bytesMax
@@ -61,10 +64,14 @@ public struct ManyBody {
     /// The object or the list within the body.
     private let part: Range<Int>
     private var walk: Walk
-    private var count = 0
+    /// How many items the walk has passed.
+    public private(set) var count = 0
     /// The position of the last item's key in the body, quotes included.
     private var name = 0..<0
     private var isPlain = false
+    /// What the walk has cost: the bytes of its keys and values as they were sent, and 256 for each
+    /// item. So a step has at most 1,024 keys.
+    public private(set) var work = 0
 
     /// `{"k":V,…}`
     public static func store(_ body: RawSpan) -> ManyBody {
@@ -124,62 +131,15 @@ public struct ManyBody {
             }
         }
         count += 1
+        work += 256 + name.count + value.count
         if count > Self.keysMax { return stop(.tooMany) }
         guard let key = key(bytes.extracting(name), scratch) else { return stop(.badKey) }
         return .item(key: key, value: bytes.extracting(value))
     }
 
-    /// Parses the body to its end. Returns how many keys there are, or what is wrong.
-    public func check(_ body: RawSpan, scratch: ByteWriter) -> Result<Int, Refusal> {
-        var walk = self
-        while true {
-            switch walk.next(in: body, scratch: scratch) {
-            case .item: continue
-            case .end: return .success(walk.count)
-            case .refused(let refusal): return .failure(refusal)
-            }
-        }
-    }
-
-    // MARK: Repeated keys
-
-    /// The positions, in order, of items whose key appears again later in the body. `count` is the
-    /// result of `check`.
-    ///
-    /// If members have the same name, the last one counts, as in nearly every JSON parser (RFC 8259
-    /// section 4 leaves it open). A caller that skips these items writes each key once.
-    public func overridden(in body: RawSpan, count: Int, hashing: KeyHash, scratch: ByteWriter)
-        -> [Int]
-    {
-        guard count > 1 else { return [] }
-        var slotMask = 1
-        while slotMask < 2 * count { slotMask *= 2 }
-        slotMask -= 1
-        // A slot is zero, or the position of a key's latest item plus one.
-        var slots = [UInt32](repeating: 0, count: slotMask + 1)
-        var items: [(hash: UInt64, name: Range<Int>)] = []
-        items.reserveCapacity(count)
-        var overridden: [Int] = []
-        var walk = self
-        while case .item(let key, _) = walk.next(in: body, scratch: scratch) {
-            let hash = hashing.hash(0, key)
-            var slot = Int(truncatingIfNeeded: hash) & slotMask
-            while slots[slot] != 0 {
-                let place = Int(slots[slot]) - 1
-                let item = items[place]
-                if item.hash == hash,
-                    JSONString.decodes(body.extracting(part).extracting(item.name), to: key)
-                {
-                    overridden.append(place)
-                    break
-                }
-                slot = (slot + 1) & slotMask
-            }
-            items.append((hash, walk.name))
-            slots[slot] = UInt32(items.count)
-        }
-        overridden.sort()
-        return overridden
+    /// The position of the last item's key in the body, quotes included.
+    var keyRange: Range<Int> {
+        (part.lowerBound + name.lowerBound)..<(part.lowerBound + name.upperBound)
     }
 
     // MARK: Parts
@@ -204,5 +164,3 @@ public struct ManyBody {
         return writer.bytes(from: scratch.count)
     }
 }
-
-extension ManyBody.Refusal: Error {}

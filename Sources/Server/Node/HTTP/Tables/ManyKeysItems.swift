@@ -12,31 +12,54 @@ final class ManyKeysItems {
     let body: [UInt8]
     private let start: ManyBody
     private var walk: ManyBody
-    /// The positions of the items that a later item overrides, in ascending order.
-    private var overridden: [Int] = []
-    private var position = 0
-    private var skippedCount = 0
+    /// Nil once the whole body has been checked.
+    private var check: ManyBodyCheck?
+    private var isOverridden: [Bool] = []
     private var returned: Item? = nil
+    /// The `ManyBody.work` since the last pause.
+    private var stepWork: Int
     private(set) var isAtEnd = false
 
     init(_ kind: ManyKeysRequest.Kind, copying body: RawSpan) {
         self.body = Array(body)
         start = kind == .read ? .keys(body) : .store(body)
         walk = start
+        check = ManyBodyCheck(start, bodyBytes: body.count)
+        // The body was copied, and `keys` may have parsed it.
+        stepWork = body.count
     }
 
-    /// Reads the whole body once, and finds the repeated keys. Call it before `next`.
-    func check(hashing: KeyHash, scratch: ByteWriter) -> ManyBody.Refusal? {
+    var isChecked: Bool { check == nil }
+
+    /// The memory of an unfinished check.
+    var checkBytes: Int { check?.memoryBytes ?? 0 }
+
+    /// Whether this step has read enough. Nothing more is read until `beginStep`.
+    var mustPause: Bool { stepWork >= ManyBody.stepWork }
+
+    func beginStep() { stepWork = 0 }
+
+    /// Goes on reading the whole body, and finds the repeated keys. Call it until `isChecked`,
+    /// before `next`.
+    func continueCheck(hashing: KeyHash, scratch: ByteWriter) -> ManyBody.Refusal? {
+        // While it is taken out, its arrays have one owner and are not copied.
+        guard var check = self.check.take() else { return nil }
         let body = body
-        switch start.check(body.bytes, scratch: scratch) {
-        case .failure(let refusal): return refusal
-        case .success(let count):
-            overridden = start.overridden(
-                in: body.bytes, count: count, hashing: hashing, scratch: scratch)
-            return nil
+        while !mustPause {
+            let workBefore = check.walk.work
+            switch check.next(in: body.bytes, hashing: hashing, scratch: scratch) {
+            case .item: stepWork += check.walk.work - workBefore
+            case .refused(let refusal): return refusal
+            case .end:
+                isOverridden = check.isOverridden
+                return nil
+            }
         }
+        self.check = check
+        return nil
     }
 
+    /// Nil at the end, and while `mustPause`.
     func next() -> Item? {
         if let item = returned.take() { return item }
         return ByteWriter.withScratch(capacity: ManyBody.scratchBytesMin) { readItem(scratch: $0) }
@@ -45,15 +68,17 @@ final class ManyKeysItems {
     private func readItem(scratch: ByteWriter) -> Item? {
         let body = body
         let bytes = body.bytes
-        while case .item(let key, let value) = walk.next(in: bytes, scratch: scratch) {
-            defer { position += 1 }
-            guard skippedCount < overridden.count, overridden[skippedCount] == position else {
-                // A list of keys has no values.
-                return (Array(key), bytes.byteOffsets(of: value) ?? 0..<0)
+        while !mustPause {
+            let workBefore = walk.work
+            guard case .item(let key, let value) = walk.next(in: bytes, scratch: scratch) else {
+                isAtEnd = true
+                break
             }
-            skippedCount += 1
+            stepWork += walk.work - workBefore
+            if isOverridden[walk.count - 1] { continue }
+            // A list of keys has no values.
+            return (Array(key), bytes.byteOffsets(of: value) ?? 0..<0)
         }
-        isAtEnd = true
         return nil
     }
 
@@ -62,8 +87,6 @@ final class ManyKeysItems {
 
     func restart() {
         walk = start
-        position = 0
-        skippedCount = 0
         isAtEnd = false
     }
 }

@@ -100,17 +100,35 @@ extension Shard {
                 connection, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
         let items = ManyKeysItems(kind, copying: request.bodySpan)
-        if let refusal = items.check(hashing: store.keyspace.hashing, scratch: http.scratch) {
-            let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
-            return replyError(connection, shape, status, refusal.message(in: request.bodySpan))
-        }
         let replyShape = store.isInCluster && kind == .store ? shape.union(.withToken) : shape
         guard let ticket = awaitAnswerOrRefuse(connection, replyShape, pauses: true) else { return }
         let many = unsafe ManyKeysRequest(
             kind, ticket: ticket, work: work, items: items, held: held)
         many.unknownTable = unknownTable
         if store.mapView != nil { many.token = clientToken(of: connection) }
-        continueManyKeys(many)
+        checkManyKeys(many, memory: HeldBytes(countedIn: clientMemory, for: held.payer))
+    }
+
+    /// Reads the whole body before any key is touched. A long body takes several turns, and
+    /// `memory` counts what the check holds between them.
+    private mutating func checkManyKeys(_ request: ManyKeysRequest, memory: HeldBytes) {
+        let items = request.items
+        let bytesBefore = memory.count
+        if let refusal = items.continueCheck(hashing: store.keyspace.hashing, scratch: http.scratch)
+        {
+            let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
+            let body = items.body
+            request.refusal = (status, refusal.message(in: body.bytes))
+            return finish(request)
+        }
+        if items.isChecked { return continueManyKeys(request) }
+        guard memory.grow(by: items.checkBytes - bytesBefore) else {
+            replyMemory.callForRoom()
+            request.refusal = (.serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+            return finish(request)
+        }
+        items.beginStep()
+        mail.postponed.append { $0.checkManyKeys(request, memory: memory) }
     }
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
@@ -144,6 +162,10 @@ extension Shard {
                 )
             }
             if request.refusal != nil { return finish(request) }
+            if request.items.mustPause {
+                request.items.beginStep()
+                return mail.postponed.append { $0.continueManyKeys(request) }
+            }
             guard request.items.isAtEnd else { continue }
             guard request.isChecking else { return finish(request) }
             request.isChecking = false

@@ -1,0 +1,66 @@
+public import Keyspace
+import Safety
+public import Wire
+
+/// Reads a `ManyBody` to its end, one item at a time, and finds the keys that it repeats.
+///
+/// If members have the same name, the last one counts, as in nearly every JSON parser (RFC 8259
+/// section 4 leaves it open). A caller that skips the overridden items writes each key once.
+public struct ManyBodyCheck {
+    public enum Step: Equatable {
+        case item, end
+        case refused(ManyBody.Refusal)
+    }
+
+    private typealias Item = (hash: UInt64, key: Range<Int>)
+
+    public private(set) var walk: ManyBody
+    /// For each item so far, whether a later one has the same key.
+    public private(set) var isOverridden: [Bool] = []
+    private var items: [Item] = []
+    /// A slot is zero, or the position of a key's latest item plus one. At least half stay zero.
+    private var slots: [UInt32]
+
+    public init(_ walk: ManyBody, bodyBytes: Int) {
+        self.walk = walk
+        // The shortest item has four bytes, with its comma.
+        let itemsMax = min(bodyBytes / 4 + 1, ManyBody.keysMax)
+        var slotCount = 2
+        while slotCount < 2 * itemsMax { slotCount *= 2 }
+        slots = [UInt32](repeating: 0, count: slotCount)
+    }
+
+    /// The memory that the check holds between two steps.
+    public var memoryBytes: Int {
+        slots.count * MemoryLayout<UInt32>.stride + items.capacity * MemoryLayout<Item>.stride
+            + isOverridden.capacity
+    }
+
+    /// Each call must get the same body.
+    public mutating func next(in body: RawSpan, hashing: KeyHash, scratch: ByteWriter) -> Step {
+        switch walk.next(in: body, scratch: scratch) {
+        case .end: return .end
+        case .refused(let refusal): return .refused(refusal)
+        case .item(let key, _):
+            note(key, in: body, hash: hashing.hash(0, key))
+            return .item
+        }
+    }
+
+    private mutating func note(_ key: RawSpan, in body: RawSpan, hash: UInt64) {
+        let slotMask = slots.count - 1
+        var slot = Int(truncatingIfNeeded: hash) & slotMask
+        while slots[slot] != 0 {
+            let position = Int(slots[slot]) - 1
+            let item = items[position]
+            if item.hash == hash, JSONString.decodes(body.extracting(item.key), to: key) {
+                isOverridden[position] = true
+                break
+            }
+            slot = (slot + 1) & slotMask
+        }
+        items.append((hash, walk.keyRange))
+        isOverridden.append(false)
+        slots[slot] = UInt32(items.count)
+    }
+}
