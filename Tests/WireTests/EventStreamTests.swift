@@ -35,6 +35,7 @@ import Wire
     @Test func `raw line breaks become spaces, and nothing else changes`() {
         for text in [
             "", "a", "\n", "\r\n", "{\n\"a\":\r1}", "no breaks at all in sixteen", "x\n\n\n",
+            String(repeating: "é\r\n\n\t1", count: 9),
         ] {
             var bytes = Array(text.utf8)
             bytes.withUnsafeMutableBytes { EventStream.flatten($0) }

@@ -56,8 +56,13 @@ public enum EventStream {
         while true {
             at = ByteScan.first(of: 0x0A, or: 0x0D, in: bytes, from: at, to: text.count)
             if at == text.count { return }
-            unsafe text[at] = 0x20
-            at += 1
+            // A search for each break would be slow in a text that has millions.
+            let end = min(at + 16, text.count)
+            for index in at..<end {
+                let byte = bytes.byte(index)
+                unsafe text[index] = byte == 0x0A || byte == 0x0D ? 0x20 : byte
+            }
+            at = end
         }
     }
 }
