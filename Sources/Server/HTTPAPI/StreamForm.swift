@@ -9,8 +9,6 @@ public struct StreamForm: Equatable, Sendable {
     public private(set) var name: [UInt8] = []
 
     private static let nameBytesMax = 128
-    /// Each line takes six more bytes as raw data.
-    private static let rawBreaksMax = 250_000
     private static let controlNames = [
         "reset", "lagged", "bye", "expired", "expiring", "following", "closed",
     ]
@@ -57,45 +55,28 @@ public struct StreamForm: Equatable, Sendable {
     }
 
     /// The data lines of a raw event, and the empty line after them. Every line break in a string
-    /// begins a new `data:` line, so no value can forge a field or an event. Nil: there are too many.
+    /// begins a new `data:` line, so no value can forge a field or an event. Nil: the string has too
+    /// many escapes. Each takes time to decode, and a line break takes six more bytes as raw data.
     public static func rawData(of event: RawSpan) -> [UInt8]? {
         let json = value(of: event)
-        if json.first == 0x22, hasTooManyBreaks(json) { return nil }
+        if json.first == 0x22, JSONString.escapeCount(json) > JSONString.escapesMax { return nil }
         let text = JSONString.decoded(json) ?? Array(json)
         let prefix: StaticString = "data: "
         let prefixCount = prefix.utf8CodeUnitCount
-        let breaks = text.count { $0 == 0x0A || $0 == 0x0D }
+        let bytes = text.bytes
+        var breaks = 0
+        for byte in text { breaks &+= isBreak(byte) ? 1 : 0 }
         return [UInt8](capacity: text.count + (breaks + 1) * prefixCount + 2) { writer in
             writer.write(prefix)
-            var isAfterReturn = false
-            for byte in text {
-                if byte != 0x0A, byte != 0x0D {
-                    writer.write(byte: byte)
-                } else if byte == 0x0D || !isAfterReturn {
-                    writer.write("\ndata: ")
-                }
-                isAfterReturn = byte == 0x0D
+            var at = 0
+            while breaks > 0, let end = bytes.firstIndex(from: at, where: isBreak) {
+                writer.write(bytes.extracting(at..<end))
+                writer.write("\ndata: ")
+                at = end + (bytes.extracting(droppingFirst: end).begins(with: "\r\n") ? 2 : 1)
             }
+            writer.write(bytes.extracting(droppingFirst: at))
             writer.write("\n\n")
         }
-    }
-
-    /// Counts the escapes of CR and LF in a JSON string, which is cheaper than decoding it.
-    private static func hasTooManyBreaks(_ json: RawSpan) -> Bool {
-        var breaks = 0
-        var at = 0
-        while at < json.count - 1, breaks <= rawBreaksMax {
-            at += 1
-            guard json[at - 1] == 0x5C else { continue }
-            let rest = json.extracting(droppingFirst: at)
-            let isCoded = rest.count > 4 && rest.begins(with: "u000")
-            let letter = isCoded ? rest[4] | 0x20 : rest[0]
-            if isCoded ? letter == 0x61 || letter == 0x64 : letter == 0x6E || letter == 0x72 {
-                breaks += 1
-            }
-            at += 1
-        }
-        return breaks > rawBreaksMax
     }
 
     /// The JSON of an event's value; empty if the record is gone. An event that leaves out a long
@@ -121,5 +102,7 @@ public struct StreamForm: Equatable, Sendable {
         return RawSpan()
     }
 }
+
+private func isBreak(_ byte: UInt8) -> Bool { byte == 0x0A || byte == 0x0D }
 
 private func isControl(_ byte: UInt8) -> Bool { byte < 0x20 || byte == 0x7F }

@@ -256,8 +256,8 @@ def a_value_with_too_many_lines_reaches_a_raw_listener_as_json(home):
             s.ask("alice", "PUT", "/t/key/k", b'{"value":%s}' % text.encode())
             data = s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1]
             same(json.loads(data)["value"]["value"] == "\n" * 250_001, True)
-        s.ask("alice", "PUT", "/t/key/k", {"value": "\\n" * 250_001})
-        same(s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1] == "\\n" * 250_001, True)
+        s.ask("alice", "PUT", "/t/key/k", {"value": "\\n" * 125_000})
+        same(s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1] == "\\n" * 125_000, True)
 
 
 def holds(socket, key, linger="1h"):
