@@ -3,6 +3,7 @@
 
 Where something must pass a queue, that queue lasts far longer than a client of the tests waits. bench-scripts/link.sh has the times.
 """
+import re
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ from harness.run import case, main, same
 from live.scene import Scene, listening, texts
 
 SLOWEST = ("--bandwidth", "1Mbit")
+SHOP = granted("shop", needletail="backend", write=["t/*"])
 
 
 def text(length):
@@ -234,7 +236,128 @@ def a_lone_event_passes_the_busy_topics_of_its_own_writer(scene):
 def a_busy_topic_of_a_backend_passes_those_of_users(scene):
     scene.start("--bandwidth", "4Mbit", shards=1)
     users = [granted(f"user{number}", write=["t/*"]) for number in range(30)]
-    passes_most_of_the_busy_topics(scene, users, granted("shop", needletail="backend", write=["t/*"]), [1000, 40_000])
+    passes_most_of_the_busy_topics(scene, users, SHOP, [1000, 40_000])
+
+
+def streams_of(scene, token, count, path="/t/subscribe/busy"):
+    return [Socket(scene.node, token, path) if number % 2 else Stream(scene.node, path, token) for number in range(count)]
+
+
+def publish_at_once(scene, messages, token=SHOP):
+    """Returns those that were accepted. On a busy machine, the last ones may wait too long."""
+    with closing(Connection(scene.node)) as writer:
+        writer.send(b"".join(request("POST", "/t/publish/busy", {"value": message}, token) for message in messages))
+        return [message for message in messages if writer.read().status == 202]
+
+
+def count_delivered(listener, messages):
+    """Each of the others must be counted by `lagged`, in its place."""
+    index, count = 0, 0
+    while index < len(messages):
+        event = listener.event()
+        if event["event"] != "lagged":
+            same(event["value"]["value"], messages[index])
+            count += 1
+        index += event.get("skipped", 1)
+    same(index, len(messages))
+    return count
+
+
+def is_pool_full(scene):
+    return "pool_full" in str(scene.node.ask("GET", "/admin/problems", None, scene.admin).json)
+
+
+def many_streams_lose_first(scene, path):
+    """Two of the three shards have only the many streams."""
+    node = scene.start("--bandwidth", "16Mbit")
+    many, other = streams_of(scene, scene.bob, 200, path), Stream(node, "/t/subscribe/busy", scene.alice)
+    listening(node, "/t/subscribers/busy", 201)
+    messages = publish_at_once(scene, [f"{number} {text(5000)}" for number in range(20)])
+    same([value(other) for _ in messages], messages)
+    at_most(sum(count_delivered(listener, messages) for listener in many), len(many) * len(messages) // 3)
+
+
+for kind, route in ("its key", "/t/subscribe/busy"), ("a prefix of their own", "/t/subscribe?prefix=bu"):
+    case(lambda scene, route=route: many_streams_lose_first(scene, route),
+         name=f"the many streams of one user lose the messages of a late topic, on {kind}")
+
+
+@case
+def the_many_http2_streams_of_one_address_lose_the_messages_of_a_late_topic(scene):
+    node = scene.start("--bandwidth", "16Mbit")
+    link, other = Connection(node), Stream(node, "/t/subscribe/busy", scene.alice)
+    link.send(preface() + b"".join(head(2 * n + 1, b"GET", b"/t/subscribe/busy") for n in range(100)))
+    listening(node, "/t/subscribers/busy", 101)
+    messages = publish_at_once(scene, [text(5000) + "~"] * 12)
+    same([value(other) for _ in messages], messages)
+    delivered, skipped = 0, 0
+    while delivered + skipped < 100 * len(messages):
+        kind, payload = frame(link)
+        if kind == DATA:
+            delivered += payload.count(b"~")
+            skipped += sum(map(int, re.findall(rb'"skipped":(\d+)', payload)))
+    same(delivered + skipped, 100 * len(messages))
+    at_least(skipped, delivered)
+
+
+@case
+def the_many_streams_of_one_user_get_a_late_record_after_lagged(scene):
+    node, content = scene.start("--bandwidth", "16Mbit", shards=1), text(12_000)
+    scene.put("/t/key/busy", "first")
+    many, other = streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.alice)
+    same({value(listener) for listener in (*many, other)}, {"first"})
+    scene.put("/t/key/busy", content)
+    same(value(other), content)
+    lagging = [listener for listener in many if value(listener) != content]
+    at_least(len(lagging), 30)
+    same({value(listener) for listener in lagging}, {content})
+
+
+@case
+def the_many_streams_of_one_user_get_each_entry_of_a_late_log(scene):
+    node, entries = scene.start("--bandwidth", "16Mbit", shards=1), [f"{number} {text(4000)}" for number in range(4)]
+    same(scene.status("POST", "/t/append/busy", "first"), 201)
+    readers = [*streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.alice)]
+    same({reader.event()["event"] for reader in readers}, {"following"})
+    with closing(Connection(node)) as writer:
+        writer.send(b"".join(request("POST", "/t/append/busy", {"value": entry}, scene.alice) for entry in entries))
+        same({writer.read().status for _ in entries}, {201})
+    for reader in readers:
+        same([reader.event().get("value") for _ in entries], entries)
+    samples = node.ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
+    at_least(int(re.search(rb'pool_refusals_total{pool="bandwidth"} (\d+)', samples)[1]), 30)
+
+
+@case
+def a_drain_reports_the_messages_that_were_withheld(scene):
+    node = scene.start("--bandwidth", "4Mbit", shards=1)
+    many, other = streams_of(scene, scene.bob, 60), Stream(node, "/t/subscribe/busy", scene.alice)
+    listening(node, "/t/subscribers/busy", 61)
+    messages = publish_at_once(scene, [text(20_000)])
+    same([value(other)], messages)
+    node.process.terminate()
+    at_most(sum(count_delivered(listener, messages) for listener in many), 30)
+
+
+@case
+def a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
+    node = scene.start("--bandwidth", "8Mbit")
+    many = streams_of(scene, scene.bob, 100)
+    listening(node, "/t/subscribers/busy", 100)
+    messages = publish_at_once(scene, [text(8000)] * 2)
+    same({count_delivered(listener, messages) for listener in many}, {2})
+    same(is_pool_full(scene), False)
+
+
+@case
+def a_crowd_loses_nothing_and_its_late_topic_is_a_problem_unless_a_user_floods_it(scene):
+    node = scene.start("--bandwidth", "8Mbit")
+    crowd = [listener for number in range(15) for listener in streams_of(scene, granted(f"user{number}", read=["t/*"]), 6)]
+    listening(node, "/t/subscribers/busy", len(crowd))
+    for token in scene.alice, SHOP:
+        messages = publish_at_once(scene, [text(16_000)], token)
+        same({count_delivered(listener, messages) for listener in crowd}, {1})
+        same(is_pool_full(scene), token == SHOP)
 
 
 @case

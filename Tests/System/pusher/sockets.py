@@ -305,6 +305,15 @@ def a_slow_client_is_told_to_reconnect_and_misses_nothing_before(scene):
     same(0 < len(heard) < count, True)
 
 
+@case
+def the_many_clients_of_one_address_are_closed_when_they_make_a_channel_late(scene):
+    node = scene.start("--bandwidth", "4Mbit")
+    many, other = [Client(node).join("news") for _ in range(100)], Client(Origin(node, "127.0.0.2")).join("news")
+    trigger(node, "news", data="x" * 10_000)
+    same(other.next()[0], "news")
+    same({said if said == 4100 else said[0] for said in (client.next() for client in many)}, {"news", 4100})
+
+
 @case(measures="too")
 def signed_members_in_rooms_of_100_join_and_stay(scene):
     """Measured: 8,000 over TLS, with the production guide's settings for 512 MiB. The control group needs root."""

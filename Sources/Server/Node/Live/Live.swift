@@ -22,6 +22,7 @@ struct Live: ~Copyable {
     /// While a stream gets the events of all its topics: how much of their messages waits for the link.
     var advancedBytes = 0
     var slowedUntilNs: [SlowedPublisher: UInt64] = [:]
+    var withheldStreams = WithheldStreams()
     var endedPolls = EndedPolls()
     var runs = RecentRuns()
     var forms = StreamForms()

@@ -160,7 +160,7 @@ extension Shard {
             && queue.shares.isFull(for: publisher(of: message))
     }
 
-    private func publisher(of message: EventFrame) -> Principal {
+    func publisher(of message: EventFrame) -> Principal {
         MessageShares.publisher(of: message.text, owner: message.change.owner)
     }
 
@@ -213,7 +213,7 @@ extension Shard {
             spent += visitPaced(queue, share: share)
         } else {
             while queue.nextSubscription != .null, spent < max(1, share) {
-                spent += visitNext(of: queue)
+                spent += mustWithhold(in: queue) ? withholdNext(of: queue) : visitNext(of: queue)
             }
         }
         if queue.nextSubscription == .null, !transport.isPaced || queue.pacing.unpaid == nil {
@@ -291,6 +291,47 @@ extension Shard {
             }
         }
         return Self.cost(events: count, bytes: Int(subscribers[stream].heldBytes &- heldBytes))
+    }
+
+    /// Passes the next subscriber as if its buffer were full. Returns the cost, which has no send.
+    @inline(never)
+    mutating func withholdNext(of queue: TopicQueue) -> Int {
+        let subscription = queue.nextSubscription
+        queue.nextSubscription = subscribers.topics[subscription].next
+        let stream = subscribers.topics[subscription].stream
+        queue.visitedCount += 1
+        queue.withheldCount += 1
+        let start = queue.index(after: subscribers[stream].served)
+        guard start < queue.taken else { return Self.cost(events: 0) }
+        let last = queue.events[queue.taken - 1].order
+        wakeLater(stream)
+        if subscribers[stream].subscriptionCount > 1, subscribers.queues.count > 1 {
+            return Self.cost(events: deliverAll(to: stream, through: last, except: subscription))
+        }
+        subscribers[stream].served = last
+        return withhold(start..<queue.taken, of: queue, from: subscription)
+    }
+
+    /// Messages are counted at once where the first stands for all. Otherwise a flood would still
+    /// cost time for each stream and message, and its publisher would wait. Returns the cost.
+    private mutating func withhold(
+        _ events: Range<Int>, of queue: TopicQueue, from subscription: SubscriptionID
+    ) -> Int {
+        let stream = subscribers.topics[subscription].stream
+        let skipped = subscribers[stream].skipped
+        deliverEvent(queue.events[events.lowerBound], to: subscription, isWithheld: true)
+        if subscribers[stream].skipped != skipped, subscribers.topics[subscription].state.isLive,
+            let count = queue.uniformMessageCount(of: events)
+        {
+            subscribers[stream].skipped = skipped &+ count
+            metrics.counters.eventsConflated &+= UInt64(events.count - 1)
+            _ = markReceived(queue.events[events.upperBound - 1].frame, by: stream)
+            return 2
+        }
+        for index in events.dropFirst() {
+            deliverEvent(queue.events[index], to: subscription, isWithheld: true)
+        }
+        return 1 + events.count
     }
 
     /// nil: the stream gets these events one by one.
@@ -376,15 +417,22 @@ extension Shard {
 
     /// Before a drain ends a stream: its messages were accepted, and no node replays them.
     mutating func deliverWaiting(to connection: Connection) {
-        guard !subscribers.queues.isEmpty, case .events(let stream) = connection.stream else {
-            return
+        guard case .events(let stream) = connection.stream else { return }
+        if subscribers[stream].skipped > 0, !subscribers[stream].isTranslated,
+            takesMessages(stream)
+        {
+            reportLag(stream)
         }
+        guard !subscribers.queues.isEmpty else { return }
         guard !transport.isPaced || reserveLinkForWaiting(of: stream) else { return }
         _ = deliverAll(to: stream, through: subscribers.order)
     }
 
     /// Gives a stream the waiting events of all its topics, up to `last`. Returns their number.
-    private mutating func deliverAll(to stream: SubscriberID, through last: EventOrder) -> Int {
+    /// Those of the `withheld` subscription count as missed.
+    private mutating func deliverAll(
+        to stream: SubscriberID, through last: EventOrder, except withheld: SubscriptionID = .null
+    ) -> Int {
         guard !subscribers.queues.isEmpty else { return 0 }
         var due: [(event: TopicQueue.Event, subscription: SubscriptionID, rank: Int)] = []
         for subscription in subscribers.subscriptions(of: stream) {
@@ -408,15 +456,19 @@ extension Shard {
             if one.event.order.number == other.event.order.number { return one.rank < other.rank }
             return other.event.order.isAfter(one.event.order)
         }
-        for one in due { deliverEvent(one.event, to: one.subscription) }
+        for one in due {
+            deliverEvent(one.event, to: one.subscription, isWithheld: one.subscription == withheld)
+        }
         live.advancedBytes = 0
         return due.count
     }
 
-    private mutating func deliverEvent(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
+    private mutating func deliverEvent(
+        _ event: TopicQueue.Event, to subscription: SubscriptionID, isWithheld: Bool = false
+    ) {
         let frame: EventFrame = event.frame
         if frame.logHead != nil {
-            return deliverEntry(event, to: subscription)
+            return deliverEntry(event, to: subscription, isWithheld: isWithheld)
         }
         let stream = subscribers.topics[subscription].stream
         let state = subscribers.topics[subscription].state
@@ -431,9 +483,9 @@ extension Shard {
 
         let isTranslated = subscribers[stream].isTranslated
         // An event without text says that the key's record has to be asked for.
-        guard !event.isLost, !frame.json.isEmpty,
+        guard !isWithheld, !event.isLost, !frame.json.isEmpty,
             hasRoom(stream, for: frame.chunk.frame.count, areMessages: isMessage || isTranslated)
-        else { return markStale(event, to: subscription, stream) }
+        else { return markStale(event, to: subscription, stream, isWithheld: isWithheld) }
 
         // A gap between messages is reported where it is.
         if isMessage, subscribers[stream].skipped > 0 { reportLag(stream) }

@@ -128,7 +128,9 @@ extension Shard {
     // MARK: Events of the feed
 
     @inline(never)
-    mutating func deliverEntry(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
+    mutating func deliverEntry(
+        _ event: TopicQueue.Event, to subscription: SubscriptionID, isWithheld: Bool
+    ) {
         let frame: EventFrame = event.frame
         guard let logHead = frame.logHead else { return }
         let stream = subscribers.topics[subscription].stream
@@ -150,7 +152,7 @@ extension Shard {
         let from = known ?? .after(event.logFrom ?? logHead.before)
         let dialect = logs?.dialect ?? .events
         let isNextEntry = logHead.kind != .wake && from == .after(logHead.before)
-        if isNextEntry, dialect == .events,
+        if isNextEntry, dialect == .events, !isWithheld,
             canHold(stream, frame.json.count + idRoom(stream))
         {
             metrics.counters.eventsPushed &+= 1
@@ -164,7 +166,7 @@ extension Shard {
         } else {
             place(in: topic, from: from, stream)
         }
-        requestLater(frame, to: subscription, stream)
+        requestLater(frame, to: subscription, stream, isWithheld: isWithheld)
     }
 
     /// Called before an ordinary event is sent to a stream with logs: if the key had a log, that is

@@ -41,6 +41,23 @@ extension Shard {
         return isBackend ? .backend : .user(owner.rawValue)
     }
 
+    /// Who has written how much of a topic's oldest events.
+    mutating func bytesByWriter(in queue: TopicQueue) -> [Payer: Int] {
+        var byAuthor: [Principal: Int] = [:]
+        for event in queue.waitingEvents.prefix(Self.sampledEventsMax) {
+            let frame: EventFrame = event.frame
+            let author = frame.change.isMessage ? publisher(of: frame) : frame.change.owner
+            byAuthor[author, default: 0] += event.bytes
+        }
+        var byWriter: [Payer: Int] = [:]
+        for (author, bytes) in byAuthor {
+            let isClient = author == MessageShares.pusherClients
+            let writer = isClient ? .user(author.rawValue) : payer(ofEventsBy: author)
+            byWriter[writer, default: 0] += bytes
+        }
+        return byWriter
+    }
+
     /// Gives a topic a turn in which it may send about `wireBytes`.
     mutating func advance(_ queue: TopicQueue, share: Int, wireBytes: Int)
         -> (work: Int, wireBytes: Int)
@@ -66,6 +83,10 @@ extension Shard {
         var spent = 0
         payLastVisit(of: queue)
         while queue.nextSubscription != .null, spent < max(1, share), queue.turnBytes > 0 {
+            if mustWithhold(in: queue) {
+                spent += withholdNext(of: queue)
+                continue
+            }
             let stream = subscribers.topics[queue.nextSubscription].stream
             // A stream may hold these events already, from the visit of another topic. Paying for
             // twice as much keeps a backlog from staying.
@@ -78,7 +99,12 @@ extension Shard {
                 queue.spend(Bandwidth.shortBytesMax)
             }
         }
-        queue.pacing.listenerCount = max(queue.pacing.listenerCount, queue.visitedCount)
+        if queue.withheldCount > 0 {
+            // Streams that get nothing need no time on the link, so they do not shorten the rounds.
+            queue.pacing.listenerCount = queue.visitedCount - queue.withheldCount
+        } else {
+            queue.pacing.listenerCount = max(queue.pacing.listenerCount, queue.visitedCount)
+        }
         return spent
     }
 

@@ -80,6 +80,8 @@ final class TopicQueue {
     var shares = MessageShares(shareBytes: TopicQueue.shareBytes)
     /// Set once a publisher has waited for this queue, which may outlive its topic.
     var name: FullTopics.Name?
+    /// Set once the topic has been late, until it is idle.
+    var streamShares: StreamShares?
 
     private(set) var events: [Event] = []
     private var first = 0
@@ -95,12 +97,20 @@ final class TopicQueue {
     /// The subscription that the round visits next; none between two rounds.
     var nextSubscription = SubscriptionID.null
     var visitedCount = 0
+    /// So many of these visits have withheld their events.
+    var withheldCount = 0
     var batches: [Batch] = []
+    /// The last result of `uniformMessageCount` in this round.
+    private var uniformMessages: (events: Range<Int>, count: UInt32?)?
 
     var count: Int { events.count - first }
     var roundBytes: Int { takenBytes }
     var messageBytes: Int { waitingMessageBytes }
     var firstOwner: RecordOwner? { count == 0 ? nil : events[first].frame.change.owner }
+
+    var waitingEvents: ArraySlice<Event> { events[first...] }
+    /// When the oldest event came. The queue must have one.
+    var oldestMs: UInt64 { events[first].queuedMs }
 
     var endsWithEntry: Bool {
         count > 0 && events[events.count - 1].frame.logHead != nil
@@ -138,6 +148,19 @@ final class TopicQueue {
                 counts[index + 1] &+ (event.frame.change.isMessage ? event.changeCount : 0)
         }
         return counts
+    }
+
+    /// How many messages a subscriber misses with some of a late round's events. nil: they are not
+    /// all messages of one key and one owner, so each needs its own checks.
+    func uniformMessageCount(of range: Range<Int>) -> UInt32? {
+        if let uniformMessages, uniformMessages.events == range { return uniformMessages.count }
+        let owner = events[range.lowerBound].frame.change.owner
+        let isUniform =
+            isOfKey
+            && events[range].allSatisfy { $0.messageBytes > 0 && $0.frame.change.owner == owner }
+        let count: UInt32? = isUniform ? events[range].reduce(0) { $0 &+ $1.changeCount } : nil
+        uniformMessages = (range, count)
+        return count
     }
 
     // MARK: Rounds
@@ -178,6 +201,7 @@ final class TopicQueue {
         batches.removeAll(keepingCapacity: true)
         first = end
         visitedCount = 0
+        if streamShares != nil { endLateRound() }
         if 2 * first >= events.count {
             events.removeFirst(first)
             taken = max(0, taken - first)
@@ -186,6 +210,14 @@ final class TopicQueue {
             // Removing moves all later events, so it is put off. But the frames are released now.
             for place in ended { events[place].frame = nil }
         }
+    }
+
+    @inline(never)
+    private func endLateRound() {
+        withheldCount = 0
+        uniformMessages = nil
+        streamShares?.endRound()
+        if count == 0 { streamShares = nil }
     }
 
     // MARK: Conflation

@@ -1,0 +1,113 @@
+import Pools
+
+/// Decides which streams get a round's events while their topic is late.
+///
+/// A round costs the same for each stream, so a payer with thousands makes it long for everybody.
+/// In a late round, such a payer gets the events on only a few streams. From its other streams they
+/// are *withheld*, as from a slow reader. That happens only while another payer waits for the same
+/// events: on any shard, and through any topic.
+struct StreamShares {
+    enum Verdict {
+        case deliver
+        /// The client is within its share, and has waited so long that the node has a problem.
+        case deliverOverdue
+        case withhold
+    }
+
+    private struct Tally {
+        var visitCount = 0
+        /// The payer's streams on the whole node, once a verdict has needed them.
+        var streamCount: Int? = nil
+    }
+
+    /// A payer with up to so many streams on the node is within its share: some devices with some
+    /// tabs each.
+    static let streamsMax = 32
+    /// So many streams of any payer get each late round, on each shard.
+    static let servedStreams = 4
+
+    /// This is more than one event needs for 5,000 listeners on 100 Mbit/s.
+    private static let lateMs: UInt64 = 250
+    /// The limit instead of `lateMs` once a publisher has to wait for the topic.
+    private static let lateForPublisherMs: UInt64 = 50
+    private static let overdueMs: UInt64 = 1000
+    /// Looking at the audience or at the backlog costs too much for every visit.
+    private static let reviewPauseMs: UInt64 = 250
+    /// Another payer counts for several searches, because each sees only some of a prefix's keys.
+    private static let othersValidMs: UInt64 = 2000
+    /// A user who has written this part of the backlog is flooding the topic.
+    private static let floodPart = 4
+
+    private var tallies: [Payer: Tally] = [:]
+    private var needsSearch = false
+    private var nextSearchMs: UInt64 = 0
+    private var hasOthersUntilMs: UInt64 = 0
+    private var nextBacklogReviewMs: UInt64 = 0
+    private var isFlooded = false
+    private var floodEndedMs: UInt64 = 0
+
+    /// Whether the rule applies to a topic whose oldest event has waited so long.
+    static func isLate(waitedMs: UInt64, slowsPublisher: Bool) -> Bool {
+        waitedMs >= lateForPublisherMs && (slowsPublisher || waitedMs >= lateMs)
+    }
+
+    // MARK: Rounds
+
+    /// Judges the next stream of a late round, whose oldest event has waited since `queuedMs`.
+    mutating func visit(
+        streamOf payer: Payer, queuedMs: UInt64, nowMs: UInt64, countStreams: () -> Int
+    ) -> Verdict {
+        var tally = tallies[payer, default: Tally()]
+        defer { tallies[payer] = tally }
+        tally.visitCount += 1
+        let mayLose = tally.visitCount > Self.servedStreams && payer != .backend
+        let isOverdue = !isFlooded && nowMs > max(queuedMs, floodEndedMs) + Self.overdueMs
+        guard mayLose || isOverdue else { return .deliver }
+
+        let streamCount = tally.streamCount ?? countStreams()
+        tally.streamCount = streamCount
+        if streamCount > Self.streamsMax {
+            return mayLose && hasOthers(atMs: nowMs) ? .withhold : .deliver
+        }
+        guard isOverdue else { return .deliver }
+        // A payer that is alone may be waiting for its own streams.
+        let isBlameless = streamCount <= Self.servedStreams || hasOthers(atMs: nowMs)
+        return isBlameless ? .deliverOverdue : .deliver
+    }
+
+    mutating func endRound() { tallies = [:] }
+
+    // MARK: The audience
+
+    /// True: the caller looks for a second payer of the events, and calls `noteOtherPayer` if it
+    /// finds one.
+    mutating func beginSearch(atMs nowMs: UInt64) -> Bool {
+        guard needsSearch, nowMs >= nextSearchMs else { return false }
+        needsSearch = false
+        nextSearchMs = nowMs + Self.reviewPauseMs
+        return true
+    }
+
+    mutating func noteOtherPayer(atMs nowMs: UInt64) {
+        hasOthersUntilMs = nowMs + Self.othersValidMs
+    }
+
+    // MARK: The backlog
+
+    func needsBacklog(atMs nowMs: UInt64) -> Bool { nowMs >= nextBacklogReviewMs }
+
+    /// Time behind one user's flood makes no event overdue, or any user could cause a problem.
+    mutating func noteBacklog(bytesByWriter: [Payer: Int], atMs nowMs: UInt64) {
+        nextBacklogReviewMs = nowMs + Self.reviewPauseMs
+        if isFlooded { floodEndedMs = nowMs }
+        let totalBytes = bytesByWriter.values.reduce(0, +)
+        isFlooded = bytesByWriter.contains { writer, bytes in
+            writer != .backend && bytes * Self.floodPart >= totalBytes
+        }
+    }
+
+    private mutating func hasOthers(atMs nowMs: UInt64) -> Bool {
+        needsSearch = true
+        return nowMs < hasOthersUntilMs
+    }
+}
