@@ -21,6 +21,8 @@ from contextlib import contextmanager
 from functools import partial
 
 sys.path[0] += "/.."
+from attacks.forms import (BODIES, KEY, MB, MEMBERS, TARGET, TYPES, VALUE_BYTES, encoded, fill_stream, keep_large_values, long_forms,
+                           names_records, read_tables, route_target, short_forms)
 from attacks.socket_talk import frame
 from harness import MEASURING, Failure, channels, until
 from harness.http1 import Connection, request
@@ -29,9 +31,6 @@ from harness.node import Node
 from harness.resp import Redis, Refusal
 from harness.run import Case, binary, main
 
-MB = 1 << 20
-VALUE_BYTES = 4 * MB
-MEMBERS = 50_000
 SNAPSHOT_AFTER_BYTES = 128 * MB
 OPTIONS = ["--max-memory", "96MiB", "--client-memory", "64MiB", "--quota-bytes", "64MiB", "--snapshot-after", str(SNAPSHOT_AFTER_BYTES)]
 
@@ -52,34 +51,6 @@ PATIENCE_S = 60
 #: How often the words that may repeat are repeated. The first two counts are within the limits on words.
 REPEATS = [1000, 30_000, 300_000]
 
-TYPES = ["string", "json", "list", "hash", "set", "zset", "stream"]
-#: The large value, and where a command may put its result.
-KEY, TARGET = "large", "target"
-#: The costliest sensible words for an argument, by its keyword or its name. Any other argument is 1.
-WORDS = {
-    **dict.fromkeys(["key", "key1", "key2", "source", "sourcekey", "src"], [KEY]),
-    **dict.fromkeys(["destination", "destkey", "dst", "newkey", "STORE", "STOREDIST"], [TARGET]),
-    "start": [0], "stop": [-1], "end": [-1], "cursor": [0], "offset": [0], "index": [MEMBERS // 2],
-    "count": [1_000_000, -1_000_000], "min": ["-inf", "-"], "max": ["+inf", "+"], "pattern": ["*x*"],
-    "seconds": [100_000], "milliseconds": [100_000_000], "unix-time-seconds": [4_000_000_000],
-    "unix-time-milliseconds": [4_000_000_000_000], "radius": [20_000], "width": [40_000], "height": [40_000],
-    "pivot": ["absent"], "command-name": ["set"], "encoding": ["u8"], "type": ["string"], "protover": [3],
-    "group": ["g"], "consumer": ["c"], "last-id": [MEMBERS],
-}
-#: For commands whose documented arguments do not make a valid command, or only a cheap one.
-#: `…` repeats the two words before it.
-EXAMPLES = {
-    "replicaof": ["no one"], "slaveof": ["no one"],
-    "xadd": [f"{KEY} * f v …", f"{KEY} MAXLEN 0 * f v", f"{KEY} MINID ~ 49000 LIMIT 0 * f v"],
-    "xtrim": [f"{KEY} MAXLEN 0", f"{KEY} MINID ~ 49000 LIMIT 0"],
-    "xrange": [f"{KEY} - +"], "xrevrange": [f"{KEY} + -"], "xdel": [f"{KEY} 20000 40000 …"],
-    "xread": [f"STREAMS {KEY} 0", f"STREAMS {f'{KEY} ' * 1000}{'0 ' * 1000}"],
-    "xreadgroup": [f"GROUP g c STREAMS {KEY} >", f"GROUP g c STREAMS {KEY} 0", f"GROUP g {'c' * 512} STREAMS {KEY} >",
-                   f"GROUP g c STREAMS {f'{KEY} ' * 1000}{'0 ' * 1000}"],
-    "xpending": [f"{KEY} g", f"{KEY} g - + 1000000", f"{KEY} g - + 1000000 c", f"{KEY} g IDLE 999999999 - + 1"],
-    "xclaim": [f"{KEY} g d 0 100 200 …"], "xautoclaim": [f"{KEY} g d 0 0 COUNT 1000000"],
-    "xinfo|stream": [KEY, f"{KEY} FULL COUNT 0"],
-}
 #: The worst logs, each with the requests that it makes costly. They are the row `logs`.
 WORST_LOGS = {
     "stream of deleted entries": [
@@ -90,61 +61,6 @@ WORST_LOGS = {
     "stream with an entry of zeros": [f"GET /default/log/{KEY}", f"GET /default/log/{KEY} If-None-Match:*"],
     "stream of line ends": [f"GET /default/log/{KEY}?offset=-1&live=sse"],
 }
-QUERIES = {("GET", "/subscribe"): f"?topic=default/{KEY}", ("GET", "/{table}/store"): f"?prefix={KEY}",
-           ("DELETE", "/{table}/keys"): f"?prefix={KEY}"}
-BODIES = {"PATCH": [{"b": 1}], "PUT": [{"value": 1}], "POST": [[KEY] * 100, {KEY: 1}]}
-
-
-def encoded(*words):
-    """Encodes each word once: some are repeated 300,000 times."""
-    bulks = {word: f"${len(str(word))}\r\n{word}\r\n" for word in set(words)}
-    return (f"*{len(words)}\r\n" + "".join(map(bulks.get, words))).encode()
-
-
-ENTRIES = b"".join(encoded("XADD", KEY, number + 1, "f", "v" * 60) for number in range(MEMBERS))
-
-
-def collections_filling():
-    for start in range(0, MEMBERS, 1000):
-        numbers = range(start, start + 1000)
-        yield encoded("RPUSH", "kept:list", *numbers)
-        yield encoded("SADD", "kept:set", *numbers)
-        yield encoded("HSET", "kept:hash", *(word for number in numbers for word in (number, "v" * 20)))
-        yield encoded("GEOADD", "kept:zset", *(word for number in numbers for word in (number / 1e4, 1, number)))
-
-
-FILLING = list(collections_filling())
-
-
-def spellings(argument, repeats):
-    """Lists of words for one argument. The first is the plainest."""
-    if argument["type"] == "oneof":
-        found = [words for choice in argument["arguments"] for words in spellings(choice, repeats)]
-    elif argument["type"] == "block":
-        found = sequences(argument["arguments"], repeats)
-    elif argument["type"] == "pure-token":
-        found = [[]]
-    else:
-        found = [[word] for word in WORDS.get(argument.get("token")) or WORDS.get(argument["name"], [1])]
-    flags, token = argument.get("flags", []), [argument["token"]] if "token" in argument else []
-    if "multiple" in flags:
-        found = [(token + words) * repeats if "multiple_token" in flags else token + words * repeats for words in found]
-    else:
-        found = [token + words for words in found]
-    return [[]] + found if "optional" in flags else found
-
-
-def sequences(arguments, repeats, count=None):
-    """The plainest form of a list of arguments, then each form in which one argument differs from it."""
-    choices = [[[repeats]] if argument["name"] in ("numkeys", "numfields") else spellings(argument, repeats)
-               for argument in arguments]
-    plain = [some[0] for some in choices]
-    forms = [plain] + [plain[:at] + [other] + plain[at + 1:] for at, some in enumerate(choices) for other in some[1:]]
-    # Both ends of a range are of one kind.
-    forms.append([some[-1] if argument["name"] in ("min", "max") else some[0]
-                  for argument, some in zip(arguments, choices)])
-    forms = [form for at, form in enumerate(forms) if form not in forms[:at]]
-    return [list(itertools.chain(*form)) for form in forms[:count]]
 
 
 class Arena:
@@ -164,11 +80,7 @@ class Arena:
         self.log_in()
         self.redis.kinds = Redis.RESP3
         self.redis("HELLO", 3)
-        self.redis("SETRANGE", "kept:string", VALUE_BYTES - 1, "x")
-        self.http.expect(201, "PUT", "/key/kept:json", {"value": {"a": "x" * VALUE_BYTES}}, self.token)
-        for command in FILLING:
-            self.redis.send(command)
-            self.redis.reply()
+        keep_large_values(self.redis, self.http, self.token)
         self.held, self.longest_stall_s = None, 0
 
     def prepare(self, kind, is_resp):
@@ -196,20 +108,12 @@ class Arena:
     def fill(self, kind):
         self.redis("DEL", KEY, TARGET)
         if kind == "stream":
-            self.fill_stream()
+            self.operator("DEL", KEY)
+            fill_stream(self.redis, KEY)
         elif kind in WORST_LOGS:
             self.fill_worst_log(kind)
         else:
             self.redis("COPY", f"kept:{kind}", KEY)
-
-    def fill_stream(self):
-        """A stream with pages cannot be copied. Half of its entries are pending."""
-        self.operator("DEL", KEY)
-        self.redis("XGROUP", "CREATE", KEY, "g", 0, "MKSTREAM")
-        self.redis.send(encoded("CLIENT", "REPLY", "OFF") + ENTRIES)
-        self.redis("CLIENT", "REPLY", "ON")
-        for _ in range(MEMBERS // 10_000):
-            self.redis("XREADGROUP", "GROUP", "g", "c", "COUNT", 5000, "STREAMS", KEY, ">")
 
     def fill_worst_log(self, kind):
         self.operator("DEL", KEY)
@@ -355,11 +259,9 @@ class Walk:
     def command(self, name, docs):
         is_blocking = lambda reply, seconds: seconds > 0.1 and any(a["name"] == "timeout" for a in arguments)
         arguments, was_accepted = docs.get("arguments", []), False
-        examples = [example.split() for example in EXAMPLES.get(name, [])]
-        short = [[word for word in words if word != "…"] for words in examples] or sequences(arguments, 1)
         # A stream takes long to fill, so only the commands that can use one get it.
         kinds = {"stream": ["string", "stream"], "generic": TYPES}.get(docs.get("group"), TYPES[:-1])
-        for words in short:
+        for words in short_forms(name, docs):
             text, what = encoded(*name.split("|"), *words), " ".join(map(str, [name, *words]))
             for kind in kinds if KEY in words else TYPES[:1]:
                 reply = self.case(what, kind, lambda: text + encoded("QUIT"), is_over=is_blocking)
@@ -371,10 +273,7 @@ class Walk:
                 elif not reply.startswith(b"-"):
                     multi = encoded("MULTI") + text * 100 + encoded("EXEC") + encoded("QUIT")
                     self.case(f"MULTI of 100 {what}", kind, lambda: multi)
-        # Repeating a word three times shows which forms can be long.
-        forms = [at for at, words in enumerate(sequences(arguments, 3)) if words not in short]
-        for repeats, at in itertools.product(REPEATS, [0] * (examples[0][-1] == "…") if examples else forms[:1]):
-            words = short[0] + short[0][-2:] * (repeats // 2) if examples else sequences(arguments, repeats, at + 1)[at]
+        for words in long_forms(name, docs, REPEATS):
             text = encoded(*name.split("|"), *words) + encoded("QUIT")
             for kind in dict.fromkeys(kinds[:1] + kinds[-1:]) if KEY in words else TYPES[:1]:
                 self.case(f"{name} with {len(words)} words", kind, lambda: text, is_over=is_blocking)
@@ -410,10 +309,9 @@ class Walk:
                 self.faults.append(f"Pusher's {what}: no WebSocket was opened")
 
     def route(self, method, path):
-        target = re.sub(r"\{(\w+)\}", lambda part: {"table": "default", "key": KEY}.get(part[1], "x"), path)
-        target += QUERIES.get((method, path), "")
+        target = route_target(method, path)
         is_over = lambda reply, seconds: seconds > (0.2 if b"event-stream" in reply else 2)
-        kinds = TYPES if re.search(r"\{table\}|\{key\}|^/subscribe$", path) else TYPES[:1]
+        kinds = TYPES if names_records(path) else TYPES[:1]
         for kind, body, count in itertools.product(kinds, BODIES.get(method, [None]), (1, 100)):
             def text():
                 one = lambda *fields: request(method, target, body, self.arena.token, fields)
@@ -445,17 +343,11 @@ def play(step, arguments, walk):
 
 
 def commands_and_routes():
-    with tempfile.TemporaryDirectory() as home, Node(binary(), home + "/data", shards=1).wait_ready() as node:
-        groups = {"logs": [("logs", Walk.worst_logs, ())], "Pusher": [("Pusher's socket", Walk.pusher, ())]}
-        redis = Redis(node)
-        redis.kinds = Redis.RESP3
-        for name, docs in redis.pipeline(("HELLO", 3), ("COMMAND", "DOCS"))[1].items():
-            rows = groups.setdefault(docs.get("group"), [])
-            rows += [(one, Walk.command, (one, of)) for one, of in docs.get("subcommands", {name: docs}).items()]
-        for path, methods in node.ask("GET", "/openapi.json").json["paths"].items():
-            methods = [method.upper() for method in methods] + ["HEAD"] * ("get" in methods)
-            rows = groups.setdefault("routes", [])
-            rows += [(f"{method} {path}", Walk.route, (method, path)) for method in methods]
+    commands, routes = read_tables()
+    groups = {"logs": [("logs", Walk.worst_logs, ())], "Pusher": [("Pusher's socket", Walk.pusher, ())]}
+    for group, name, docs in commands:
+        groups.setdefault(group, []).append((name, Walk.command, (name, docs)))
+    groups["routes"] = [(f"{method} {path}", Walk.route, (method, path)) for method, path, _ in routes]
     cases = []
     for rows in groups.values():
         # The runner starts a node for each new value of `shared`.
