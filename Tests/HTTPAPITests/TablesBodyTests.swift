@@ -20,7 +20,7 @@ import Wire
     private func check(
         _ walk: ManyBody, in body: RawSpan, scratch: ByteWriter
     ) -> (last: ManyBodyCheck.Step, isOverridden: [Bool]) {
-        var check = ManyBodyCheck(walk, bodyBytes: body.byteCount)
+        var check = ManyBodyCheck(walk)
         while true {
             let step = check.next(in: body, hashing: KeyHash(seed: 7), scratch: scratch)
             if step != .item { return (step, check.isOverridden) }

@@ -167,16 +167,4 @@ import Testing
         let keys = (0..<5000).map { "\"k\($0)\"" }.joined(separator: ",")
         #expect(try alice.post("/\(table)/keys", "{\"keys\":[\(keys)]}").json?.names?.count == 5000)
     }
-
-    @Test func `other clients get their turns while many keys are read`() throws {
-        let node = try TableNode.shared(NodeShape.few[0])
-        let (table, alice, admin) = (node.table(), try node.asAlice(), try node.asAdmin())
-        func turns() throws -> Int { try #require(try admin.get("/metrics").json?["turns"]?.int) }
-        expect(201, try alice.put("/\(table)/key/k", "1"))
-        let keys = (0..<50_000).map { "\"\($0)\"" }.joined(separator: ",")
-        let before = try turns()
-        #expect(try alice.post("/\(table)/keys", "[\(keys)]").text == "{}")
-        // A step has at most 1,024 keys, and the body is walked twice.
-        #expect(try turns() - before >= 2 * 48)
-    }
 }

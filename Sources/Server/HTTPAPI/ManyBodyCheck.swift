@@ -19,16 +19,9 @@ public struct ManyBodyCheck {
     public private(set) var isOverridden: [Bool] = []
     private var items: [Item] = []
     /// A slot is zero, or the position of a key's latest item plus one. At least half stay zero.
-    private var slots: [UInt32]
+    private var slots = [UInt32](repeating: 0, count: 16)
 
-    public init(_ walk: ManyBody, bodyBytes: Int) {
-        self.walk = walk
-        // The shortest item has four bytes, with its comma.
-        let itemsMax = min(bodyBytes / 4 + 1, ManyBody.keysMax)
-        var slotCount = 2
-        while slotCount < 2 * itemsMax { slotCount *= 2 }
-        slots = [UInt32](repeating: 0, count: slotCount)
-    }
+    public init(_ walk: ManyBody) { self.walk = walk }
 
     /// The memory that the check holds between two steps.
     public var memoryBytes: Int {
@@ -48,6 +41,7 @@ public struct ManyBodyCheck {
     }
 
     private mutating func note(_ key: RawSpan, in body: RawSpan, hash: UInt64) {
+        if 2 * items.count >= slots.count { growSlots() }
         let slotMask = slots.count - 1
         var slot = Int(truncatingIfNeeded: hash) & slotMask
         while slots[slot] != 0 {
@@ -62,5 +56,15 @@ public struct ManyBodyCheck {
         items.append((hash, walk.keyRange))
         isOverridden.append(false)
         slots[slot] = UInt32(items.count)
+    }
+
+    private mutating func growSlots() {
+        slots = [UInt32](repeating: 0, count: 2 * slots.count)
+        let slotMask = slots.count - 1
+        for position in items.indices where !isOverridden[position] {
+            var slot = Int(truncatingIfNeeded: items[position].hash) & slotMask
+            while slots[slot] != 0 { slot = (slot + 1) & slotMask }
+            slots[slot] = UInt32(position + 1)
+        }
     }
 }

@@ -24,7 +24,7 @@ final class ManyKeysItems {
         self.body = Array(body)
         start = kind == .read ? .keys(body) : .store(body)
         walk = start
-        check = ManyBodyCheck(start, bodyBytes: body.count)
+        check = ManyBodyCheck(start)
         // The body was copied, and `keys` may have parsed it.
         stepWork = body.count
     }
