@@ -153,6 +153,10 @@ def a_long_range_is_whole_and_a_long_read_goes_on_where_it_ended(home):
         redis("XGROUP", "CREATE", "s", "g", 0)
         for part in entries[:10_000], entries[10_000:]:
             assert redis("XREADGROUP", "GROUP", "g", "ann", "STREAMS", "s", ">") == [["s", part]]
+        # Each pending entry stores the name, so a long one gets fewer.
+        redis("XGROUP", "CREATE", "s", "other", 0)
+        for part in entries[:1111], entries[1111:2222]:
+            assert redis("XREADGROUP", "GROUP", "other", "c" * 512, "STREAMS", "s", ">") == [["s", part]]
 
 
 @case

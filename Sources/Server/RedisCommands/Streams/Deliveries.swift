@@ -231,7 +231,7 @@ extension Call {
         guard let count = autoclaimCount(isJustID: &claim.isJustID), isName(at: 3),
             let (log, group) = unsafe group(at: 2, of: lookStreamToChange(at: 1), keyAt: 1)
         else { return }
-        var left = ReadBudget(count: count)
+        var left = ReadBudget(count: count, consumer: words[3])
         var attempts = min(
             left.entries * Self.attemptsPerClaim, ReadBudget.entriesMax / ReadBudget.searchCost)
         var edits = GroupEdits()

@@ -26,7 +26,8 @@ extension Call {
         case .xdel: return 13 * words.count
         case .xack: return Self.pendingUs * words.count
         case .xclaim:
-            return unsafe 3 * Self.pendingUs * words.count + copyUs(words.count - 5, of: log)
+            let claimUs = 2 * Self.pendingUs + pendingUs(ofConsumerAt: 3)
+            return unsafe claimUs * words.count + copyUs(words.count - 5, of: log)
         case .xautoclaim:
             var isJustID = false
             let count = min(call.autoclaimCount(isJustID: &isJustID) ?? 0, ReadBudget.entriesMax)
@@ -38,6 +39,10 @@ extension Call {
         case .dump: return unsafe 2 * log.count + log.bytes / 32 + effortOfGroups(of: log, .max)
         default: return Self.pendingUs
         }
+    }
+
+    private func pendingUs(ofConsumerAt index: Int) -> Int {
+        Self.pendingUs * ReadBudget.weight(ofConsumer: words[index])
     }
 
     private func copyUs(_ count: Int, of log: Log) -> Int {
@@ -63,7 +68,7 @@ extension Call {
     /// `ReadBudget` keeps the work within the limit, so a read is never refused.
     private func effortOfReads() -> Int {
         guard let read = silenced().streamRead() else { return 1 }
-        let most = ReadBudget(count: read.count, streams: read.keys.count).entries
+        let most = budget(of: read).entries
         var effort = 1
         for place in read.keys {
             guard let log = unsafe peekStream(at: place) else { continue }
@@ -76,7 +81,7 @@ extension Call {
                 count = unsafe reach(in: log, from: after.next ?? .max, through: .max, most)
             }
             unsafe effort += min(copyUs(count, of: log), ReadBudget.bytesMax / 1024)
-            if group != nil { effort += Self.pendingUs * (count + 1) }
+            if group != nil { effort += pendingUs(ofConsumerAt: read.group + 1) * (count + 1) }
         }
         return min(effort, Self.commandEffortUsMax)
     }

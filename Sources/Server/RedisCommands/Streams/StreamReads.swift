@@ -14,10 +14,13 @@ struct ReadBudget {
     private var work: Int
     private var bytes: Int
 
+    /// A pending entry stores its consumer's name, so a long name multiplies the work.
+    static func weight(ofConsumer name: RawSpan) -> Int { 1 + name.byteCount / 64 }
+
     /// The share of one of several streams.
-    init(count: Int, streams: Int = 1) {
+    init(count: Int, streams: Int = 1, consumer: RawSpan = RawSpan()) {
         wanted = count
-        work = max(1, Self.entriesMax / streams)
+        work = max(1, Self.entriesMax / streams / Self.weight(ofConsumer: consumer))
         bytes = max(1, Self.bytesMax / streams)
     }
 
@@ -86,6 +89,13 @@ extension Call {
             count = max(0, Int(number))
         }
         return ((first, last), count)
+    }
+
+    /// What a read may hand out of each of its streams.
+    func budget(of read: StreamRead) -> ReadBudget {
+        guard read.group > 0 else { return ReadBudget(count: read.count, streams: read.keys.count) }
+        return ReadBudget(
+            count: read.count, streams: read.keys.count, consumer: words[read.group + 1])
     }
 
     // MARK: The words of XREAD and XREADGROUP
@@ -241,7 +251,7 @@ extension Call {
         if out.version == 2 { out.array(2) }
         out.bulk(words[place])
         let listStart = out.count
-        let budget = ReadBudget(count: read.count, streams: read.keys.count)
+        let budget = budget(of: read)
         let count: Int?
         var isHistory = false
         if read.group > 0 {
