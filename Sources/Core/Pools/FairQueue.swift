@@ -34,6 +34,19 @@ public struct FairQueue<Element> {
         return element
     }
 
+    /// The payers that have elements. It is the first one's turn.
+    public var payers: ArraySlice<Payer> { turns }
+
+    /// Like `next`, but the payer keeps the turn until `passTurn`, or until it has no elements.
+    public mutating func nextKeepingTurn() -> Element? {
+        guard let payer = turns.first else { return nil }
+        return queues[payer]?.count == 1 ? next() : queues[payer]?.popFirst()
+    }
+
+    public mutating func passTurn() {
+        if let payer = turns.popFirst() { turns.append(payer) }
+    }
+
     /// Drops the elements that are no longer wanted on its way. They cost their payer no turn.
     /// `isWanted` is called once for each element that leaves, and for no other.
     public mutating func next(where isWanted: (Element) -> Bool) -> Element? {
@@ -49,6 +62,18 @@ public struct FairQueue<Element> {
         guard queues[payer]?.isEmpty == true else { return }
         turns.removeAll { $0 == payer }
         forget(payer)
+    }
+
+    /// Takes elements of all payers out, and returns their number. `isRemoved` is called once for each.
+    public mutating func removeAll(where isRemoved: (Element) -> Bool) -> Int {
+        var removedCount = 0
+        for (payer, elements) in queues {
+            let kept = elements.filter { !isRemoved($0) }
+            removedCount += elements.count - kept.count
+            queues[payer] = kept.isEmpty ? nil : kept[...]
+        }
+        turns = turns.filter(contains)[...]
+        return removedCount
     }
 
     private mutating func forget(_ payer: Payer) {

@@ -24,6 +24,8 @@ public enum PoolName: String, CaseIterable, Sendable {
     case waitingMessages = "waiting_messages"
     /// The link, with `--bandwidth`.
     case bandwidth
+    /// The time of a shard.
+    case processorTime = "processor_time"
 
     case hookQueue = "hook_queue"
     case pusherWebhooks = "pusher_webhooks"
