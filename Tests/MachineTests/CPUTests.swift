@@ -71,6 +71,21 @@ import Testing
         #expect(CPU.quota { machine.files[$0] } == machine.quota)
     }
 
+    @Test(arguments: ["throttled_usec 7000", "throttled_time 7000000"])
+    func `reads the period and the pauses of the group that sets the quota`(line: String) throws {
+        let files = [
+            "/proc/self/cgroup": "0::/pod/node\n",
+            "/sys/fs/cgroup/pod/node/cpu.max": "100000 100000\n",
+            "/sys/fs/cgroup/pod/node/cpu.stat": "nr_throttled 0\n",
+            "/sys/fs/cgroup/pod/cpu.max": "5000 20000\n",
+            "/sys/fs/cgroup/pod/cpu.stat": "nr_periods 9\nnr_throttled 3\n\(line)\n",
+        ]
+        let quota = try #require(CPUQuota.current { files[$0] })
+        #expect(quota.quotaNs == 5_000_000 && quota.periodNs == 20_000_000)
+        let throttling = quota.throttling { files[$0] }
+        #expect(throttling.count == 3 && throttling.ns == 7_000_000)
+    }
+
     @Test func `finds at least one and no more than the machine has`() {
         let count = CPU.available()
         #expect(count >= 1 && count <= 8192)

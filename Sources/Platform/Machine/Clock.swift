@@ -33,7 +33,7 @@ public enum Clock {
     /// The processor's cycle counter, which is cheap enough to read for each request.
     public static func ticks() -> UInt64 { UInt64(machine_ticks()) }
 
-    private static func read(_ clock: clockid_t) -> UInt64 {
+    static func read(_ clock: clockid_t) -> UInt64 {
         var time = timespec()
         unsafe clock_gettime(clock, &time)
         return UInt64(time.tv_sec) &* 1_000_000_000 &+ UInt64(time.tv_nsec)

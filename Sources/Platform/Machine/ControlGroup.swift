@@ -1,17 +1,17 @@
 /// The limits that a container or a service manager has set on our process, in either version of
 /// the kernel's cgroups.
 enum ControlGroup {
-    /// The lowest limit of our cgroup and its ancestors; nil if there is none.
+    /// The limits of our cgroup and its ancestors, as far as they have one.
     ///
     /// Inside a container the path of /proc/self/cgroup is often the host's and absent here;
     /// walking up to the mount's root then finds the container's own files. The two closures read
     /// the limit of the group in a folder, as each version writes it.
-    static func tightest(
-        of controller: String, read: (String) -> String?, version2: (String) -> Int?,
-        version1: (String) -> Int?
-    ) -> Int? {
-        guard let groups = read("/proc/self/cgroup") else { return nil }
-        var tightest: Int?
+    static func limits<Limit>(
+        of controller: String, read: (String) -> String?, version2: (String) -> Limit?,
+        version1: (String) -> Limit?
+    ) -> [Limit] {
+        guard let groups = read("/proc/self/cgroup") else { return [] }
+        var limits: [Limit] = []
         for line in groups.split(separator: "\n") {
             guard let group = parseGroup(line, controller: controller) else { continue }
             for folder in ancestors(of: group.path) {
@@ -19,12 +19,12 @@ enum ControlGroup {
                     let path = mount + folder
                     let limit = group.version == 2 ? version2(path) : version1(path)
                     guard let limit else { continue }
-                    tightest = min(tightest ?? limit, limit)
+                    limits.append(limit)
                     break
                 }
             }
         }
-        return tightest
+        return limits
     }
 
     struct Group {

@@ -24,10 +24,11 @@ public enum Memory {
 
     static func available(read: (String) -> String?) -> Int? {
         let machine = read("/proc/meminfo").flatMap(parseTotal)
-        let group = ControlGroup.tightest(
+        let group = ControlGroup.limits(
             of: "memory", read: read,
             version2: { read("\($0)/memory.max").flatMap(parseLimit) },
-            version1: { read("\($0)/memory.limit_in_bytes").flatMap(parseLimit) })
+            version1: { read("\($0)/memory.limit_in_bytes").flatMap(parseLimit) }
+        ).min()
         guard let machine, let group else { return machine ?? group }
         return min(machine, group)
     }
