@@ -57,20 +57,23 @@ private let mib = 1 << 20
         #expect(check.measure(since: 0, now: reading(8200, ran: 628)) == 8...8)
     }
 
-    @Test func `the requests of one client add up within a turn, and it waits a second at most`() {
+    @Test func `the requests of one client add up within a turn`() {
         var check = TimeCheck()
-        _ = check.charge(3_000_000, to: 7, principal: "ann", request: "SORT", turn: 1)
-        _ = check.charge(9_000_000, to: 8, principal: "bob", request: "KEYS", turn: 1)
-        let cost = check.charge(2_000_000, to: 7, principal: "ann", request: "GET", turn: 1)
-        #expect(cost.request == "SORT" && cost.waitMs == 20)
-        #expect(check.charge(1, to: 7, principal: "ann", request: "GET", turn: 2).ns == 1)
-        #expect(
-            check.charge(9 * limit, to: 7, principal: "ann", request: "", turn: 2).waitMs == 1000)
+        check.charge(limit, to: 8, principal: "bob", request: "KEYS", turn: 0)
+        check.charge(limit / 2, to: 7, principal: "ann", request: "SORT", turn: 1)
+        check.charge(limit / 2 + 1, to: 8, principal: "bob", request: "KEYS", turn: 1)
+        check.charge(limit / 4, to: 7, principal: "ann", request: "GET", turn: 1)
+        guard case .slow(_, let dearest?) = check.endTurn(1, processorNs: 2 * limit) else {
+            Issue.record("nobody was blamed")
+            return
+        }
+        #expect(dearest.principal == "ann" && dearest.request == "SORT")
+        #expect(dearest.ns == limit / 2 + limit / 4)
     }
 
     @Test func `a slow delivery blames no client that happened to ask in that turn`() {
         var check = TimeCheck()
-        _ = check.charge(limit / 10, to: 7, principal: "ann", request: "GET", turn: 1)
+        check.charge(limit / 10, to: 7, principal: "ann", request: "GET", turn: 1)
         guard case .slow(_, nil) = check.endTurn(1, processorNs: 2 * limit) else {
             Issue.record("somebody was blamed")
             return

@@ -142,6 +142,7 @@ public final class EngineSupervisor {
                 hint: "give the path of nats-server with --engine")
         }
         child = id
+        CPUQuota.share(withChild: id)
         startedMs = Clock.monotonicMs()
         try write(Array("\(id)\n".utf8), to: "engine.pid")
     }

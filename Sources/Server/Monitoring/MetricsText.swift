@@ -114,7 +114,7 @@ public struct MetricsText {
             "Time from a change until a shard's last subscriber is sent it.", snapshot.pushes,
             sumNs: snapshot.sum(\.pushNs))
         addHooksAndFiles(snapshot)
-        addBandwidth(snapshot)
+        addLimits(snapshot)
         if let lagMs = snapshot.outboxLagMs {
             begin(
                 "needletail_outbox_lag_seconds", "gauge",
@@ -125,6 +125,11 @@ public struct MetricsText {
         if isOpenMetrics { text += "# EOF\n" }
     }
 
+    private mutating func addLimits(_ snapshot: NodeSnapshot) {
+        addBandwidth(snapshot)
+        if let quota = snapshot.quota { addQuota(quota) }
+    }
+
     private mutating func addBandwidth(_ snapshot: NodeSnapshot) {
         guard let bandwidth = snapshot.bandwidth else { return }
         counter(
@@ -133,6 +138,20 @@ public struct MetricsText {
         gauge(
             "needletail_bandwidth_limit_bytes", "Bytes a second that --bandwidth stands for.",
             bandwidth.bytesPerS)
+    }
+
+    private mutating func addQuota(_ quota: QuotaMetrics) {
+        begin("needletail_cpu_quota_cores", "gauge", "The cgroup's CPU quota, in processors.")
+        text += "needletail_cpu_quota_cores \(quota.cores)\n"
+        counter(
+            "needletail_cpu_quota_used_seconds", "Processor time of the node and its NATS.",
+            ns: quota.usedNs)
+        counter(
+            "needletail_cpu_throttled", "Times that the kernel has paused the cgroup.",
+            quota.throttling.count)
+        counter(
+            "needletail_cpu_throttled_seconds", "The length of those pauses.",
+            ns: quota.throttling.ns)
     }
 
     private mutating func addHooksAndFiles(_ snapshot: NodeSnapshot) {
@@ -317,6 +336,11 @@ public struct MetricsText {
     private mutating func counter(_ name: String, _ help: String, _ value: UInt64) {
         begin(isOpenMetrics ? name : name + "_total", "counter", help)
         text += "\(name)_total \(value)\n"
+    }
+
+    private mutating func counter(_ name: String, _ help: String, ns: UInt64) {
+        begin(isOpenMetrics ? name : name + "_total", "counter", help, unit: "seconds")
+        text += "\(name)_total \(Decimals.seconds(ns: ns))\n"
     }
 
     private mutating func histogram(

@@ -39,6 +39,8 @@ public struct NodeSnapshot {
     public var connectionsMax = 0
     /// With the headers of TCP and TLS. nil: the node has no `--bandwidth`.
     public var bandwidth: (sentBytes: UInt64, bytesPerS: Int)?
+    /// nil: the node has no CPU quota.
+    public var quota: QuotaMetrics?
     /// In seconds since 1970. nil: the node has no certificate.
     public var certificateEndsS: Int64?
     public var hooks = HookMetrics()

@@ -38,6 +38,12 @@ public struct OperationsJSON {
             text += ",\"bandwidth\":{\"sent_bytes\":\(bandwidth.sentBytes)"
             text += ",\"limit_bytes\":\(bandwidth.bytesPerS)}"
         }
+        if let quota = snapshot.quota {
+            text += ",\"cpu_quota\":{\"cores\":\(quota.cores)"
+            text += ",\"used_seconds\":\(Decimals.seconds(ns: quota.usedNs))"
+            text += ",\"throttled\":\(quota.throttling.count)"
+            text += ",\"throttled_seconds\":\(Decimals.seconds(ns: quota.throttling.ns))}"
+        }
         text += ",\"logins\":{\"accepted\":\(sum(\.loginsAccepted))"
         text += ",\"refused\":\(sum(\.loginsRefused)),\"throttled\":\(sum(\.loginsThrottled))"
         text += ",\"turned_away\":\(sum(\.loginsTurnedAway))}"

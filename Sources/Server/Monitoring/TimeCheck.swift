@@ -14,9 +14,6 @@ public struct TimeCheck {
     @inlinable public static var longTicksMin: UInt64 { 1 << 19 }
     /// A turn begins with a new reading if the last one is older.
     @inlinable public static var readingAgeNsMax: UInt64 { 10_000_000 }
-    static let waitMsMax: UInt64 = 1000
-    /// A client that causes slow turns gets at most a fifth of a shard.
-    private static let waitFactor: UInt64 = 4
 
     /// Three clocks at one moment.
     public struct Reading {
@@ -41,10 +38,6 @@ public struct TimeCheck {
         public var request: String
         var longestNs: UInt64 = 0
         public var ns: UInt64 = 0
-
-        public var waitMs: UInt64 {
-            min(TimeCheck.waitMsMax, TimeCheck.waitFactor * ns / 1_000_000)
-        }
     }
 
     /// A turn that takes more processor time is slow.
@@ -65,6 +58,11 @@ public struct TimeCheck {
         turnBaseNs = last.processorNs &+ startNs &- last.ns
     }
 
+    /// The least processor time that this turn has used, given the thread's time now.
+    public func usedInTurnNs(processorNs: UInt64) -> UInt64 {
+        processorNs - min(processorNs, turnBaseNs)
+    }
+
     /// The least and the most processor time that was used since the tick `start`. What an earlier
     /// call has returned is not returned again.
     public mutating func measure(since start: UInt64, now: Reading) -> ClosedRange<UInt64> {
@@ -82,10 +80,10 @@ public struct TimeCheck {
         return min(most, usedNs - min(usedNs, beforeNs))...most
     }
 
-    /// Adds a user's or a stranger's request. Returns that client's cost so far.
+    /// Adds a user's or a stranger's request.
     public mutating func charge(
         _ ns: UInt64, to payer: UInt64?, principal: String, request: String, turn: UInt32
-    ) -> Cost {
+    ) {
         enter(turn)
         let known = costs.firstIndex { $0.payer == payer }
         if known == nil { costs.append(Cost(payer: payer, principal: principal, request: request)) }
@@ -95,7 +93,6 @@ public struct TimeCheck {
             costs[place].longestNs = ns
             costs[place].request = request
         }
-        return costs[place]
     }
 
     public mutating func chargeAdmin(_ ns: UInt64, request: String, turn: UInt32) {

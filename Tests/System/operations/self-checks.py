@@ -2,6 +2,7 @@
 """The node's checks of its memory, of the time of its turns, and of rest. Test routes plant the faults."""
 import ftplib
 import re
+import select
 import signal
 import socket
 import subprocess
@@ -22,11 +23,13 @@ SECRET = "a long secret"
 TURN = "100ms" if MEASURING else "1s"
 #: It takes more processor time than that on any machine.
 SLOW = "/_test/compute?ms=1200"
+#: This step is long enough for the longest rest.
+EARNS_A_SECOND = "/_test/compute?ms=500"
 
 
-def start(home, *options, **env):
+def start(home, *options, shards=2, **env):
     return Node(binary(), home + "/data", "--test-routes", "--test-turn", TURN, "--max-memory", "64MiB", "--client-memory", "32MiB",
-                *options, shards=2, env={"ADMIN_PASSWORD": SECRET, **env}).wait_ready()
+                *options, shards=shards, env={"ADMIN_PASSWORD": SECRET, **env}).wait_ready()
 
 
 def logged_in(node, user):
@@ -118,33 +121,87 @@ def records_and_password_hashes_are_no_leak(home):
 
 
 @case
-def a_user_who_causes_a_slow_turn_is_logged_and_waits_on_every_protocol(home):
+def a_slow_turn_is_logged_with_its_request_and_its_user_or_address(home):
     with start(home) as node:
         http = Connection(node)
         admin, ann = http.token("admin", SECRET), http.token("ann", SECRET)
-        redis, socket_ = logged_in(node, "ann"), Socket(node, ann)
-        for next_request in [lambda: node.ask("GET", "/t/count", token=ann), lambda: redis("PING"), lambda: socket_("ping")]:
-            # The slow request takes 1.2 s, and the wait 1 s more.
-            same(seconds_of(lambda: (http.expect(200, "GET", SLOW, token=ann), next_request())) > 2.19, True)
-        same(slow_turns(node), [('"GET /_test/compute"', "ann")] * 3)
+        http.expect(200, "GET", SLOW, token=ann)
+        stranger(node, "127.0.0.2").expect(200, "GET", SLOW)
+        until(lambda: len(slow_turns(node)) == 2, "the turns are not logged", node)
+        same(slow_turns(node), [('"GET /_test/compute"', "ann"), ('"GET /_test/compute"', "127.0.0.2")])
         same(problems(node, admin), ["slow_turn"])
         node.drain()
 
 
 @case
-def a_stranger_waits_by_address_while_others_are_served(home):
-    with start(home) as node:
-        slow, same_address, other = stranger(node, "127.0.0.2"), stranger(node, "127.0.0.2"), stranger(node, "127.0.0.3")
-        began = time.monotonic()
-        slow.expect(200, "GET", SLOW)
-        same_address.send(request("GET", "/t/count"))
-        # A waiting client that leaves must not pass its wait on to the next one in its slot.
-        slow.send(request("GET", "/t/count"))
-        slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
-        slow.close()
-        same([other.ask("GET", "/stats").status, node.ask("GET", "/stats").status], [200, 200])
-        same_address.read()
-        same([time.monotonic() - began > 2.19, slow_turns(node)], [True, [('"GET /_test/compute"', "127.0.0.2")]])
+def after_a_long_step_a_user_rests_twice_as_long_on_every_protocol(home):
+    with start(home, shards=1) as node:
+        ann = Connection(node).token("ann", SECRET)
+        http, redis, socket_ = Connection(node), logged_in(node, "ann"), Socket(node, ann)
+        other = stranger(node, "127.0.0.3")
+        for next_request in [lambda: http.ask("GET", "/t/count", token=ann), lambda: redis("PING"), lambda: socket_("ping")]:
+            began = time.monotonic()
+            http.expect(200, "GET", "/_test/compute?ms=200", token=ann)
+            other.expect(200, "GET", "/stats")
+            next_request()
+            # The step takes 0.2 s, and the rest 0.4 s. The first moment of a turn is free.
+            same(time.monotonic() - began > 0.58, True)
+        node.drain()
+
+
+@case
+def a_rest_takes_at_most_a_second(home):
+    with start(home, shards=1) as node:
+        slow, other = stranger(node, "127.0.0.2"), stranger(node, "127.0.0.3")
+
+        def rest_s():
+            slow.expect(200, "GET", "/_test/compute?ms=900")
+            other.expect(200, "GET", "/stats")
+            return seconds_of(lambda: slow.expect(200, "GET", "/stats"))
+        # A busy machine may spoil a try.
+        until(lambda: 0.8 < rest_s() < 1.2, "no rest takes about a second", node)
+        node.drain()
+
+
+@case
+def a_client_that_is_alone_does_not_rest(home):
+    with start(home, shards=1) as node:
+        slow = stranger(node, "127.0.0.2")
+
+        def rest_s():
+            slow.expect(200, "GET", EARNS_A_SECOND)
+            return seconds_of(lambda: slow.expect(200, "GET", "/stats"))
+        until(lambda: rest_s() < 0.2, "it rests after each step", node)
+        node.drain()
+
+
+@case
+def a_stranger_rests_by_address_while_others_are_served(home):
+    with start(home, shards=1) as node:
+        def others_pass():
+            slow, same_address, other = stranger(node, "127.0.0.2"), stranger(node, "127.0.0.2"), stranger(node, "127.0.0.3")
+            began = time.monotonic()
+            slow.expect(200, "GET", EARNS_A_SECOND)
+            other.expect(200, "GET", "/stats")
+            same_address.send(request("GET", "/stats"))
+            slow.send(request("GET", "/stats"))
+            # After this reply, the node has seen both requests.
+            other.expect(200, "GET", "/stats")
+            # A waiting client that leaves must not pass its wait on to the next one in its slot.
+            slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+            slow.close()
+            other.expect(200, "GET", "/stats")
+            newcomers = [stranger(node, "127.0.0.4") for _ in range(3)]
+            for newcomer in newcomers:
+                newcomer.expect(200, "GET", "/stats")
+            has_rest_ended = select.select([same_address.socket], [], [], 0)[0]
+            same(same_address.read().status, 200)
+            same(time.monotonic() - began > 1.48, True)
+            for newcomer in newcomers:
+                newcomer.expect(200, "GET", "/stats")
+            return not has_rest_ended
+        # On a busy machine, the rest may end before the others have asked.
+        until(others_pass, "the others wait for the end of each rest", node)
         node.drain()
 
 

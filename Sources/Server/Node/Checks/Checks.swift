@@ -8,9 +8,7 @@ struct NodeChecks: ~Copyable {
     /// The first shard that has a turn after this time takes the next sample.
     let nextSampleMs = Atomic<UInt64>(0)
     let refusesForMemory = Atomic(false)
-    /// Until when each payer waits after a slow turn.
-    let waits = Guarded([UInt64: UInt64]())
-    /// Until then some requests wait or are refused.
+    /// Until then some requests are refused.
     let restrictedUntilMs = Atomic<UInt64>(0)
     /// What each shard had left at its last look, once all clients had gone.
     let leftovers = Guarded([Int: Leftovers]())
@@ -26,10 +24,8 @@ struct ShardChecks {
     var time = TimeCheck()
     /// The first turn after this time runs `runChecks`.
     var dueMs: UInt64 = 0
-    /// Set only while a client waits or the memory is above its margin, so an idle node sleeps.
+    /// Set only while the memory is above its margin, so an idle node sleeps.
     var wakeMs: UInt64? = nil
-    /// Connections whose client waits. They have the flag `runnable`, but are not in that queue.
-    var waiting: Set<UInt32> = []
     /// When the check of rest gives up.
     var restDueMs: UInt64? = nil
     /// The longest sleep that the shard has planned since a test last asked.

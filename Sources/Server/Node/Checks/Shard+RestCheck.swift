@@ -1,5 +1,6 @@
 import Buffers
 import Machine
+import Pools
 import RedisCommands
 import Safety
 import Storage
@@ -28,7 +29,8 @@ extension Shard {
         // A request whose client has gone may still wait for a silent node, with its memory.
         if store.isInCluster, left.contains(where: { $0.kind == "tickets" }) { left = [] }
         let nowMs = Clock.monotonicMs()
-        if metrics.checks.restDueMs == nil || hasLongCommands {
+        let isWorking = left.contains { $0.kind == "long_commands" || $0.kind == "scheduled_work" }
+        if metrics.checks.restDueMs == nil || isWorking {
             metrics.checks.restDueMs = nowMs + Self.restPatienceMs
         }
         if all.count < nodeState.shardCount || !left.isEmpty,
@@ -65,6 +67,7 @@ extension Shard {
         note("blocked_commands", resp.waiting.all.count { _ in true })
         note("parked_commands", resp.parked.count)
         note("memory_waiters", transport.room.waiters.count)
+        note("scheduled_work", scheduling.scheduler.count)
         note("tickets", mail.pending.count)
         note("slot_reservations", replySlots.count - mail.pending.count)
         note("ended_polls", live.endedPolls.count)

@@ -9,7 +9,7 @@ import Storage
 import Synchronization
 import Wire
 
-/// Feeds `TimeCheck`, logs slow turns, and makes the client that caused one wait.
+/// Feeds `TimeCheck`, and logs slow turns with the request that caused them.
 ///
 /// Code that works for a request notes `Clock.ticks()` before, and calls `charge` afterwards if
 /// `tookLong`. Such pairs may be nested: the inner one takes its time from the outer one.
@@ -31,9 +31,6 @@ extension Shard {
 
     @inline(never)
     private mutating func runChecks() {
-        // Those that must wait longer come back.
-        for number in metrics.checks.waiting { transport.runnable.append(number) }
-        metrics.checks.waiting.removeAll()
         problems.checkSoon()
         closeSessionsOverLimit()
         recountBuffers()
@@ -69,29 +66,25 @@ extension Shard {
         if tookLong(since: start) { _ = measure(since: start) }
     }
 
-    /// `client` is needed only for a stranger. Returns how long the client must wait.
-    @inline(never) @discardableResult
+    /// `client` is needed only for a stranger.
+    @inline(never)
     mutating func charge(
         _ caller: Caller, since start: UInt64, for request: @autoclosure () -> String,
         at client: IPAddress? = nil
-    ) -> UInt64 {
-        guard let ns = measure(since: start) else { return 0 }
+    ) {
+        guard let ns = measure(since: start) else { return }
+        turn.isClockDue = true
         guard !caller.isTrusted else {
             metrics.checks.time.chargeAdmin(ns.upperBound, request: request(), turn: turn.number)
-            return 0
+            return
         }
         let address = caller.isSignedIn ? IPAddress(high: 0, low: 0) : client
         let name = caller.isSignedIn ? principalName(caller) : address?.text ?? "-"
-        let cost = metrics.checks.time.charge(
+        metrics.checks.time.charge(
             ns.lowerBound,
             to: caller.isBackend ? nil : address.map { Payer(caller, network: $0.network).number },
             principal: name,
             request: request(), turn: turn.number)
-        guard cost.ns > turnNsMax else { return 0 }
-        // At once, because the client's other connections may have requests in this turn.
-        if let payer = cost.payer { delay(payer, forMs: cost.waitMs) }
-        // A cheap request must not pay for those of other strangers.
-        return ns.lowerBound > turnNsMax / 10 ? cost.waitMs : 0
     }
 
     @inline(__always)
@@ -114,18 +107,11 @@ extension Shard {
         watchShare(connection)
     }
 
-    /// For work on a key that came in a message. Call it before the answer is sent: only the shard
-    /// that waits for the answer knows a stranger's address.
+    /// For work on a key that came in a message.
     @inline(never)
-    mutating func charge(_ work: TableWork, ticket: UInt64, from shard: Int, since start: UInt64) {
+    mutating func charge(_ work: TableWork, since start: UInt64) {
         let key = unsafe RequestNote.shown(Array(work.key))
-        let waitMs = charge(work.caller, since: start, for: "\(work.kind) \(key)")
-        guard waitMs > 0, !work.caller.isSignedIn else { return }
-        run(on: shard) { shard in
-            guard let connection = shard.connection(of: ticket) else { return }
-            let payer = shard.payer(of: connection)
-            if payer.isAddress { shard.delay(payer.number, forMs: waitMs) }
-        }
+        charge(work.caller, since: start, for: "\(work.kind) \(key)")
     }
 
     @inline(never)
@@ -137,7 +123,6 @@ extension Shard {
             log.info("slow turn of the admin", ("ms", ns / 1_000_000), ("request", request))
         case .slow(let ns, let dearest):
             metrics.counters.slowTurns &+= 1
-            if let dearest, let payer = dearest.payer { delay(payer, forMs: dearest.waitMs) }
             log.warn(
                 "slow turn", ("ms", ns / 1_000_000), ("request", dearest?.request ?? "-"),
                 ("principal", dearest?.principal ?? "-"),
@@ -145,49 +130,6 @@ extension Shard {
             problems.begin(
                 .slowTurn, "A shard was busy for \(ns / 1_000_000) ms while clients waited.",
                 forMs: Problem.recentMs)
-        }
-    }
-
-    // MARK: Waiting
-
-    private mutating func delay(_ payer: UInt64, forMs waitMs: UInt64) {
-        let nowMs = Clock.monotonicMs()
-        nodeState.checks.waits.withLock { waits in
-            waits = waits.filter { $0.value > nowMs }
-            waits[payer] = max(waits[payer] ?? 0, nowMs + waitMs)
-        }
-        nodeState.checks.restrict(untilMs: nowMs + waitMs)
-        turn.isRestricted = true
-        turn.isClockDue = true
-    }
-
-    /// Whether the client of a session must wait. Its input then stays unread until the wait ends.
-    @inline(never)
-    mutating func mustWaitAfterSlowTurn(_ connection: Connection) -> Bool {
-        switch connection.session {
-        case .webSocket, .ftp, .resp: wait(connection, as: payer(of: connection))
-        // Each request is judged by its own sender.
-        case .unknown, .http, .http2: false
-        }
-    }
-
-    mutating func wait(_ connection: Connection, as payer: Payer) -> Bool {
-        guard !acceptsNoMoreRequests,
-            let untilMs = nodeState.checks.waits.withLock({ $0[payer.number] }),
-            untilMs > turn.nowMs
-        else { return false }
-        guard !connection.flags.contains(.runnable) else { return true }
-        connection.flags.insert(.runnable)
-        metrics.checks.waiting.insert(connection.number)
-        metrics.checks.dueMs = min(metrics.checks.dueMs, untilMs)
-        metrics.checks.wakeMs = metrics.checks.dueMs
-        return true
-    }
-
-    /// A connection has closed. The next client in its slot must not wait.
-    mutating func endWaitAfterSlowTurn(_ connection: Connection) {
-        if metrics.checks.waiting.remove(connection.number) != nil {
-            connection.flags.remove(.runnable)
         }
     }
 }

@@ -25,9 +25,13 @@ extension Shard {
         if !isLoading, let startNs = store.continueDump() { countSlice(since: startNs) }
     }
 
+    /// A snapshot is bulk work, unless writers wait for its end.
+    var pausesSnapshots: Bool { turn.isPaused && !transactions.blocksLongWriters }
+
     /// Whether the next turn should begin without sleeping.
     var snapshotsContinue: Bool {
-        store.dumpContinues
+        if pausesSnapshots { return false }
+        return store.dumpContinues
             || store.snapshotContinues(
                 longWriters: transactions.longWriters, activeWriters: transactions.activeWriters)
     }

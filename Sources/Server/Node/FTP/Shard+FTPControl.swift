@@ -189,10 +189,8 @@ extension Shard {
         // The reply 234 has to leave unencrypted.
         guard connection.firstBlock == ConnectionSlot.noBlock else { return 0 }
         session.expectsHandshake = false
-        if bytes[0] == 0x16, addTLS(to: connection, for: .ftpControl),
-            let layer = connection.layer
-        {
-            receivedSecured(connection, layer, bytes)
+        if bytes[0] == 0x16, addTLS(to: connection, for: .ftpControl) {
+            continueHandshake(connection, with: bytes)
         } else {
             close(connection)
         }

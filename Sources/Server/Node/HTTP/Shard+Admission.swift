@@ -11,8 +11,8 @@ import Safety
 import Storage
 import Wire
 
-/// What may delay or refuse a request before it is served: its token's signature, the node's checks
-/// of itself, and a write of another node that it has to see.
+/// What may delay or refuse a request before it is served: its token's signature, its payer's turn,
+/// the node's check of its memory, and a write of another node that it has to see.
 extension Shard {
     /// Whether a request has to wait until a worker has checked its token's signature.
     @inline(__always)
@@ -34,6 +34,11 @@ extension Shard {
     mutating func findPayer(of request: borrowing Request, on connection: Connection) -> Payer {
         guard !isLoading else { return payer(of: connection) }
         let sender = caller(of: request)
+        // Another shard keeps the order of a connection's requests only if they have one payer.
+        guard connection.pendingCount == 0 else {
+            if sender.isSignedIn { replyMemory.payer = Payer(sender) }
+            return replyMemory.payer
+        }
         if sender.isSignedIn || isFromPusherBackend(request) {
             setPayer(sender.isSignedIn ? Payer(sender) : .backend, of: connection)
             if !isProxied(connection) { connection.flags.remove(.needsPayer) }
@@ -72,14 +77,15 @@ extension Shard {
         return true
     }
 
-    /// Whether the client of the request whose head was just parsed must wait after a slow turn.
+    /// Whether the request whose head was just parsed has to wait for its sender's turn. Where the
+    /// sender was known before the head, `serve` has asked that.
     @inline(never)
-    mutating func mustWaitAfterSlowTurn(_ connection: Connection, _ raw: RawSpan) -> Bool {
-        let request = unsafe http.request(raw)
-        guard !isLoading, isCounted(request) else { return false }
-        let sender = caller(of: request)
-        let client = self.client(of: request, on: connection)
-        return wait(connection, as: Payer(sender, network: client.network))
+    mutating func awaitsTurn(_ connection: Connection, _ raw: RawSpan) -> Bool {
+        guard connection.flags.contains(.needsPayer) else { return false }
+        let formerPayer = payer(of: connection)
+        let payer = unsafe findPayer(of: http.request(raw), on: connection)
+        if isProxied(connection) { return postponeInput(of: connection) }
+        return payer != formerPayer && postponeInput(of: connection, isFirst: true)
     }
 
     /// Whether the request whose head is parsed has to wait for a write of another node, or was

@@ -59,7 +59,7 @@ extension Shard {
         }
         if let forwarded {
             let head = Message.Reads(
-                table: table, payer: replyMemory.payer, caller: forwarded.caller)
+                table: table, payer: payer(of: connection), caller: forwarded.caller)
             unsafe askReads(remote & Self.firstBits(served), bytes, head)
         }
         return served

@@ -33,8 +33,12 @@ extension Shard {
             }
         }
         var payer = Payer.backend
-        if Self.countedBytes(ofHead: headCount) > 0 {
+        let isLongHead = Self.countedBytes(ofHead: headCount) > 0
+        // The body may have to wait for its sender's turn.
+        if isLongHead || connection.flags.contains(.needsPayer) {
             payer = unsafe findPayer(of: http.request(bytes), on: connection)
+        }
+        if isLongHead {
             guard reserveBody(headCount, for: payer) else { return refuseBody(connection, bytes) }
         }
         if http.head.expectsContinue, bytes.count == headCount {

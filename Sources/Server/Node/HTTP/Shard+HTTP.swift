@@ -15,11 +15,14 @@ extension Shard {
     mutating func takeRequest(_ connection: Connection, _ raw: RawSpan) -> Int {
         let count = raw.count
         let bytes = unsafe raw.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self)
-        let plain = unsafe answerPlainReads(connection, bytes, count: count)
-        if plain > 0 { return plain }
-        if unsafe Self.isOwnRead(bytes, count: count) {
-            let own = unsafe answerPlainOwnReads(connection, bytes, count: count)
-            if own > 0 { return own }
+        // Only a parsed head tells whose turn a proxy's request has to wait for.
+        if !turn.isBusy || !isProxied(connection) {
+            let plain = unsafe answerPlainReads(connection, bytes, count: count)
+            if plain > 0 { return plain }
+            if unsafe Self.isOwnRead(bytes, count: count) {
+                let own = unsafe answerPlainOwnReads(connection, bytes, count: count)
+                if own > 0 { return own }
+            }
         }
 
         if http.recallHead(raw, connection: connection.number, limits: settings.limits) {
@@ -46,7 +49,7 @@ extension Shard {
     /// Continues with a request whose head is parsed.
     private mutating func takeHead(_ connection: Connection, _ raw: RawSpan) -> Int {
         if mustWait(connection, raw) || awaitsSignature(connection, raw) { return 0 }
-        if turn.isRestricted, mustWaitAfterSlowTurn(connection, raw) { return 0 }
+        if turn.isBusy, awaitsTurn(connection, raw) { return 0 }
         if store.isInCluster, awaitsWrite(connection, raw) { return 0 }
         connection.turnRequests &-= 1
         // The head is complete, so its deadline ends. The next head gets its own.
@@ -291,9 +294,7 @@ extension Shard {
     func unserved(_ connection: Connection, _ raw: RawSpan?) -> [UInt8] {
         if let id = connection.arriving { return http.arriving[id].copyHeadBytes() }
         if let raw { return Array(raw) }
-        let input = connection.input
-        let start = unsafe input.base?.advanced(by: Int(input.start))
-        return unsafe Array(UnsafeRawBufferPointer(start: start, count: input.count))
+        return connection.input.copyUnread()
     }
 
     /// Notes a request that is refused before it is routed. False: no note was needed.

@@ -48,6 +48,19 @@ extension Shard {
         }
     }
 
+    /// Like `askNext`, but further pages are bulk work that waits for its payer's turn.
+    @inline(never)
+    mutating func continueCatchUp(of stream: SubscriberID) {
+        guard subscribers[stream].pending > 0 else { return askNext(stream) }
+        let connection = transport.connection(subscribers[stream].connection)
+        if turn.isBusy, postponeOutput(of: connection) { return }
+        let askedCount = subscribers[stream].asked
+        beginStep()
+        askNext(stream)
+        let hasAsked = subscribers[stream].asked > askedCount
+        endStep(of: connection, addingNs: hasAsked ? Self.sliceNs : 0)
+    }
+
     /// Answers may fill half of a stream's buffer. The rest is for changes that happen meanwhile:
     /// if one of them finds no room, a list has to begin again.
     private mutating func mayAsk(_ stream: SubscriberID) -> Bool {
@@ -189,7 +202,7 @@ extension Shard {
             if head.isUnavailable { return endUnavailableStream(connection) }
             if head.isForgotten {
                 restart(stream)
-                return askNext(stream)
+                return continueCatchUp(of: stream)
             }
             continueCatchUp(catchUp, page)
             isSingleReplay =
@@ -208,7 +221,7 @@ extension Shard {
                 if head.isRefused { return refuseStream(stream, forOwnerOf: head.subscription) }
                 subscribers.topics[subscription].state = state.checked
                 sendHeadIfChecked(stream)
-                return askNext(stream)
+                return continueCatchUp(of: stream)
             }
             let next = head.isLast ? SubscriptionState.live : SubscriptionState(waitingFor: .stale)
             subscribers.topics[subscription].state = next
@@ -269,7 +282,7 @@ extension Shard {
                 sendHeartbeat(stream)
             }
         }
-        askNext(stream)
+        continueCatchUp(of: stream)
     }
 
     private mutating func refuseStream(

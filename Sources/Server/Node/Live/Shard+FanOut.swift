@@ -22,6 +22,8 @@ extension Shard {
     private static let sendsPerTurn = 128
     /// The limit instead of `sendsPerTurn` while completions are waiting.
     private static let sendsWhenBehind = 32
+    /// So many lone events of a topic are sent during a pause for the CPU quota.
+    private static let sendsInPause = 32
     /// In the turn's budget, a long catch-up page counts as this many sends.
     private static let pageSends = 8
     /// So many small pages for HTTP/2 streams are free in a turn, because they need no send of their
@@ -73,8 +75,28 @@ extension Shard {
         var budget = max(left, sends / 4) * Self.cost(events: 1)
         while budget > 0, let queue = subscribers.takeTurn() {
             let share = budget / (subscribers.turnCount + 1)
-            budget -= transport.isPaced ? pace(queue, share: share) : advance(queue, share: share)
+            budget -=
+                turn.isPaused ? advanceInPause(queue, share: share) : deliver(queue, share: share)
         }
+    }
+
+    @inline(__always)
+    private mutating func deliver(_ queue: TopicQueue, share: Int) -> Int {
+        transport.isPaced ? pace(queue, share: share) : advance(queue, share: share)
+    }
+
+    /// Lets a quiet topic go on while bulk work waits for the CPU quota. Returns the cost.
+    @inline(never)
+    private mutating func advanceInPause(_ queue: TopicQueue, share: Int) -> Int {
+        let left = Self.sendsInPause * Self.cost(events: 1) - subscribers.paused.work(of: queue)
+        guard left > 0 else {
+            subscribers.paused.add(queue)
+            return 1
+        }
+        let topic = queue.topic
+        let work = deliver(queue, share: min(share, left))
+        subscribers.paused.count(work: work, of: topic)
+        return work
     }
 
     private var sendsInTurn: Int {

@@ -87,7 +87,7 @@ extension Shard {
             presences(of: stream) + [
                 StreamPresence(name: name, terms: terms, request: request, held: held)
             ]
-        runLater(on: shard(of: name)) { shard in
+        runLater(on: shard(of: name), for: payer(of: connection)) { shard in
             let answer: (inout Shard, Outcome?) -> Void = { shard, refusal in
                 shard.run(on: home) { shard in
                     let isWanted = shard.confirmPresence(

@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Monitoring
+import Pools
 import Safety
 import Storage
 import Buffers
@@ -427,6 +428,9 @@ extension Shard {
             if connection.firstBlock != ConnectionSlot.noBlock,
                 !subscribers[stream].flags.contains(.midPiece)
             {
+                if turn.isPaused, mayPauseOutput(of: connection) {
+                    return postpone(connection, as: .bulk)
+                }
                 hasLeft = sendBlock(connection)
             } else if subscribers[stream].firstPiece != .null,
                 !subscribers[stream].flags.contains(.headWaits)
@@ -546,7 +550,9 @@ extension Shard {
     /// Called when all output of the stream has been sent.
     private mutating func streamDrained(_ connection: Connection, _ stream: SubscriberID) {
         if subscribers[stream].flags.contains(.ended) { return finishStream(connection) }
-        if subscribers[stream].pending > 0 || subscribers[stream].skipped > 0 { askNext(stream) }
+        if subscribers[stream].pending > 0 || subscribers[stream].skipped > 0 {
+            continueCatchUp(of: stream)
+        }
         // The client of a WebSocket may send further requests.
         guard case .http = connection.session else { return outputLeft(connection) }
         if connection.deadlineMeaning != .beat {

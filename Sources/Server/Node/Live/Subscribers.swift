@@ -31,6 +31,7 @@ struct Subscribers: ~Copyable {
     var order = EventOrder()
     var queues: [TopicID: TopicQueue] = [:]
     var spareQueues: [TopicQueue] = []
+    var paused = PausedTopics()
     /// The queues that wait for their turn.
     private var firstInTurn: TopicQueue?
     private var lastInTurn: TopicQueue?

@@ -56,6 +56,9 @@ enum Message {
         var hash: UInt64
         var ticket: UInt64
         var payer: Payer
+        /// The payer of the client's connection. nil: the work is the node's own, and never waits
+        /// for a turn.
+        var client: Payer?
         var ttlMs: Int64
         var keyCount: UInt32
         /// -1: the request has no such field.

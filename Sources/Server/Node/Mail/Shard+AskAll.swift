@@ -1,21 +1,25 @@
 import Machine
+import Pools
 import Storage
 
 /// A question that is on its way to all shards, with the answers so far.
 private final class ShardSurvey: @unchecked Sendable {
     let caller: Int
-    /// Does one step. nil: the answer needs more.
-    let begin: @Sendable () -> (inout Shard) -> (any Sendable)?
+    /// nil: the node asks by itself.
+    let payer: Payer?
+    /// Returns a closure that does one turn's steps.
+    let begin: @Sendable () -> (inout Shard) -> JobStep<any Sendable>
     /// Only the caller calls this.
     let then: (inout Shard, [(any Sendable)?]) -> Void
     let answers: Guarded<[(any Sendable)?]>
 
     init(
-        caller: Int, shards: Int,
-        _ begin: @escaping @Sendable () -> (inout Shard) -> (any Sendable)?,
+        caller: Int, payer: Payer?, shards: Int,
+        _ begin: @escaping @Sendable () -> (inout Shard) -> JobStep<any Sendable>,
         _ then: @escaping (inout Shard, [(any Sendable)?]) -> Void
     ) {
         self.caller = caller
+        self.payer = payer
         self.begin = begin
         self.then = then
         answers = Guarded(Array(repeating: nil, count: shards))
@@ -54,27 +58,35 @@ extension Shard {
     mutating func runOnAllShards<Job: ShardJob>(
         _ job: Job, then: @escaping (inout Shard, [Job.Output]) -> Void
     ) {
-        let survey = ShardSurvey(caller: number, shards: store.shardCount) {
+        let served = metrics.refusal.servedConnection
+        let payer =
+            served == RefusalContext.noConnection ? nil : payer(of: transport.connection(served))
+        runOnAllShards(job, for: payer, then: then)
+    }
+
+    /// The job waits behind the payer's earlier mail, and its further steps take that payer's turns.
+    mutating func runOnAllShards<Job: ShardJob>(
+        _ job: Job, for payer: Payer?, then: @escaping (inout Shard, [Job.Output]) -> Void
+    ) {
+        let survey = ShardSurvey(caller: number, payer: payer, shards: store.shardCount) {
             var job = job
             return { shard in
                 repeat {
                     switch job.step(on: &shard) {
                     case .more: break
-                    case .waits: return nil
-                    case .done(let answer): return answer
+                    case .waits: return .waits
+                    case .done(let answer): return .done(answer)
                     }
                 } while Clock.monotonicNs() &- shard.turn.startNs < Self.jobsNs
-                return nil
+                return .more
             }
         } _: { shard, answers in
             then(&shard, answers.compactMap { $0 as? Job.Output })
         }
-        for shard in 0..<store.shardCount where shard != number { post(survey, to: shard) }
+        for shard in 0..<store.shardCount where shard != number {
+            run(on: shard, for: payer) { $0.answer(survey, survey.begin()) }
+        }
         answer(survey, survey.begin())
-    }
-
-    private mutating func receive(_ survey: ShardSurvey) {
-        if survey.caller == number { finish(survey) } else { answer(survey, survey.begin()) }
     }
 
     @inline(__always)
@@ -98,9 +110,13 @@ extension Shard {
 
     /// The last shard to answer returns the survey to the caller.
     private mutating func answer(
-        _ survey: ShardSurvey, _ work: @escaping (inout Shard) -> (any Sendable)?
+        _ survey: ShardSurvey, _ work: @escaping (inout Shard) -> JobStep<any Sendable>
     ) {
-        guard let answer = work(&self) else {
+        let step = work(&self)
+        if case .more = step, let payer = survey.payer {
+            return schedule(.job { $0.answer(survey, work) }, as: .bulk, for: payer)
+        }
+        guard case .done(let answer) = step else {
             return mail.postponed.append { $0.answer(survey, work) }
         }
         let shard = number
@@ -109,15 +125,7 @@ extension Shard {
             return $0.allSatisfy { $0 != nil }
         }
         guard isLast else { return }
-        if survey.caller == number { finish(survey) } else { post(survey, to: survey.caller) }
-    }
-
-    private mutating func finish(_ survey: ShardSurvey) {
-        survey.then(&self, survey.answers.withLock { $0 })
-    }
-
-    private mutating func post(_ survey: ShardSurvey, to shard: Int) {
-        run(on: shard) { $0.receive(survey) }
+        run(on: survey.caller) { survey.then(&$0, survey.answers.withLock { $0 }) }
     }
 }
 

@@ -1,5 +1,6 @@
 import Monitoring
 import Pools
+import RedisCommands
 import Safety
 import Storage
 import Buffers
@@ -43,9 +44,12 @@ extension Shard {
     }
 
     mutating func post(
-        _ work: TableWork, in space: consuming MailReservation<Message.Work>, ticket: UInt64
+        _ work: TableWork, in space: consuming MailReservation<Message.Work>, ticket: UInt64,
+        from connection: Connection? = nil
     ) {
-        unsafe space.post(head(of: work, ticket: ticket)) { unsafe work.writeMailed(into: &$0) }
+        unsafe space.post(head(of: work, ticket: ticket, from: connection)) {
+            unsafe work.writeMailed(into: &$0)
+        }
     }
 
     /// Runs work on its key's shard, which may be this one. If the mailbox is full, the work waits
@@ -69,7 +73,7 @@ extension Shard {
     @inline(never)
     mutating func waitForLease(_ work: TableWork, _ connection: Connection, ticket: UInt64) {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
-        let message = unsafe keep(work, ticket: ticket)
+        let message = unsafe keep(work, ticket: ticket, from: connection)
         let payer = Payer(work.caller)
         clientMemory.hold(message.count, for: payer)
         let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
@@ -81,21 +85,29 @@ extension Shard {
         }
     }
 
-    private mutating func keep(_ work: TableWork, ticket: UInt64) -> KeptMessage {
-        unsafe KeptMessage(head(of: work, ticket: ticket), bodyCount: work.mailedCount) {
+    private mutating func keep(
+        _ work: TableWork, ticket: UInt64, from connection: Connection? = nil
+    )
+        -> KeptMessage
+    {
+        let head = unsafe head(of: work, ticket: ticket, from: connection)
+        return KeptMessage(head, bodyCount: work.mailedCount) {
             unsafe work.writeMailed(into: &$0)
         }
     }
 
     /// Copies a long value, so the message must end in `freeValue`.
     @inline(always)
-    private mutating func head(of work: TableWork, ticket: UInt64) -> Message.Work {
+    private mutating func head(of work: TableWork, ticket: UInt64, from connection: Connection?)
+        -> Message.Work
+    {
+        let client = (connection ?? client(awaiting: ticket)).map { self.payer(of: $0) }
         let payer = work.caller.isSignedIn ? Payer(work.caller) : replyMemory.payer
         return unsafe Message.Work(
             work: work.kind, form: work.form, contentType: work.contentType,
             needsSync: work.needsSync, isHead: work.isHead, argument: work.argument.kind,
             caller: work.caller, table: work.table, hash: work.hash, ticket: ticket,
-            payer: payer, ttlMs: work.ttlMs, keyCount: UInt32(work.key.count),
+            payer: payer, client: client, ttlMs: work.ttlMs, keyCount: UInt32(work.key.count),
             ifMatchCount: Int32(work.ifMatch?.count ?? -1),
             argumentCount: UInt32(work.argument.bytes.count), valueCount: UInt32(work.value.count),
             valueMemory: work.hasLongValue ? copyValue(work.value.bytes, for: payer) : nil)
@@ -281,29 +293,94 @@ extension Shard {
         guard shards > 1 else { return }
         for from in 0..<shards where from != number {
             let reader = nodeState.mailboxes[from * shards + number].reader
-            // Reads that follow each other are answered together.
-            var asked = 0
-            var count = Int32(0)
-            var endNs = UInt64(0)
-            if !reader.isEmpty { takeNewRules() }
-            while let bytes = unsafe reader.next() {
-                let message = unsafe MessageView(unchecked: bytes.bytes)
-                if message.kind == .read {
-                    asked = addAskedReads(message, after: asked)
-                    if asked < PlainRead.aheadMax { continue }
-                    answerAskedReads(asked, from: from)
-                    asked = 0
-                    continue
-                }
-                metrics.counters.messages &+= 1
-                if asked > 0 { answerAskedReads(asked, from: from) }
-                asked = 0
-                receive(message, from: from)
-                if isLoopOver(&count, &endNs) { break }
-            }
-            if asked > 0 { answerAskedReads(asked, from: from) }
-            reader.consume()
+            guard !reader.isEmpty else { continue }
+            turn.isIdle = false
+            takeNewRules()
+            read(reader, from: from)
         }
+    }
+
+    /// In a busy turn, the messages of one payer that follow each other are timed together.
+    @inline(never)
+    private mutating func read(_ reader: Mailbox.Reader, from shard: Int) {
+        // Reads that follow each other are answered together.
+        var asked = 0
+        var count = Int32(0)
+        var endNs = UInt64(0)
+        var stepLine: WaitingMail.Line?
+        var stepTicks = UInt64(0)
+        beginStep()
+        while let bytes = unsafe reader.next() {
+            let message = unsafe MessageView(unchecked: bytes.bytes)
+            if turn.isBusy, case let line = line(of: message),
+                line != stepLine || tookLong(since: stepTicks)
+            {
+                answerReads(&asked, from: shard)
+                chargeStep(to: stepLine.take()?.payer)
+                stepTicks = Clock.ticks()
+                if let line, postponeMail(message, from: shard, in: line) { continue }
+                stepLine = line
+            }
+            if message.kind == .read {
+                asked = addAskedReads(message, after: asked)
+                if asked >= PlainRead.aheadMax { answerReads(&asked, from: shard) }
+            } else {
+                metrics.counters.messages &+= 1
+                answerReads(&asked, from: shard)
+                receive(message, from: shard)
+            }
+            if !turn.isBusy, isCharging { chargeStep(to: payer(of: message)) }
+            if isLoopOver(&count, &endNs) { break }
+        }
+        answerReads(&asked, from: shard)
+        endStep(of: stepLine?.payer)
+        reader.consume()
+    }
+
+    private mutating func line(of message: MessageView) -> WaitingMail.Line? {
+        guard let payer = payer(of: message) else { return nil }
+        let isLocking =
+            message.kind == .lock
+            || message.kind == .command && message.head(as: Message.Command.self).context.ownsLocks
+        return WaitingMail.Line(of: payer, isLocking: isLocking)
+    }
+
+    /// Whose turn a message waits for while the shard is busy. All that a connection sends about keys
+    /// has one payer, so it keeps its order. nil: the message never waits, and may overtake.
+    private mutating func payer(of message: MessageView) -> Payer? {
+        switch message.kind {
+        case .work: return message.head(as: Message.Work.self).client
+        case .read: return message.head(as: Message.Reads.self).payer
+        case .list: return message.head(as: Message.List.self).payer
+        case .lock: return Payer(message.head(as: Message.Lock.self).user)
+        case .task: return message.head(as: Message.Task.self).payer
+        case .command:
+            let command = message.head(as: Message.Command.self)
+            // Notices and notifications have no ticket.
+            return command.ticket == 0 ? nil : Payer(command.context.caller)
+        case .ask:
+            let ask = message.head(as: Message.Ask.self)
+            // Other answers tell a stream where "now" is, which must not be much later than its head.
+            let isPage = ask.missing == .stale || ask.missing != .fromNow && ask.log == nil
+            return isPage ? ask.payer : nil
+        default: return nil
+        }
+    }
+
+    @inline(__always)
+    private mutating func answerReads(_ count: inout Int, from shard: Int) {
+        if count > 0 { answerAskedReads(count, from: shard) }
+        count = 0
+    }
+
+    /// Runs a message that has waited for its payer's turn.
+    mutating func receivePostponed(_ message: MessageView, from shard: Int) {
+        takeNewRules()
+        guard message.kind != .read else {
+            return answerAskedReads(addAskedReads(message, after: 0), from: shard)
+        }
+        metrics.counters.messages &+= 1
+        receive(message, from: shard)
     }
 
     /// Adds a message's reads to `askedReads`, and returns their new number. Each counts as a message.
@@ -393,9 +470,7 @@ extension Shard {
             argument: argument)
         let start = Clock.ticks()
         var outcome = unsafe runWork(work)
-        if tookLong(since: start) {
-            unsafe charge(work, ticket: head.ticket, from: shard, since: start)
-        }
+        if tookLong(since: start) { unsafe charge(work, since: start) }
         if outcome.mustWait {
             if unsafe divert(work, ticket: head.ticket, from: shard) {
                 return unsafe freeValue(of: head)
@@ -406,9 +481,7 @@ extension Shard {
             outcome = unsafe explain(outcome, of: work, to: shard, ticket: head.ticket)
         }
         unsafe postAnswer(outcome, to: shard, ticket: head.ticket)
-        if tookLong(since: start) {
-            unsafe charge(work, ticket: head.ticket, from: shard, since: start)
-        }
+        if tookLong(since: start) { unsafe charge(work, since: start) }
         unsafe freeValue(of: head)
     }
 

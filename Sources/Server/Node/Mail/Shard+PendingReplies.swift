@@ -91,6 +91,16 @@ extension Shard {
         return index == ConnectionSlot.noBlock ? nil : transport.connection(index)
     }
 
+    /// The same, also if the answer goes to an operation on `/ws` or to a request about many keys.
+    mutating func client(awaiting ticket: UInt64) -> Connection? {
+        guard let place = mail.pending.place(of: ticket) else { return nil }
+        switch mail.pending.recipient(place) {
+        case .question(let id): return transport.connection(http.socketQuestions[id].connection)
+        case .manyKeys(let id, _): return connection(of: http.awaitedKeys[id].ticket)
+        default: return connection(of: ticket)
+        }
+    }
+
     /// Who pays for a pending reply.
     mutating func payer(of ticket: UInt64) -> Payer {
         guard let connection = connection(of: ticket) else { return replyMemory.payer }

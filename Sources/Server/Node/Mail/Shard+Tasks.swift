@@ -1,35 +1,45 @@
+import Pools
 import Storage
 
-private final class ShardTask {
-    let run: (inout Shard) -> Void
+final class ShardTask {
+    fileprivate let run: (inout Shard) -> Void
 
-    init(_ run: @escaping (inout Shard) -> Void) { self.run = run }
+    fileprivate init(_ run: @escaping (inout Shard) -> Void) { self.run = run }
 }
 
-/// It is safe because only code marked `unsafe` can follow its reference.
-@safe private struct TaskMessage: MessageHead {
-    static var kind: Message.Kind { .task }
-    let kind = Self.kind
-    var task: Unmanaged<ShardTask>
+extension Message {
+    /// It is safe because only code marked `unsafe` can follow its reference.
+    @safe struct Task: MessageHead {
+        static var kind: Kind { .task }
+        let kind = Self.kind
+        var payer: Payer?
+        var task: Unmanaged<ShardTask>
+    }
 }
 
 /// Runs a closure on another shard. That allocates and does not wait for room in the mailbox, so
 /// the caller must bound how many are in flight.
 extension Shard {
-    /// Runs `task` at once if `target` is this shard.
-    mutating func run(on target: Int, _ task: @escaping (inout Shard) -> Void) {
+    /// Runs `task` at once if `target` is this shard. With a `payer` it may wait for that payer's
+    /// turn, and other tasks may overtake it.
+    mutating func run(
+        on target: Int, for payer: Payer? = nil, _ task: @escaping (inout Shard) -> Void
+    ) {
         guard target != number else { return task(&self) }
-        let message = unsafe TaskMessage(task: .passRetained(ShardTask(task)))
+        let message = unsafe Message.Task(payer: payer, task: .passRetained(ShardTask(task)))
         postMessage(message, to: target)
     }
 
     /// Like `run`, but never before this call has returned.
-    mutating func runLater(on target: Int, _ task: @escaping (inout Shard) -> Void) {
-        if target == number { mail.postponed.append(task) } else { run(on: target, task) }
+    mutating func runLater(
+        on target: Int, for payer: Payer? = nil, _ task: @escaping (inout Shard) -> Void
+    ) {
+        guard target == number else { return run(on: target, for: payer, task) }
+        mail.postponed.append(task)
     }
 
     @inline(never)
     mutating func receiveTask(_ message: MessageView) {
-        unsafe message.head(as: TaskMessage.self).task.takeRetainedValue().run(&self)
+        unsafe message.head(as: Message.Task.self).task.takeRetainedValue().run(&self)
     }
 }

@@ -14,6 +14,9 @@ struct LeaseWaiters {
     enum Condition {
         /// The transactions of this round have ended. `isCommon`: so have the common lease's users.
         case closed(round: UInt32, isCommon: Bool)
+        /// The messages of other shards that waited for their turn, up to this number, have run.
+        /// The barrier goes on with its `groups` if it has any, and else with the locks.
+        case mailRun(upTo: UInt64, groups: GroupSet?)
         /// The requests that waited for locks, up to this number, have run.
         case unlocked(Int)
         /// The long writes that began until this time have ended.
@@ -245,10 +248,10 @@ extension Shard {
             condition = .closed(round: peers.groupWaiters.endRound(), isCommon: groups == nil)
         case .idle(let groups):
             readMailboxes()
-            condition = .idle(groups)
+            condition = .mailRun(upTo: scheduling.mail.nextNumber, groups: groups)
         case .drained:
             readMailboxes()
-            condition = .unlocked(transactions.locks.waitingNumbers.upperBound)
+            condition = .mailRun(upTo: scheduling.mail.nextNumber, groups: nil)
         }
         peers.leaseWaiters.barriers.append((number, condition))
         return true
@@ -276,6 +279,11 @@ extension Shard {
             if isCommon, peers.leaseWaiters.users > 0 { return false }
             let end = store.mapView == nil ? peers.groupWaiters.round : round
             return !peers.groupWaiters.hasTransactions(upTo: end) && !hasUnsentMail()
+        case .mailRun(let end, let groups):
+            guard scheduling.mail.hasPassed(end) else { return false }
+            let waitingEnd = transactions.locks.waitingNumbers.upperBound
+            condition = groups.map { .idle($0) } ?? .unlocked(waitingEnd)
+            return isMet(&condition)
         case .unlocked(let end):
             guard transactions.locks.waitingNumbers.lowerBound >= end else { return false }
             // Under a map the leases that stay open admit more long writes.

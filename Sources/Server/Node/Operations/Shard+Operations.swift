@@ -22,6 +22,7 @@ extension Shard {
         snapshot.blockPoolBytes = settings.capacities.blockPoolBytes
         snapshot.connectionsMax = settings.connectionsMax
         snapshot.bandwidth = nodeState.bandwidth.map { ($0.sentBytes, $0.bytesPerS) }
+        snapshot.quota = nodeState.quota.metrics
         snapshot.certificateEndsS = transport.certificates?.endsS
         snapshot.hooks = hooks.currentMetrics
         snapshot.files = fileStore.metrics

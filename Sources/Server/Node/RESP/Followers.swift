@@ -22,6 +22,9 @@ extension Shard {
         mutating get { !resp.followers.isEmpty }
     }
 
+    @inline(never)
+    mutating func hasReadyFollowers() -> Bool { resp.followers.contains { !$0.isBlocked } }
+
     private mutating func followers(of transaction: UInt64) -> Followers? {
         resp.followers.first { $0.transaction == transaction }
     }

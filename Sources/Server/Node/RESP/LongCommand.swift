@@ -58,6 +58,8 @@ final class LongCommand {
     /// When the client's shard was last asked whether the client is still there.
     var askedMs: UInt64 = 0
 
+    var payer: Payer { Payer(head.context.caller) }
+
     /// `memory` must hold packed words.
     @unsafe init(
         _ head: Message.Command, _ memory: OwnedBytes, caller: Int, lock: UInt64,
@@ -173,14 +175,35 @@ extension Shard {
         mutating get { !resp.longCommands.isEmpty }
     }
 
+    /// Whether a long command can take a step in the next turn.
+    @inline(never)
+    mutating func hasReadyLongCommand() -> Bool {
+        guard scheduling.isActive else { return true }
+        guard !turn.isPaused else { return false }
+        admitOtherUsers()
+        let scheduler = scheduling.scheduler
+        let running = resp.longCommands.prefix(resp.runningLongCount)
+        return running.contains { !scheduler.isResting($0.payer) }
+    }
+
     /// Runs the slices of this turn.
     mutating func continueLongCommands() {
-        guard hasLongCommands else { return }
+        guard hasLongCommands, !turn.isPaused else { return }
         let startNs = Clock.monotonicNs()
         admitOtherUsers()
         var place = resp.nextLongPlace
+        var restingCount = 0
         repeat {
             if place >= resp.runningLongCount { place = 0 }
+            let payer = resp.longCommands[place].payer
+            guard mayTakeStep(for: payer) else {
+                restingCount += 1
+                place += 1
+                continue
+            }
+            restingCount = 0
+            beginStep()
+            defer { endStep(of: payer) }
             endIfAbandoned(resp.longCommands[place])
             metrics.counters.longSteps &+= 1
             let isDone = continueCommand(resp.longCommands[place])
@@ -190,7 +213,8 @@ extension Shard {
             } else {
                 place += 1
             }
-        } while hasLongCommands && Clock.monotonicNs() &- startNs < Self.slicesNs
+        } while restingCount < resp.runningLongCount
+            && Clock.monotonicNs() &- startNs < Self.slicesNs
         resp.nextLongPlace = place
     }
 
@@ -222,7 +246,7 @@ extension Shard {
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
     private mutating func continueCommand(_ long: LongCommand) -> Bool {
-        replyMemory.payer = Payer(long.head.context.caller)
+        replyMemory.payer = long.payer
         let head = long.head
         let start = Clock.ticks()
         defer { charge(head.context.caller, since: start, for: head.facts.command) }

@@ -400,6 +400,9 @@ extension Shard {
         case .client where asksForClients(words) && nodeState.shardCount > 1:
             return coordinate(connection, session, facts, words)
         case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl, .readonly, .readwrite:
+            // Another shard keeps the order of a connection's commands only if they have one payer.
+            let mayChangeUser = [.hello, .auth, .reset].contains(facts.command)
+            if mayChangeUser, !resp.mustSend, pauseForEarlier(connection) { return false }
             countCommand(facts)
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
             sessionCommand(connection, session, facts, words)

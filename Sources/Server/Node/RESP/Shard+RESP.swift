@@ -396,8 +396,9 @@ extension Shard {
     @inline(__always)
     var hasCommandWork: Bool {
         mutating get {
-            hasLongCommands || hasTransactionWork || hasWaitingWork || hasDecided()
-                || resp.channels.hasLeaving || hasFollowers
+            hasLongCommands && hasReadyLongCommand() || hasTransactionWork || hasWaitingWork
+                || hasDecided()
+                || resp.channels.hasLeaving || hasFollowers && hasReadyFollowers()
         }
     }
 }

@@ -67,6 +67,7 @@ import Synchronization
     let scripts = Scripts()
     let presentKeys = PresentKeys()
     let fullTopics = FullTopics()
+    let quota = SharedQuota()
     let options = LiveOptions()
     /// Set before the shards start.
     var hooks: HookExchange! = nil

@@ -12,6 +12,9 @@ extension Shard {
     /// A request is parsed only when there is room for its reply and the connection has not used up
     /// its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
     mutating func serve(_ connection: Connection, _ input: RawSpan) -> Int {
+        if turn.isBusy, !awaitsSender(connection), postponeInput(of: connection) { return 0 }
+        beginStep()
+        defer { endStep(of: connection, addingNs: Self.socketNs) }
         let count = input.count
         if connection.turn != UInt16(truncatingIfNeeded: turn.number) {
             // A connection that used its whole share last turn gets a smaller one now. Short turns
@@ -24,8 +27,11 @@ extension Shard {
         }
         if case .unknown = connection.session, count > 0 {
             if let used = beginSession(connection, input) { return used }
+            if turn.isBusy, !awaitsSender(connection), postponeInput(of: connection, isFirst: true)
+            {
+                return 0
+            }
         }
-        if turn.isRestricted, mustWaitAfterSlowTurn(connection) { return 0 }
         replyMemory.payer = payer(of: connection)
         var used = 0
         while used < count, mayServe(connection) {
@@ -61,14 +67,23 @@ extension Shard {
         return used
     }
 
+    /// Whether it is too early to say whose turn the connection has to wait for. A handshake has a
+    /// lane of its own, and each request of a proxy names its client.
+    private mutating func awaitsSender(_ connection: Connection) -> Bool {
+        switch connection.session {
+        case .unknown: true
+        case .http: connection.phase == .head && isProxied(connection)
+        default: false
+        }
+    }
+
     /// The first bytes choose the protocol. Returns nil when it is chosen. Otherwise more bytes are
     /// needed or the client is refused, and the result is how many bytes were used.
     @inline(never)
     private mutating func beginSession(_ connection: Connection, _ bytes: RawSpan) -> Int? {
         // 0x16 is the first byte of a TLS handshake, and of nothing else.
         if bytes[0] == 0x16, connection.layer == nil, transport.hasTLS {
-            if !beginTLS(connection, bytes) { close(connection) }
-            return bytes.count
+            return beginTLS(connection, bytes)
         }
         if connection.layer == nil, transport.certificates?.isRequired == true {
             connection.flags.insert(.needsTLS)
@@ -112,6 +127,10 @@ extension Shard {
 
     /// The driver or TLS receives no more from a socket.
     mutating func socketEnded(_ connection: Connection, result: Int32) {
+        if result == 0, connection.state == .open, connection.flags.contains(.holdsHandshake) {
+            connection.flags.insert(.holdsEnd)
+            return
+        }
         if case .ftp = connection.session, takeFTPEnd(connection, result: result) { return }
         peerEnded(connection, result: result)
     }

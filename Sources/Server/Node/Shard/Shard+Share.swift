@@ -9,7 +9,7 @@ extension Shard {
     /// The longest time that one connection is served in a turn. A request in progress is still
     /// finished.
     private static var shareNs: UInt64 { 250_000 }
-    /// The total time per turn for connections that have input left from the previous turn.
+    /// The total time per turn for transactions that have paused.
     private static var resumedNs: UInt64 { 1_000_000 }
     /// The time per turn for one mailbox, and for the requests that waited for a lock.
     private static var loopNs: UInt64 { 5_000_000 }
@@ -18,7 +18,7 @@ extension Shard {
 
     func isShareOver() -> Bool { Clock.monotonicNs() &- turn.shareStartNs > Self.shareNs }
 
-    /// Whether this turn's time for connections with leftover input is used up.
+    /// Whether this turn's time for paused transactions is used up.
     func isTurnOver(since startNs: UInt64) -> Bool { turn.shareStartNs &- startNs > Self.resumedNs }
 
     /// Ends the connection's share if its time is over.
@@ -45,22 +45,5 @@ extension Shard {
     /// and setting them aside for the next turn would take longer than using them now.
     func exemptFromShare(_ connection: Connection, bytes: Int, missing: Int) {
         if missing > bytes { connection.turnBytes &+= Int32(truncatingIfNeeded: bytes) }
-    }
-
-    /// Resumes the connections that had input left when their share ended. If there is no time for
-    /// some of them, they come first in the next turn.
-    mutating func resumeRunnable() {
-        var turns = transport.runnable.count
-        guard turns > 0 else { return }
-        let startNs = Clock.monotonicNs()
-        turn.shareStartNs = startNs
-        while turns > 0, !isTurnOver(since: startNs), let index = transport.runnable.popFirst() {
-            turns -= 1
-            let connection = transport.connection(index)
-            connection.flags.remove(.runnable)
-            guard connection.state == .open else { continue }
-            outputLeft(connection)
-            turn.shareStartNs = Clock.monotonicNs()
-        }
     }
 }

@@ -17,8 +17,8 @@ import Wire
 ///
 /// A shard is created inside its thread and never leaves it. Shards share `NodeState` and a few
 /// registries. In each turn of its loop a shard waits for a batch of completions and handles each,
-/// gives another slice to connections that have more input than their share, checks the timers, and
-/// sends the output that was gathered.
+/// resumes work that has waited for its turn, checks the timers, and sends the output that was
+/// gathered.
 struct Shard: ~Copyable {
     let number: Int
     let settings: ShardSettings
@@ -26,6 +26,8 @@ struct Shard: ~Copyable {
     let sharedState: Immortal<NodeState>
     /// The clock of this turn.
     var turn: Turn
+    /// Work that waits for its payer's turn, or for the CPU quota.
+    var scheduling = Scheduling()
     /// Sockets, their input and their output.
     var transport: Transport
     /// The records, the journal, and the commit point.
@@ -154,9 +156,8 @@ struct Shard: ~Copyable {
             let completions = unsafe transport.driver.wait(timeoutMs: sleepMs)
             let batch = unsafe completions.span
             nodeState.wakeFlags[number].wakeUp()
-            beginTurn()
+            beginTurn(isIdle: batch.isEmpty)
             if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
-            if !transport.handshakes.isEmpty { resumeHandshakes() }
             fetchAhead(batch)
             if store.isSyncing {
                 for place in 0..<batch.count {
@@ -168,7 +169,8 @@ struct Shard: ~Copyable {
             }
             readMailboxes()
             takeCheckedSignatures()
-            resumeRunnable()
+            if transport.runnable.count > 0 { resumeRunnable() }
+            if turn.isBusy { resumeScheduled() }
             replyMemory.payer = .backend
             resumePostponed()
             if mail.timersDueMs <= turn.nowMs { runTimers() }
@@ -181,7 +183,7 @@ struct Shard: ~Copyable {
             pollCluster()
             store.continueClearing()
             snapshots.isActive = store.hasWalk
-            if snapshots.isActive { continueSnapshots() }
+            if snapshots.isActive, !pausesSnapshots { continueSnapshots() }
             announceChanges()
             // The commit point: no reply that reveals a write leaves before this line.
             commit()
@@ -214,7 +216,7 @@ struct Shard: ~Copyable {
         if transport.dirty.count > 0 || hasUnpublished() || hasUndelivered() || hasToFanOut() {
             return 0
         }
-        if transport.carriers.count > 0 || !transport.handshakes.isEmpty { return 0 }
+        if transport.carriers.count > 0 { return 0 }
         // Do not spin while a mailbox is full: the shard that must empty it may need this processor.
         let hasInput = transport.runnable.count > 0
         if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
@@ -227,7 +229,8 @@ struct Shard: ~Copyable {
         if mail.timersDueMs != .max { wakeMs = earlier(wakeMs, mail.timersDueMs) }
         wakeMs = earlier(wakeMs, earlier(waitingDueMs, clusterDueMs))
         wakeMs = earlier(wakeMs, earlier(accounts.nextDueMs, metrics.checks.wakeMs))
-        let timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
+        var timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
+        if scheduling.isActive { timeout = earlier(timeout, schedulingWaitMs()) }
         guard nodeState.shardCount > 1 else { return timeout }
         nodeState.wakeFlags[number].fallAsleep()
         for from in 0..<nodeState.shardCount where from != number {
@@ -238,11 +241,12 @@ struct Shard: ~Copyable {
         return timeout
     }
 
-    private mutating func beginTurn() {
+    private mutating func beginTurn(isIdle: Bool) {
         turn.startNs = Clock.monotonicNs()
         turn.shareStartNs = turn.startNs
         turn.nowMs = turn.startNs / 1_000_000
         turn.number &+= 1
+        beginScheduling(isIdle: isIdle)
         mail.awaitsMailRoom = false
         turn.wallMs = Int64(Clock.wallMs())
         if store.isInCluster { useClusterClock() }

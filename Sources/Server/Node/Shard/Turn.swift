@@ -11,8 +11,18 @@ struct Turn {
     var shareStartNs: UInt64 = 0
     /// The last request may have taken long, so the loop that serves it reads the clock now.
     var isClockDue = false
-    /// Some client waits after a slow turn, or new work is refused for memory: see `Checks`.
-    /// Or the node is not fit to serve.
+    var startTicks: UInt64 = 0
+    /// Steps are timed and charged, and the scheduler decides who goes on.
+    var isBusy = false
+    /// Bulk work waits for the CPU quota. Such a turn is busy.
+    var isPaused = false
+    /// The turn has brought no completion and no message.
+    var isIdle = false
+    /// How many steps are in progress, one inside the other.
+    var stepDepth: UInt8 = 0
+    /// In a busy turn: the start of the time that no payer has been charged for yet.
+    var stepStartNs: UInt64 = 0
+    /// New work is refused for memory (see `Checks`), or the node is not fit to serve.
     var isRestricted = false
     var nowMs: UInt64
     /// Milliseconds since 1970.

@@ -286,6 +286,7 @@ public struct Node {
                 signal = signals.waitOrReload(
                     timeoutMs: dueMs == .max ? nil : max(dueMs, nowMs) - nowMs)
                 if let signal, signal != SIGHUP, signal != SIGALRM { return signal }
+                state.value.quota.refresh()
                 state.value.problemCheck.run()
                 state.value.extendHistory()
             } while signal != SIGHUP && Clock.monotonicMs() < endMs

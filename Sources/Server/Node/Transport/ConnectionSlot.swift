@@ -58,6 +58,12 @@ struct ConnectionSlot {
         static let sendInFlight = Flags(rawValue: 1 << 2)
         /// The connection is in the shard's list of those that continue in the next turn.
         static let runnable = Flags(rawValue: 1 << 3)
+        /// It is `runnable`, but waits in the scheduler instead of that list.
+        static let scheduled = Flags(rawValue: 1 << 20)
+        /// Its input is still encrypted: bytes of a TLS handshake that wait for their turn.
+        static let holdsHandshake = Flags(rawValue: 1 << 25)
+        /// The peer has closed its sending direction behind those bytes.
+        static let holdsEnd = Flags(rawValue: 1 << 31)
         /// The connection is in the shard's list of those with output to send.
         static let dirty = Flags(rawValue: 1 << 4)
         static let receivePaused = Flags(rawValue: 1 << 5)
@@ -198,6 +204,8 @@ enum AnswerStream {
     var block = ConnectionSlot.noBlock
 
     var count: Int { Int(end &- start) }
+
+    func copyUnread() -> [UInt8] { unsafe Array(unread) }
 
     /// Valid until the connection's input changes.
     @inline(__always) var unread: UnsafeRawBufferPointer {

@@ -31,8 +31,6 @@ struct Layer {
     var finishes = false
     /// The connection closes when everything has been sent.
     var closes = false
-    /// Received handshake bytes that wait for a later turn's time budget.
-    var held: [UInt8] = []
 
     init(_ kind: Kind) { self.kind = kind }
 }

@@ -339,7 +339,7 @@ extension Shard {
         endPacing(connection)
         abandonPending(connection)
         dropStream(connection)
-        if connection.flags.contains(.runnable) { endWaitAfterSlowTurn(connection) }
+        if connection.flags.contains(.scheduled) { unschedule(connection) }
         if case .http2 = connection.session {
             metrics.counters.sessionBytes &-= UInt64(MemoryCheck.Allowance.http2Session)
         }

@@ -94,7 +94,7 @@ extension Shard {
         // The shard counts these when they run short: see `makeRoomForReplies`.
         case .replyBlocks, .pendingReplies: break
         // These empty by themselves.
-        case .prefixRequests, .waitingMessages, .bandwidth: break
+        case .prefixRequests, .waitingMessages, .bandwidth, .processorTime: break
         // Stored data is never taken away.
         case .hookQueue, .pusherWebhooks, .files: break
         }

@@ -206,6 +206,9 @@ extension Shard {
         if case .events(let number) = connection.stream {
             return flushStream(connection, number)
         }
+        if turn.isPaused, mayPauseOutput(of: connection) {
+            return postpone(connection, as: .bulk)
+        }
         var share = settings.turnBytesMax
         if connection.isGreedy { share /= ShardSettings.greedyPart }
         while connection.state == .open,
@@ -219,6 +222,20 @@ extension Shard {
             }
             share &-= Int32(truncatingIfNeeded: connection.sendCount)
             if share <= 0 { return makeDirty(connection) }
+        }
+    }
+
+    /// Whether the connection's next send is bulk work: a part of a long reply. A subscriber's
+    /// messages are not, because it would fall behind on them.
+    @inline(__always)
+    mutating func mayPauseOutput(of connection: Connection) -> Bool {
+        guard connection.blockCount >= ShardSettings.streamBlocksMax,
+            !connection.flags.contains(.sendInFlight)
+        else { return false }
+        switch connection.session {
+        case .http, .webSocket, .ftp: return true
+        case .resp(let session): return !sessions[session].isSubscribed
+        case .unknown, .http2: return false
         }
     }
 
@@ -277,13 +294,21 @@ extension Shard {
         if connection.flags.contains(.defersReplies) { sendReady(connection) }
         if case .http2 = connection.session { transport.awaitFrames(of: connection.number) }
         if connection.phase == .streaming || http.listingID(of: connection) != nil {
-            produce(connection)
+            produceInTurn(connection)
         }
         if connection.input.count > 0 {
             advance(connection)
         } else {
             settle(connection)
         }
+    }
+
+    @inline(never)
+    private mutating func produceInTurn(_ connection: Connection) {
+        if connection.isEventStream || turn.isBusy && postponeOutput(of: connection) { return }
+        beginStep()
+        produce(connection)
+        endStep(of: connection, addingNs: Self.socketNs)
     }
 
     mutating func dropSent(_ connection: Connection) {

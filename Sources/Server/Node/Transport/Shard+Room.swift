@@ -105,13 +105,17 @@ extension Shard {
         var stopped = Set<Payer>()
         var isTurnUsed = false
         for waiter in waiters {
-            guard !isTurnUsed, !stopped.contains(waiter.payer) else {
+            guard !isTurnUsed, !stopped.contains(waiter.payer), mayTakeStep(for: waiter.payer)
+            else {
+                stopped.insert(waiter.payer)
                 transport.room.waiters.append(waiter)
                 continue
             }
             let before = transport.room.waiters.count
             transport.room.resumedSinceMs = waiter.sinceMs
+            beginStep()
             receive(waiter.message.view, from: waiter.from)
+            endStep(of: waiter.payer)
             transport.room.resumedSinceMs = nil
             if transport.room.waiters.count == before {
                 served.insert(waiter.payer)

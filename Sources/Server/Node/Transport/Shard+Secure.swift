@@ -1,24 +1,25 @@
 import Buffers
 import Machine
 import Monitoring
+import Pools
 import Safety
 import TLS
 
 /// Receives and decrypts TLS input.
 ///
 /// Input is decrypted into a buffer of the shard, and then handled like that of a plain connection.
-/// A handshake needs a signature, which takes as long as thousands of requests. So each turn has a
-/// time budget for handshakes.
+/// A handshake needs a signature, which takes as long as thousands of requests. So in a busy turn,
+/// handshakes wait in lanes of their own.
 extension Shard {
-    /// The most input buffered for a postponed handshake. No client sends this much before it gets
-    /// an answer.
-    private static let heldBytesMax = 64 * 1024
-
-    /// The first byte of a connection announces TLS. False: this node has no certificate, or no memory.
-    mutating func beginTLS(_ connection: Connection, _ bytes: RawSpan) -> Bool {
-        guard addTLS(to: connection, for: .node), let layer = connection.layer else { return false }
-        receivedSecured(connection, layer, bytes)
-        return true
+    /// The first byte of a connection announces TLS. Returns how many bytes were used: none if they
+    /// have to wait. Even making the session takes as long as many requests.
+    mutating func beginTLS(_ connection: Connection, _ bytes: RawSpan) -> Int {
+        guard !turn.isBusy else {
+            postponeHandshake(connection, as: .handshake)
+            return 0
+        }
+        continueHandshake(connection, with: bytes)
+        return bytes.count
     }
 
     /// The connection's next bytes are a handshake. False: there is no certificate, or no memory.
@@ -43,48 +44,51 @@ extension Shard {
         guard session.phase == .handshake else {
             return decrypt(connection, layer, session, bytes)
         }
-        let isBackend = nodeState.backendAddresses.contains(payer(of: connection))
-        let hasTime = transport.handshakes[isBackend: isBackend].hasTime(inTurn: turn.number)
-        if !hasTime || !transport.layers[layer].held.isEmpty {
-            if transport.layers[layer].held.isEmpty {
-                transport.handshakes[isBackend: isBackend].waiting.append(connection.number)
-            }
-            transport.layers[layer].held.append(bytes: bytes)
-            let held = transport.layers[layer].held
-            guard held.count > Self.heldBytesMax else { return }
-            // So much input means that a long request follows the handshake. Decrypt it now.
-            transport.layers[layer].held = []
-            decrypt(connection, layer, session, held.bytes)
-            if connection.state == .open, session.phase == .handshake { close(connection) }
-            return
+        guard turn.isBusy || connection.flags.contains(.holdsHandshake) else {
+            return continueHandshake(connection, with: bytes)
         }
-        let startNs = Clock.monotonicNs()
+        postponeHandshake(connection, as: .begunHandshake)
+        received(connection, bytes)
+    }
+
+    /// The connection is not served until then, so its input keeps the encrypted bytes.
+    private mutating func postponeHandshake(
+        _ connection: Connection, as kind: Scheduler.Kind
+    ) {
+        connection.flags.insert(.holdsHandshake)
+        postpone(connection, as: kind, for: handshakePayer(of: connection))
+    }
+
+    /// A client says who it is only after its handshake.
+    private mutating func handshakePayer(of connection: Connection) -> Payer {
+        let payer = payer(of: connection)
+        return nodeState.backendAddresses.contains(payer) ? .backend : payer
+    }
+
+    /// Goes on with the handshake bytes that have waited.
+    @inline(never)
+    mutating func resumeHandshake(_ connection: Connection) {
+        connection.flags.remove(.holdsHandshake)
+        let hasEnded = connection.flags.remove(.holdsEnd) != nil
+        if connection.layer == nil, hasEnded || acceptsNoMoreRequests { return close(connection) }
+        let held = connection.input.copyUnread()
+        releaseInput(connection)
+        continueHandshake(connection, with: held.bytes)
+        if connection.state == .open { outputLeft(connection) }
+        if hasEnded { socketEnded(connection, result: 0) }
+    }
+
+    /// Works on handshake bytes at once. A connection without TLS gets it.
+    mutating func continueHandshake(_ connection: Connection, with bytes: RawSpan) {
+        let payer = handshakePayer(of: connection)
+        beginStep()
+        defer { endStep(of: payer) }
+        guard connection.layer != nil || addTLS(to: connection, for: .node),
+            let layer = connection.layer, case .secure(let session) = transport.layers[layer].kind
+        else { return close(connection) }
         decrypt(connection, layer, session, bytes)
-        transport.handshakes[isBackend: isBackend].use(
-            ns: Clock.monotonicNs() - startNs, inTurn: turn.number)
         // After the handshake the connection waits for a request, which may take longer.
         if connection.state == .open, session.phase == .open { settle(connection) }
-    }
-
-    /// Resumes the handshakes that did not fit the last turn's time budget.
-    @inline(never)
-    mutating func resumeHandshakes() {
-        resumeHandshakes(isBackend: true)
-        resumeHandshakes(isBackend: false)
-    }
-
-    private mutating func resumeHandshakes(isBackend: Bool) {
-        while transport.handshakes[isBackend: isBackend].hasTime(inTurn: turn.number),
-            let number = transport.handshakes[isBackend: isBackend].waiting.popFirst()
-        {
-            let connection = transport.connection(number)
-            guard let layer = connection.layer, !transport.layers[layer].held.isEmpty else {
-                continue
-            }
-            let held = transport.layers[layer].held
-            transport.layers[layer].held = []
-            receivedSecured(connection, layer, held.bytes)
-        }
     }
 
     private mutating func decrypt(

@@ -75,7 +75,6 @@ import Synchronization
     /// one call only.
     let plainRoom = unsafe OwnedBytes(uninitializedCount: BlockPool.blockBytes)
     let frameRoom = unsafe OwnedBytes(uninitializedCount: BlockPool.blockBytes)
-    var handshakes = HandshakeQueues()
 
     /// The listening sockets of the shard that accepts: the main one, and the further ones.
     var listenerFDs = [Int32](repeating: -1, count: Self.listenersMax)

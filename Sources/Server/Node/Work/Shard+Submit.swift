@@ -89,7 +89,7 @@ extension Shard {
         let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         guard target == number else {
             guard let space = unsafe reserveMail(for: work, to: target) else { return .busy }
-            unsafe post(work, in: space, ticket: ticket(&self, slot))
+            unsafe post(work, in: space, ticket: ticket(&self, slot), from: connection)
             return .pending
         }
         if hasLocks, mustWait(work.hash) {

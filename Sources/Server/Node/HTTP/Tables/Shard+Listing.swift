@@ -576,7 +576,8 @@ extension Shard {
             head.table, prefix: Array(prefix), after: Array(after),
             withRecords: head.withRecords, caller: head.caller)
         guard let page = made else { return waitForRoom(message, from: shard) }
-        run(on: shard) { [number] in $0.receivePage(page, for: head, from: number) }
+        run(on: shard, for: head.payer) { [number] in $0.receivePage(page, for: head, from: number)
+        }
     }
 
     private mutating func receivePage(

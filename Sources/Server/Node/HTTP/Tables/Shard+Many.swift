@@ -1,4 +1,5 @@
 import HTTPAPI
+import Pools
 import Safety
 import Storage
 import Buffers
@@ -127,8 +128,15 @@ extension Shard {
             request.refusal = (.serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
             return finish(request)
         }
-        items.beginStep()
-        mail.postponed.append { $0.checkManyKeys(request, memory: memory) }
+        pause(request) { $0.checkManyKeys(request, memory: memory) }
+    }
+
+    /// Goes on with `step` in the turn of the request's payer.
+    private mutating func pause(
+        _ request: ManyKeysRequest, then step: @escaping (inout Shard) -> Void
+    ) {
+        request.items.beginStep()
+        schedule(.job(step), as: .bulk, for: payer(of: request.ticket))
     }
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
@@ -163,8 +171,7 @@ extension Shard {
             }
             if request.refusal != nil { return finish(request) }
             if request.items.mustPause {
-                request.items.beginStep()
-                return mail.postponed.append { $0.continueManyKeys(request) }
+                return pause(request) { $0.continueManyKeys(request) }
             }
             guard request.items.isAtEnd else { continue }
             guard request.isChecking else { return finish(request) }

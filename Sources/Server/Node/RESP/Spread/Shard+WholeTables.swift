@@ -198,12 +198,12 @@ extension Shard {
         let node = Credential(caller: .admin)
         if facts.command == .dbsize {
             let job = PrefixCount(walk: walk, credential: node, groups: groups)
-            runOnAllShards(job, then: finish)
+            runOnAllShards(job, for: Payer(context.caller), then: finish)
         } else {
             let ends = accounts.authenticator.endsSoFar
             var job = PrefixDeletion(walk, node, endsSeen: ends, needsSync: false)
             job.groups = groups
-            runOnAllShards(job, then: finish)
+            runOnAllShards(job, for: Payer(context.caller), then: finish)
         }
         return .isAnswered
     }

@@ -2,6 +2,7 @@ import Buffers
 import Journal
 import Keyspace
 import Machine
+import Pools
 import RedisCommands
 import Safety
 import Storage
@@ -83,6 +84,7 @@ extension Shard {
             store.releaseJournalRoom(reservedBytes)
             return true
         }
+        let hasEarlierMail = connection.pendingCount > 0
         let ticket = awaitAnswer(connection, [], in: slot, pauses: true)
         let id = store.nextTransaction()
         let transaction = RESPTransaction(
@@ -94,8 +96,11 @@ extension Shard {
         if let session = connection.resp {
             transaction.caller = sessions[session].context.caller
         }
-        if kind == .watch {
-            lockNext(transaction)
+        if kind != .watch { prepareLocking(transaction) }
+        // The transaction's messages have a line of their own, so they could overtake.
+        let payer = Payer(transaction.caller)
+        if hasEarlierMail, WaitingMail.Line.letsLocksOvertake(payer) {
+            awaitEarlierMail(of: payer) { $0.beginLocking(transaction) }
         } else {
             beginLocking(transaction)
         }
@@ -110,12 +115,15 @@ extension Shard {
         transaction.slotID = id
     }
 
-    private mutating func beginLocking(_ transaction: RESPTransaction) {
+    private mutating func prepareLocking(_ transaction: RESPTransaction) {
         pinLease(for: transaction)
         transaction.lockSets = (0..<nodeState.shardCount).map {
             ($0, KeyLocks.LockSet())
         }
-        findLockSets(transaction)
+    }
+
+    private mutating func beginLocking(_ transaction: RESPTransaction) {
+        if transaction.kind == .watch { lockNext(transaction) } else { findLockSets(transaction) }
     }
 
     /// Retries a blocked command. False: the journal has no room for the transaction's end record.
@@ -131,6 +139,7 @@ extension Shard {
         transaction.caller = parked.queue.entries[0].context.caller
         transaction.waitsUntilMs = parked.untilMs
         transaction.waitsOn = parked.shards
+        prepareLocking(transaction)
         beginLocking(transaction)
         return true
     }
@@ -333,7 +342,18 @@ extension Shard {
         } else {
             transaction.replies[slot] = reply
         }
-        if !transaction.isSending { continueTransaction(transaction) }
+        if !transaction.isSending { continueInTurn(transaction) }
+    }
+
+    /// Replies never wait, but the work that follows them is the caller's.
+    private mutating func continueInTurn(_ transaction: RESPTransaction) {
+        let payer = Payer(transaction.caller)
+        if turn.isBusy, transaction.pending == 0, !scheduling.scheduler.hasBudget(payer) {
+            return pause(transaction)
+        }
+        beginStep()
+        continueTransaction(transaction)
+        endStep(of: payer)
     }
 
     /// Stores a short reply until the transaction ends. If client memory is full, an error takes
