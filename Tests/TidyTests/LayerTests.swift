@@ -9,7 +9,7 @@ private let allowedCalls = """
     adoptForRedis(replacing:) announceChanges() answerAskedReads(_:from:)
     answerSaves() answerSnapshotWaiters() beginFTP(_:) continueCommands()
     deliverPublished(_:_:isSharded:) deliverToChannel(_:in:by:) end(_:_:_:_:) endFTP(_:because:)
-    endReply(on:) endSubscriptions() forgetTracked() forgetWaiting(_:) ftpLoginAnswered(_:_:)
+    endReply(on:) endSubscriptions() forgetTracked() forgetWaiting(_:of:) ftpLoginAnswered(_:_:)
     hasCommandWork hasLongCommands hasLongWrite(since:) logInAnswered(_:_:)
     makeSession(_:allowsInline:) manyKeysReplied(_:_:_:_:) postReply(_:_:telling:last:to:ticket:)
     produce(_:) publishTopology() questionAnswered(_:_:_:) rateCommands(overS:atS:)

@@ -313,7 +313,7 @@ extension Shard {
                 mail.pending.give(place)
             } else {
                 entry.value.connection = ConnectionSlot.noBlock
-                if connection.flags.contains(.waiting) { forgetWaiting(place) }
+                if connection.flags.contains(.waiting) { forgetWaiting(place, of: connection) }
             }
             place = next
         }

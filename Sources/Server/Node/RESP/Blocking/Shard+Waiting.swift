@@ -1,5 +1,7 @@
 import Buffers
 import Keyspace
+import Machine
+import Pools
 import RedisCommands
 import Safety
 import Storage
@@ -13,6 +15,8 @@ import Wire
 /// the command and joins the queue of each key. When a key's shard wakes it, it retries the command
 /// as a transaction.
 extension Shard {
+    /// One change can wake thousands of clients. After this time, the rest waits for the next turn.
+    private static var servingNsMax: UInt64 { 10_000_000 }
 
     /// Blocks the command that has just run, and keeps a copy of its words.
     mutating func beginWaiting(
@@ -108,14 +112,19 @@ extension Shard {
         }
         resp.isServingWaiting = true
         var locked: [WaitingClients.WaitingKey] = []
+        let endNs = Clock.monotonicNs() + Self.servingNsMax
         while let key = resp.waiting.nextChanged() {
             // No client may take a transaction's writes before the transaction has ended.
             let hash = store.keyspace.hashing.hash(key.table, key.name.bytes)
-            if !(hasLocks && mustWait(hash)), mayServe(key) {
-                serve(key)
-            } else {
+            guard !(hasLocks && mustWait(hash)), mayServe(key) else {
                 locked.append(key)
+                continue
             }
+            if serveStreamReaders(key, untilNs: endNs), serveElements(key, untilNs: endNs) {
+                continue
+            }
+            resp.waiting.note(key)
+            resp.waiting.postponeChanged()
         }
         for key in locked { resp.waiting.note(key) }
         resp.isServingWaiting = false
@@ -131,25 +140,26 @@ extension Shard {
         return false
     }
 
-    private mutating func serve(_ key: WaitingClients.WaitingKey) {
-        serveStreamReaders(key)
+    /// False: the time is over. At least one client has been served then.
+    private mutating func serveElements(_ key: WaitingClients.WaitingKey, untilNs: UInt64) -> Bool {
         // A client that blocked before its table became strong would pop without agreement.
-        if store.isStrong(key.table) { return }
+        if store.isStrong(key.table) { return true }
         // Elements stay reserved for clients that were already woken, until those decline them.
         var promised = 0
         for number in resp.waiting.queue(key) {
             guard let client = resp.waiting[number] else { continue }
             let found = unsafe store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)
-            guard let found = unsafe found, unsafe found.kind != .log else { return }
+            guard let found = unsafe found, unsafe found.kind != .log else { return true }
             guard unsafe found.kind == client.kind else { continue }
             let count =
                 unsafe found.kind == .list
                 ? unsafe ListForm(found.value).count : unsafe Members(found.value).count
-            guard count > promised else { return }
+            guard count > promised else { return true }
             if let command = client.command {
                 if runBlocked(command, for: client) {
                     resp.waiting.remove(number)
                     countWaiting(-1)
+                    if Clock.monotonicNs() > untilNs { return false }
                 }
                 continue
             }
@@ -158,14 +168,17 @@ extension Shard {
             resp.waiting.call(number)
             sendWaitNotice(.call, client.ticket, [], to: client.caller)
         }
+        return true
     }
 
     /// Every XREAD gets a stream's new entries. The consumers of a group take turns until one finds
-    /// none. They also run if the stream is gone, and then fail.
-    private mutating func serveStreamReaders(_ key: WaitingClients.WaitingKey) {
+    /// none. They also run if the stream is gone, and then fail. False: the time is over.
+    private mutating func serveStreamReaders(_ key: WaitingClients.WaitingKey, untilNs: UInt64)
+        -> Bool
+    {
         let isStream =
             unsafe store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)?.kind == .log
-        if !isStream, !store.hasBlockedConsumers { return }
+        if !isStream, !store.hasBlockedConsumers { return true }
         let isStrong = store.isStrong(key.table)
         var doneGroups = Set<[UInt8]>()
         for number in resp.waiting.queue(key) {
@@ -176,6 +189,7 @@ extension Shard {
                 if runBlocked(command, for: client) {
                     resp.waiting.remove(number)
                     countWaiting(-1)
+                    if Clock.monotonicNs() > untilNs { return false }
                     continue
                 }
             } else if !client.isCalled {
@@ -184,6 +198,7 @@ extension Shard {
             }
             if let group = client.group { doneGroups.insert(group) }
         }
+        return true
     }
 
     /// Runs the command of a blocked client. False: it found no element after all.
@@ -229,13 +244,27 @@ extension Shard {
     /// Sends a notice between a client's shard and the shard of one of its keys. No reply is
     /// expected.
     private mutating func sendWaitNotice(
-        _ step: PartStep, _ ticket: UInt64, _ keys: [[UInt8]], to target: Int
+        _ step: PartStep, _ ticket: UInt64, _ keys: [[UInt8]], to target: Int, from home: Int? = nil
     ) {
         guard let facts = resp.facts(of: .unwatch) else { return }
         var context = RESPContext(table: 0)
         context.step = step
-        let words = [Array("wait".utf8), Array("\(number)".utf8), Array("\(ticket)".utf8)] + keys
+        let words = ["wait", "\(home ?? number)", "\(ticket)"].map { Array($0.utf8) } + keys
         PackedCommand(words).withWords { post(facts, $0, context, to: target, ticket: 0) }
+    }
+
+    /// Ends the wait of a command on one shard: at once, and again in its client's turn, because the
+    /// command may still wait for that.
+    private mutating func sendLeave(
+        _ ticket: UInt64, of connection: Connection, error: String? = nil, to target: Int
+    ) {
+        let words = error.map { [Array($0.utf8)] } ?? []
+        sendWaitNotice(.leave, ticket, words, to: target)
+        let home = number
+        guard target != home else { return }
+        run(on: target, for: payer(of: connection)) {
+            $0.sendWaitNotice(.leave, ticket, words, to: target, from: home)
+        }
     }
 
     /// Handles a message from `sendWaitNotice` or from the last parts of a blocking transaction.
@@ -372,6 +401,7 @@ extension Shard {
         if resp.waiting.hasLeaving {
             resp.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
         }
+        if resp.waiting.hasPostponed { resp.waiting.resumePostponed() }
         serveWaiting()
         if !resp.called.isEmpty {
             let called = resp.called
@@ -395,7 +425,9 @@ extension Shard {
         }
     }
     var hasWaitingWork: Bool {
-        mutating get { !resp.called.isEmpty || resp.waiting.hasLeaving }
+        mutating get {
+            !resp.called.isEmpty || resp.waiting.hasLeaving || resp.waiting.hasPostponed
+        }
     }
 
     private mutating func tryAgain(_ ticket: UInt64) {
@@ -450,8 +482,7 @@ extension Shard {
         let target = mail.pending[connection.lastPending].waitsOn
         let ticket = mail.pending.ticket(connection.lastPending)
         if target > 0 {
-            sendWaitNotice(
-                .leave, ticket, error.map { [Array($0.utf8)] } ?? [], to: Int(target) - 1)
+            sendLeave(ticket, of: connection, error: error, to: Int(target) - 1)
             return true
         }
         return endParked(ticket, error: error)
@@ -474,10 +505,10 @@ extension Shard {
 
     /// Cancels the wait of a blocked connection. Such a connection is closed when its client
     /// leaves.
-    mutating func forgetWaiting(_ place: UInt32) {
+    mutating func forgetWaiting(_ place: UInt32, of connection: Connection) {
         let target = mail.pending[place].waitsOn
         let ticket = mail.pending.ticket(place)
-        if target > 0 { return sendWaitNotice(.leave, ticket, [], to: Int(target) - 1) }
+        if target > 0 { return sendLeave(ticket, of: connection, to: Int(target) - 1) }
         endParked(ticket)
     }
 }

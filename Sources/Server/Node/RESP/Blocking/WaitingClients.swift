@@ -59,6 +59,8 @@ struct WaitingClients {
     private var dues: [(ms: UInt64, number: UInt64)] = []
     /// Keys that have changed since the queues were served.
     private var changed: [WaitingKey] = []
+    /// Changed keys for which a turn had no time.
+    private var postponed: [WaitingKey] = []
 
     private struct Place: Hashable {
         var caller: Int
@@ -68,6 +70,7 @@ struct WaitingClients {
     var isEmpty: Bool { clients.isEmpty }
     var all: some Sequence<Client> { clients.values }
     var hasChanged: Bool { !changed.isEmpty }
+    var hasPostponed: Bool { !postponed.isEmpty }
     var hasLeaving: Bool { !leaving.isEmpty }
 
     subscript(number: UInt64) -> Client? { clients[number] }
@@ -158,6 +161,15 @@ struct WaitingClients {
     mutating func noteAll() { changed = Array(queues.keys) }
 
     mutating func nextChanged() -> WaitingKey? { changed.isEmpty ? nil : changed.removeFirst() }
+
+    /// Sets the changed keys aside until `resumePostponed`.
+    mutating func postponeChanged() { postponed += exchange(&changed, with: []) }
+
+    /// A key that is postponed in every turn must not pile up.
+    mutating func resumePostponed() {
+        var seen = Set<WaitingKey>()
+        for key in exchange(&postponed, with: []) where seen.insert(key).inserted { note(key) }
+    }
 
     func queue(_ key: WaitingKey) -> [UInt64] { queues[key] ?? [] }
 
