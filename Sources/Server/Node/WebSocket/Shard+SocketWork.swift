@@ -249,7 +249,8 @@ extension Shard {
         var credential = http.sockets[session].credential
         credential.renew(with: self.credential(of: authentication))
         http.sockets[session].credential = credential
-        setPayer(Payer(authentication.caller), of: connection)
+        http.sockets[session].nextPayer = Payer(authentication.caller)
+        takeNextPayer(connection, session)
         if case .events(let stream) = connection.stream {
             subscribers[stream].credential = credential
             subscribers[stream].flags.remove(.isExpiring)
@@ -259,6 +260,14 @@ extension Shard {
             return
         }
         settle(connection)
+    }
+
+    /// The operations of two payers could overtake each other, so none may be pending.
+    private mutating func takeNextPayer(_ connection: Connection, _ session: WebSocketID) {
+        guard http.sockets[session].pendingCount == 0,
+            let payer = http.sockets[session].nextPayer.take()
+        else { return }
+        setPayer(payer, of: connection)
     }
 
     /// Sends the error for a topic that the client may not read.
@@ -301,6 +310,7 @@ extension Shard {
         guard connection.state == .open, http.sockets[session].ending.stage == .open else {
             return
         }
+        takeNextPayer(connection, session)
         let shown = unsafe SocketAnswer(
             id: question.id.bytes, status: answer.status, body: answer.body.bytes,
             isRecord: answer.tag != nil)

@@ -43,6 +43,8 @@ struct WebSocketSession {
 
     /// Operations whose answers are pending.
     var pendingCount: UInt32 = 0
+    /// Who has signed in while some were pending.
+    var nextPayer: Payer? = nil
     /// The parts of a message that have arrived.
     var message: [UInt8] = []
     /// How much of the body budget `message` has taken.
