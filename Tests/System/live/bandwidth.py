@@ -350,6 +350,15 @@ def a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
 
 
 @case
+def a_user_loses_nothing_because_the_admin_watches(scene):
+    node = scene.start("--bandwidth", "8Mbit")
+    many = [*streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.admin)]
+    listening(node, "/t/subscribers/busy", 101)
+    messages = publish_at_once(scene, [text(8000)] * 2)
+    same({count_delivered(listener, messages) for listener in many}, {2})
+
+
+@case
 def a_crowd_loses_nothing_and_its_late_topic_is_a_problem_unless_a_user_floods_it(scene):
     node = scene.start("--bandwidth", "8Mbit")
     crowd = [listener for number in range(15) for listener in streams_of(scene, granted(f"user{number}", read=["t/*"]), 6)]

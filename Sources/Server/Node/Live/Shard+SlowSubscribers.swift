@@ -146,7 +146,7 @@ extension Shard {
             let sockets = withLimit(.connections) { $0.listeners.held(by: payer) }
             return sockets + withLimit(.http2Streams) { $0.listeners.held(by: payer) }
         }
-        let mustSearch = shares.beginSearch(atMs: nowMs)
+        let mustSearch = payer != .backend && shares.beginSearch(atMs: nowMs)
         queue.streamShares = shares
         if mustSearch { searchAudience(of: queue, besides: payer) }
         if transport.isPaced, verdict != .deliver {
@@ -186,6 +186,7 @@ extension Shard {
         }
     }
 
+    /// Backends don't count. Otherwise an open console would make a crowd with one token lose events.
     private mutating func hasSubscriber(to keys: [Topic], besides payer: Payer) -> Bool {
         var topics = Set<TopicID>()
         for key in keys {
@@ -195,7 +196,8 @@ extension Shard {
         for topic in topics {
             var subscription = subscribers.topics.firstSubscription(ofTopic: topic)
             while subscription != .null {
-                if self.payer(ofSubscription: subscription) != payer { return true }
+                let other = self.payer(ofSubscription: subscription)
+                if other != payer, other != .backend { return true }
                 subscription = subscribers.topics[subscription].next
             }
         }
