@@ -25,11 +25,12 @@ import harness.node
 from attacks.socket_talk import frame
 from harness import ftp, spread, until
 from harness.http1 import Connection, Link, Origin
+from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.members import Member
 from harness.ports import free_port
 from harness.resp import Redis
-from harness.run import binary, case, engine, main
+from harness.run import binary, case, engine, main, need
 
 TASK_MS_MAX = 100
 PASSWORD = "correct horse"
@@ -826,6 +827,21 @@ async def the_overview_shows_how_much_of_the_link_is_used(browser, _):
             await console.until(r"/Link\D+[1-9]/.test(document.querySelector('table.room').innerText)")
             await console.shoot("overview-link")
             await download
+
+
+@case
+async def the_overview_shows_how_much_of_the_cpu_quota_is_used(browser, _):
+    need(os.geteuid() == 0, "root, for a control group")
+    with limited("console", 0.25) as (launcher, _), Node("--test-routes", launcher=launcher) as node:
+        token = admin_token(node)
+        async with as_admin(browser, node, "overview") as console:
+            await console.sees(" of 0.25", "table.room")
+            # The node can't pace a single step, so the kernel pauses it.
+            work = asyncio.create_task(asyncio.to_thread(node.ask, "GET", "/_test/compute?ms=500", None, token))
+            await console.until(r"/CPU quota\s+0\.(0[5-9]|[12])/.test(document.querySelector('table.room').innerText)")
+            await console.sees("The kernel has paused the node")
+            await console.shoot("overview-quota")
+            await work
 
 
 @case

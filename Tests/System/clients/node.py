@@ -14,14 +14,14 @@ ADMIN = "the operator's"
 
 
 class Node(harness.node.Node):
-    def __init__(self, *options, **environment):
+    def __init__(self, *options, launcher=(), **environment):
         """A variable that is None is left out."""
         environment = {**os.environ, "ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_SIGNUP": "open", **environment}
         io, directory = os.environ.get("NEEDLETAIL_IO"), tempfile.mkdtemp(prefix="needletail-clients-")
         super().__init__(
             binary(), directory, *(["--io", io] if io else []), *options, log=directory + "/log",
             env={name: value for name, value in environment.items() if value is not None},
-            port=free_port())
+            port=free_port(), launcher=launcher)
         self.address = f"{self.host}:{self.port}"
         self.wait_ready()
 

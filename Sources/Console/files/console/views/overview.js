@@ -19,6 +19,8 @@ const tablesFollowed = 40
 const refusalShownMs = 15 * 60_000
 // The node stays a little below --bandwidth.
 const fullLinkPart = 0.8
+// A quiet node counts its processor time only once a second, so the rate of one second would jump.
+const processorAverageMs = 5500
 const ranges = { '15 min': 15 * 60_000, '1 h': 3_600_000, '24 h': 24 * 3_600_000 }
 
 export const show = (place, context) => (context.me.isAdmin ? showNode : showSpace)(place, context)
@@ -129,9 +131,28 @@ function linkMeter() {
   }
 }
 
+/** Makes a function that gives the processors in use, as an average of the last seconds. */
+function processorMeter() {
+  let recent = []
+  return (metrics) => {
+    // A balancer may have chosen another node.
+    recent = recent.filter(({ node_id, timestamp }) => node_id === metrics.node_id && metrics.timestamp - timestamp < processorAverageMs)
+    recent.push(metrics)
+    const [first] = recent
+    const seconds = (metrics.timestamp - first.timestamp) / 1000
+    const used = metrics.cpu_quota.used_seconds - first.cpu_quota.used_seconds
+    return seconds > 0 ? Math.max(0, used / seconds) : 0
+  }
+}
+
+function pausesOf({ throttled, throttled_seconds }) {
+  if (!throttled) return 'The kernel has not paused the node at its CPU quota.'
+  return `The kernel has paused the node ${count(throttled, 'time')} at its CPU quota, for ${number(throttled_seconds)} s in all.`
+}
+
 function showNode(place, { signal }) {
-  const head = headline(), room = h('tbody'), last = h('p.dim')
-  const changes = justChanged(signal), limits = section('Capacity', h('table.room', room), last)
+  const head = headline(), room = h('tbody'), pauses = h('p.dim'), last = h('p.dim')
+  const changes = justChanged(signal), limits = section('Capacity', h('table.room', room), pauses, last)
   const list = table('Problems', ['Problem', 'What to do', 'Node', 'Since'], ({ name, message, remedy, node, since }) => [
     h('td.long', h('b.bad', message), h('div.m.dim', name)), h('td.long', remedy), h('td.m', node), h('td.dim', clock(since))])
   list.hidden = true
@@ -145,6 +166,7 @@ function showNode(place, { signal }) {
   })
 
   const linkUse = linkMeter()
+  const processorUse = processorMeter()
   onPulse(signal, () => {
     const { metrics, isHidden } = pulse
     limits.hidden = isHidden
@@ -163,6 +185,11 @@ function showNode(place, { signal }) {
     if (metrics.bandwidth) {
       const used = linkUse(metrics), limit = metrics.bandwidth.limit_bytes
       room.append(meter(used > fullLinkPart * limit ? h('span.bad', 'Link (full)') : 'Link', used, limit, bitRate))
+    }
+    pauses.hidden = !metrics.cpu_quota
+    if (metrics.cpu_quota) {
+      room.append(meter('CPU quota', processorUse(metrics), metrics.cpu_quota.cores, number))
+      say(pauses, pausesOf(metrics.cpu_quota))
     }
     const { taken, bytes: size } = metrics.snapshots
     say(last, `The journal has ${bytes(metrics.wal_size)} on disk.${taken ? ` The last snapshot has ${bytes(size)}.` : ''}`)
