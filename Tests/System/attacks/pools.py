@@ -491,6 +491,30 @@ def counts_of_many_keys(s):
     same(s.alice.ask("GET", "/many/count?prefix=n").json, {"count": 10_000})
 
 
+#: A longer step would be followed by a rest.
+SHORT_STEP = request("GET", "/_test/compute?ms=4")
+
+
+def compute_at_once(s, links):
+    """The node finds all requests at once, however slow this program is."""
+    s.node.process.send_signal(signal.SIGSTOP)
+    for link in links:
+        link.send(SHORT_STEP)
+    s.node.process.send_signal(signal.SIGCONT)
+
+
+@fills("processor_time", "--test-routes", shards=1)
+def short_steps_on_many_connections(s):
+    links = [s.mallory.say(b"") for _ in range(400)]
+
+    def compute():
+        with s.bystander.pause:
+            compute_at_once(s, links)
+        s.keep(Connection(s.alice)).expect(200, "GET", "/t/key/k")
+        same({link.read().status for link in links}, {200})
+    s.fill(compute, 3, further=0)
+
+
 PASSIVE_PORTS = free_ports(16)
 
 
@@ -620,6 +644,15 @@ def a_crowd_that_fills_the_link_is_a_problem(home):
         s.put("/t/key/long", LONG_VALUE)
         for _ in range(60):
             download(Client(s))
+        wait_for_problem(s, "pool_full")
+
+
+@case
+def a_crowd_that_fills_the_processor_is_a_problem(home):
+    with start(home, "processor_time", "--test-routes", shards=1) as s:
+        clients = [Client(s) for _ in range(400)]
+        # The first request of each address is within its budget. The second one waits for its turn.
+        compute_at_once(s, [client.say(b"") for client in clients for _ in range(2)])
         wait_for_problem(s, "pool_full")
 
 
