@@ -1,0 +1,421 @@
+#!/usr/bin/env python3
+"""Under a cgroup's CPU quota, the node paces its bulk work, so that the kernel does not pause it. It needs root.
+
+A case repeats one kind of bulk work in a quarter of a core, and reads the kernel's own count of pauses.
+`./dev measure` adds a tight bound on that count, and a quiet client whose latencies are judged.
+"""
+import itertools
+import multiprocessing
+import os
+import re
+import resource
+import signal
+import sys
+import time
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+sys.path[0] += "/.."
+from harness import MEASURING, Failure, until
+from harness.http1 import Connection, Origin, request
+from harness.limits import limited
+from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.members import ADMIN, Member, eventually
+from harness.node import Node
+from harness.resp import Redis
+from harness.run import Skipped, binary, case, engine, main, need, same
+
+CORES = 0.25
+PERIOD_US = 100_000
+#: Each kind of work lasts for so many periods.
+PERIODS = 50 if MEASURING else 12
+#: The kernel may pause the node in this part of them. Without pacing, it does so in nearly all.
+PAUSED_PART_MAX = 0.1 if MEASURING else 0.5
+#: The promises for the 99th percentile.
+QUIET_TOPIC_MS_MAX = 5
+GET_MS_MAX = 20
+#: Short bursts of short values cost the node more than this program, which could not use up the quota otherwise.
+BURST = 10
+ALICE, BOB = granted("alice", write=["*"]), granted("bob", write=["*"])
+
+
+class Group:
+    """The processor's control group, in version 1 or 2."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.is_version_2 = (folder / "cgroup.controllers").exists()
+
+    def set_quota(self, cores):
+        """None removes the quota."""
+        quota_us = cores and round(cores * PERIOD_US)
+        if self.is_version_2:
+            (self.folder / "cpu.max").write_text(f"{quota_us or 'max'} {PERIOD_US}")
+        else:
+            (self.folder / "cpu.cfs_quota_us").write_text(str(quota_us or -1))
+
+    def has_quota(self):
+        file = self.folder / ("cpu.max" if self.is_version_2 else "cpu.cfs_quota_us")
+        return file.exists() and file.read_text()[0].isdigit()
+
+    def count(self, name):
+        return int(re.search(rf"^{name} (\d+)", (self.folder / "cpu.stat").read_text(), re.M)[1])
+
+
+class Scene(ExitStack):
+    """A control group with a quota of a quarter of a core."""
+
+    def __init__(self, home):
+        super().__init__()
+        self.home = home
+        need(os.geteuid() == 0, "root, for a control group")
+        try:
+            self.launcher, folders = self.enter_context(limited("quota", CORES))
+        except OSError as error:
+            raise Skipped(f"it needs control groups: {error}") from None
+        self.group = next(Group(folder) for folder in folders if (folder / "cpu.stat").exists())
+
+    def start(self, launcher=None):
+        # With this buffer no listener lags, however long the machine keeps it from reading.
+        node = Node(binary(), self.home + "/data", "--test-routes", "--stream-buffer", "64MiB", "--heartbeat", "1h",
+                    env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}, launcher=launcher or self.launcher)
+        self.node = self.enter_context(node).wait_ready()
+        return self.node
+
+    @contextmanager
+    def preparing(self):
+        """Starts the node, which has the whole processor until the end of the block."""
+        self.start()
+        self.group.set_quota(None)
+        self.expect_quota(None, at_once=True)
+        yield self.node
+        self.group.set_quota(CORES)
+        self.expect_quota(CORES, at_once=True)
+
+    def keep(self, link):
+        return self.enter_context(closing(link))
+
+    def admin(self):
+        redis = self.keep(Redis(self.node))
+        redis("AUTH", ADMIN)
+        return redis
+
+    def metrics(self):
+        return self.node.ask("GET", "/metrics").json
+
+    def expect_quota(self, cores, at_once=False):
+        if cores is None:
+            need(not Group(self.group.folder.parent).has_quota(), "a machine without a CPU quota of its own")
+        if at_once:
+            # This wakes the thread that reads the quota. It would take up to a second otherwise.
+            self.node.process.send_signal(signal.SIGHUP)
+        until(lambda: self.metrics().get("cpu_quota", {}).get("cores") == cores, f"the quota is not {cores}", self.node, pause=0.02)
+
+
+def at_most(found, most, what):
+    if found > most:
+        raise Failure(f"{what}: {found:.3g}, which is more than {most:.3g}")
+
+
+def processor_s(pid):
+    """By the kernel's count, which is in ticks."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+# The metrics.
+
+@case
+def the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
+    node = s.start()
+    same(s.metrics()["cpu_quota"]["cores"], CORES)
+    paused_before = s.group.count("nr_throttled")
+    # The node can't pace a single step.
+    same(node.ask("GET", "/_test/compute?ms=80").status, 200)
+
+    def has_counted():
+        quota = s.metrics()["cpu_quota"]
+        return quota["used_seconds"] >= 0.08 and quota["throttled"] >= s.group.count("nr_throttled")
+    until(has_counted, "the step is not counted", node, pause=0.05)
+    text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+    samples = {name: float(value) for name, value in re.findall(r"^needletail_cpu_(\w+) (\S+)", text, re.M)}
+    same(set(samples), {"quota_cores", "quota_used_seconds_total", "throttled_total", "throttled_seconds_total"})
+    same(samples["quota_cores"], CORES)
+    at_most(samples["quota_used_seconds_total"], processor_s(node.process.pid) + 0.03, "the time used")
+    at_most(samples["throttled_total"], s.group.count("nr_throttled"), "the pauses")
+    same(samples["throttled_seconds_total"] > 0, samples["throttled_total"] > 0)
+    if MEASURING:
+        same(samples["throttled_total"] > paused_before, True)
+
+    s.group.set_quota(0.5)
+    s.expect_quota(0.5)
+    s.group.set_quota(None)
+    s.expect_quota(None, at_once=True)
+    same(b"needletail_cpu_" in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body, False)
+
+
+@case
+def the_quota_of_a_parent_group_counts(s):
+    child = s.group.folder / "child"
+    child.mkdir()
+    s.callback(eventually, lambda: child.rmdir() or True, "a group stays in use")
+    s.start(["sh", "-c", f'echo $$ >{child}/cgroup.procs && exec "$@"', "sh"])
+    same(s.metrics()["cpu_quota"]["cores"], CORES)
+
+
+@case
+def the_time_of_nats_counts(s):
+    s.group.set_quota(1)
+    command = [binary(), "--engine", engine()]
+    s.node = Member(1, command, s.home)
+    s.node.command[:0] = s.launcher
+    other = Member(2, command, s.home)
+    s.callback(s.node.kill)
+    s.callback(other.kill)
+    s.node.start().wait_ready()
+    other.start(s.node)
+    nats = until(s.node.engine_pid, "NATS does not start", s.node, pause=0.05)
+    until(lambda: processor_s(nats) >= 0.05, "NATS does not work", s.node, pause=0.05)
+
+    def has_counted():
+        both_s = processor_s(s.node.process.pid) + processor_s(nats)
+        return s.metrics()["cpu_quota"]["used_seconds"] >= both_s - 0.01
+    until(has_counted, "the metric lacks the time of NATS", s.node, pause=0.05)
+
+
+# Bulk work.
+
+def time_quiet_client(node, is_over, results):
+    """It runs in a process of its own, so that it does not wait for Python's lock."""
+    origin = Origin(node, "127.0.0.2")
+    http, listener = Connection(origin), Stream(origin, "/quiet/subscribe/k")
+    topic_ms, get_ms = [], []
+    while not is_over.wait(0.005):
+        began = time.monotonic()
+        http.send(request("POST", "/quiet/publish/k", {"value": 1}, BOB))
+        listener.message()
+        topic_ms.append(1000 * (time.monotonic() - began))
+        same(http.read().status, 202)
+        began = time.monotonic()
+        http.expect(404, "GET", "/quiet/key/k")
+        get_ms.append(1000 * (time.monotonic() - began))
+    results.put([sorted(times)[len(times) * 99 // 100] for times in (topic_ms, get_ms)])
+
+
+@contextmanager
+def quiet_client(node):
+    if not MEASURING:
+        yield
+        return
+    processes = multiprocessing.get_context("fork")
+    is_over, results = processes.Event(), processes.Queue()
+    client = processes.Process(target=time_quiet_client, args=(node, is_over, results))
+    client.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        client.join()
+    topic_ms, get_ms = results.get(timeout=1)
+    print(f"  p99 of a quiet topic {topic_ms:.1f} ms, of a GET {get_ms:.1f} ms")
+    at_most(topic_ms, QUIET_TOPIC_MS_MAX, "a quiet topic's p99 in ms")
+    at_most(get_ms, GET_MS_MAX, "a GET's p99 in ms")
+
+
+def stays_below_the_quota(s, work):
+    """`work` gets the number of its round, and checks that the round is complete."""
+    pid = s.node.process.pid
+    with quiet_client(s.node):
+        began, paused_before, used_before_s = time.monotonic(), s.group.count("nr_throttled"), processor_s(pid)
+        for number in itertools.count():
+            work(number)
+            seconds = time.monotonic() - began
+            periods = seconds * 1e6 / PERIOD_US
+            if periods >= PERIODS:
+                break
+        paused = s.group.count("nr_throttled") - paused_before
+        cores = (processor_s(pid) - used_before_s) / seconds
+        print(f"  {(number + 1) / seconds:.1f} rounds a second in {cores:.2f} cores, paused in {paused} of {periods:.0f} periods")
+    at_most(paused / periods, PAUSED_PART_MAX, "the part of the periods with a pause")
+    if MEASURING and cores < CORES / 2:
+        raise Failure(f"the work has used only {cores:.2f} cores")
+
+
+def receive_more(stream):
+    piece = stream.socket.recv(1 << 18)
+    if not piece:
+        raise Failure("a stream has ended too soon")
+    stream.unread += piece
+
+
+def read_through(stream, text):
+    """The bytes of a stream up to the end of this text. Parsing them would take longer than the node needs to send them."""
+    pieces = []
+    while text not in stream.unread:
+        # The text may have begun at the end.
+        pieces.append(stream.take(max(0, len(stream.unread) - len(text))))
+        receive_more(stream)
+    pieces.append(stream.take(stream.unread.index(text) + len(text)))
+    return b"".join(pieces)
+
+
+def crowd_of_listeners(s):
+    with s.preparing() as node:
+        return [s.keep(Stream(node, "/t/subscribe/busy")) for _ in range(500)]
+
+
+def write_burst(http, status, method, path, number, count=BURST):
+    """Returns the text that only its last value has."""
+    last = f"the end of burst {number}."
+    values = [1] * (count - 1) + [last]
+    http.send(b"".join(request(method, path, {"value": value}, ALICE) for value in values))
+    same({http.read().status for _ in values}, {status})
+    return last.encode()
+
+
+def flood_with_messages(http, crowd, number):
+    last = write_burst(http, 202, "POST", "/t/publish/busy", number)
+    for listener in crowd:
+        same(read_through(listener, last).count(b'"Published"'), BURST)
+
+
+@case(measures="too")
+def a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(s):
+    crowd = crowd_of_listeners(s)
+    http = s.keep(Connection(s.node))
+    stays_below_the_quota(s, lambda number: flood_with_messages(http, crowd, number))
+
+    def wake_ups():
+        tasks = Path(f"/proc/{s.node.process.pid}/task").glob("*/status")
+        return sum(int(count) for task in tasks for count in re.findall(r"ctxt_switches:\s*(\d+)", task.read_text()))
+
+    def is_idle():
+        before = wake_ups(), processor_s(s.node.process.pid)
+        time.sleep(3 if MEASURING else 0.3)
+        return (wake_ups(), processor_s(s.node.process.pid)) == before
+    eventually(is_idle, "the node wakes again and again")
+
+
+@case(measures="too")
+def a_flood_of_writes_leaves_every_listener_at_the_last_value(s):
+    crowd = crowd_of_listeners(s)
+    http = s.keep(Connection(s.node))
+
+    def write(number):
+        last = write_burst(http, 201, "PUT", "/t/key/busy", number)
+        for listener in crowd:
+            read_through(listener, last)
+    stays_below_the_quota(s, write)
+
+
+@case(measures="too")
+def readers_catch_up_on_a_whole_log(s):
+    with s.preparing() as node:
+        http = s.keep(Connection(node))
+        for number in range(50):
+            last = write_burst(http, 201, "POST", "/t/append/log", number, count=100)
+
+    def catch_up(_):
+        for reader in [Stream(node, "/t/subscribe/log?from=start") for _ in range(5)]:
+            with closing(reader):
+                same(read_through(reader, last).count(b'"Appended"'), 5000)
+    stays_below_the_quota(s, catch_up)
+
+
+@case(measures="too")
+def new_listeners_get_every_record_of_a_table(s):
+    with s.preparing() as node:
+        same(node.ask("POST", "/t/store", {f"k{number}": 1 for number in range(10_000)}, ALICE).status, 200)
+
+    def read_records(listener):
+        count = 0
+        while True:
+            whole_lines = listener.take(listener.unread.rfind(b"\n") + 1)
+            count += whole_lines.count(b'"Updated"')
+            if count >= 10_000:
+                return count
+            receive_more(listener)
+
+    def catch_up(_):
+        for listener in [Stream(node, "/t/subscribe") for _ in range(3)]:
+            with closing(listener):
+                same(read_records(listener), 10_000)
+    stays_below_the_quota(s, catch_up)
+
+
+def store_long_value(s):
+    value = "".join(f"{number:07} " for number in range(250_000))
+    with s.preparing() as node:
+        same(node.ask("PUT", "/t/key/long", {"value": value}, ALICE).status, 201)
+    return value
+
+
+@case(measures="too")
+def long_replies_arrive_whole_over_http(s):
+    value = store_long_value(s)
+    links = [s.keep(Connection(s.node)) for _ in range(8)]
+    whole = links[0].expect(200, "GET", "/t/key/long")
+    same(whole.json["value"], value)
+
+    def download(_):
+        for link in links:
+            link.send(request("GET", "/t/key/long"))
+        same([link.read().body == whole.body for link in links], [True] * len(links))
+    stays_below_the_quota(s, download)
+
+
+@case(measures="too")
+def long_replies_arrive_whole_over_websocket(s):
+    value = store_long_value(s).encode()
+    sockets = [s.keep(Socket(s.node)) for _ in range(8)]
+
+    def download(_):
+        for socket in sockets:
+            socket.post("get", table="t", key="long")
+        for socket in sockets:
+            # A long frame has its length in the last eight bytes of its header.
+            length = int.from_bytes(socket.take(10)[2:], "big")
+            reply = socket.take(length)
+            same(reply.startswith(value, reply.index(value[:16])), True)
+    stays_below_the_quota(s, download)
+
+
+@case(measures="too")
+def a_snapshot_has_every_record(s):
+    value = "x" * 200
+    with s.preparing() as node:
+        redis = s.admin()
+        for first in range(0, 100_000, 1000):
+            redis("MSET", *(word for key in range(first, first + 1000) for word in (key, value)))
+
+    def take_snapshot(number):
+        taken = s.metrics()["snapshots"]["taken"]
+        redis("SET", "round", number)
+        redis("BGREWRITEAOF")
+        until(lambda: s.metrics()["snapshots"]["taken"] > taken, "the snapshot does not end", node, pause=0.02)
+    stays_below_the_quota(s, take_snapshot)
+    node.kill()
+    s.group.set_quota(None)
+    s.start()
+    same(s.admin().pipeline(["DBSIZE"], ["GET", 99_999]), [100_001, value])
+
+
+@case
+def a_drain_in_a_flood_delivers_what_was_accepted(s):
+    crowd = crowd_of_listeners(s)
+    http = s.keep(Connection(s.node))
+    # The replies come before the deliveries, which have to wait for the quota.
+    for number in range(30):
+        last = write_burst(http, 202, "POST", "/t/publish/busy", number)
+    s.node.process.terminate()
+    for listener in crowd:
+        same(read_through(listener, last).count(b'"Published"'), 30 * BURST)
+        read_through(listener, b"bye")
+        listener.close()
+    http.close()
+    same(s.node.process.wait(s.node.timeout_s), 0)
+    s.node.refuse_lines(" error not at rest ", "the node did not come to rest")
+
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+main(Scene)
