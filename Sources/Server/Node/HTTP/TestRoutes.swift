@@ -119,10 +119,13 @@ extension Shard {
         HTTPReplyHead.finish(into: &writer)
         commit(connection, writer)
         if shape.contains(.headOnly) { return }
+        // Without free blocks, each short piece would be allocated, and never refused.
+        let piece = [UInt8](
+            repeating: UInt8(ascii: "x"), count: min(Int(count), BlockPool.blockBytes))
         var left = Int(count)
         while left > 0 {
-            let size = min(left, Self.filler.utf8CodeUnitCount)
-            let bytes = Self.filler.bytes.extracting(first: size)
+            let size = min(left, piece.count)
+            let bytes = piece.bytes.extracting(first: size)
             guard append(connection, bytes) else { return close(connection) }
             left -= size
         }
