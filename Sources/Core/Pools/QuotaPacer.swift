@@ -1,9 +1,9 @@
 /// Decides when bulk work has to pause, so that a node stays below its CPU quota.
 ///
 /// Once a cgroup has used the quota of a period, the kernel stops all its threads until the period
-/// ends. Nobody is told when a period begins, so the pacer looks at the last period's length of
-/// time. With little use in it, bulk work runs at full speed, so a lone broadcast is not slowed.
-/// Beyond that it is spread evenly, so that each pause is short.
+/// ends. The kernel does not say when a period begins, so the pacer uses a sliding window of one
+/// period. While the window has little use, bulk work runs at full speed. That keeps a lone
+/// broadcast fast. Beyond that the pacer spreads the work evenly, so that each pause is short.
 public struct QuotaPacer: Sendable {
     /// These are parts of the quota. The rest is for requests, and for a turn that has begun.
     private static let burstPercent: UInt64 = 40
@@ -41,7 +41,10 @@ public struct QuotaPacer: Sendable {
         let recentNs = passedCount > Self.slotCount ? 0 : min(ns, quotaNs)
         slots[index(ofSlot: number)] += recentNs
         windowNs += recentNs
-        guard windowNs >= part(Self.burstPercent) else { return pacedNs = nowNs }
+        guard windowNs >= part(Self.burstPercent) else {
+            pacedNs = nowNs
+            return
+        }
         let stretch = Double(periodNs) / Double(part(Self.pacedPercent))
         pacedNs += UInt64(Double(recentNs) * stretch)
         pacedNs = min(max(pacedNs + Self.lateNsMax, nowNs) - Self.lateNsMax, nowNs + periodNs / 4)
@@ -85,7 +88,10 @@ public struct QuotaPause: Sendable {
             let isOverdue =
                 nowNs >= startNs + Self.lengthNsMax
                 || workedNs &- workedAtStartNs >= Self.otherWorkNsMax
-            if isOverdue { return self.untilNs = nil }
+            if isOverdue {
+                self.untilNs = nil
+                return
+            }
             if nowNs < untilNs { return }
         } else {
             startNs = nowNs

@@ -781,6 +781,7 @@ def a_request_between_a_waiting_handshake_and_a_half_close_is_answered(arena):
             same(session.read(12), b"HTTP/1.1 200")
 
 
+# It ends its node, so it needs an arena of its own. The option only tells that one from the others.
 @case(shared=partial(arena_with, ["--heartbeat", "1h"]), measures="only")
 def a_drain_waits_for_the_work_of_clients_that_have_left(arena):
     """That work lasts longer than a shard without any waits for the others to come to rest."""

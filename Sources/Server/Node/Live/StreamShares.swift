@@ -20,10 +20,9 @@ struct StreamShares {
         var streamCount: Int? = nil
     }
 
-    /// A payer with up to so many streams on the node is within its share: some devices with some
-    /// tabs each.
+    /// A payer's fair share of streams on the node. It allows several tabs on several devices.
     static let streamsMax = 32
-    /// So many streams of any payer get each late round, on each shard.
+    /// On each shard, a late round serves this many streams of every payer.
     static let servedStreams = 4
 
     /// This is more than one event needs for 5,000 listeners on 100 Mbit/s.

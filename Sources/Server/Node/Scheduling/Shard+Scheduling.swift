@@ -10,7 +10,7 @@ import Synchronization
 /// When it has taken about a millisecond it is *busy*. From then on each step is timed and charged,
 /// and a payer without budget waits. Work for a payer stands between `beginStep` and `endStep`.
 extension Shard {
-    /// A turn is busy after so many ticks: half a millisecond to two.
+    /// A turn becomes busy after this many ticks. They take 0.5 to 2 ms, depending on the processor.
     private static var busyTicks: UInt64 { 1 << 21 }
     /// What the kernel spends on one receive and one send. No step's time includes it.
     static var socketNs: UInt64 { 10_000 }
