@@ -29,6 +29,9 @@ public struct LocalNode: Equatable, Sendable {
 
     public var adminPassword: String? { variable("ADMIN_PASSWORD") }
 
+    /// The node's `--dir`.
+    public var directory: String { variable("NEEDLETAIL_DIR") ?? Configuration().dir }
+
     /// Where clients connect, or where `/metrics` is served.
     public func listener(forOperators: Bool = false) throws(AccessFailure) -> Listener {
         do throws(OptionsError) {
@@ -45,7 +48,6 @@ public struct LocalNode: Equatable, Sendable {
 
     /// The process that holds the lock of the node's directory.
     public var pid: Int? {
-        let directory = variable("NEEDLETAIL_DIR") ?? Configuration().dir
         var lock = stat()
         guard unsafe stat(directory + "/lock", &lock) == 0 else { return nil }
         for line in (FileBytes.text("/proc/locks") ?? "").split(separator: "\n") {
