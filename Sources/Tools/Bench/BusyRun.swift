@@ -86,8 +86,7 @@ private final class Beside: Sendable {
     init(_ settings: Settings) { self.settings = settings }
 
     func start() {
-        guard let started = try? Thread.start(name: "beside", { self.run() }) else { return }
-        let handle = ThreadHandle(started)
+        let handle = try? ThreadHandle(name: "beside") { self.run() }
         thread.withLock { $0 = handle }
     }
 

@@ -21,9 +21,8 @@ struct Exchange {
             method: method, path: path, host: host, headers: headers + ["Connection: close"],
             contentType: body == nil ? nil : "application/json",
             body: body.map { Array($0.text.utf8) } ?? (method == "POST" ? [] : nil))
-        let fd = try peer.connect(number: 0)
         let secure = peer.tls.map { SecureConnections($0, host: peer.host, count: 1) }
-        try secure?.shakeHands(0, fd: fd)
+        let fd = try peer.open(number: 0, index: 0, secure: secure)
         defer { close(fd) }
         SocketOption.setTimeout(SO_RCVTIMEO, seconds: timeoutSeconds, on: fd)
         var text = request.bytes(key: 0)

@@ -19,16 +19,27 @@ extension ListenerLoop {
 
     // MARK: Opening
 
-    /// Makes the socket. A reconnect never `waits`: one that the server's full queue delays must
-    /// not hold up the others. With TLS it must, because the handshake blocks.
-    mutating func dial(_ link: Int, waits: Bool) throws(SystemError) {
-        let waits = waits || secure != nil
+    /// Makes the socket again. That does not wait: a connect that the server's full queue delays
+    /// must not hold up the others. With TLS it must, because the handshake blocks.
+    private mutating func redial(_ link: Int) {
+        let (peer, secure) = (peer, secure)
+        let number = link * plan.threads + plan.thread
+        let outcome = Result { () throws(SystemError) in
+            guard secure != nil else { return try peer.connect(number: number, waits: false) }
+            return try peer.open(number: number, index: link, secure: secure)
+        }
+        try? adopt(outcome, at: link, isConnecting: secure == nil)
+    }
+
+    /// Gives a link its new socket, or counts the failure.
+    mutating func adopt(
+        _ socket: Result<Int32, SystemError>, at link: Int, isConnecting: Bool
+    ) throws(SystemError) {
         do throws(SystemError) {
-            let fd = try peer.connect(number: link * plan.threads + plan.thread, waits: waits)
-            try secure?.shakeHands(UInt32(link), fd: fd)
+            let fd = try socket.get()
             SocketOption.enable(TimedReceive.option, level: SOL_SOCKET, on: fd)
             links[link].fd = fd
-            links[link].isConnecting = !waits
+            links[link].isConnecting = isConnecting
             guard watch(link, EPOLL_CTL_ADD) else {
                 throw SystemError("epoll_ctl", errno, hint: "raise fs.epoll.max_user_watches")
             }
@@ -36,7 +47,7 @@ extension ListenerLoop {
             failed(link)
             throw error
         }
-        if waits { ask(link) }
+        if !isConnecting { ask(link) }
     }
 
     /// Takes the outcome of a connect that did not wait.
@@ -282,7 +293,7 @@ extension ListenerLoop {
         if links[link].isGoing { lost(link) }
         slots[index].phase = .due
         if links[link].fd < 0 {
-            try? dial(link, waits: false)
+            redial(link)
         } else if !links[link].isConnecting {
             ask(link)
         }

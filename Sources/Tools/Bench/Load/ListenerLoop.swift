@@ -210,15 +210,21 @@ import Synchronization
     /// opened; later failures are only counted.
     mutating func connect() throws(SystemError) {
         let beganNs = Clock.monotonicNs()
-        let burst = max(Self.connectBurst, plan.perLink * Self.connectBurstLinks)
+        let burstLinks = max(Self.connectBurstLinks, peer.batchSize)
+        let burst = max(Self.connectBurst, plan.perLink * burstLinks)
         var isAnswering = true
-        for link in 0..<plan.links where !Interrupt.hasCome {
-            do throws(SystemError) {
-                try dial(link, waits: true)
-            } catch {
-                if link == 0 { throw error }
+        let (threads, thread) = (plan.threads, plan.thread)
+        for batch in peer.batches(of: plan.links) where !Interrupt.hasCome {
+            let outcomes = peer.open(indices: batch, secure: secure) { $0 * threads + thread }
+            for (link, outcome) in zip(batch, outcomes) {
+                do throws(SystemError) {
+                    try adopt(outcome, at: link, isConnecting: false)
+                } catch {
+                    if link == 0 { throw error }
+                }
             }
-            if isAnswering { isAnswering = wait(forAnswers: members(link).upperBound - burst) }
+            let asked = members(batch.upperBound - 1).upperBound
+            if isAnswering { isAnswering = wait(forAnswers: asked - burst) }
         }
         if isAnswering { _ = wait(forAnswers: plan.listeners) }
         stats.connectNs = Clock.monotonicNs() - beganNs

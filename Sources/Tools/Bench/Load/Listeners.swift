@@ -16,7 +16,7 @@ extension Listeners {
                 cpu: cpus.isEmpty ? nil : cpus[place % cpus.count],
                 status: listeners.statuses[place], control: control)
             listeners.threads.append(
-                ThreadHandle(try Thread.start(name: "listener \(place)") { start.run() }))
+                try ThreadHandle(name: "listener \(place)") { start.run() })
         }
         return listeners
     }

@@ -5,9 +5,7 @@ import NodeAccess
 
 /// The server under measurement: where it is, and how connections to it are made.
 struct Peer: Sendable {
-    private var storage = sockaddr_in()
-    private var storage6 = sockaddr_in6()
-    private let isIPv6: Bool
+    private var address: SocketAddress
     /// How many source addresses connections are spread over; 1 leaves it to the kernel.
     ///
     /// One address has some 28,000 ports to one server, and each that closes is held for a minute.
@@ -16,46 +14,33 @@ struct Peer: Sendable {
     let host: String
     /// nil: plain text.
     var tls: TLSOptions?
+    /// How many connections `open(indices:…)` should be given at a time.
+    var batchSize = 1
 
+    /// Over a network, 5,000 connections would take minutes if each waited for the one before.
+    static let batchSizeOverNetwork = 100
     /// A connect that takes longer than this has failed: the server's queue is full.
     private static let connectTimeoutSeconds = 5
     private static let bindAddressNoPort: Int32 = 24
 
     static func resolve(host: String, port: UInt16, sources: Int) throws(SystemError) -> Peer {
-        var hints = unsafe addrinfo()
-        unsafe hints.ai_family = AF_UNSPEC
-        unsafe hints.ai_socktype = Int32(SOCK_STREAM.rawValue)
-        var found: UnsafeMutablePointer<addrinfo>? = nil
-        guard unsafe getaddrinfo(host, String(port), &hints, &found) == 0,
-            let first = unsafe found, let address = unsafe first.pointee.ai_addr
-        else {
+        guard let address = try? SocketAddress.resolve(host: host, port: port) else {
             throw SystemError(
-                "resolve \(host)", EADDRNOTAVAIL, hint: "give an address such as 127.0.0.1:6660")
+                "no address for \(Values.quoted(host))", 0,
+                hint: "check the name, or give an address such as 127.0.0.1:6660")
         }
-        defer { unsafe freeaddrinfo(found) }
-        var peer = unsafe Peer(
-            host: host, isIPv6: first.pointee.ai_family == AF_INET6, sources: sources)
-        if peer.isIPv6 {
-            unsafe memcpy(&peer.storage6, address, MemoryLayout<sockaddr_in6>.size)
-        } else {
-            unsafe memcpy(&peer.storage, address, MemoryLayout<sockaddr_in>.size)
-        }
-        if sources > 1, !peer.isLoopback4 {
+        if sources > 1, !address.text.hasPrefix("127.") {
             throw SystemError(
                 "--sources \(sources)", EADDRNOTAVAIL,
                 hint: "only a target in 127.0.0.0/8 can be reached from many addresses")
         }
+        return Peer(address: address, sources: sources, host: host)
+    }
+
+    func with(port: UInt16) -> Peer {
+        var peer = self
+        peer.address = address.with(port: port)
         return peer
-    }
-
-    private init(host: String, isIPv6: Bool, sources: Int) {
-        self.host = host
-        self.isIPv6 = isIPv6
-        self.sources = sources
-    }
-
-    private var isLoopback4: Bool {
-        !isIPv6 && UInt32(bigEndian: storage.sin_addr.s_addr) >> 24 == 127
     }
 
     var isListening: Bool {
@@ -64,40 +49,77 @@ struct Peer: Sendable {
         return true
     }
 
+    /// Whether the address is one of this machine's. A tunnel or a proxy may still lead elsewhere.
+    var isOnThisMachine: Bool {
+        if address.isLoopback { return true }
+        let fd = address.openStream()
+        defer { close(fd) }
+        return address.with(port: 0).bind(fd)
+    }
+
+    /// Makes a connection, and then its TLS session at `index`.
+    func open(number: Int, index: Int, secure: SecureConnections?) throws(SystemError) -> Int32 {
+        let fd = try connect(number: number)
+        try secure?.shakeHands(UInt32(index), fd: fd)
+        return fd
+    }
+
+    /// Makes several connections at once, with a thread for each. Returns them in the same order.
+    func open(
+        indices: Range<Int>, secure: SecureConnections?, number: (_ index: Int) -> Int
+    ) -> [Result<Int32, SystemError>] {
+        let outcomes = Guarded<[Int: Result<Int32, SystemError>]>([:])
+        var threads: [ThreadHandle] = []
+        for index in indices {
+            let number = number(index)
+            let work: @Sendable () -> Void = {
+                let outcome = Result { () throws(SystemError) in
+                    try open(number: number, index: index, secure: secure)
+                }
+                outcomes.withLock { $0[index] = outcome }
+            }
+            if indices.count > 1, let thread = try? ThreadHandle(name: "connect", work) {
+                threads.append(thread)
+            } else {
+                work()
+            }
+        }
+        for thread in threads { thread.join() }
+        return outcomes.withLock { all in indices.compactMap { all[$0] } }
+    }
+
+    /// Splits `count` connections into batches for `open(indices:…)`. The first is alone, so that
+    /// a wrong target fails once.
+    func batches(of count: Int) -> [Range<Int>] {
+        guard count > 0 else { return [] }
+        let rest = stride(from: 1, to: count, by: batchSize)
+        return [0..<1] + rest.map { $0..<min($0 + batchSize, count) }
+    }
+
     /// A connected socket, by a plain connect(2). `number` chooses the source address. Unless
     /// it `waits`, the socket is non-blocking and may still be connecting.
     func connect(number: Int, waits: Bool = true) throws(SystemError) -> Int32 {
-        let family = isIPv6 ? AF_INET6 : AF_INET
-        let flags = SOCK_CLOEXEC.rawValue | (waits ? 0 : SOCK_NONBLOCK.rawValue)
-        let fd = socket(family, Int32(SOCK_STREAM.rawValue | flags), 0)
+        let fd = address.openStream()
         guard fd >= 0 else {
             throw SystemError(
                 "socket", errno, hint: "raise ulimit -n, or ask for fewer connections")
         }
+        if !waits { _ = fcntl(fd, F_SETFL, O_NONBLOCK) }
         SocketOption.enable(TCP_NODELAY, level: Int32(IPPROTO_TCP), on: fd)
         SocketOption.setTimeout(SO_SNDTIMEO, seconds: Self.connectTimeoutSeconds, on: fd)
         if sources > 1 {
             // This delays the choice of a port until connect, so a port must be unique only per
             // server.
             SocketOption.enable(Self.bindAddressNoPort, level: Int32(IPPROTO_IP), on: fd)
-            var own = sockaddr_in()
-            own.sin_family = sa_family_t(AF_INET)
-            own.sin_addr.s_addr = (0x7f01_0001 + UInt32(number % sources)).bigEndian
-            let code = unsafe Self.withAddress(&own) { unsafe bind(fd, $0, $1) }
-            guard code == 0 else { throw Self.failed(fd, "bind") }
+            // An IPv4 address may be written as one number.
+            let source = String(0x7f01_0001 + number % sources)
+            guard (try? SocketAddress.resolve(host: source, port: 0))?.bind(fd) == true else {
+                throw failed(fd, "bind for")
+            }
         }
-        let code: Int32
-        if isIPv6 {
-            var address = storage6
-            code = unsafe Self.withAddress(&address) { unsafe Glibc.connect(fd, $0, $1) }
-        } else {
-            var address = storage
-            code = unsafe Self.withAddress(&address) { unsafe Glibc.connect(fd, $0, $1) }
-        }
-        if code != 0, !waits, errno == EINPROGRESS { return fd }
-        guard code == 0 || (errno == EINTR && Self.isConnected(fd)) else {
-            throw Self.failed(fd, "connect")
-        }
+        if address.connectStream(fd) { return fd }
+        if !waits, errno == EINPROGRESS { return fd }
+        guard errno == EINTR, Self.isConnected(fd) else { throw failed(fd, "connect to") }
         return fd
     }
 
@@ -110,26 +132,16 @@ struct Peer: Sendable {
         return errno == 0
     }
 
-    private static func failed(_ fd: Int32, _ call: String) -> SystemError {
-        let code = errno
+    private func failed(_ fd: Int32, _ call: String) -> SystemError {
+        let code = errno == EINPROGRESS ? ETIMEDOUT : errno
         close(fd)
         let hint =
             switch code {
             case ECONNREFUSED: "nothing listens there: start the server, or give its address"
             case EADDRNOTAVAIL: "out of local ports: use more source addresses with --sources 16"
-            case EINPROGRESS, ETIMEDOUT: "the server accepts too slowly"
-            default: ""
+            case ETIMEDOUT: "check the address and the firewall, and that the server keeps up"
+            default: "check the address, and this machine's network"
             }
-        return SystemError(call, code == EINPROGRESS ? ETIMEDOUT : code, hint: hint)
-    }
-
-    private static func withAddress<T>(
-        _ address: inout T, _ body: (UnsafePointer<sockaddr>, socklen_t) -> Int32
-    ) -> Int32 {
-        unsafe withUnsafePointer(to: &address) { pointer in
-            unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) { rebound in
-                unsafe body(rebound, socklen_t(MemoryLayout<T>.size))
-            }
-        }
+        return SystemError("\(call) \(address.text)", code, hint: hint)
     }
 }

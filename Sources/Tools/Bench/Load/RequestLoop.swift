@@ -130,11 +130,15 @@ struct RequestLoop: ~Copyable {
     /// Makes all connections. Throws only when the first cannot be made: the target is wrong then,
     /// and later failures are merely counted.
     mutating func connect() throws(SystemError) {
-        for index in 0..<plan.connections {
-            do throws(SystemError) {
-                try open(index)
-            } catch {
-                if index == 0 { throw error }
+        let first = plan.thread * plan.connections
+        for batch in peer.batches(of: plan.connections) where !Interrupt.hasCome {
+            let outcomes = peer.open(indices: batch, secure: secure) { first + $0 }
+            for (index, outcome) in zip(batch, outcomes) {
+                switch outcome {
+                case .success(let fd): adopt(fd, at: index)
+                case .failure(let error) where index == 0: throw error
+                case .failure: stats.connectFailures += 1
+                }
             }
         }
     }
@@ -480,15 +484,7 @@ struct RequestLoop: ~Copyable {
 
     // MARK: Connections
 
-    private mutating func open(_ index: Int) throws(SystemError) {
-        let fd: Int32
-        do throws(SystemError) {
-            fd = try peer.connect(number: plan.thread * plan.connections + index)
-            try secure?.shakeHands(UInt32(index), fd: fd)
-        } catch {
-            stats.connectFailures += 1
-            throw error
-        }
+    private mutating func adopt(_ fd: Int32, at index: Int) {
         slots[index] = Slot(state: .open)
         openCount += 1
         driver.open(UInt32(index), fd: fd)
@@ -497,10 +493,13 @@ struct RequestLoop: ~Copyable {
 
     /// If the connect fails, the next sweep retries it.
     private mutating func reopen(_ index: Int) {
-        do throws(SystemError) {
-            try open(index)
-            markFree(index, Clock.monotonicNs())
-        } catch {}
+        let number = plan.thread * plan.connections + index
+        guard let fd = try? peer.open(number: number, index: index, secure: secure) else {
+            stats.connectFailures += 1
+            return
+        }
+        adopt(fd, at: index)
+        markFree(index, Clock.monotonicNs())
     }
 
     /// Handles a connection that the server closed or that broke. This completes a reply that has

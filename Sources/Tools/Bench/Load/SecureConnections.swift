@@ -4,18 +4,23 @@ import Glibc
 import Machine
 import NodeAccess
 import Safety
+import Synchronization
 
 /// TLS for the connections of one thread. The handshake blocks, as the connect before it
 /// does. After it the caller moves the bytes.
 ///
+/// Other threads may call `shakeHands` side by side, while the owner waits for them. The first
+/// handshake must be alone, because it loads the authorities.
+///
 /// It is safe because it owns its sessions, and gives OpenSSL each buffer with its true length.
-@safe final class SecureConnections {
+@safe final class SecureConnections: @unchecked Sendable {
     /// The most that one TLS record carries.
     private static let recordBytesMax = 16 * 1024
 
     private let client: TLSClient
     private let savesMemory: Bool
     private var sessions: [OpaquePointer?]
+    private let storingSession = Mutex(())
     private var plain = [UInt8](repeating: 0, count: recordBytesMax)
 
     /// With `savesMemory`, an idle connection gives up OpenSSL's two buffers of 16 KiB.
@@ -30,7 +35,6 @@ import Safety
 
     deinit {
         for index in unsafe 0..<sessions.count { unsafe SSL_free(sessions[index]) }
-
     }
 
     /// The room that this many bytes need once they are encrypted.
@@ -44,8 +48,10 @@ import Safety
                 unsafe SSL_ctrl(session, SSL_CTRL_MODE, Int(SSL_MODE_RELEASE_BUFFERS), nil)
             }
             unsafe SSL_set_bio(session, BIO_new(BIO_s_mem()), BIO_new(BIO_s_mem()))
-            unsafe SSL_free(sessions[Int(index)])
-            unsafe sessions[Int(index)] = session
+            storingSession.withLock { _ in
+                unsafe SSL_free(sessions[Int(index)])
+                unsafe sessions[Int(index)] = session
+            }
         } catch {
             close(fd)
             throw SystemError("TLS handshake", EPROTO, hint: "\(error)")

@@ -105,7 +105,7 @@ extension Senders {
                 cpu: cpus.isEmpty ? nil : cpus[place % cpus.count],
                 status: senders.statuses[place], control: control)
             senders.threads.append(
-                ThreadHandle(try Thread.start(name: "sender \(place)") { start.run() }))
+                try ThreadHandle(name: "sender \(place)") { start.run() })
         }
         return senders
     }
@@ -126,7 +126,10 @@ extension Senders {
 final class ThreadHandle: Sendable {
     private let thread: Guarded<Thread?>
 
-    init(_ thread: consuming sending Thread) { self.thread = Guarded(thread) }
+    /// Starts the thread.
+    init(name: String, _ body: @escaping @Sendable () -> Void) throws(SystemError) {
+        thread = Guarded(try Thread.start(name: name, body))
+    }
 
     func join() {
         let thread = thread.withLock { $0.take() }
