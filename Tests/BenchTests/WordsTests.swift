@@ -28,7 +28,9 @@ import Testing
             ("get http://h:1/health?x=1", "h", 1, "/health?x=1"),
             ("get h:1/", "h", 1, "/"), ("put h:1/", "h", 1, nil),
             ("get https://h/a", "h", 443, "/a"), ("https://h:1", "h", 1, nil),
-            ("get [::1]:80/a", "::1", 80, "/a"),
+            ("get [::1]:80/a", "::1", 80, "/a"), ("http://h", "h", 80, nil),
+            ("hold h --peer pushpin", "h", 7999, nil),
+            ("push https://h --peer ntfy", "h", 443, nil),
         ] as [(String, String, UInt16, String?)])
     func `a target is read as people write it`(
         _ line: String, _ host: String, _ port: UInt16, _ path: String?

@@ -24,6 +24,10 @@ struct PushRun {
             label: settings.label)
         report.conditions = conditions
         if let refusal = refusal(of: listeners.merged()) { report.refusals.append(refusal) }
+        if let preset = settings.preset, !preset.wasRun {
+            report.cautions.append(
+                "--peer \(preset.rawValue) follows that server's documentation; we have not run it")
+        }
         whenOpen()
         let idle =
             isPush
@@ -91,9 +95,11 @@ struct PushRun {
         _ listeners: inout Listeners, _ log: EventLog?, _ control: RunControl,
         _ before: ServerStats, _ report: inout Report
     ) throws(RunError) -> ServerStats {
-        var texts = RequestTexts(settings: settings, headers: headers)
-        texts.isStamped = true
-        let run = RequestRun(settings: settings, peer: peer, maker: maker, headers: headers)
+        var writing = settings
+        writing.port = settings.publishPort ?? settings.port
+        let texts = RequestTexts(settings: writing, headers: headers, isStamped: true)
+        let run = RequestRun(
+            settings: writing, peer: peer.with(port: writing.port), maker: maker, headers: headers)
         let plans = (0..<settings.writers).map { thread in
             var plan = run.plan(thread: thread)
             plan.threads = settings.writers
@@ -191,6 +197,7 @@ struct PushRun {
 
     var conditions: [String] {
         var words = ["\(settings.listeners) listeners", "\(settings.threads) threads"]
+        if let preset = settings.preset { words.insert(preset.rawValue, at: 0) }
         if settings.isWebSocket { words.append("WebSocket") }
         if let streams = settings.http2Streams { words.append("HTTP/2, \(streams) on a socket") }
         if settings.usesTLS { words.append("TLS") }

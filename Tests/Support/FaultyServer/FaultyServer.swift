@@ -9,6 +9,8 @@ public struct Faults: Sendable {
     /// Every n-th request is never answered, or answered by the end of the connection.
     public var unansweredEvery = 0
     public var closedEvery = 0
+    /// Each reply says `Connection: close`, and is the last.
+    public var closesAfterReply = false
     public var refusedEvery = 0
     public var refusal = "503 Busy"
     /// Once, so long after the first request, nothing is answered for so long.
@@ -207,6 +209,10 @@ public final class FaultyServer: Sendable {
         if Self.isDue(number, faults.refusedEvery) {
             state.withLock { $0.injected.refused += 1 }
             return write(fd, "HTTP/1.1 \(faults.refusal)\r\nContent-Length: 4\r\n\r\nbusy")
+        }
+        if faults.closesAfterReply {
+            _ = write(fd, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+            return false
         }
         let reply = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
         if words[0] == "GET" { return write(fd, reply) }

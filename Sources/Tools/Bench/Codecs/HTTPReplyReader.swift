@@ -55,6 +55,8 @@ struct HTTPReplyReader {
     /// The status of the current reply, or of the one that just ended.
     private(set) var status: UInt16 = 0
     private(set) var isChunked = false
+    /// The server has said `Connection: close`, and reads no further request.
+    private(set) var isLast = false
 
     /// The head is read and the reply has not ended.
     var isInBody: Bool { phase != .head }
@@ -174,6 +176,8 @@ struct HTTPReplyReader {
                 length = value
             } else if Self.isField(head.extracting(line..<end), "transfer-encoding:") {
                 isChunked = true
+            } else if Self.isField(head.extracting(line..<end), "connection: close") {
+                isLast = true
             }
             line = end + 1
         }
@@ -187,7 +191,7 @@ struct HTTPReplyReader {
         }
         // After a protocol switch, all further bytes belong to the new protocol.
         if status == 101 { phase = .untilEnd }
-        if phase == .body, status >= 200 {
+        if phase == .body, status >= 200, !isLast {
             var room = known.text.mutableSpan
             room.write(head, at: 0)
             known.count = head.count
@@ -240,7 +244,7 @@ struct HTTPReplyReader {
 
     // MARK: Text
 
-    /// Does the line begin with this name, given in lower case with its colon?
+    /// Does the line begin with this text, given in lower case?
     private static func isField(_ line: RawSpan, _ name: StaticString) -> Bool {
         line.extracting(first: name.utf8CodeUnitCount).equalsIgnoringCase(name)
     }

@@ -303,7 +303,9 @@ struct RequestLoop: ~Copyable {
         }
         if slots[index].owed == 0, slots[index].next > 0 {
             slots[index].next = 0
-            markFree(index, nowNs)
+            guard slots[index].http.isLast else { return markFree(index, nowNs) }
+            stats.closedAfterReply += 1
+            close(index)
         }
     }
 

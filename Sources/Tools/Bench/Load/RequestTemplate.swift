@@ -8,14 +8,16 @@ struct RequestTemplate: ~Copyable {
     static let keyDigits = 8
     static let keysMax = 99_999_999
     static let keyPlaceholder = "{key}"
+    static let valuePlaceholder = "{value}"
     private static let keySample = "key00000000"
     /// The placeholder for words in a prepared value: a byte that requests never contain otherwise.
     private static let wordsMark: UInt8 = 0x01
 
     private let text: PagedArray<UInt8>
     let count: Int
-    /// The offsets of the key's digits and of the stamp, or -1.
-    let keyPlace: Int
+    /// The offsets of the key's digits, wherever the request names it.
+    private let keyOffsets: [Int]
+    /// The offset of the stamp, or -1.
     let stampPlace: Int
     /// The offset (or -1) and the length of the words, which differ from key to key.
     private let wordsPlace: Int
@@ -24,26 +26,33 @@ struct RequestTemplate: ~Copyable {
     private init(_ text: [UInt8], isStamped: Bool, isText: Bool = true) {
         count = text.count
         self.text = PagedArray(copying: text)
-        let key = Self.place(of: Array(Self.keySample.utf8), in: text)
-        keyPlace = key.map { $0 + Self.keySample.utf8.count - Self.keyDigits } ?? -1
+        keyOffsets = Self.offsets(of: Array(Self.keySample.utf8), in: text).map {
+            $0 + Self.keySample.utf8.count - Self.keyDigits
+        }
         let zeroes = [UInt8](repeating: 0x30, count: Stamp.byteCount - 4)
         let words = text.reversed().drop { $0 != Self.wordsMark }.prefix { $0 == Self.wordsMark }
         wordsCount = words.count
         wordsPlace = isText ? text.firstIndex(of: Self.wordsMark) ?? -1 : -1
-        stampPlace = isStamped ? Self.place(of: Array("ntb1".utf8) + zeroes, in: text) ?? -1 : -1
+        let stamps = isStamped ? Self.offsets(of: Array("ntb1".utf8) + zeroes, in: text) : []
+        stampPlace = stamps.first ?? -1
     }
 
-    var isConstant: Bool { keyPlace < 0 && stampPlace < 0 && wordsPlace < 0 }
+    var isConstant: Bool { keyOffsets.isEmpty && stampPlace < 0 && wordsPlace < 0 }
 
-    /// An HTTP request. `{key}` in the path is where keys go.
+    /// An HTTP request. `{key}` in the path is where keys go. One of `headers` replaces the field
+    /// of its name that the request would have.
     static func http(
         method: String, path: String, host: String, headers: [String], contentType: String? = nil,
         body: [UInt8]? = nil, isStamped: Bool = false
     ) -> RequestTemplate {
-        var head = "\(method) \(withKey(path)) HTTP/1.1\r\nHost: \(host)\r\n"
+        let names = headers.map(Values.headerName)
+        var head = "\(method) \(withKey(path)) HTTP/1.1\r\n"
+        if !names.contains("host") { head += "Host: \(host)\r\n" }
         for header in headers { head += header + "\r\n" }
         if let body {
-            if let contentType { head += "Content-Type: \(contentType)\r\n" }
+            if let contentType, !names.contains("content-type") {
+                head += "Content-Type: \(contentType)\r\n"
+            }
             head += "Content-Length: \(body.count)\r\n"
         }
         return RequestTemplate(Array((head + "\r\n").utf8) + (body ?? []), isStamped: isStamped)
@@ -65,14 +74,25 @@ struct RequestTemplate: ~Copyable {
         return RequestTemplate(text, isStamped: false)
     }
 
-    /// The text with a key in the place of `{key}`.
+    /// The text with a key in the place of each `{key}`.
     static func withKey(_ text: String) -> String {
-        guard let range = place(of: Array(keyPlaceholder.utf8), in: Array(text.utf8)) else {
-            return text
-        }
+        parts(of: text, around: keyPlaceholder).joined(separator: keySample)
+    }
+
+    /// A request's body: the payload with a key for `{key}`, and `value` for `{value}`.
+    static func body(payload: String, value: [UInt8]) -> [UInt8] {
+        let parts = parts(of: withKey(payload), around: valuePlaceholder)
+        return Array(parts.map { Array($0.utf8) }.joined(separator: value))
+    }
+
+    /// Splits the text at each placeholder, so there is one part more than there are placeholders.
+    static func parts(of text: String, around placeholder: String) -> [String] {
         let bytes = Array(text.utf8)
-        return String(decoding: bytes[..<range], as: UTF8.self) + keySample
-            + String(decoding: bytes[(range + keyPlaceholder.utf8.count)...], as: UTF8.self)
+        let ends = offsets(of: Array(placeholder.utf8), in: bytes)
+        let starts = [0] + ends.map { $0 + placeholder.utf8.count }
+        return zip(starts, ends + [bytes.count]).map {
+            String(decoding: bytes[$0..<$1], as: UTF8.self)
+        }
     }
 
     /// A value of `size` bytes. It begins with room for a stamp if `isStamped`. The rest is
@@ -104,22 +124,20 @@ struct RequestTemplate: ~Copyable {
         if wordsPlace >= 0 {
             Words.shared.fill(&room, at: place + wordsPlace, count: wordsCount, seed: UInt64(key))
         }
-        guard keyPlace >= 0 else { return }
-        var rest = key
-        var digit = Self.keyDigits
-        // The template is filled with zeros, so leading zeros need no writing.
-        while rest > 0 {
-            digit -= 1
-            let next = rest / 10
-            room[place + keyPlace + digit] = 0x30 + UInt8(truncatingIfNeeded: rest - next * 10)
-            rest = next
+        for offset in keyOffsets {
+            var rest = key
+            var digit = Self.keyDigits
+            // The template is filled with zeros, so leading zeros need no writing.
+            while rest > 0 {
+                digit -= 1
+                let next = rest / 10
+                room[place + offset + digit] = 0x30 + UInt8(truncatingIfNeeded: rest - next * 10)
+                rest = next
+            }
         }
     }
 
-    private static func place(of wanted: [UInt8], in text: [UInt8]) -> Int? {
-        guard text.count >= wanted.count else { return nil }
-        return (0...(text.count - wanted.count)).first {
-            text[$0..<($0 + wanted.count)].elementsEqual(wanted)
-        }
+    private static func offsets(of wanted: [UInt8], in text: [UInt8]) -> [Int] {
+        text.indices.filter { text[$0] == wanted.first && text[$0...].starts(with: wanted) }
     }
 }

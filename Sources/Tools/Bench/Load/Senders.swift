@@ -59,21 +59,11 @@ struct RequestTexts: Sendable {
         let value = RequestTemplate.value(
             size: settings.size, isStamped: isStamped, isWords: settings.isWords)
         guard settings.command == .resp else {
-            if let payload = settings.payload {
-                return .http(
-                    method: settings.publishMethod, path: settings.writePath,
-                    host: settings.target, headers: headers, contentType: "application/json",
-                    body: Array(RequestTemplate.withKey(payload).utf8))
-            }
-            let isJSON = settings.body == .json
+            let (contentType, payload) = settings.writeFormat
             return .http(
-                method: settings.publishMethod,
-                path: settings.writePath, host: settings.target,
-                headers: headers,
-                contentType: isJSON ? "application/json" : "application/octet-stream",
-                body: isJSON
-                    ? Array("{\"value\":\"".utf8) + value + Array("\"}".utf8) : value,
-                isStamped: isStamped)
+                method: settings.publishMethod, path: settings.writePath, host: settings.target,
+                headers: headers, contentType: contentType,
+                body: RequestTemplate.body(payload: payload, value: value), isStamped: isStamped)
         }
         let key = Array(Self.respKey.utf8)
         switch settings.respCommand {

@@ -30,6 +30,8 @@ struct ThreadStats: LoadStats {
     var disconnects: UInt64 = 0
     var connectFailures: UInt64 = 0
     var violations: UInt64 = 0
+    /// Connections whose last reply said `Connection: close`.
+    var closedAfterReply: UInt64 = 0
 
     /// The start, the end and the CPU time of the measured period.
     var startNs: UInt64 = 0
@@ -56,6 +58,7 @@ struct ThreadStats: LoadStats {
         disconnects += other.disconnects
         connectFailures += other.connectFailures
         violations += other.violations
+        closedAfterReply += other.closedAfterReply
         startNs = startNs == 0 ? other.startNs : min(startNs, other.startNs)
         endNs = max(endNs, other.endNs)
     }

@@ -29,7 +29,7 @@ enum Invocation {
         guard let command = namesCommand ? Settings.Command(rawValue: first) : .measure else {
             throw UsageError(
                 "\(Values.quoted(first)): is none of measure, get, put, mixed, push, busy, hold, "
-                    + "drops, storm, resp, verify, --compare and --help")
+                    + "drops, storm, resp, verify, --compare and --help; a target is HOST:PORT")
         }
         var settings = Settings()
         settings.command = command
@@ -101,6 +101,31 @@ enum Invocation {
         try settleListening(&settings, settings.given, isLive: true)
     }
 
+    /// Applies `--peer`, and checks that events can be recognised.
+    private static func settleRequests(_ settings: inout Settings) throws(UsageError) {
+        if settings.publishPort != nil, !settings.publishes {
+            throw UsageError("--publish-path: a port is for push, busy and drops")
+        }
+        if let preset = settings.preset {
+            guard settings.publishes || settings.command == .hold else {
+                throw UsageError("--peer: is for push, busy, hold and drops")
+            }
+            guard !settings.followsLog, !settings.sendsMessages else {
+                throw UsageError("--peer: other servers have no --log or --messages; leave it out")
+            }
+            preset.apply(to: &settings)
+        }
+        guard let payload = settings.payload else { return }
+        let placeholder = RequestTemplate.valuePlaceholder
+        let values = RequestTemplate.parts(of: payload, around: placeholder).count - 1
+        if values > 1 { throw UsageError("--payload: may have \(placeholder) only once") }
+        if values == 0, settings.publishes {
+            throw UsageError(
+                "--payload: needs \(placeholder), by which listeners recognise an event, as in "
+                    + #"'{"channel":"{key}","data":"{value}"}'"#)
+        }
+    }
+
     private static func settleListening(
         _ settings: inout Settings, _ given: Set<String>, isLive: Bool
     ) throws(UsageError) {
@@ -131,6 +156,7 @@ enum Invocation {
     private static func settle(
         _ settings: inout Settings, _ given: Set<String>
     ) throws(UsageError) {
+        try settleRequests(&settings)
         switch settings.command {
         case .push:
             if !given.contains("keys") { settings.keys = 1 }

@@ -260,10 +260,15 @@ struct Option: Sendable {
             "subscribe-path", .live, "PATH", "a path that begins with a slash",
             "The path that listeners request; {key} is their key. Default: /TABLE/subscribe/{key}."
         ) { $1.subscribePath = $0 },
-        text(
-            "publish-path", .live, "PATH", "a path that begins with a slash",
-            "Where events are written. Default: /TABLE/key/{key}."
-        ) { $1.publishPath = $0 },
+        Option(
+            "publish-path", .live, "PATH", "a path that begins with a slash, or :PORT/PATH",
+            "Where events are written; :PORT/PATH is on another port. Default: /TABLE/key/{key}."
+        ) { text, settings in
+            let path = text.hasPrefix(":") ? text.drop { $0 != "/" } : text[...]
+            settings.publishPath = String(path)
+            settings.publishPort = Values.port(text[..<path.startIndex].dropFirst())
+            return Values.isLine(text) && (settings.publishPort != nil) == text.hasPrefix(":")
+        },
         text(
             "publish-method", .live, "METHOD", "an HTTP method", "Default: PUT."
         ) { $1.publishMethod = $0 },
@@ -271,13 +276,19 @@ struct Option: Sendable {
             "body", .live, Settings.Body.self,
             "Whether to send values as {\"value\":\"…\"} or as raw bytes. Default: json."
         ) { $1.body = $0 },
+        choice(
+            "peer", .live, Preset.self,
+            "push: set the port, the paths and the body for another server. We have run the first "
+                + "three. The others follow their documentation, and were not run."
+        ) { $1.preset = $0 },
     ]
 
     private static let how: [Option] = [
         text(
             "payload", .how, "TEXT", "a text",
             "A template for the request body, for servers with their own write format. {key} is "
-                + "replaced by the key, as JSON."
+                + "replaced by the key, and {value} by the value, which push needs. It is sent as "
+                + "JSON, unless --header gives a Content-Type."
         ) { $1.payload = $0 },
         choice(
             "driver", .how, Settings.DriverChoice.self,

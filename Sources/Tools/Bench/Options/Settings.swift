@@ -18,6 +18,8 @@ struct Settings: Sendable {
     var host = "127.0.0.1"
     var port: UInt16 = 6660
     var hasTarget = false
+    /// The target names a port, or a scheme that implies one.
+    var hasPort = false
     /// The names of the options on the command line.
     var given: Set<String> = []
     /// A path that is requested verbatim; nil: request keys of the table.
@@ -25,6 +27,8 @@ struct Settings: Sendable {
 
     // The amount of load.
     var connections = 64
+    /// The most that the server should be asked for, if the rate decides their number.
+    var connectionsMax = 2_000
     var threads = 1
     var pipeline = 1
     var durationMs = 10_000
@@ -65,10 +69,14 @@ struct Settings: Sendable {
     var staleMs = 1_000
     var subscribePath: String?
     var publishPath: String?
+    /// nil: the target's port.
+    var publishPort: UInt16?
     var publishMethod = "PUT"
     var body = Body.json
     /// Sent verbatim instead of a generated value.
     var payload: String?
+    var payloadType = "application/json"
+    var preset: Preset?
 
     // Transport and execution.
     var driver = DriverChoice.auto
@@ -109,6 +117,13 @@ struct Settings: Sendable {
     var listenPath: String {
         subscribePath ?? (command == .hold ? path : nil)
             ?? "/\(table)/subscribe/\(key)"
+    }
+
+    var writeFormat: (contentType: String, payload: String) {
+        if let payload { return (payloadType, payload) }
+        let value = RequestTemplate.valuePlaceholder
+        return body == .json
+            ? ("application/json", #"{"value":"\#(value)"}"#) : ("application/octet-stream", value)
     }
 
     mutating func aim(at listener: LocalNode.Listener) {

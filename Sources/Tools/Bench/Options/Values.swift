@@ -41,14 +41,25 @@ enum Values {
         !text.isEmpty && text.utf8.allSatisfy { $0 >= 0x20 && $0 != 0x7F }
     }
 
+    /// The name of a header line, in lower case.
+    static func headerName(_ line: String) -> String { line.prefix { $0 != ":" }.lowercased() }
+
+    static func port(_ text: some StringProtocol) -> UInt16? {
+        guard let number = whole(text), number > 0 else { return nil }
+        return UInt16(exactly: number)
+    }
+
     /// `host:port` with an optional scheme and path.
     static func target(_ text: String, _ settings: inout Settings) -> Bool {
         var rest = text[...]
         if rest.hasPrefix("http://") {
             rest = rest.dropFirst(7)
+            settings.port = 80
+            settings.hasPort = true
         } else if rest.hasPrefix("https://") {
             rest = rest.dropFirst(8)
             settings.port = 443
+            settings.hasPort = true
             settings.usesTLS = true
             settings.tlsOptions.check = .always
         }
@@ -68,18 +79,19 @@ enum Values {
             rest = rest[host.endIndex...]
         }
         if rest.isEmpty { return !settings.host.isEmpty }
-        guard rest.hasPrefix(":"), let port = whole(rest.dropFirst()),
-            let small = UInt16(exactly: port), small > 0
-        else { return false }
-        settings.port = small
+        guard rest.hasPrefix(":"), let port = port(rest.dropFirst()) else { return false }
+        settings.port = port
+        settings.hasPort = true
         return isLine(settings.host) && !settings.host.contains(" ")
     }
 
-    static func quoted(_ text: String) -> String {
-        let shownMax = 80
-        let safe = text.unicodeScalars.prefix(shownMax).map {
-            $0.value < 0x20 || $0.value == 0x7F ? "?" : String($0)
+    static func quoted(_ text: String) -> String { "\"\(printable(text, lengthMax: 80))\"" }
+
+    /// Text from the outside, without the control characters that a terminal would obey.
+    static func printable(_ text: String, lengthMax: Int) -> String {
+        let safe = text.unicodeScalars.prefix(lengthMax).map {
+            $0.value < 0x20 || (0x7F...0x9F).contains($0.value) ? "?" : String($0)
         }
-        return "\"\(safe.joined())\(text.unicodeScalars.count > shownMax ? "…" : "")\""
+        return safe.joined() + (text.unicodeScalars.count > lengthMax ? "…" : "")
     }
 }

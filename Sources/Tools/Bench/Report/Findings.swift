@@ -44,6 +44,7 @@ extension Report {
             ("lost", stats.lost, "requests whose connection ended first"),
             ("unfinished", stats.unfinished, "requests without a reply at the end"),
             ("disconnects", stats.disconnects, "connections closed by the server"),
+            ("closed_after_reply", stats.closedAfterReply, "replies with Connection: close"),
             ("connect_failures", stats.connectFailures, "connections that failed to open"),
             ("violations", stats.violations, "malformed replies"),
         ]
