@@ -144,6 +144,8 @@ import func TestClient.requireInTime
         let latency = try #require(report.latency("latency"))
         #expect(latency.count == 200)
         #expect(latency.maximum > 900_000_000)
+        #expect(report.answer.hasPrefix("The load generator was the limit"))
+        #expect(report.bottlenecks.contains { $0.text.hasSuffix("Use --connections 28.") })
         #expect(report.figure("unfinished") == nil)
     }
 
@@ -424,18 +426,32 @@ import func TestClient.requireInTime
         }
     }
 
-    @Test func `it says when it was itself the limit`() {
-        var report = Report(command: "get", target: "t", label: "")
-        var stats = ThreadStats()
-        for _ in 0..<100 {
-            stats.lateness.record(5_000_000)
-            stats.reads.record(6_000_000)
-        }
-        report.judge(busiest: 0.97, stats: stats, isOpen: true)
-        #expect(report.cautions.contains { $0.contains("97 % of a processor") })
-        #expect(report.cautions.contains { $0.contains("generator was late") })
-        var calm = Report(command: "get", target: "t", label: "")
-        calm.judge(busiest: 0.5, stats: ThreadStats(), isOpen: false)
-        #expect(calm.cautions.isEmpty)
+    @Test func `a payload of another form is timed like our own`() throws {
+        let (report, injected) = try run(
+            push + "--duration 200ms --rate 50 --listeners 2 --payload to={key}&text={value}",
+            Faults())
+        #expect(injected.deliveries == 20)
+        #expect(report.latency("delivery")?.count == 20)
+    }
+
+    @Test func `a server that closes after each reply loses no request`() throws {
+        var faults = Faults()
+        faults.closesAfterReply = true
+        let (report, _) = try run("get --requests 300 --connections 3", faults)
+        #expect(report.figure("replies_2xx") == 300)
+        #expect(report.figure("lost") == nil && report.figure("disconnects") == nil)
+    }
+
+    @Test func `connections that are opened side by side all carry their listener`() throws {
+        let server = try FaultyServer()
+        defer { server.stop() }
+        let words = push + "--duration 200ms --rate 50 --listeners 130 --connections 110"
+        var settings = try settings(words, port: server.port)
+        var idle = Histogram()
+        idle.record(1_000_000)
+        settings.network = Network(idle: idle)
+        let report = try Bench.report(settings)
+        #expect(report.figure("deliveries") == 1300)
+        #expect(report.figure("publish_connect_failures") == nil)
     }
 }

@@ -47,7 +47,7 @@ import Testing
         let verdicts = Verdicts(lines: [line])
         #expect(verdicts.hold)
         #expect(verdicts.table.hasSuffix("PART\n\n0 passed, 0 failed, 1 measured in part\n"))
-        #expect(Page(verdicts, label: "").text.contains("keeps 0 of 1 promises"))
+        #expect(Page(verdicts).text.contains("keeps 0 of 1 promises"))
     }
 
     @Test(arguments: [

@@ -53,9 +53,9 @@ public enum Bench {
             settings.isJSON
                 ? verdicts.json.text + "\n" : verdicts.text(isVerbose: settings.isVerbose))
         if let path = settings.htmlPath {
-            try Output.save(Page(verdicts, label: settings.label).text, at: path)
+            try Output.save(Page(verdicts).text, at: path)
         }
-        return verdicts.hold ? 0 : 1
+        return verdicts.exitCode
     }
 
     private static func show(_ report: Report, _ settings: Settings) throws(RunError) -> Int32 {
@@ -87,6 +87,7 @@ public enum Bench {
         var peer = try orFail {
             try Peer.resolve(host: settings.host, port: settings.port, sources: settings.sources)
         }
+        if settings.network != nil { peer.batchSize = Peer.batchSizeOverNetwork }
         peer.tls = settings.usesTLS ? settings.tlsOptions : nil
         return peer
     }

@@ -45,6 +45,10 @@ struct BusyRun {
         settings.threads = 1
         settings.writers = 1
         settings.connections = 4
+        settings.given = []
+        settings.crossesLink = false
+        settings.counterSource = nil
+        settings.fitConnectionsToRate()
         return settings
     }
 
@@ -63,10 +67,11 @@ struct BusyRun {
         return settings
     }
 
-    /// Reads the target's path, or else a record that it writes first.
+    /// Reads the target's path, or else a record that it writes first. Other servers have no records.
     private var reads: Settings {
         var settings = others
         settings.command = .get
+        if settings.preset != nil { settings.path = settings.path ?? NetworkProbe.path }
         settings.fills = settings.path == nil
         settings.path = settings.path ?? settings.keyPath + "-read"
         settings.sendsMessages = false

@@ -115,8 +115,8 @@ struct PushRun {
             listeners.join()
             throw RunError(failure)
         }
-        var watch = Watch(settings: settings, startNs: RequestRun.begin(control))
-        watch.follow(control, threads: settings.writers) { listeners.progress }
+        var watch = Watch(settings: settings, peer: peer)
+        watch.run(control, threads: settings.writers) { listeners.progress }
         senders.join()
         listeners.join()
         if let failure = senders.failure { throw RunError(failure) }
@@ -129,8 +129,9 @@ struct PushRun {
         let seconds = settings.command == .busy ? watch.seconds : Double(settings.durationMs) / 1000
         report.add("delivery_rate", Double(done) / max(seconds, 0.001), .perSecond, "deliveries")
         report.add(server: watch, before: before, each: (done, "a delivery"))
-        report.addGenerator(senders, sent, settings: settings, watch: watch)
+        report.addGenerator(senders, sent)
         report.addListening(heard, busiest: listeners.busiest)
+        report.addSurroundings(watch, settings: settings)
         if let log, log.count + settings.pipeline >= EventLog.eventsMax {
             report.cautions.append(
                 "only \(EventLog.eventsMax) events can be followed: shorten the run")
@@ -144,16 +145,15 @@ struct PushRun {
         _ listeners: inout Listeners, _ control: RunControl,
         _ before: ServerStats, _ report: inout Report
     ) -> ServerStats {
-        let startNs = RequestRun.begin(control)
-        var watch = Watch(settings: settings, startNs: startNs)
-        watch.follow(control, threads: settings.threads) { listeners.progress }
+        var watch = Watch(settings: settings, peer: peer)
+        watch.run(control, threads: settings.threads) { listeners.progress }
         listeners.join()
         let heard = listeners.merged()
         report.add("seconds", watch.seconds, .seconds, "measured")
         report.addStreams(heard, asked: settings.listeners)
         report.add(server: watch, before: before, each: (0, ""))
         report.addListening(heard, busiest: listeners.busiest)
-        report.addStrangers(watch)
+        report.addSurroundings(watch, settings: settings)
         return watch.first
     }
 

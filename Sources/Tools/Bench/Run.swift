@@ -48,6 +48,7 @@ struct RequestRun {
         plan.threads = settings.threads
         plan.connections = Self.share(settings.connections, thread, settings.threads)
         plan.pipeline = settings.pipeline
+        plan.usesAllConnections = settings.network != nil
         plan.readShare = readShare
         plan.rate = settings.rate
         plan.arrivals = settings.arrivals
@@ -80,18 +81,23 @@ struct RequestRun {
         plan.distribution = .sequential
         plan.requestsMax = UInt64(settings.keys)
         plan.warmupNs = 0
+        let stats = try send(plan)
+        guard stats.statuses[2] == UInt64(settings.keys) else {
+            throw RunError(
+                stats.refusedWrites.text(of: "write")
+                    ?? "only \(stats.statuses[2]) of \(settings.keys) keys could be written")
+        }
+    }
+
+    /// Runs one thread to its end, without a report.
+    func send(_ plan: LoadPlan) throws(RunError) -> ThreadStats {
         let texts = RequestTexts(settings: settings, headers: headers)
         let control = RunControl()
         var senders = try start([plan], texts, nil, control)
         Self.begin(control)
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
-        let stats = senders.merged()
-        guard stats.statuses[2] == UInt64(settings.keys) else {
-            throw RunError(
-                stats.refusedWrites.text(of: "write")
-                    ?? "only \(stats.statuses[2]) of \(settings.keys) keys could be written")
-        }
+        return senders.merged()
     }
 
     // MARK: Measuring
@@ -127,9 +133,8 @@ struct RequestRun {
             senders.join()
             throw RunError(failure)
         }
-        let startNs = Self.begin(control)
-        var watch = Watch(settings: settings, startNs: startNs)
-        watch.follow(control, threads: plans.count) { senders.progress }
+        var watch = Watch(settings: settings, peer: peer)
+        watch.run(control, threads: plans.count) { senders.progress }
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
         let stats = senders.merged()
@@ -139,7 +144,8 @@ struct RequestRun {
         report.conditions = conditions
         report.add(stats, settings: settings)
         report.add(server: watch, before: before, each: (stats.replied, "a reply"))
-        report.addGenerator(senders, stats, settings: settings, watch: watch)
+        report.addGenerator(senders, stats)
+        report.addSurroundings(watch, settings: settings)
         return report
     }
 

@@ -6,6 +6,8 @@ struct Target {
     private(set) var settings: Settings
     /// nil for a target that somebody typed, which never gets the service's secrets.
     private let node: LocalNode?
+    /// Whether the node runs on this machine, and not behind a tunnel or a proxy on it.
+    private(set) var isOnThisMachine = true
 
     /// How long keys and tokens outlive the planned run, if the program is killed.
     private static let spareSeconds = 600
@@ -20,8 +22,21 @@ struct Target {
             Output.error("\(RunError(notice))\n")
         }
         node = local?.isService == true || given.command == .measure ? local : nil
-        guard let node else { return }
-        if given.command == .resp {
+        if let node { try aim(at: node) }
+        if node?.pid == nil { try measureDistance() }
+        // The listeners and the node's own clients need files too.
+        settings.connectionsMax = min(settings.connectionsMax, Bench.raiseDescriptorLimit() / 8)
+        settings.fitConnectionsToRate()
+    }
+
+    private mutating func measureDistance() throws(RunError) {
+        settings.crossesLink = try !Bench.peer(settings).isOnThisMachine
+        settings.network = try NetworkProbe(settings).measure()
+        isOnThisMachine = settings.network == nil && !settings.crossesLink
+    }
+
+    private mutating func aim(at node: LocalNode) throws(RunError) {
+        if settings.command == .resp {
             throw RunError("resp overwrites keys and leaves them behind: give the server's address")
         }
         let listener = try orFail { try node.listener() }
@@ -40,12 +55,30 @@ struct Target {
             && settings.given.isDisjoint(with: ["subscribe-path", "publish-path"])
     }
 
+    /// A folder on the node's disk, as far as that is known.
+    var directory: String {
+        guard let node, node.pid != nil else { return Host.temporaryDirectory }
+        return node.directory
+    }
+
     /// The node's `/metrics`; nil if it does not show them.
     func metrics() throws(RunError) -> JSONValue? {
+        let reply = try Self.ask("GET", "/metrics", operatorSettings())
+        return reply.status == 200 ? reply.json : nil
+    }
+
+    func counterSource() throws(RunError) -> MachineCounters.Source {
+        let settings = try operatorSettings()
+        return MachineCounters.Source(
+            peer: try Bench.peer(settings), host: settings.target, headers: settings.headers,
+            isOnThisMachine: isOnThisMachine)
+    }
+
+    /// The service may have its metrics on a port of their own.
+    private func operatorSettings() throws(RunError) -> Settings {
         var settings = settings
         if let node { settings.aim(at: try orFail { try node.listener(forOperators: true) }) }
-        let reply = try Self.ask("GET", "/metrics", settings)
-        return reply.status == 200 ? reply.json : nil
+        return settings
     }
 
     /// A run must neither evict the node's records nor take the memory for their next writes.
@@ -97,7 +130,7 @@ struct Target {
     }
 
     private var hasLogin: Bool {
-        let names = settings.headers.map { $0.prefix { $0 != ":" }.lowercased() }
+        let names = settings.headers.map(Values.headerName)
         return settings.user != nil || names.contains("authorization")
             || names.contains("x-api-key")
     }
@@ -127,7 +160,7 @@ struct Target {
                 host: settings.target)
         }
         guard reply.status > 0 else {
-            let why = TLSClient.lastError.map { ": \($0)" } ?? ""
+            let why = TLSClient.lastError.map { ": \($0)" } ?? ": check the port, or try https://"
             throw RunError("\(settings.target) sent no HTTP reply" + why)
         }
         return reply

@@ -248,7 +248,7 @@ import Synchronization
     mutating func run(startNs: UInt64) {
         fromNs = startNs + plan.warmupNs
         untilNs = fromNs + plan.durationNs
-        var cpuStartNs: UInt64 = 0
+        var processorAtStart = ProcessorTime()
         var deadlineNs: UInt64?
         var taken: [UInt32] = []
         var lookAtNs: UInt64 = 0
@@ -257,16 +257,16 @@ import Synchronization
         while true {
             turn()
             let nowNs = Clock.monotonicNs()
-            if stats.startNs == 0, nowNs >= fromNs {
-                stats.startNs = fromNs
-                cpuStartNs = Clock.processorNs()
+            if stats.startNs == 0, nowNs >= fromNs, !plan.isStorm || stormNs > 0 {
+                stats.startNs = max(fromNs, stormNs)
+                processorAtStart = .now()
             }
             let count = plan.isStorm ? stats.back.count : stats.received
             status.progress.store(count, ordering: .relaxed)
             let isInterrupted = control.interrupted.load(ordering: .relaxed)
             if stats.endNs == 0, nowNs >= untilNs || isInterrupted {
                 stats.endNs = nowNs
-                stats.cpuNs = Clock.processorNs() - cpuStartNs
+                stats.processor = .now().since(processorAtStart)
             }
             let isOver =
                 plan.writers > 0

@@ -67,7 +67,7 @@ struct ListenerStats: LoadStats {
 
     var startNs: UInt64 = 0
     var endNs: UInt64 = 0
-    var cpuNs: UInt64 = 0
+    var processor = ProcessorTime()
     var failure: String? = nil
 
     /// For each event of the run. `merge` leaves them out.

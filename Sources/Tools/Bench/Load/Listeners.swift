@@ -47,16 +47,6 @@ extension Listeners {
         }
         return (measured, complete)
     }
-
-    var busiest: Double {
-        var most = 0.0
-        for thread in stats {
-            let spanNs = thread.endNs &- thread.startNs
-            guard thread.endNs > 0, spanNs > 0 else { continue }
-            most = max(most, Double(thread.cpuNs) / Double(spanNs))
-        }
-        return most
-    }
 }
 
 /// The arguments of a listening thread.

@@ -8,6 +8,9 @@ struct LoadPlan: Sendable {
     /// The number of connections of this thread.
     var connections = 64
     var pipeline = 1
+    /// An open loop uses all free connections, and not just the one that it used last. A server
+    /// closes unused ones, and over a network each reconnect holds up the thread for a round trip.
+    var usesAllConnections = false
     /// The share of requests that read.
     var readShare = 1.0
 

@@ -6,6 +6,10 @@ protocol LoadStats: Sendable {
     init()
     mutating func merge(_ other: Self)
     var failure: String? { get set }
+    /// The measured period, and the thread's processor time in it.
+    var startNs: UInt64 { get }
+    var endNs: UInt64 { get }
+    var processor: ProcessorTime { get }
 }
 
 /// What a load thread shows the main thread.
@@ -40,6 +44,18 @@ struct LoadThreads<Stats: LoadStats>: ~Copyable {
     }
 
     var failure: String? { stats.compactMap { $0.failure }.first }
+
+    /// The shares of the measured period in which the busiest thread ran, and waited for a processor.
+    var busiest: (running: Double, waiting: Double) {
+        let shares = stats.filter { $0.startNs > 0 && $0.endNs > $0.startNs }.map { thread in
+            let spanNs = Double(thread.endNs - thread.startNs)
+            return (
+                running: Double(thread.processor.runningNs) / spanNs,
+                waiting: Double(thread.processor.waitingNs) / spanNs
+            )
+        }
+        return shares.max { $0.running + $0.waiting < $1.running + $1.waiting } ?? (0, 0)
+    }
 
     /// The combined counters of all threads.
     func merged() -> Stats { stats.reduce(into: Stats()) { $0.merge($1) } }

@@ -62,6 +62,9 @@ struct RequestLoop: ~Copyable {
     private let outBytes: Int
     private var idle: PagedArray<UInt32>
     private var idleCount = 0
+    /// When the last period ended in which no connection was free.
+    private var freeSinceNs: UInt64 = 0
+    private var lastReplyNs: UInt64 = .max
 
     private var known = KnownHead()
     private var random: Random
@@ -76,7 +79,7 @@ struct RequestLoop: ~Copyable {
     private var hasWritten = false
     private var owedTotal = 0
     private var openCount = 0
-    private var cpuStartNs: UInt64 = 0
+    private var processorAtStart = ProcessorTime()
 
     static func make(
         plan: LoadPlan, peer: Peer, driver: Driver, read: consuming RequestTemplate,
@@ -183,7 +186,7 @@ struct RequestLoop: ~Copyable {
         guard !isMeasuring, nowNs >= fromNs else { return }
         isMeasuring = true
         stats.startNs = fromNs
-        cpuStartNs = Clock.processorNs()
+        processorAtStart = .now()
     }
 
     /// How long the loop may wait for completions before other work is due.
@@ -203,7 +206,7 @@ struct RequestLoop: ~Copyable {
             guard nowNs >= untilNs || isSpent else { return false }
             isSending = false
             stats.endNs = min(nowNs, untilNs)
-            stats.cpuNs = Clock.processorNs() - cpuStartNs
+            stats.processor = .now().since(processorAtStart)
         }
         let isBehind = plan.rate != nil && arrivals.nextNs < untilNs && !isSpent
         if owedTotal == 0, !isBehind {
@@ -217,7 +220,7 @@ struct RequestLoop: ~Copyable {
 
     private mutating func endByNumber(_ nowNs: UInt64) {
         stats.endNs = nowNs
-        stats.cpuNs = Clock.processorNs() - cpuStartNs
+        stats.processor = .now().since(processorAtStart)
     }
 
     private var isSpent: Bool { plan.requestsMax.map { begun >= $0 } ?? false }
@@ -232,6 +235,7 @@ struct RequestLoop: ~Copyable {
         while plan.rate != nil, arrivals.nextNs < untilNs, !isSpent {
             if arrivals.nextNs >= fromNs {
                 stats.reads.record(nowNs - arrivals.nextNs)
+                if idleCount == 0 { stats.connectionWait.record(nowNs - arrivals.nextNs) }
                 stats.unfinished += 1
                 stats.intended += 1
             }
@@ -275,6 +279,9 @@ struct RequestLoop: ~Copyable {
     private mutating func take(_ index: Int, _ bytes: RawSpan) {
         let nowNs = Clock.monotonicNs()
         stats.bytesIn &+= UInt64(bytes.count)
+        let gapNs = nowNs - min(lastReplyNs, nowNs)
+        if gapNs >= Network.pauseNsMin { stats.pausedNs += gapNs }
+        lastReplyNs = nowNs
         var used = 0
         while used < bytes.count {
             let rest = bytes.extracting(droppingFirst: used)
@@ -372,6 +379,7 @@ struct RequestLoop: ~Copyable {
         }
         if plan.rate != nil || events != nil {
             slots[index].freeNs = nowNs
+            if idleCount == 0 { freeSinceNs = nowNs }
             idle[idleCount] = UInt32(index)
             idleCount += 1
             return
@@ -410,9 +418,7 @@ struct RequestLoop: ~Copyable {
     private mutating func sendDue(_ earlierNs: UInt64) -> UInt64 {
         var nowNs = earlierNs
         while idleCount > 0, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs, !isSpent {
-            idleCount -= 1
-            let index = Int(idle[idleCount])
-            // Every connection in the idle list is open, because `close` removes its entry.
+            let index = takeFreeConnection()
             let first = index * plan.pipeline
             var count = 0
             while count < plan.pipeline, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs,
@@ -421,7 +427,8 @@ struct RequestLoop: ~Copyable {
                 pending[first + count].startNs = arrivals.nextNs
                 if arrivals.nextNs >= fromNs {
                     stats.intended &+= 1
-                    let readyNs = max(arrivals.nextNs, slots[index].freeNs)
+                    let readyNs = max(arrivals.nextNs, freeSinceNs)
+                    stats.connectionWait.record(readyNs - arrivals.nextNs)
                     stats.lateness.record(nowNs > readyNs ? nowNs - readyNs : 0)
                 }
                 arrivals.advance()
@@ -431,6 +438,16 @@ struct RequestLoop: ~Copyable {
             nowNs = Clock.monotonicNs()
         }
         return nowNs
+    }
+
+    /// Every connection in the idle list is open, because `close` removes its entry.
+    private mutating func takeFreeConnection() -> Int {
+        let position =
+            plan.usesAllConnections ? Int(random.below(UInt32(idleCount))) : idleCount - 1
+        let index = Int(idle[position])
+        idleCount -= 1
+        idle[position] = idle[idleCount]
+        return index
     }
 
     private mutating func send(_ index: Int, _ count: Int, _ nowNs: UInt64) {

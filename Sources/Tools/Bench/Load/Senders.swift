@@ -99,17 +99,6 @@ extension Senders {
         }
         return senders
     }
-
-    /// The processor share of the busiest thread.
-    var busiest: Double {
-        var most = 0.0
-        for thread in stats {
-            let spanNs = thread.endNs &- thread.startNs
-            guard spanNs > 0 else { continue }
-            most = max(most, Double(thread.cpuNs) / Double(spanNs))
-        }
-        return most
-    }
 }
 
 /// Wraps a thread, so that it can be stored where values must be copyable.

@@ -9,6 +9,10 @@ struct ThreadStats: LoadStats {
     /// The delay that the generator added: from when a request was due and a connection was free,
     /// until the send.
     var lateness = Histogram()
+    /// From when a request was due, until a connection was free.
+    var connectionWait = Histogram()
+    /// The sum of the long gaps between replies.
+    var pausedNs: UInt64 = 0
 
     /// Replies received in the measured period, and requests scheduled for it.
     var replied: UInt64 = 0
@@ -36,7 +40,7 @@ struct ThreadStats: LoadStats {
     /// The start, the end and the CPU time of the measured period.
     var startNs: UInt64 = 0
     var endNs: UInt64 = 0
-    var cpuNs: UInt64 = 0
+    var processor = ProcessorTime()
 
     /// Why the thread could not start, or why it stopped the run.
     var failure: String? = nil
@@ -45,6 +49,8 @@ struct ThreadStats: LoadStats {
         reads.merge(other.reads)
         writes.merge(other.writes)
         lateness.merge(other.lateness)
+        connectionWait.merge(other.connectionWait)
+        pausedNs += other.pausedNs
         replied += other.replied
         intended += other.intended
         for digit in 0..<6 { statuses[digit] += other.statuses[digit] }

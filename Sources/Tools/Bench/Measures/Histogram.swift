@@ -19,10 +19,10 @@ struct Histogram {
     private var least = UInt64.max
 
     @inline(__always)
-    mutating func record(_ value: UInt64) {
-        buckets[Self.bucket(of: value)] &+= 1
-        count &+= 1
-        sum += Double(value)
+    mutating func record(_ value: UInt64, times: UInt64 = 1) {
+        buckets[Self.bucket(of: value)] &+= times
+        count &+= times
+        sum += Double(value) * Double(times)
         if value > maximum { maximum = value }
         if value < least { least = value }
     }

@@ -16,16 +16,34 @@ enum Host {
 
     static var time: String {
         var now = Glibc.time(nil)
-        var parts = unsafe tm()
-        unsafe gmtime_r(&now, &parts)
         var date = [UInt8](repeating: 0, count: 32)
-        let count = unsafe strftime(&date, date.count, "%Y-%m-%d %H:%M UTC", &parts)
+        let count = unsafe strftime(&date, date.count, "%Y-%m-%d %H:%M UTC", gmtime(&now))
         return String(decoding: date[..<count], as: UTF8.self)
     }
 
     /// A field of /proc/meminfo.
     static func memoryBytes(_ name: String) -> Double? {
         value("/proc/meminfo", name).flatMap { Double($0.prefix { $0 != " " }) }.map { $0 * 1024 }
+    }
+
+    /// The time of all processors since the boot, in clock ticks. `busy` is what this machine's
+    /// programs used. `stolen` is what its hypervisor gave to others, although it had work.
+    static func processorTicks() -> (busy: Double, stolen: Double, all: Double)? {
+        let fields = value("/proc/stat", "cpu")?.split(separator: " ").compactMap { Double($0) }
+        // user nice system idle iowait irq softirq steal
+        guard let ticks = fields?.prefix(8), ticks.count == 8 else { return nil }
+        let all = ticks.reduce(0, +)
+        return (busy: all - ticks[3] - ticks[4] - ticks[7], stolen: ticks[7], all: all)
+    }
+
+    /// `/tmp` may be in memory, so the default is another folder.
+    static var temporaryDirectory: String { ProcessFacts.environment("TMPDIR") ?? "/var/tmp" }
+
+    /// A file for writing that vanishes when it is closed (`O_TMPFILE`).
+    static func openUnnamedFile(in directory: String) -> Int32? {
+        let unnamed: Int32 = 0o20_000_000 | O_DIRECTORY
+        let fd = unsafe open(directory, unnamed | O_WRONLY | O_CLOEXEC, 0o600)
+        return fd >= 0 ? fd : nil
     }
 
     private static func value(_ path: String, _ name: String) -> Substring? {

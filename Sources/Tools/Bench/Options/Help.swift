@@ -62,10 +62,11 @@ enum Help {
         return text + """
 
             Durations are seconds, or have the unit ms, s, m or h. Sizes are bytes, or have the unit KiB
-            or MiB. If an option is repeated, the last one wins. The report says if the load generator
-            was the bottleneck; the results are then a lower bound for the server.
+            or MiB. If an option is repeated, the last one wins. Over a network, the round trip is
+            measured first, and the promises apply to the time above it. If the load generator was
+            the limit, the result says so first, and names the remedy.
             Exit codes: 0 success, 1 the run failed, the server refused work, or a promise was missed,
-            64 usage error.
+            2 no verdict on a promise, 64 usage error.
 
             """
     }()

@@ -92,7 +92,7 @@ enum Invocation {
         let allowed = [
             "listeners", "rate", "duration", "warmup", "timeout", "drain", "table", "ws", "h2",
             "driver", "tls", "cacert", "insecure", "cpus", "header", "user", "pid", "needletail",
-            "verbose", "json", "html", "quiet", "label",
+            "verbose", "json", "html", "quiet", "label", "connections",
         ]
         if let name = settings.given.subtracting(allowed).min() {
             throw UsageError("--\(name): is not for measure; name another command, such as push")

@@ -116,7 +116,8 @@ struct Option: Sendable {
     private static let much: [Option] = [
         number(
             "connections", .much, 1...20_000,
-            "The total number of connections, divided among the threads. Default: 64; busy: 1."
+            "The connections for requests, divided among the threads. Default: 64; push: 4; busy "
+                + "and drops: 1. With a rate, there are more if the round trip needs them."
         ) { $1.connections = $0 },
         number(
             "threads", .much, 1...256,
@@ -385,7 +386,7 @@ struct Option: Sendable {
         flag("quiet", .print, "No progress line on stderr.") { $0.isQuiet = true },
         text(
             "label", .print, "TEXT", "a line of text",
-            "A label stored in the result, to tell runs apart."
+            "A name for the run, which --compare shows."
         ) {
             $1.label = $0
         },

@@ -13,6 +13,9 @@ struct Settings: Sendable {
 
     /// `drops` writes on one connection, which must keep its rate although replies are slow.
     static let dropsPipeline = 32
+    /// The most connections that a rate brings, unless a promise or a network needs them. Many
+    /// of them slow a local server down.
+    private static let localConnectionsMax = 64
 
     var command = Command.get
     var host = "127.0.0.1"
@@ -73,7 +76,7 @@ struct Settings: Sendable {
     var publishPort: UInt16?
     var publishMethod = "PUT"
     var body = Body.json
-    /// Sent verbatim instead of a generated value.
+    /// A template for the body of a write, and its content type.
     var payload: String?
     var payloadType = "application/json"
     var preset: Preset?
@@ -88,6 +91,13 @@ struct Settings: Sendable {
     var user: String?
     var pid: Int?
     var cgroup: String?
+
+    // What is known about the target before the run.
+    /// nil if the server is local.
+    var network: Network?
+    /// Whether the way to the target leaves this machine, so that a link can be full.
+    var crossesLink = false
+    var counterSource: MachineCounters.Source?
 
     // Options of `verify`.
     var needletail: String?
@@ -125,6 +135,22 @@ struct Settings: Sendable {
         return body == .json
             ? ("application/json", #"{"value":"\#(value)"}"#) : ("application/octet-stream", value)
     }
+    /// How many connections an open loop needs; nil for a closed loop.
+    var connectionsForRate: Int? {
+        rate.map { Network.connections(forRate: $0, roundTripNs: network?.roundTripNs ?? 0) }
+    }
+
+    /// Adds the connections that the rate needs, unless the command line gives their number.
+    mutating func fitConnectionsToRate(isPromisedLoad: Bool = false) {
+        guard let needed = connectionsForRate, !given.contains("connections") else { return }
+        let isCapped = network == nil && !isPromisedLoad
+        let fitted = min(needed, connectionsMax, isCapped ? Self.localConnectionsMax : .max)
+        if command != .drops {
+            connections = max(connections, fitted)
+        } else if !given.contains("pipeline") {
+            pipeline = max(pipeline, fitted)
+        }
+    }
 
     mutating func aim(at listener: LocalNode.Listener) {
         host = listener.host
@@ -139,16 +165,21 @@ struct Settings: Sendable {
     mutating func usePromisedReads() {
         command = .get
         rate = Promise.readsPerSecond
-        connections = 8
+        usePromisedConnections()
     }
 
     /// The workload of the promises about push: each listener has a key of its own.
     mutating func usePromisedPush(listeners: Int) {
         command = .push
-        rate = Promise.writesPerSecond
+        rate = rate ?? Promise.writesPerSecond
         self.listeners = listeners
         keys = listeners
-        connections = 4
+        usePromisedConnections()
+    }
+
+    private mutating func usePromisedConnections() {
+        if !given.contains("connections") { connections = 1 }
+        fitConnectionsToRate(isPromisedLoad: true)
     }
 
     /// Publishes events as messages, which are not stored.

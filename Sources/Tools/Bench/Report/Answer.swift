@@ -1,12 +1,28 @@
-/// The result of a run in one sentence, after any lost work.
+/// The result of a run in one sentence, after any limit of the generator and any lost work.
 extension Report {
     /// A server whose own memory grows less in the second half of a run has reached its level.
     private static let flatBytesMax = 4.0 * 1024 * 1024
 
     var answer: String {
         let didNothing = cautions.contains(Self.onlyFailures)
-        let sentences = didNothing ? refusals + ["No request succeeded"] : faults + [result]
+        var sentences = didNothing ? refusals + ["No request succeeded"] : faults + [result]
+        if !didNothing, refusals.isEmpty, let bottleneck = bottlenecks.first {
+            let limit = "The load generator was the limit, so the server may be faster than this"
+            sentences.insert(contentsOf: [limit, bottleneck.text], at: 0)
+        } else if !didNothing, let networkResult {
+            sentences.append(networkResult)
+        }
         return sentences.map(Cells.message).joined(separator: " ")
+    }
+
+    /// The network's part of the latency that `result` names, beside the server's.
+    private var networkResult: String? {
+        guard let network, !["hold", "drops", "busy"].contains(command), let main = latencies.first
+        else { return nil }
+        let parts = network.parts(of: main)
+        guard parts.serverNs > 0 else { return "The network explains all of that: \(network.text)" }
+        return "Of that, the network takes \(Cells.span(parts.networkNs)) and the server "
+            + Cells.span(parts.serverNs)
     }
 
     /// The work that was lost, beginning with refusals.

@@ -5,52 +5,50 @@ import Glibc
 struct Chart {
     typealias Curve = (title: String, latency: Report.Latency)
 
-    /// One or two curves, each with samples.
-    let curves: [Curve]
-    let width: Double
-    let height: Double
-    /// Lines below the chart, for an image that leaves its page.
-    var captions: [String] = []
+    /// A promise, drawn as a horizontal line.
+    struct Limit {
+        let ns: Double
+        let text: String
 
-    private static let shares = [
-        (log10(2.0), "50"), (1, "90"), (2, "99"), (3, "99.9"), (4, "99.99"),
-    ]
-    private static let limitNs = Promise.pushMs * 1e6
-    private static let lineHeight = 22.0
-    /// A page overrides these colours by their classes.
-    private static let strokes = [
-        ##"class="first" stroke="#151a21" stroke-width="3""##,
-        ##"class="second" stroke="#5636b8" stroke-width="2" stroke-dasharray="2 5""##,
-    ]
-    private static let rule = ##"class="rule" stroke="#dfe4ea""##
-    private static let limit =
-        ##"class="limit" stroke="#8a4300" stroke-width="1.5" stroke-dasharray="8 6""##
-
-    var svg: String {
-        let whole = height + Self.lineHeight * Double(captions.count)
-        var parts = grid
-        parts.append(path("M\(left) \(y(Self.limitNs))H\(right)", Self.limit))
-        for (place, curve) in curves.enumerated() {
-            let p99 = Cells.milliseconds(curve.latency["p99"] ?? 0)
-            parts.append(path(points(curve.latency), Self.strokes[place]))
-            parts.append(legend(place, "\(curve.title): 99 % within \(p99)", Self.strokes[place]))
+        static func forPush(over network: Network?) -> Limit {
+            let promisedNs = Promise.pushMs * 1e6
+            guard let network else { return Limit(promisedNs: promisedNs, for: "pushes") }
+            return Limit(
+                ns: network.roundTripNs + network.toleranceNs + promisedNs,
+                text: "\(Cells.span(promisedNs)) above the network: promised for pushes")
         }
-        let limit = Cells.span(Self.limitNs)
-        parts.append(text(limit, left + 8, y(Self.limitNs) - 5))
-        parts.append(legend(curves.count, "\(limit): promised for 99 % of pushes", Self.limit))
-        for (place, caption) in captions.enumerated() {
-            parts.append(text(caption, 16, height + 8 + Self.lineHeight * Double(place)))
-        }
-        return """
-            <svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 \(width) \(whole)" width="\(width)" \
-            height="\(whole)" role="img" font-family="system-ui,sans-serif" font-size="14" fill="#59626f">\
-            <title>Latency by percentile</title><rect width="100%" height="100%" fill="#fff"/>
-            \(parts.joined(separator: "\n"))</svg>
-            """
     }
 
-    /// The image as the target of a link (RFC 2397).
+    var title: String?
+    /// Each has samples.
+    let curves: [Curve]
+    let limit: Limit?
+    /// Lines below the chart, for an image that leaves its page.
+    let captions: [String]
+
+    private static let captionLengthMax = 120
+    /// Yellow, orange and red have a meaning of their own. Further curves repeat these with dashes.
+    fileprivate static let colors = [
+        (light: "#151a21", dark: "#e8ecf1"), (light: "#5636b8", dark: "#bfaeff"),
+        (light: "#08775f", dark: "#7fd6bd"), (light: "#a8258a", dark: "#f59ad9"),
+        (light: "#1565bd", dark: "#86bdff"), (light: "#59626f", dark: "#9da7b4"),
+    ]
+
+    /// The rules with which a dark page overrides the curves' colours.
+    static var darkStyle: String {
+        colors.enumerated().map { ".curve\($0){color:\($1.dark)}" }.joined()
+    }
+
+    func svg(width: Double, plotHeight: Double) -> String {
+        Drawing(chart: self, width: width, plotHeight: plotHeight, captions: []).svg
+    }
+
+    /// The image with its captions, as the target of a link (RFC 2397).
     var dataURL: String {
+        let captions = captions.filter { !$0.isEmpty }.map {
+            Values.printable($0, lengthMax: Self.captionLengthMax)
+        }
+        let svg = Drawing(chart: self, width: 960, plotHeight: 340, captions: captions).svg
         let escaped = svg.utf8.map { byte in
             let isPlain = (0x28...0x3A).contains(byte) || (0x61...0x7A).contains(byte | 0x20)
             return isPlain
@@ -59,35 +57,101 @@ struct Chart {
         }
         return "data:image/svg+xml," + escaped.joined()
     }
+}
+
+extension Chart.Limit {
+    /// `subject` is what the promise is about, in the plural.
+    init(promisedNs: Double, for subject: String) {
+        self.init(
+            ns: promisedNs, text: "\(Cells.span(promisedNs)): promised for 99 % of \(subject)")
+    }
+}
+
+/// A chart at one size.
+private struct Drawing {
+    let chart: Chart
+    let width: Double
+    let plotHeight: Double
+    let captions: [String]
+
+    private static let shares = [
+        (log10(2.0), "50"), (1, "90"), (2, "99"), (3, "99.9"), (4, "99.99"),
+    ]
+    private static let lineHeight = 22.0
+    private static let labelHeight = 16.0
+    /// A page overrides these colours by their classes.
+    private static let rule = ##"class="rule" stroke="#dfe4ea""##
+    private static let limit =
+        ##"class="limit" stroke="#8a4300" stroke-width="1.5" stroke-dasharray="8 6""##
+    private static let halo =
+        ##"class="halo" stroke="#fff" stroke-width="4" paint-order="stroke" stroke-linejoin="round""##
+
+    var svg: String {
+        let height = bottom + 58 + Self.lineHeight * Double(captions.count)
+        var parts = grid
+        if let title = chart.title {
+            let looks = ##"class="title" fill="#151a21" font-size="18" font-weight="650""##
+            parts.append(text(title, x: 16, y: 32, looks: looks))
+        }
+        if let limit = chart.limit {
+            parts.append(path("M\(left) \(y(limit.ns))H\(right)", looks: Self.limit))
+            parts.append(legend(row: chart.curves.count, limit.text, looks: Self.limit))
+        }
+        for (index, curve) in chart.curves.enumerated() {
+            let words = "\(curve.title): 99 % within \(Cells.milliseconds(p99(curve)))"
+            parts.append(path(points(curve.latency), looks: stroke(index)))
+            parts.append(legend(row: index, words, looks: stroke(index)))
+        }
+        parts += labels
+        for (row, caption) in captions.enumerated() {
+            parts.append(text(caption, x: 16, y: bottom + 68 + Self.lineHeight * Double(row)))
+        }
+        return """
+            <svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 \(width) \(height)" width="\(width)" \
+            height="\(height)" role="img" font-family="system-ui,sans-serif" font-size="14" fill="#59626f">\
+            <title>Latency by percentile</title><rect width="100%" height="100%" fill="#fff"/>
+            \(parts.joined(separator: "\n"))</svg>
+            """
+    }
 
     // MARK: Scales
 
     private var left: Double { 72 }
     private var right: Double { width - 32 }
-    private var top: Double { 32 + Self.lineHeight * Double(curves.count + 1) }
-    private var bottom: Double { height - 58 }
+    private var legendTop: Double { chart.title == nil ? 26 : 60 }
+    private var top: Double {
+        let rows = chart.curves.count + (chart.limit == nil ? 0 : 1)
+        return legendTop + 10 + Self.lineHeight * Double(rows)
+    }
+    private var bottom: Double { top + plotHeight }
 
     /// The powers of ten, in nanoseconds, that enclose the curves and the promise.
     private var powers: ClosedRange<Double> {
-        let least = curves.reduce(Self.limitNs) { min($0, Double($1.latency.minimum)) }
-        let most = curves.reduce(Self.limitNs) { max($0, Double($1.latency.maximum)) }
-        return log10(max(least, 10_000)).rounded(.down)...log10(most).rounded(.up)
+        let ends = chart.curves.flatMap {
+            [Double($0.latency.minimum), Double($0.latency.maximum)]
+        }
+        let values = ends + (chart.limit.map { [$0.ns] } ?? [])
+        let lowest = log10(max(values.min() ?? 0, 10_000)).rounded(.down)
+        return lowest...max(log10(max(values.max() ?? 0, 1)).rounded(.up), lowest + 1)
     }
+
+    private func p99(_ curve: Chart.Curve) -> UInt64 { curve.latency["p99"] ?? 0 }
 
     /// A curve ends where its samples do: a hundred of them say nothing about the 99.9th.
     private func nines(_ latency: Report.Latency) -> Double {
         min(log10(Double(max(latency.count, 2))), 4)
     }
 
-    private var ninesMax: Double { curves.reduce(2) { max($0, nines($1.latency)) } }
+    private var ninesMax: Double { chart.curves.reduce(2) { max($0, nines($1.latency)) } }
 
     private func x(_ nines: Double) -> Double {
         Self.rounded(left + (right - left) * nines / ninesMax)
     }
 
     private func y(_ ns: Double) -> Double {
+        let powers = powers
         let share = max(log10(ns) - powers.lowerBound, 0) / (powers.upperBound - powers.lowerBound)
-        return Self.rounded(bottom - (bottom - top) * share)
+        return Self.rounded(bottom - plotHeight * share)
     }
 
     private static func rounded(_ value: Double) -> Double { (value * 10).rounded() / 10 }
@@ -95,51 +159,70 @@ struct Chart {
     // MARK: Shapes
 
     private var grid: [String] {
+        let centered = #"text-anchor="middle""#
         var parts: [String] = []
         for power in stride(from: powers.lowerBound, through: powers.upperBound, by: 1) {
             let ns = pow(10, power)
             let name = ns < 1e6 ? "\(ns / 1e6) ms" : Cells.span(ns)
-            parts.append(path("M\(left) \(y(ns))H\(right)", Self.rule))
-            parts.append(text(name, left - 8, y(ns) + 5, anchor: "end"))
+            parts.append(path("M\(left) \(y(ns))H\(right)", looks: Self.rule))
+            parts.append(text(name, x: left - 8, y: y(ns) + 5, looks: #"text-anchor="end""#))
         }
         for (nines, name) in Self.shares where nines <= ninesMax {
-            parts.append(path("M\(x(nines)) \(top)V\(bottom)", Self.rule))
-            parts.append(text(name + " %", x(nines), bottom + 20, anchor: "middle"))
+            parts.append(path("M\(x(nines)) \(top)V\(bottom)", looks: Self.rule))
+            parts.append(text(name + " %", x: x(nines), y: bottom + 20, looks: centered))
         }
-        return parts + [
-            text(
-                "share that was at least this fast", (left + right) / 2, bottom + 44,
-                anchor: "middle")
-        ]
+        let axis = "share that was at least this fast"
+        return parts + [text(axis, x: (left + right) / 2, y: bottom + 44, looks: centered)]
+    }
+
+    /// A dot and the title at each curve's p99, so that the colour is not the only cue. The lowest
+    /// title is below its curve. The others are above, and move up where curves lie close together.
+    private var labels: [String] {
+        var parts: [String] = []
+        var freeY = bottom
+        for (index, curve) in chart.curves.enumerated().sorted(by: { p99($0.1) < p99($1.1) }) {
+            let dotX = x(min(nines(curve.latency), 2))
+            let dotY = y(Double(p99(curve)))
+            let isBelow = parts.isEmpty && dotY + Self.lineHeight < bottom
+            let labelY = isBelow ? dotY + Self.lineHeight : min(dotY - 9, freeY)
+            freeY = labelY - Self.labelHeight
+            let looks = #"\#(Self.halo) text-anchor="end" font-weight="650""#
+            parts.append(
+                #"<g \#(color(index)) fill="currentColor"><circle cx="\#(dotX)" cy="\#(dotY)" r="4.5"/>"#
+                    + text(curve.title, x: dotX - 6, y: labelY, looks: looks) + "</g>")
+        }
+        return parts
+    }
+
+    private func color(_ index: Int) -> String {
+        let number = index % Chart.colors.count
+        return #"class="curve\#(number)" color="\#(Chart.colors[number].light)""#
+    }
+
+    private func stroke(_ index: Int) -> String {
+        let dashes = index < Chart.colors.count ? "" : #" stroke-dasharray="2 6""#
+        return color(index) + #" stroke="currentColor" stroke-width="2.5""# + dashes
     }
 
     private func points(_ latency: Report.Latency) -> String {
-        var points: [String] = []
-        var bucket = 0
-        var seen = latency.buckets[0].count
-        for place in 0...200 {
-            let step = nines(latency) * Double(place) / 200
-            let rank = (1 - pow(10, -step)) * Double(latency.count)
-            while Double(seen) < rank + 0.5, bucket + 1 < latency.buckets.count {
-                bucket += 1
-                seen += latency.buckets[bucket].count
-            }
-            points.append("\(x(step)) \(y(Double(latency.buckets[bucket].value)))")
+        let points = (0...200).map { step in
+            let nines = nines(latency) * Double(step) / 200
+            let share = 1 - pow(10, -nines) + 0.5 / Double(latency.count)
+            return "\(x(nines)) \(y(latency.percentile(share)))"
         }
         return "M" + points.joined(separator: "L")
     }
 
-    private func legend(_ row: Int, _ words: String, _ stroke: String) -> String {
-        let y = 26 + Self.lineHeight * Double(row)
-        return path("M16 \(y - 5)h26", stroke) + text(words, 52, y)
+    private func legend(row: Int, _ words: String, looks: String) -> String {
+        let y = legendTop + Self.lineHeight * Double(row)
+        return path("M16 \(y - 5)h26", looks: looks) + text(words, x: 52, y: y)
     }
 
-    private func path(_ steps: String, _ stroke: String) -> String {
-        #"<path \#(stroke) fill="none" stroke-linecap="round" stroke-linejoin="round" d="\#(steps)"/>"#
+    private func path(_ steps: String, looks: String) -> String {
+        #"<path \#(looks) fill="none" stroke-linecap="round" stroke-linejoin="round" d="\#(steps)"/>"#
     }
 
-    private func text(_ words: String, _ x: Double, _ y: Double, anchor: String = "start") -> String
-    {
-        #"<text x="\#(x)" y="\#(y)" text-anchor="\#(anchor)">\#(Page.escaped(words))</text>"#
+    private func text(_ words: String, x: Double, y: Double, looks: String = "") -> String {
+        #"<text x="\#(x)" y="\#(y)" \#(looks)>\#(Page.escaped(words))</text>"#
     }
 }

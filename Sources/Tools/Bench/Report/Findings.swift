@@ -3,10 +3,7 @@ extension Report {
     static let onlyFailures =
         "no request succeeded: these results measure failures; --verbose lists the statuses"
 
-    /// A generator thread that is this busy may have been the bottleneck.
-    static let busyShareMax = 0.9
-    /// The tolerated lateness of the generator. Smaller delays are scheduler noise on any machine.
-    private static let latenessNsMax: UInt64 = 1_000_000
+    /// The share of a latency from which the generator's lateness is worth a caution.
     private static let latenessShareMax = 0.2
     private static let strangersShareMax = 0.1
 
@@ -101,39 +98,75 @@ extension Report {
         }
     }
 
-    mutating func addGenerator(
-        _ senders: borrowing Senders, _ stats: ThreadStats, settings: Settings, watch: Watch
-    ) {
-        let busiest = senders.busiest
-        add("generator.cpu", busiest * 100, .percent, "of its busiest thread's processor")
+    mutating func addGenerator(_ senders: borrowing Senders, _ stats: ThreadStats) {
+        addProcessor(of: "generator", busiest: senders.busiest)
         add(Latency("own lateness", stats.lateness))
-        judge(busiest: busiest, stats: stats, isOpen: settings.rate != nil)
+        if stats.connectionWait.maximum > 0 {
+            add(Latency("connection wait", stats.connectionWait))
+        }
+    }
+
+    mutating func addProcessor(of group: String, busiest: (running: Double, waiting: Double)) {
+        add("\(group).cpu", busiest.running * 100, .percent, "of its busiest thread's processor")
+        add(
+            "\(group).cpu_wait", busiest.waiting * 100, .percent,
+            "of the time, that thread waited for a processor")
+    }
+
+    /// Adds what else took part in the figures: the network, other processes and the generator. It
+    /// comes last, because it reads the other figures.
+    mutating func addSurroundings(_ watch: Watch, settings: Settings) {
+        counters = watch.counters
+        if let times = watch.handshakeTimes { add(Latency("handshake", times)) }
+        bottlenecks = Bottleneck.find(in: self, settings: settings)
+        network = settings.network
+        // The queue of a full link would excuse any server.
+        if let handshakes = latency("handshake"), !bottlenecks.contains(where: \.isLink) {
+            network = network?.including(handshakes: handshakes)
+        }
+        if let network {
+            add("network.round_trip", network.roundTripNs / 1e6, .ms, "the median")
+            add("network.jitter", network.jitterNs / 1e6, .ms, "from its median to its p99")
+        }
+        if let idle = settings.network { addDoubts(about: idle, crossesLink: settings.crossesLink) }
+        addLateness()
         addStrangers(watch)
     }
 
-    /// Checks whether the generator itself was the bottleneck.
-    mutating func judge(busiest: Double, stats: ThreadStats, isOpen: Bool) {
-        if busiest > Self.busyShareMax {
-            var text =
-                "the generator used \(Cells.decimals(busiest * 100, 0)) % of a processor and may "
-                + "have been the limit"
-            if let server = figure("server.cpu") {
-                text += " (the server used \(Cells.decimals(server, 0)) %)"
-            }
-            text += isOpen ? "" : ": the rate is a lower bound"
-            cautions.append(text + "; --threads gives it more")
-        }
-        let late = stats.lateness.percentile(0.99)
-        let served = max(stats.reads.percentile(0.99), stats.writes.percentile(0.99))
-        if late > Self.latenessNsMax, Double(late) > Double(served) * Self.latenessShareMax {
+    /// The idle round trip is measured with requests, so a server may have had a part in it.
+    private mutating func addDoubts(about idle: Network, crossesLink: Bool) {
+        if !crossesLink {
             cautions.append(
-                "the generator was late: 1 % of requests were sent \(Cells.time(Double(late))) or "
-                    + "more behind schedule although a connection was free, and the latency "
-                    + "includes that delay")
+                "the target is on this machine; unless it is a tunnel or a proxy, the round trip is "
+                    + "the server's own time")
+        }
+        if let share = idle.pausedShare {
+            cautions.append(
+                "even without load, the server answered in bursts and was silent for "
+                    + "\(Cells.decimals(share * 100, 0)) % of the time; that does not count as jitter"
+            )
+        }
+        if let handshakeNs = latency("handshake")?.percentile(0.5),
+            idle.roundTripNs - handshakeNs > idle.toleranceNs + Promise.pushMs * 1e6
+        {
+            cautions.append(
+                "a TCP handshake takes only \(Cells.span(handshakeNs)) of the round trip; the rest "
+                    + "lies behind a proxy or in the server, and counts as the network's")
         }
     }
 
-    mutating func addStrangers(_ watch: Watch) {
+    private mutating func addLateness() {
+        guard bottlenecks.isEmpty, let lateNs = latency("own lateness")?.percentile(0.99),
+            let wholeNs = latencies.first?.percentile(0.99),
+            lateNs > Bottleneck.noiseNs, lateNs > wholeNs * Self.latenessShareMax
+        else { return }
+        cautions.append(
+            "the generator was late: 1 % of requests were sent \(Cells.time(lateNs)) or more "
+                + "behind schedule although a connection was free, and the latency includes that "
+                + "delay")
+    }
+
+    private mutating func addStrangers(_ watch: Watch) {
         guard let strangers = watch.strangersSeconds, watch.seconds > 0 else { return }
         let share = strangers / watch.seconds
         if share > Self.strangersShareMax {

@@ -12,6 +12,12 @@ indirect enum JSONValue: Equatable {
 
     static func count(_ value: UInt64) -> JSONValue { .number(Double(value)) }
 
+    static func optional(_ value: Double?) -> JSONValue { value.map { .number($0) } ?? .null }
+
+    static func optional(_ text: String?) -> JSONValue { text.map { .string($0) } ?? .null }
+
+    static func milliseconds(ns: Double?) -> JSONValue { optional(ns.map { $0.rounded() / 1e6 }) }
+
     subscript(name: String) -> JSONValue? {
         guard case .object(let members) = self else { return nil }
         return members.first { $0.0 == name }?.1
@@ -20,6 +26,11 @@ indirect enum JSONValue: Equatable {
     var members: [(String, JSONValue)] {
         guard case .object(let members) = self else { return [] }
         return members
+    }
+
+    var elements: [JSONValue] {
+        guard case .array(let elements) = self else { return [] }
+        return elements
     }
 
     var number: Double? {
@@ -66,7 +77,7 @@ indirect enum JSONValue: Equatable {
 
     // MARK: Reading
 
-    /// Results nest three deep; a file that nests deeper is not a result file.
+    /// Results nest a few levels deep; a file that nests deeper is not a result file.
     private static let depthMax = 32
 
     /// The value, or nil when the text is not JSON from end to end.

@@ -91,15 +91,10 @@ extension Report {
         }
     }
 
-    mutating func addListening(_ heard: ListenerStats, busiest: Double) {
-        add(
-            "listening.cpu", busiest * 100, .percent, "of the busiest listening thread's processor")
+    mutating func addListening(_ heard: ListenerStats, busiest: (running: Double, waiting: Double))
+    {
+        addProcessor(of: "listening", busiest: busiest)
         add(Latency("own read delay", heard.readDelay))
-        if busiest > Self.busyShareMax {
-            cautions.append(
-                "a listening thread used \(Cells.decimals(busiest * 100, 0)) % of a processor and "
-                    + "may have been the limit; --threads gives it more")
-        }
         let delay = heard.readDelay.percentile(0.99)
         let whole = heard.delivery.percentile(0.99)
         if command != "busy", delay > Self.readDelayNsMax,

@@ -1,15 +1,17 @@
-/// A result as one HTML page, for `--html`: the answer, a few figures and one chart. The rest is
-/// folded away. It has no script and loads nothing.
+/// A result or a comparison as one HTML page, for `--html`: the answer, a few figures and charts.
+/// The rest is folded away. It has no script and loads nothing.
 struct Page {
-    private let heading: String
-    private let lead: String
-    private var highlights: [Verdicts.Highlight]
-    private let curves: [Chart.Curve]
-    /// The load behind the first curve.
-    private let load: String
-    private let notes: [String]
-    private let folds: [String]
+    let heading: String
+    /// The lines below the heading.
+    var leads: [String] = []
+    var highlights: [Verdicts.Highlight] = []
+    var charts: [Chart] = []
+    var notes: [String] = []
+    /// HTML for the end of the page.
+    var tables: [String] = []
+}
 
+extension Page {
     /// What the names of latencies mean.
     private static let titles = [
         "latency": "From a request to its reply",
@@ -22,6 +24,8 @@ struct Page {
         "by the kernel, last": "From a write to its last listener's socket",
         "behind": "How long a listener was out of date",
         "own lateness": "How late the generator sent a request",
+        "connection wait": "How long a request waited for a free connection",
+        "handshake": "A TCP handshake meanwhile",
         "own read delay": "How late the generator read an event",
         "quiet topic": "A push on another topic meanwhile",
         "GET": "A GET by another client meanwhile",
@@ -31,13 +35,14 @@ struct Page {
 
     init(_ report: Report) {
         heading = report.answer
-        lead = Self.list([
+        let lead = Self.list([
             report.label, report.version.map { "Needletail \($0)" } ?? "",
             report.command + " " + report.target,
         ])
+        leads = [lead, Self.origin(isOnServersMachine: false)]
         let main = report.latencies.prefix(report.command == "mixed" ? 2 : 1)
         let names = ["delivery": "push", "latency": "reply"]
-        curves =
+        let curves: [Chart.Curve] =
             report.cautions.contains(Report.onlyFailures)
             ? [] : main.map { (names[$0.name] ?? $0.name, $0) }
         highlights = curves.flatMap { curve in
@@ -51,22 +56,29 @@ struct Page {
             Verdicts.Highlight(
                 name: "memory", value: memory ?? "-",
                 details: [memory == nil ? "needs --pid" : "resident, at the end"]))
-        load = Self.list(report.conditions)
+        charts = [
+            Chart(
+                curves: curves, limit: .forPush(over: report.network),
+                captions: [heading, Self.list(report.conditions), lead, Host.description])
+        ]
         notes = report.cautions.map { "Caution: \($0)" }
         let counts = report.stats.map { figure in
             "<tr><th class=m>\(Self.escaped(figure.name))"
                 + "<td class=n>\(Cells.value(figure.value, figure.unit))"
                 + "<td class=dim>\(Self.escaped(figure.says))"
         }
-        folds = [
+        tables = [
             Self.fold("What was run", report.conditions.map { "<tr><td>\(Self.escaped($0))" }),
             Self.fold(report.latencies.map { ($0.name, $0) }), Self.fold("All counts", counts),
         ]
     }
 
-    init(_ verdicts: Verdicts, label: String) {
+    init(_ verdicts: Verdicts) {
         heading = verdicts.answer
-        lead = Self.list([label, verdicts.node])
+        let lead = Self.list([verdicts.label, verdicts.node])
+        leads = [lead, Self.origin(isOnServersMachine: verdicts.isOnNodesMachine)]
+        if let network = verdicts.network { leads.append("The network has \(network.text)") }
+        if let delays = verdicts.machine.text { leads.append("The node's machine: \(delays)") }
         highlights = verdicts.highlights
         let all: [Chart.Curve] = verdicts.lines.flatMap { line in
             line.latencies.map { (line.promise.title, $0) }
@@ -74,12 +86,21 @@ struct Page {
         let main = [Promise.push, .get].compactMap { promise in
             all.first { $0.title == promise.title }
         }
-        curves = main.isEmpty ? Array(all.prefix(1)) : main
-        load = verdicts.line(.push)?.promise.says ?? ""
-        let missed = verdicts.lines.filter { verdicts.command == .verify && !verdicts.holds($0) }
-        notes =
-            missed.map { "Missed: \($0.promise.says)" }
-            + verdicts.cautions.map { "Caution for \($0)" }
+        charts = [
+            Chart(
+                curves: main.isEmpty ? Array(all.prefix(1)) : main,
+                limit: .forPush(over: verdicts.network),
+                captions: [
+                    heading, verdicts.line(.push)?.promise.says ?? "", lead, Host.description,
+                ]
+            )
+        ]
+        let missed = verdicts.lines.filter {
+            verdicts.command == .verify && verdicts.word($0) == "FAIL"
+        }
+        notes = verdicts.cause.map { [$0] } ?? []
+        notes += missed.map { "Missed: \($0.promise.says)" }
+        notes += verdicts.cautions.map { "Caution for \($0)" }
         var rows = [
             "<tr class=dim><th colspan=2>Promise<th class=n>Promised<th class=n>Measured<th>"
         ]
@@ -93,31 +114,30 @@ struct Page {
             }
             rows.append(row + "<td class=\(word.lowercased())>\(word)")
         }
-        folds =
+        tables =
             (verdicts.command == .verify ? [Self.fold("All promises", rows)] : []) + [
                 Self.fold(all)
             ]
     }
 
     var text: String {
-        let machine = "Measured from a machine with \(Host.description), \(Host.time)"
-        return """
-            <!doctype html>
-            <html lang=en><meta charset=utf-8>
-            <meta name=viewport content="width=device-width,initial-scale=1">
-            <meta http-equiv=Content-Security-Policy content="default-src 'none'; style-src 'unsafe-inline'">
-            <title>\(Self.escaped(heading)) · needletail-bench</title>
-            <style>\(Self.style)</style>
-            <main><p class=brand>\(Self.logo)needletail-bench</p>
-            <h1>\(Self.escaped(heading))</h1>
-            <p class=dim>\(Self.escaped(lead))<br>\(Self.escaped(machine))</p>
-            <div class=figures>\(highlights.map(Self.figure).joined())</div>
-            \(chart)
-            \(notes.isEmpty ? "" : "<div class=note><p>\(notes.map(Self.escaped).joined(separator: "<p>"))</div>")
-            \(folds.joined(separator: "\n"))
-            </main></html>
+        """
+        <!doctype html>
+        <html lang=en><meta charset=utf-8>
+        <meta name=viewport content="width=device-width,initial-scale=1">
+        <meta http-equiv=Content-Security-Policy content="default-src 'none'; style-src 'unsafe-inline'">
+        <title>\(Self.escaped(heading)) · needletail-bench</title>
+        <style>\(Self.style)</style>
+        <main><p class=brand>\(Self.logo)needletail-bench</p>
+        <h1>\(Self.escaped(heading))</h1>
+        <p class=dim>\(leads.map(Self.escaped).joined(separator: "<br>"))</p>
+        <div class=figures>\(highlights.map(Self.figure).joined())</div>
+        \(charts.filter { !$0.curves.isEmpty }.map(Self.figure).joined(separator: "\n"))
+        \(notes.isEmpty ? "" : "<div class=note><p>\(notes.map(Self.escaped).joined(separator: "<p>"))</div>")
+        \(tables.joined(separator: "\n"))
+        </main></html>
 
-            """
+        """
     }
 
     static func escaped(_ text: String) -> String {
@@ -133,30 +153,34 @@ struct Page {
         words.filter { !$0.isEmpty }.joined(separator: ", ")
     }
 
+    private static func origin(isOnServersMachine: Bool) -> String {
+        "Measured \(isOnServersMachine ? "on" : "from") a machine with \(Host.description), "
+            + Host.time
+    }
+
     private static func figure(_ figure: Verdicts.Highlight) -> String {
-        "<p>\(escaped(figure.name))<br><b>\(figure.value)</b> "
+        "<p>\(escaped(figure.name))<br><b>\(escaped(figure.value))</b> "
             + "<span class=\"\(figure.verdict.lowercased())\">\(figure.verdict)</span>"
             + figure.details.map { "<small>\(escaped($0))</small>" }.joined() + "</p>"
     }
 
     /// A narrow screen shows a drawing of its own, because the wide one's text would be too small.
-    private var chart: String {
-        guard !curves.isEmpty else { return "" }
-        let wide = Chart(curves: curves, width: 960, height: 460)
-        let narrow = Chart(curves: curves, width: 380, height: 390)
-        var saved = wide
-        saved.captions = [heading, load, lead, Host.description].map {
-            $0.count > 120 ? $0.prefix(119) + "…" : $0
-        }
+    private static func figure(_ chart: Chart) -> String {
+        let wide = chart.svg(width: 960, plotHeight: 310)
+        let narrow = chart.svg(width: 380, plotHeight: 250)
         return """
-            <figure><div class=wide>\(wide.svg)</div><div class=narrow>\(narrow.svg)</div>
+            <figure><div class=wide>\(wide)</div><div class=narrow>\(narrow)</div>
             <figcaption><span class=dim>Lower is better. The slowest are on the right.</span>
-            <a download=needletail-latency.svg href="\(saved.dataURL)">Save the chart as SVG</a></figcaption></figure>
+            <a download=needletail-latency.svg href="\(chart.dataURL)">Save the chart as SVG</a></figcaption></figure>
             """
     }
 
+    static func sheet(_ rows: [String]) -> String {
+        "<div class=sheet><table>\(rows.joined())</table></div>"
+    }
+
     private static func fold(_ title: String, _ rows: [String]) -> String {
-        "<details><summary>\(title)</summary><div class=sheet><table>\(rows.joined())</table></div></details>"
+        "<details><summary>\(title)</summary>\(sheet(rows))</details>"
     }
 
     private static func fold(_ latencies: [Chart.Curve]) -> String {
@@ -185,18 +209,18 @@ struct Page {
 
     private static let style = """
         :root{color-scheme:light dark;--sky:#f3f5f8;--paper:#fff;--ink:#151a21;--dim:#59626f;
-        --line:#dfe4ea;--warn:#8a4300;--warn-bg:#fff0dd;--bad:#b3231a;--number:#5636b8}
+        --line:#dfe4ea;--warn:#8a4300;--warn-bg:#fff0dd;--bad:#b3231a}
         @media(prefers-color-scheme:dark){:root{--sky:#10141a;--paper:#171c24;--ink:#e8ecf1;
-        --dim:#9da7b4;--line:#2a313c;--warn:#ffb066;--warn-bg:#33240f;--bad:#ff9b91;--number:#bfaeff}}
+        --dim:#9da7b4;--line:#2a313c;--warn:#ffb066;--warn-bg:#33240f;--bad:#ff9b91}}
         *{box-sizing:border-box;margin:0}
         body{font:.9375rem/1.5 system-ui,sans-serif;color:var(--ink);background:var(--sky)}
         main{max-width:62rem;margin:auto;padding:1.5rem 1rem 2.5rem;display:grid;gap:1rem;
         grid-template-columns:minmax(0,1fr);overflow-wrap:break-word}
         h1{font-size:1.625rem;line-height:1.2;letter-spacing:-.02em;margin-top:1rem}
-        h1,summary,b,.brand,.fail,.part{font-weight:650}
+        h1,summary,b,.brand,.fail,.part,.none{font-weight:650}
         .brand{display:flex;align-items:center;gap:.6rem;font-size:1.125rem}
         .brand svg{width:1.75rem}
-        small,.dim,.pass{color:var(--dim)}.fail{color:var(--bad)}.part{color:var(--warn)}
+        small,.dim,.pass{color:var(--dim)}.fail{color:var(--bad)}.part,.none{color:var(--warn)}
         small{display:block;font-size:.8125rem}
         .m{font:.8125rem ui-monospace,Menlo,Consolas,"Liberation Mono",monospace;white-space:nowrap}
         .note{color:var(--warn);background:var(--warn-bg);padding:.5rem 1rem;border-radius:6px}
@@ -213,7 +237,10 @@ struct Page {
         figure svg{display:block;width:100%;height:auto;fill:var(--dim)}figure rect{fill:none}
         figcaption{display:flex;flex-wrap:wrap;justify-content:space-between;gap:.5rem;padding:0 1rem 1rem}
         .rule{stroke:var(--line)}.limit{stroke:var(--warn)}
-        .first{stroke:var(--ink)}.second{stroke:var(--number)}
+        .title{fill:var(--ink)}.halo{stroke:var(--paper)}
+        @media(prefers-color-scheme:dark){\(Chart.darkStyle)}
+        .runs th:first-child{position:sticky;left:0;background:var(--paper);white-space:nowrap}
+        @media(max-width:40rem){.runs td,.runs th{padding-inline:.4rem;font-size:.8125rem}}
         .narrow{display:none}@media(max-width:40rem){.narrow{display:block}.wide{display:none}}
         """
 }

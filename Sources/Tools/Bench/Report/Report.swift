@@ -30,6 +30,16 @@ struct Report {
         subscript(_ name: String) -> UInt64? {
             Self.shares.firstIndex { $0.name == name }.map { percentiles[$0] }
         }
+
+        /// Any percentile, as the lowest value of its bucket.
+        func percentile(_ share: Double) -> Double {
+            var missing = share * Double(count)
+            for bucket in buckets {
+                missing -= Double(bucket.count)
+                if missing <= 0 { return Double(bucket.value) }
+            }
+            return Double(maximum)
+        }
     }
 
     /// One number. A name with a dot belongs to a group: `server.cpu_percent`.
@@ -58,6 +68,11 @@ struct Report {
     /// The work that the server refused, each with its status and reason.
     var refusals: [String] = []
     var version: String?
+    /// Where the generator was the limit. Empty if it was not.
+    var bottlenecks: [Bottleneck] = []
+    /// The network during the run; nil if the server is local.
+    var network: Network?
+    var counters: MachineCounters?
 
     mutating func add(
         _ name: String, _ value: Double, _ unit: Figure.Unit = .count, _ says: String
@@ -94,10 +109,15 @@ struct Report {
             ("command", .string(command)), ("target", .string(target)), ("label", .string(label)),
             ("answer", .string(answer)), ("conditions", .array(conditions.map { .string($0) })),
             ("figures", .object(stats.map { ($0.name, .number($0.value)) })),
-            ("latencies_ns", .object(latencies.map { ($0.name, Self.json($0)) })),
+            ("latencies_ns", Self.json(latencies)),
+            ("bottlenecks", .array(bottlenecks.map { .string($0.text) })),
             ("refusals", .array(refusals.map { .string($0) })),
             ("cautions", .array(cautions.map { .string($0) })),
         ])
+    }
+
+    static func json(_ latencies: [Latency]) -> JSONValue {
+        .object(latencies.map { ($0.name, json($0)) })
     }
 
     private static func json(_ latency: Latency) -> JSONValue {

@@ -9,13 +9,33 @@ extension Verdicts {
     }
 
     var answer: String {
-        let losses = lines.filter { !$0.isWhole && !$0.remark.isEmpty }
+        let losses = lines.filter { word($0) == "FAIL" && !$0.isWhole && !$0.remark.isEmpty }
         let loss = losses.first(where: \.isRefused) ?? losses.first
+        let sentences: [String?]
         if command == .measure {
-            return loss.map { "FAIL: \(Cells.message($0.remark))" } ?? answerForNode
+            let verdict = loss.map { "FAIL: \(Cells.message($0.remark))" } ?? answerForNode
+            sentences = [answerForGenerator, verdict, answerForJitter]
+        } else {
+            let lost = loss.map { "\($0.promise.title): \(Cells.message($0.remark))" }
+            sentences = [answerForGenerator, lost, answerForMachine]
         }
-        return (loss.map { "\($0.promise.title): \(Cells.message($0.remark)) " } ?? "")
-            + answerForMachine
+        return sentences.compactMap { $0 }.joined(separator: " ")
+    }
+
+    /// Each way in which the generator has cost a line its verdict.
+    var bottlenecks: [String] { unjudged.flatMap(\.bottlenecks).map(\.text) }
+
+    /// The network during the first measurement that has crossed one.
+    var network: Network? { lines.lazy.compactMap(\.network).first }
+
+    /// The rows about the machines and the network.
+    var surroundings: [(name: String, text: String)] {
+        let rows = [
+            (isOnNodesMachine ? "machine" : "from", Host.description),
+            ("node", command == .measure ? node : nil), ("network", network?.text),
+            ("delays", machine.text),
+        ]
+        return rows.compactMap { name, text in text.map { (name, $0) } }
     }
 
     var node: String {
@@ -36,34 +56,62 @@ extension Verdicts {
         return all
     }
 
+    /// Each caution once, with the lines that have it.
     var cautions: [String] {
-        lines.flatMap { line in line.cautions.map { "\(line.promise.title): \($0)" } }
+        func cautions(of line: Line) -> [String] {
+            let limits = holds(line) ? line.bottlenecks : []
+            return limits.map { "the load generator: \($0.text)" } + line.cautions
+        }
+        var seen: Set<String> = []
+        return lines.flatMap(cautions).filter { seen.insert($0).inserted }.map { text in
+            "\(Self.titles(of: lines.filter { cautions(of: $0).contains(text) })): \(text)"
+        }
     }
 
     func text(isVerbose: Bool) -> String {
-        guard command == .measure else { return answer + "\n" + table }
-        var rows = [answer, "machine     " + Host.description, "node        " + node]
+        var rows = [answer] + surroundings.map { Cells.left($0.name, 12) + $0.text }
+        let causes = cause.map { [Cells.left("cause", 12) + $0] } ?? []
+        guard command == .measure else {
+            return (rows + causes + [table]).joined(separator: "\n")
+        }
         for figure in highlights {
             rows.append(
                 Cells.left(figure.name, 12) + Cells.left(figure.value, 9)
                     + Cells.left(figure.verdict, 6)
                     + figure.details.joined(separator: "; "))
         }
-        rows += cautions.map { "caution: \($0)" }
+        rows += causes + cautions.map { "caution: \($0)" }
         return rows.joined(separator: "\n") + "\n" + (isVerbose ? "\n" + table : "")
     }
 
-    private var answerForNode: String {
-        let failed = lines.filter { !holds($0) }
-        let named = (failed.isEmpty ? lines : failed).map(\.promise.title)
-        let list = [named.dropLast().joined(separator: ", "), named.last ?? ""].filter {
-            !$0.isEmpty
-        }
-        let promises =
-            "the promise\(named.count == 1 ? "" : "s") for " + list.joined(separator: " and ")
+    private var unjudged: [Line] { lines.filter { word($0) == "NONE" } }
+
+    private static func titles(of lines: [Line]) -> String {
+        Cells.enumeration(lines.map(\.promise.title))
+    }
+
+    private var answerForGenerator: String? {
+        // The GETs of `measure` come last here, and need the most connections.
+        guard let bottleneck = unjudged.last?.bottlenecks.first else { return nil }
+        return "NO VERDICT: the load generator was the limit for \(Self.titles(of: unjudged)). "
+            + bottleneck.text
+    }
+
+    private var answerForNode: String? {
+        let failed = lines.filter { word($0) == "FAIL" }
+        let named = failed.isEmpty ? lines : failed
+        let promises = "the promise\(named.count == 1 ? "" : "s") for " + Self.titles(of: named)
         guard failed.isEmpty else { return "FAIL: this node misses \(promises)." }
+        guard unjudged.isEmpty else { return nil }
         guard count("PART") > 0 else { return "PASS: this node keeps \(promises)." }
         return "PASS in part: this node keeps \(promises), but under less than the promised load."
+    }
+
+    private var answerForJitter: String? {
+        let blurred = lines.filter { word($0) != "NONE" && $0.detectableNs != nil }
+        guard let ns = blurred.compactMap(\.detectableNs).max() else { return nil }
+        return "The network's jitter exceeds the target for \(Self.titles(of: blurred)): the "
+            + "smallest delay that this run could have detected is \(Cells.span(ns))."
     }
 
     private var answerForMachine: String {
@@ -79,10 +127,14 @@ extension Verdicts {
     private func highlight(_ line: Line) -> Highlight {
         let unit = line.promise.unit
         var details: [String] = []
+        if let parts = line.parts, word(line) != "NONE" {
+            let split =
+                "network \(Cells.span(parts.networkNs)), server \(Cells.span(parts.serverNs))"
+            details.append(parts.serverNs > 0 ? split : "all of it may be the network")
+        }
         if let promised = promised(line) {
-            details.append(
-                "promised "
-                    + (unit == .ms ? Cells.span(promised * 1e6) : Self.value(promised, unit)))
+            let figure = unit == .ms ? Cells.span(promised * 1e6) : Self.value(promised, unit)
+            details.append("promised \(figure)" + (line.network == nil ? "" : " above the network"))
         }
         if let median = line.latencies.first?["p50"] {
             details.append("p50 " + Cells.milliseconds(median))
@@ -93,9 +145,4 @@ extension Verdicts {
             value: line.measured.map { Self.value($0, unit) } ?? "-", details: details,
             verdict: word(line))
     }
-}
-
-extension Verdicts.Line {
-    /// The remark has the text of a `Refusal`.
-    fileprivate var isRefused: Bool { remark.split(separator: " ").contains("refused") }
 }

@@ -51,6 +51,12 @@ enum Cells {
         "\(grouped(count)) \(noun)\(count == 1 ? "" : "s")"
     }
 
+    /// As in `a, b and c`.
+    static func enumeration(_ words: [String]) -> String {
+        [words.dropLast().joined(separator: ", "), words.last ?? ""].filter { !$0.isEmpty }
+            .joined(separator: " and ")
+    }
+
     static func message(_ text: String) -> String { text.hasSuffix(".") ? text : text + "." }
 
     static func milliseconds(_ ns: UInt64) -> String { Verdicts.value(Double(ns) / 1e6, .ms) }

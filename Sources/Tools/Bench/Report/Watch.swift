@@ -4,8 +4,8 @@ import Machine
 import NodeAccess
 import Synchronization
 
-/// Runs on the main thread during a measurement. Shows progress, and samples the server's usage
-/// when the measured period begins and ends.
+/// Runs on the main thread during a measurement. Shows progress, watches the link, and samples the
+/// server's usage when the measured period begins and ends.
 struct Watch {
     private(set) var first = ServerStats()
     private(set) var middle: ServerStats?
@@ -16,25 +16,33 @@ struct Watch {
     /// The CPU seconds used by all processes other than this one and the server.
     private(set) var strangersSeconds: Double?
 
+    /// How much the node's and its machine's counters grew in the measured period.
+    private(set) var counters: MachineCounters?
+
     private let settings: Settings
-    private let fromNs: UInt64
+    private let handshakes: HandshakeProbe?
+    private var fromNs: UInt64 = 0
     private var line: Progress
 
     private static let pollUs: UInt32 = 20_000
     private static let showEveryNs: UInt64 = 500_000_000
 
-    init(settings: Settings, startNs: UInt64) {
+    init(settings: Settings, peer: Peer) {
         self.settings = settings
-        fromNs = startNs + UInt64(settings.warmupMs) * 1_000_000
+        handshakes = settings.crossesLink ? HandshakeProbe(peer: peer) : nil
         line = Progress(settings)
     }
 
-    /// Returns when all senders are done.
-    mutating func follow(_ control: RunControl, threads: Int, progress: () -> UInt64) {
+    var handshakeTimes: Histogram? { handshakes?.times }
+
+    /// Lets the threads begin, and returns when all senders are done.
+    mutating func run(_ control: RunControl, threads: Int, progress: () -> UInt64) {
+        fromNs = RequestRun.begin(control) + UInt64(settings.warmupMs) * 1_000_000
         let untilNs =
             settings.requests == nil ? fromNs + UInt64(settings.durationMs) * 1_000_000 : .max
         var beganNs: UInt64?
         var busyAtStart = 0.0
+        var countersAtStart: MachineCounters?
         var hasLast = false
         var shownNs: UInt64 = 0
         var shownCount: UInt64 = 0
@@ -46,6 +54,7 @@ struct Watch {
                 busyAtStart = strangers(first)
                 beganNs = nowNs
                 done = progress()
+                countersAtStart = settings.counterSource?.read()
             }
             if middle == nil, nowNs >= fromNs + (untilNs - fromNs) / 2 {
                 middle = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
@@ -58,7 +67,9 @@ struct Watch {
                 }
                 done = progress() &- done
                 hasLast = true
+                counters = countersAtStart.flatMap { settings.counterSource?.read()?.since($0) }
             }
+            if beganNs != nil, !hasLast { handshakes?.step(nowNs: nowNs) }
             if isDone { break }
             if Interrupt.hasCome {
                 control.interrupted.store(true, ordering: .relaxed)
@@ -85,18 +96,9 @@ struct Watch {
 
     /// The machine's busy CPU seconds, minus those of this process and the server.
     private func strangers(_ server: ServerStats) -> Double {
-        guard settings.pid != nil, let stat = FileBytes.text("/proc/stat"),
-            let line = stat.split(separator: "\n").first
-        else { return 0 }
-        let ticks = line.split(separator: " ").dropFirst().compactMap { Double($0) }
-        guard ticks.count >= 8 else { return 0 }
-        // user nice system (idle iowait) irq softirq steal
-        let busy = ticks[0] + ticks[1] + ticks[2] + ticks[5] + ticks[6] + ticks[7]
-        var own = timespec()
-        unsafe clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &own)
-        let servers = Double((server.userNs ?? 0) + (server.systemNs ?? 0)) / 1e9
-        return busy / Double(max(sysconf(Int32(_SC_CLK_TCK)), 1)) - servers
-            - Double(own.tv_sec) - Double(own.tv_nsec) / 1e9
+        guard settings.pid != nil, let ticks = Host.processorTicks() else { return 0 }
+        let oursNs = (server.userNs ?? 0) + (server.systemNs ?? 0) + CPUQuota.usedNs().own
+        return ticks.busy / Double(max(sysconf(Int32(_SC_CLK_TCK)), 1)) - Double(oursNs) / 1e9
     }
 }
 

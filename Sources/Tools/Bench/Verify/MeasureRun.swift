@@ -27,7 +27,14 @@ struct MeasureRun {
             settings.isWords = true
             if !settings.given.contains("timeout") { settings.timeoutMs = Self.patienceMs }
             if !settings.given.contains("drain") { settings.drainMs = Self.patienceMs }
-            var verdicts = Verdicts(command: .measure, version: metrics?["version"]?.string)
+            // The listeners may take half of the free connections.
+            let free = Self.freeConnections(metrics) ?? 1e9
+            settings.connectionsMax = min(settings.connectionsMax, Int(min(max(free / 4, 1), 1e9)))
+            settings.counterSource = try target.counterSource()
+            var verdicts = Verdicts(
+                command: .measure, label: settings.label, version: metrics?["version"]?.string)
+            verdicts.isOnNodesMachine = target.isOnThisMachine
+            if target.isOnThisMachine { verdicts.times = .measure(syncingIn: target.directory) }
             verdicts.conditions = conditions(metrics)
             // GET comes first, because closing the listeners would disturb it.
             let get = try get(settings)
@@ -44,6 +51,13 @@ struct MeasureRun {
             }
             return verdicts
         }
+    }
+
+    private static func freeConnections(_ metrics: JSONValue?) -> Double? {
+        guard let limit = metrics?["connections"]?["limit"]?.number,
+            let open = metrics?["connections"]?["open"]?.number
+        else { return nil }
+        return limit - open
     }
 
     private var wantedListeners: Int {
@@ -86,7 +100,6 @@ struct MeasureRun {
         let rate = base.rate ?? Promise.writesPerSecond
         var settings = base
         settings.usePromisedPush(listeners: max(limit?.listeners ?? wanted, 1))
-        settings.rate = rate
         var promise = Promise.push
         promise.words =
             Cells.counted(Double(settings.listeners), "listener")
@@ -94,6 +107,7 @@ struct MeasureRun {
         var result = try run("2 of 2: push", promise, settings, latency: "by the kernel")
         result.line.isPartial =
             settings.listeners < promise.listeners || rate < Promise.writesPerSecond
+        result.line.promise.listeners = settings.listeners
         if let limit {
             result.line.cautions.insert(
                 "\(Cells.counted(Double(wanted), "listener")) would \(limit.reason)", at: 0)
@@ -129,10 +143,8 @@ struct MeasureRun {
                 "exceed the limit of \(files) open files; raise ulimit -Hn"
             )
         ]
-        if let limit = metrics?["connections"]?["limit"]?.number,
-            let open = metrics?["connections"]?["open"]?.number
-        {
-            sockets.append(((limit - open) / 2, "take over half of the node's free connections"))
+        if let free = Self.freeConnections(metrics) {
+            sockets.append((free / 2, "take over half of the node's free connections"))
         }
         if let free = Host.memoryBytes("MemAvailable") {
             let bytes = settings.usesTLS ? Self.listenerBytes.tls : Self.listenerBytes.plain
@@ -148,16 +160,18 @@ struct MeasureRun {
         return sockets.map { (Int(min(max($0.0, 0), 1e9)) * (settings.http2Streams ?? 1), $0.1) }
     }
 
-    /// The median time of a connect with its handshake.
+    /// The time that opening takes for each listener.
     private func connectNs(_ settings: Settings) throws -> Double {
+        if let network = settings.network {
+            let roundTrips = settings.usesTLS ? 3.0 : 2.0
+            return roundTrips * network.roundTripNs / Double(Peer.batchSizeOverNetwork)
+        }
         let peer = try Bench.peer(settings)
         let secure = peer.tls.map { SecureConnections($0, host: peer.host, count: 1) }
         var times: [UInt64] = []
         for _ in 0..<Self.trialConnections {
             let beganNs = Clock.monotonicNs()
-            let fd = try peer.connect(number: 0)
-            try secure?.shakeHands(0, fd: fd)
-            close(fd)
+            close(try peer.open(number: 0, index: 0, secure: secure))
             times.append(Clock.monotonicNs() - beganNs)
         }
         return Double(times.sorted()[times.count / 2])

@@ -52,6 +52,10 @@ struct NodeProcess {
         environment = inherited + ["ADMIN_PASSWORD=\(adminSecret)"]
     }
 
+    var counterSource: MachineCounters.Source {
+        MachineCounters.Source(peer: peer, host: host, headers: [], isOnThisMachine: true)
+    }
+
     /// Finds a free port: binds port 0, reads the assigned port and closes the socket.
     private static func freePort() throws(RunError) -> UInt16 {
         do throws(SystemError) {

@@ -68,6 +68,8 @@ struct StormRun {
             report.cautions.append("only \(back.count) of \(settings.listeners) listeners returned")
         }
         report.addStreams(heard, asked: settings.listeners)
+        report.addProcessor(of: "listening", busiest: listeners.busiest)
+        report.bottlenecks = Bottleneck.find(in: report, settings: settings)
         return report
     }
 

@@ -75,7 +75,8 @@ struct VerifyRun {
         _ node: inout NodeProcess, token: String, secret: String
     ) throws(RunError) -> Verdicts {
         let metrics = try? Exchange.run("GET", "/metrics", peer: node.peer, host: node.host)
-        var verdicts = Verdicts(version: metrics?.json?["version"]?.string)
+        var verdicts = Verdicts(label: settings.label, version: metrics?.json?["version"]?.string)
+        verdicts.times = .measure(syncingIn: node.directory)
         verdicts.conditions = ["\(records) records of 50 words (\(Promise.valueBytes) bytes)"]
         if settings.isSmoke {
             verdicts.judgesFigures = false
@@ -90,7 +91,11 @@ struct VerifyRun {
             guard !Interrupt.hasCome else { throw RunError("interrupted") }
             printProgress("\(place + 1) of \(promises.count): \(promise.says)")
             do throws(RunError) {
+                let before = node.counterSource.read()
                 var line = try measure(promise, &node, token: token, secret: secret)
+                // Where a run has its own counters, they leave out the opening of its listeners.
+                line.counters =
+                    line.counters ?? before.flatMap { node.counterSource.read()?.since($0) }
                 if promise.listeners < wanted {
                     line.isPartial = true
                     line.remark =
@@ -119,7 +124,7 @@ struct VerifyRun {
     // MARK: Before
 
     private func makeDirectory() throws(RunError) -> String {
-        let parent = ProcessFacts.environment("TMPDIR") ?? "/var/tmp"
+        let parent = Host.temporaryDirectory
         let random = String(repeating: "X", count: 6)
         var template = Array("\(parent)/needletail-verify-\(random)".utf8CString)
         guard unsafe mkdtemp(&template) != nil else {
@@ -174,6 +179,7 @@ struct VerifyRun {
         words.durationMs = settings.durationMs
         words.isQuiet = settings.isQuiet
         words.pid = Int(node.pid)
+        words.counterSource = node.counterSource
         if settings.isSmoke {
             words.warmupMs = 0
             words.timeoutMs = Self.smokePatienceMs
@@ -406,7 +412,10 @@ struct VerifyRun {
         _ figure: (Report.Latency) -> UInt64?, _ fault: String?
     ) -> Verdicts.Line {
         var line = Verdicts.Line(promise, report, names, figure, fault)
-        if settings.isSmoke { line.cautions = [] }
+        if settings.isSmoke {
+            line.cautions = []
+            line.bottlenecks = []
+        }
         return line
     }
 }

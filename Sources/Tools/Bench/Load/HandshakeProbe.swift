@@ -1,0 +1,47 @@
+import Glibc
+import Machine
+
+/// Times TCP handshakes with the server while a run goes on.
+///
+/// The server's kernel answers them, and our kernel times them. So they show what the link does
+/// under the load, however slow the server's process or the generator is.
+final class HandshakeProbe {
+    private let peer: Peer
+    private var pending: [(fd: Int32, beganNs: UInt64)] = []
+    private(set) var times = Histogram()
+
+    /// TCP sends a lost SYN again after this time, and a lost handshake counts with it.
+    private static let lostNs: UInt64 = 1_000_000_000
+
+    init(peer: Peer) { self.peer = peer }
+
+    deinit {
+        for handshake in pending { close(handshake.fd) }
+    }
+
+    /// Records the handshakes that have ended, and begins another one.
+    func step(nowNs: UInt64) {
+        pending.removeAll { handshake in
+            guard hasEnded(handshake.fd, afterNs: nowNs - handshake.beganNs) else { return false }
+            close(handshake.fd)
+            return true
+        }
+        if let fd = try? peer.connect(number: 0, waits: false) { pending.append((fd, nowNs)) }
+    }
+
+    private func hasEnded(_ fd: Int32, afterNs: UInt64) -> Bool {
+        var info = tcp_info()
+        var size = socklen_t(MemoryLayout<tcp_info>.size)
+        guard unsafe getsockopt(fd, Int32(IPPROTO_TCP), TCP_INFO, &info, &size) == 0 else {
+            return true
+        }
+        let isWaiting = Int(info.tcpi_state) == TCP_SYN_SENT
+        if isWaiting, afterNs < Self.lostNs { return false }
+        if isWaiting || info.tcpi_total_retrans > 0 {
+            times.record(Self.lostNs)
+        } else if info.tcpi_rtt > 0 {
+            times.record(UInt64(info.tcpi_rtt) * 1000)
+        }
+        return true
+    }
+}

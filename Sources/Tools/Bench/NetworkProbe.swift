@@ -1,0 +1,63 @@
+import Machine
+
+/// Measures the round trip to a server before it is put under load.
+///
+/// It times whole requests, because a tunnel or a proxy hides the rest of the way from TCP. Any
+/// reply will do, so a server need not have the path.
+struct NetworkProbe {
+    private var settings: Settings
+
+    static let path = "/health"
+    /// So few tell whether the server is local, and how many connections the real probe needs.
+    private static let trialRequests = 3
+    private static let timeoutMs = 3_000
+    /// That gives enough samples for a p99, and costs a server about 1 % of a processor.
+    private static let requestsPerSecond = 250.0
+    private static let requests = 750
+
+    init(_ target: Settings) {
+        settings = target
+        settings.command = target.command == .resp ? .resp : .get
+        settings.respCommand = .ping
+        settings.path = Self.path
+        settings.given = []
+        settings.threads = 1
+        settings.connections = 1
+        settings.pipeline = 1
+        settings.warmupMs = 0
+        settings.timeoutMs = Self.timeoutMs
+        settings.rate = nil
+        settings.requests = Self.trialRequests
+    }
+
+    /// nil if the server is local, or answers none of the requests.
+    func measure() throws(RunError) -> Network? {
+        let trial = try Self.send(settings)
+        guard trial.replied > 0,
+            let estimate = Network(idle: trial.reads, crossesLink: settings.crossesLink)
+        else { return nil }
+        var steady = settings
+        steady.network = estimate
+        steady.rate = Self.requestsPerSecond
+        steady.arrivals = .even
+        steady.requests = Self.requests
+        steady.fitConnectionsToRate()
+        var progress = Progress(settings)
+        progress.show("measuring the round trip")
+        defer { progress.clear() }
+        let stats = try Self.send(steady)
+        // A reconnect holds up the requests behind it, which would look like jitter.
+        let reconnects = stats.disconnects + stats.timedOut + stats.closedAfterReply
+        guard reconnects == 0, stats.replied > 0 else { return estimate }
+        let pausedShare = Double(stats.pausedNs) / Double(stats.endNs - stats.startNs)
+        return Network(
+            idle: stats.reads, pausedShare: pausedShare, crossesLink: settings.crossesLink)
+    }
+
+    private static func send(_ settings: Settings) throws(RunError) -> ThreadStats {
+        let (peer, maker) = try Bench.reach(settings)
+        let run = RequestRun(
+            settings: settings, peer: peer, maker: maker, headers: settings.headers)
+        return try run.send(run.plan(thread: 0))
+    }
+}

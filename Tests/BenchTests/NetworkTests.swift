@@ -1,0 +1,104 @@
+import Glibc
+import Testing
+
+@testable import Bench
+
+@Suite("The network's part of a latency") struct NetworkTests {
+    /// A link whose round trips are independent of each other.
+    struct Link: Sendable, CustomTestStringConvertible {
+        let testDescription: String
+        /// The round trip in milliseconds, from two random numbers between 0 and 1.
+        let roundTrip: @Sendable (Double, Double) -> Double
+
+        static let all = [
+            Link(testDescription: "25 ms") { first, _ in 25 + first / 5 },
+            Link(testDescription: "150 ms, up to 10 % off") { first, _ in 135 + 30 * first },
+            Link(testDescription: "150 ms, deviation of 10 %") { first, second in
+                150 + 15 * (-2 * log(1 - first)).squareRoot() * cos(2 * .pi * second)
+            },
+            Link(testDescription: "Wi-Fi with a long tail") { first, _ in 20 - 8 * log(1 - first) },
+        ]
+
+        /// `server` gets a random number, and gives the server's delay in milliseconds.
+        func times(count: Int, _ random: inout Random, server: (Double) -> Double) -> Histogram {
+            var times = Histogram()
+            for _ in 0..<count {
+                let ms = roundTrip(random.unit(), random.unit()) + server(random.unit())
+                times.record(UInt64(ms * 1e6))
+            }
+            return times
+        }
+    }
+
+    private static func pause(_ moment: Double) -> Double { max(75 - 100 * moment, 0) }
+
+    /// The verdicts of 50 runs.
+    private func verdicts(
+        over link: Link, pausesWhenIdle: Bool = false, server: (Double) -> Double
+    ) -> Set<String> {
+        let words = (0..<50).map { seed in
+            var random = Random(seed: UInt64(seed))
+            let idle = link.times(count: 750, &random) { pausesWhenIdle ? Self.pause($0) : 0 }
+            let network = Network(idle: idle, pausedShare: pausesWhenIdle ? 0.6 : 0)
+            let loaded = link.times(count: 3000, &random, server: server)
+            let line = Verdicts.Line.push(loaded, network: network)
+            return Verdicts(lines: [line]).word(line)
+        }
+        return Set(words)
+    }
+
+    @Test(arguments: Link.all)
+    func `jitter fails no healthy server`(_ link: Link) {
+        #expect(verdicts(over: link) { $0 } == ["PASS"])
+    }
+
+    @Test(arguments: Link.all)
+    func `a server that delays its events by 50 ms fails`(_ link: Link) {
+        #expect(verdicts(over: link) { _ in 50 } == ["FAIL"])
+    }
+
+    @Test(arguments: Link.all, [false, true])
+    func `a server that pauses for 75 ms in every 100 fails`(_ link: Link, _ whenIdle: Bool) {
+        #expect(verdicts(over: link, pausesWhenIdle: whenIdle, server: Self.pause) == ["FAIL"])
+    }
+
+    @Test func `one hiccup of the idle link excuses no delay of all events`() {
+        let network = Network(idle: histogram { $0 < 0.97 ? 25 : 400 })
+        let line = Verdicts.Line.push(histogram { _ in 75 }, network: network)
+        #expect(Verdicts(lines: [line]).word(line) == "FAIL")
+    }
+
+    @Test func `a link that gets worse during the run fails no healthy server`() throws {
+        let idle = try #require(Network(idle: histogram { _ in 25 }))
+        let later = histogram { $0 < 0.97 ? 25 : 200 }
+        let network = idle.including(handshakes: Report.Latency("", later))
+        #expect(Verdicts(lines: [.push(later, network: network)]).hold)
+        #expect(!Verdicts(lines: [.push(later, network: idle)]).hold)
+    }
+
+    @Test func `nothing is taken off on loopback, however busy the machine is`() {
+        #expect(Network(idle: histogram { 0.05 + 40 * $0 }) == nil)
+        #expect(Network(idle: histogram { _ in 1.5 }, crossesLink: false) == nil)
+    }
+
+    @Test func `the verdict names the smallest delay that jitter lets it detect`() {
+        func answer(jitterMs: Double) -> String {
+            let times = histogram { $0 < 0.9 ? 100 : 100 + jitterMs }
+            let line = Verdicts.Line.push(times, network: Network(idle: times))
+            return Verdicts(command: .measure, lines: [line]).answer
+        }
+        #expect(answer(jitterMs: 3) == "PASS: this node keeps the promise for push.")
+        #expect(answer(jitterMs: 10).hasSuffix("this run could have detected is 20 ms."))
+    }
+
+    @Test func `a rate gets the connections that the round trip needs, unless they are given`() {
+        var settings = Settings()
+        settings.network = Network(idle: histogram { _ in 150 })
+        settings.usePromisedPush(listeners: 1)
+        #expect(settings.connections == 128)
+        settings.given = ["connections"]
+        settings.connections = 1
+        settings.usePromisedPush(listeners: 1)
+        #expect(settings.connections == 1)
+    }
+}
