@@ -62,7 +62,15 @@ import Testing
             ("get h:1 --duration 5x", "is not a time"), ("put h:1 --size 5GB", "is not a size"),
             ("get h:1 --rate 0", "is not a number of requests"),
             ("get h:1 --threads 8 --connections 4", "is more than the 4 connections"),
-            ("resp h:1/x", "takes HOST:PORT without a path"), ("--compare a", "needs two files"),
+            ("resp h:1/x", "takes HOST:PORT without a path"), ("--compare", "needs the files"),
+            ("--compare a b --json", "is not for --compare"),
+            ("push h:1 --payload x", "needs {value}"),
+            ("put h:1 --payload {value}{value}", "only once"),
+            ("push h:1 --peer kafka", "is not nchan or ntfy"),
+            ("get h:1 --peer ntfy", "is for push"),
+            ("push h:1 --peer ntfy --log", "have no --log"),
+            ("push h:1 --publish-path :x/a", "or :PORT/PATH"),
+            ("push h:1 --publish-path :5561", "is not a path"),
             ("push h:1 --subscribe-path x", "is not a path"),
             ("get h:1 --header nonsense", "is not a line such as"),
             ("push h:1 --listeners 3 --stopped 4", "more than the listeners there are"),
@@ -171,12 +179,46 @@ import Testing
     }
 
     @Test func `two results are compared by their ratio`() {
-        let comparison = Comparison(
-            first: report(rate: 1000, latency: 1_000_000).json,
-            second: report(rate: 1500, latency: 500_000).json)
-        let lines = comparison.table.split(separator: "\n")
+        let results = [
+            report(rate: 1000, latency: 1_000_000), report(rate: 1500, latency: 500_000),
+        ]
+        let comparison = Comparison(results.map { SavedResult($0.json, fileName: "") })
+        let lines = comparison.text.split(separator: "\n")
         #expect(lines.contains { $0.hasPrefix("rate ") && $0.hasSuffix(" 1.50") })
         #expect(lines.contains { $0.hasPrefix("latency p99 ") && $0.hasSuffix(" 0.50") })
+    }
+
+    private func write(_ arguments: [String]) throws -> String {
+        guard case .run(let settings) = try Invocation.read(arguments) else {
+            throw UsageError("not a run")
+        }
+        let texts = RequestTexts(settings: settings, headers: settings.headers, isStamped: true)
+        return String(decoding: texts.write.bytes(key: 42), as: UTF8.self)
+    }
+
+    @Test func `a payload gets the value and each key, and a header replaces its type`() throws {
+        let request = try write([
+            "push", "h:1", "--publish-path", "/{key}", "--payload", "a={key}&b={value}&c={key}",
+            "--header", "content-type: text/plain", "--header", "Host: other", "--size", "60",
+        ])
+        let stamp = "ntb1" + String(repeating: "0", count: 56)
+        #expect(
+            request == "PUT /key00000042 HTTP/1.1\r\ncontent-type: text/plain\r\nHost: other\r\n"
+                + "Content-Length: 90\r\n\r\na=key00000042&b=\(stamp)&c=key00000042")
+    }
+
+    @Test(arguments: Preset.allCases)
+    func `a preset posts a stamp to its key, and listens to that key`(_ preset: Preset) throws {
+        let request = try write(["push", "--peer", preset.rawValue])
+        #expect(request.hasPrefix("POST /"))
+        #expect(request.contains("ntb1") && request.contains("key00000042"))
+        #expect(try settings("push --peer \(preset)").listenPath.contains("{key}"))
+    }
+
+    @Test func `the command line wins over a preset`() throws {
+        let settings = try settings("push h:1 --publish-path :9/p --peer pushpin --payload {value}")
+        #expect(settings.port == 1 && settings.publishPort == 9 && settings.publishPath == "/p")
+        #expect(settings.payload == "{value}" && settings.listenPath == "/stream?channel={key}")
     }
 
     @Test func `a table shows times and counts as people read them`() {

@@ -10,8 +10,8 @@ public enum Bench {
         do throws(UsageError) {
             switch try Invocation.read(arguments) {
             case .print(let text): Output.print(text)
-            case .compare(let first, let second):
-                Output.print(try Comparison.read(first, second).table)
+            case .compare(let paths, let htmlPath):
+                return show(try Comparison.read(paths), htmlPath: htmlPath)
             case .run(let settings): return run(settings)
             }
             return 0
@@ -42,6 +42,17 @@ public enum Bench {
                 }
                 return try show(report, settings)
             }
+        } catch {
+            Output.error("\(error)\n")
+            return 1
+        }
+    }
+
+    private static func show(_ comparison: Comparison, htmlPath: String?) -> Int32 {
+        Output.print(comparison.text)
+        do throws(RunError) {
+            if let htmlPath { try Output.save(Page(comparison).text, at: htmlPath) }
+            return 0
         } catch {
             Output.error("\(error)\n")
             return 1

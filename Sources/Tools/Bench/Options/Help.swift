@@ -10,7 +10,7 @@ enum Help {
             Usage: needletail-bench [measure] [TARGET] [options]
                    needletail-bench get|put|mixed|push|busy|hold|drops|resp [TARGET] [options]
                    needletail-bench verify|storm [options]
-                   needletail-bench --compare A.json B.json
+                   needletail-bench --compare A.json B.json ... [--html FILE]
                    needletail-bench --help
 
             TARGET is HOST:PORT or http[s]://HOST:PORT/PATH. A PATH is requested as given, with {key}
@@ -38,6 +38,10 @@ enum Help {
 
             Examples
               sudo needletail-bench --html report.html
+              needletail-bench https://events.example.org --header "Authorization: Bearer $TOKEN"
+              sudo needletail-bench --label small --json > small.json
+              needletail-bench --compare small.json large.json --html comparison.html
+              needletail-bench push 127.0.0.1:8080 --peer nchan
               needletail-bench get 127.0.0.1:6660/health --duration 5s
               needletail-bench mixed --rate 20000 --keys 100000 --distribution zipf --fill --user me
               needletail-bench push --listeners 5000 --rate 20 --user me --pid $(pidof needletail)
@@ -46,7 +50,6 @@ enum Help {
               needletail-bench drops --log --user me
               needletail-bench verify --html my-vps.html
               needletail-bench resp 127.0.0.1:6379 --command set --pipeline 16
-              needletail-bench get :6660/health --json > a.json
 
             """
         for section in Option.Section.allCases {

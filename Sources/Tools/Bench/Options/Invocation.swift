@@ -13,18 +13,13 @@ struct UsageError: Error, Equatable, CustomStringConvertible {
 /// What a command line asks for.
 enum Invocation {
     case run(Settings)
-    case compare(String, String)
+    case compare(paths: [String], htmlPath: String?)
     case print(String)
 
     static func read(_ arguments: [String]) throws(UsageError) -> Invocation {
         if arguments.contains("--help") || arguments.contains("-h") { return .print(Help.text) }
         let first = arguments.first ?? "measure"
-        if first == "--compare" {
-            guard arguments.count == 3 else {
-                throw UsageError("--compare: needs two files that --json has written")
-            }
-            return .compare(arguments[1], arguments[2])
-        }
+        if arguments.contains("--compare") { return try readComparison(arguments) }
         let namesCommand = !first.hasPrefix("--") && !first.contains(":")
         guard let command = namesCommand ? Settings.Command(rawValue: first) : .measure else {
             throw UsageError(
@@ -60,6 +55,26 @@ enum Invocation {
             try settle(&settings, given)
         }
         return .run(settings)
+    }
+
+    private static func readComparison(_ arguments: [String]) throws(UsageError) -> Invocation {
+        var settings = Settings()
+        var paths: [String] = []
+        var rest = arguments.filter { $0 != "--compare" }[...]
+        while let word = rest.popFirst() {
+            guard word.hasPrefix("--") else {
+                paths.append(word)
+                continue
+            }
+            let name = try take(word, &rest, &settings)
+            guard name == "html" else {
+                throw UsageError("--\(name): is not for --compare, which takes files and --html")
+            }
+        }
+        guard !paths.isEmpty else {
+            throw UsageError("--compare: needs the files that --json has written")
+        }
+        return .compare(paths: paths, htmlPath: settings.htmlPath)
     }
 
     /// Reads one option and returns its name.

@@ -1,0 +1,58 @@
+/// The page of `--compare --html`: each run's main figure, their curves together, and the table.
+extension Page {
+    init(_ comparison: Comparison) {
+        heading = comparison.answer
+        let isPush = comparison.mainSubject == .push
+        leads = [
+            isPush
+                ? "The time from a write until a listener has it, for the slowest 1 % of writes"
+                : "The time from a request to its reply, for the slowest 1 % of requests"
+        ]
+        highlights = comparison.results.compactMap { result in
+            guard let latency = result.curves[comparison.mainSubject] else { return nil }
+            let median = "p50 " + Cells.milliseconds(latency["p50"] ?? 0)
+            return Verdicts.Highlight(
+                name: result.name, value: Cells.milliseconds(latency["p99"] ?? 0),
+                details: [median] + (result.cause.map { [$0] } ?? []),
+                verdict: result.cell(isPush ? "push p99" : "GET p99")?.verdict ?? "")
+        }
+        charts = SavedResult.Subject.allCases.map { Self.chart(of: $0, in: comparison) }
+        let runs = comparison.results.map {
+            "<tr><th>\(Self.escaped($0.name))<td class=dim>\(Self.escaped($0.description))"
+        }
+        tables = [
+            "<div class=runs>\(Self.sheet(Self.rows(of: comparison)))</div>", Self.sheet(runs),
+        ]
+    }
+
+    private static func chart(of subject: SavedResult.Subject, in comparison: Comparison) -> Chart {
+        let results = comparison.results
+        let promise = subject == .push ? Promise.push : .get
+        // Over a network, each run has a limit of its own.
+        let hasLimit = results.allSatisfy { $0.isJudged && !$0.hasNetwork }
+        let limit = promise.promised.map {
+            Chart.Limit(promisedNs: $0 * 1e6, for: subject == .push ? "pushes" : "GETs")
+        }
+        let requests = results[0].isJudged ? "GET latency" : "Request latency"
+        let captions = results.map { result in
+            "\(result.name): " + (result.cause ?? result.description)
+        }
+        return Chart(
+            title: subject == .push ? "Push latency" : requests,
+            curves: comparison.curves(of: subject), limit: hasLimit ? limit : nil,
+            captions: captions + ["Measured with needletail-bench"])
+    }
+
+    private static func rows(of comparison: Comparison) -> [String] {
+        let names = comparison.results.map { "<th class=n><b>\(escaped($0.name))</b>" }
+        let rows = comparison.rows.map { name, cells in
+            let figures = cells.map { cell in
+                guard let cell else { return "<td class=\"n dim\">-" }
+                let verdict = "<small class=\(cell.verdict.lowercased())>\(cell.verdict)</small>"
+                return "<td class=n>\(escaped(cell.text))" + (cell.verdict.isEmpty ? "" : verdict)
+            }
+            return "<tr><th>\(escaped(name))" + figures.joined()
+        }
+        return ["<tr><th>" + names.joined()] + rows
+    }
+}
