@@ -153,7 +153,7 @@ def time(ns):
 
 print(f"\n{'':14}{'req/s':>11}{'p50':>9}{'p99':>9}{'p99.9':>9}{'max':>9}"
       f"{'server cpu':>12}{'us/req':>8}{'rss MiB':>9}{'bench cpu':>11}")
-cautions = []
+bottlenecks, cautions = [], []
 for name in sys.argv[2:]:
     result = json.load(open(f"{sys.argv[1]}/{name}.json"))
     figures, latencies = result["figures"], result["latencies_ns"]
@@ -176,8 +176,10 @@ for name in sys.argv[2:]:
         "duplicates", "out_of_order", "stale", "publish_replies_4xx", "publish_replies_5xx")}
     if faults:
         cautions.append(f"{name}: " + ", ".join(f"{int(v)} {k}" for k, v in faults.items()))
+    bottlenecks += [f"{name}: {text}" for text in result["bottlenecks"]]
     cautions += [f"{name}: {text}" for text in result["cautions"]]
 print()
+for text in bottlenecks: print(f"bottleneck: {text}")
 for text in cautions: print(f"caution: {text}")
 PYTHON
 if ((${#missing[@]})); then echo "not served, or not possible: ${missing[*]}"; fi

@@ -193,6 +193,8 @@ group() {
     fi
     mkdir "$root/cpu/$id" "$root/memory/$id" 2>/dev/null || return 1
     groups[$name]="$root/cpu/$id $root/memory/$id"
+    # Processor time is counted here. Most systems mount it together with cpu, and then it exists already.
+    ! mkdir "$root/cpuacct/$id" 2>/dev/null || groups[$name]+=" $root/cpuacct/$id"
     if ((quota)); then
         echo 100000 >"$root/cpu/$id/cpu.cfs_period_us"
         echo "$quota" >"$root/cpu/$id/cpu.cfs_quota_us" || return 1
@@ -202,6 +204,9 @@ group() {
     ((memory == 0)) || echo "$memory" >"$root/memory/$id/memory.limit_in_bytes" || return 1
     echo $((memory ? memory : 1 << 40)) >"$root/memory/$id/memory.kmem.tcp.limit_in_bytes" || return 1
 }
+
+# group_path NAME: for needletail-bench --cgroup.
+group_path() { echo "/${groups[$1]##*/}"; }
 
 # What is really in force, read back, in words.
 group_words() {
@@ -311,6 +316,55 @@ start_ntfy() {
     start "$name" "${limits[@]}" "$NTFY" serve --listen-http "127.0.0.1:${port[$name]}" --log-level error \
         --global-topic-limit 1000000 --visitor-subscription-limit 1000000 \
         --visitor-request-limit-exempt-hosts 127.0.0.0/8 "$@"
+}
+
+# Without condure, Debian may choose the older Mongrel2. Under systemd the packages start two services despite RUNLEVEL.
+need_pushpin() {
+    ! command -v pushpin >/dev/null || return 0
+    local services=(pushpin) as_root=()
+    command -v zurl >/dev/null || services+=(zurl)
+    need pushpin condure pushpin
+    [[ $EUID == 0 ]] || as_root=(sudo)
+    [[ ! -d /run/systemd/system ]] || "${as_root[@]}" systemctl disable --quiet --now "${services[@]}"
+}
+
+pushpin_is_ready() { curl -sf -m 1 -o /dev/null "http://127.0.0.1:$1/" && listens "$pushpin_publish_port"; }
+
+# start_pushpin NAME [--group G] PUBLISH-PORT: without its limit of 2,500 deliveries a second, and without logs.
+# `pushpin` starts condure, pushpin-proxy and pushpin-handler, so only a group can measure it. Its built-in route `test`
+# takes the place of a backend, which would only be asked when a stream opens: /stream?channel=KEY subscribes.
+start_pushpin() {
+    local name=$1 limits=() folder=$temp/data.$1
+    shift
+    [[ $1 == --group ]] && { limits=(--group "$2"); shift 2; }
+    local pushpin_publish_port=$1
+    mkdir -p "$folder"
+    echo '* test' >"$folder/routes"
+    cat >"$folder/pushpin.conf" <<PUSHPIN
+[global]
+include={libdir}/internal.conf
+rundir=$folder
+ipc_prefix=pushpin-
+[runner]
+services=condure,pushpin-proxy,pushpin-handler
+http_port=127.0.0.1:${port[$name]}
+log_level=1
+client_maxconn=50000
+[proxy]
+routesfile=routes
+updates_check=off
+; With over 100 requests waiting for the handler, the proxy refuses streams with 500. This makes them wait instead.
+max_open_requests=50
+[handler]
+push_in_http_addr=127.0.0.1
+push_in_http_port=$pushpin_publish_port
+message_rate=0
+message_hwm=10000000
+PUSHPIN
+    start "$name" --ready pushpin_is_ready "${limits[@]}" bash -c 'ulimit -n "$(ulimit -Hn)"; exec "$@"' pushpin \
+        pushpin --config "$folder/pushpin.conf" --merge-output
+    # Its processes connect to each other a little later. Until then, it closes some new streams.
+    sleep 1
 }
 
 # start_valkey NAME [OPTIONS…]: without persistence, unless the options ask for it.

@@ -2,15 +2,16 @@
 # Needletail beside what people would use instead: the same work from the same client, in interleaved rounds.
 #
 # Each server has one CPU and the client another. Needletail always writes its journal, and syncs it each second
-# unless the work says otherwise. Missing peers are installed. About six minutes.
+# unless the work says otherwise. Missing peers are installed. About eight minutes.
 #
 #   bench-scripts/versus.sh
 #   WORK="http redis" ROUNDS=5 bench-scripts/versus.sh
 #
 #   WORK          of these                                                         (all)
-#                   push      events to listeners, beside nginx with Nchan and ntfy; neither writes to a disk
+#                   push      events to listeners, beside nginx with Nchan, ntfy and Pushpin; none of them writes to a disk.
+#                             Pushpin is several processes, so it is left out where no control group can be made
 #                   busy      one topic with 64 messages in flight, beside Nchan
-#                   idle      the memory of a listener, beside the same two; it needs a control group
+#                   idle      the memory of a listener, beside the same three; it needs a control group
 #                   http      GET, also over TLS and HTTP/2, beside nginx, which answers a constant
 #                   redis     Redis' commands, beside Valkey with its append-only file and without persistence
 #                   records   memory, disk and restart, beside Valkey
@@ -43,8 +44,8 @@ for work in $WORK; do [[ " $works " == *" $work "* ]] || refuse "no work is call
 need_bench
 need_needletail
 need curl curl
-read -r port[needletail] port[nginx] port[nchan] port[ntfy] port[valkey] port[valkey-aof] port[etcd] second_port \
-    < <(free_ports 8)
+read -r port[needletail] port[nginx] port[nchan] port[ntfy] port[pushpin] port[valkey] port[valkey-aof] port[etcd] \
+    second_port < <(free_ports 9)
 keep_memory
 "$NEEDLETAIL" cert --out "$temp" >/dev/null
 our_tls=(--tls-cert "$temp/cert.pem" --tls-key "$temp/key.pem")
@@ -78,18 +79,24 @@ clear_away() {
 
 # measure WORK SERVER ARGUMENTS…: one run of needletail-bench.
 measure() {
-    bench "${@:3}" --pid "${pid[$2]}" --quiet --json >"$temp/run" || fail "$1 of $2 could not be run"
+    local usage=(--pid "${pid[$2]}")
+    [[ $2 != pushpin ]] || usage=(--cgroup "$(group_path pushpin)")
+    # When a crowd connects, Pushpin may close some new streams. They reconnect during the warm-up.
+    bench "${@:3}" "${usage[@]}" --quiet --json >"$temp/run" || [[ $2 == pushpin && -s $temp/run ]] ||
+        fail "$1 of $2 could not be run"
     python3 - "$temp/run" "$1" "$2" >>"$temp/rows" <<'PYTHON'
 import json, sys
 file, work, server = sys.argv[1:]
 result = json.load(open(file))
 figures, latencies = result["figures"], result["latencies_ns"]
 def row(figure, value): print(work, server, figure, value, sep="\t")
+for text in result["bottlenecks"] + result["refusals"]: print(f"{work}, {server}: {text}", file=sys.stderr)
+if any("closed at once" not in text for text in result["refusals"]): sys.exit(f"{work}: {server} refused work")
 if any(text.endswith("streams were opened") for text in result["cautions"]): sys.exit(f"{work}: {server} did not take all listeners")
 if result["command"] == "hold":
     if figures["streams_at_end"] < figures["streams"]: sys.exit(f"{work}: {server} did not keep all listeners")
     if "TLS" not in work: row("charged", figures["server.group_a_stream"])
-    row("resident", figures["server.own_a_stream"])
+    if server != "pushpin": row("resident", figures["server.own_a_stream"])
     sys.exit()
 if result["command"] == "busy":
     row("rate", figures["delivery_rate"])
@@ -119,13 +126,15 @@ need_pushers() {
     version nginx nginx -v
     version Nchan dpkg-query -W libnginx-mod-nchan
     version ntfy sh -c '"$0" --help | grep ^ntfy | cut -d, -f1' "$NTFY"
+    need_pushpin
+    version Pushpin pushpin --version
 }
-# paths SERVER: where its listeners and writers go, in $words.
-paths() {
+# preset SERVER: the options that say where its listeners and writers go, in $words.
+preset() {
     case $1 in
         needletail) words=() ;;
-        nchan) words=(--subscribe-path '/sub/{key}' --publish-path '/pub/{key}' --publish-method POST --body raw) ;;
-        ntfy) words=(--subscribe-path '/{key}/sse' --publish-path '/{key}' --publish-method POST --body raw) ;;
+        pushpin) words=(--peer pushpin --publish-path ":$second_port/publish/") ;;
+        *) words=(--peer "$1") ;;
     esac
 }
 
@@ -135,20 +144,29 @@ work_push() {
     start_nchan nchan
     start_ntfy ntfy
     sign_in needletail
-    local rate=$((LISTENERS / 5))
+    local rate=$((LISTENERS / 5)) servers=(needletail nchan ntfy)
+    if group pushpin 0 0; then
+        servers+=(pushpin)
+    else
+        echo "$script: no control group can be made here, going on without Pushpin" >&2
+    fi
     # push WORK ARGUMENTS…
     push() {
-        for server in needletail nchan ntfy; do
-            paths $server
+        for server in "${servers[@]}"; do
+            [[ $server != pushpin ]] || start_pushpin pushpin --group pushpin "$second_port"
+            preset $server
             [[ $server != needletail ]] || words=("${auth[@]}")
             measure "$1" $server push "$(at $server)" "${words[@]}" --listeners "$LISTENERS" \
                 --duration $((SECONDS_EACH * 2)) --warmup 1s "${@:2}"
+            # Pushpin is busy with closed streams for a while, which would slow down the next server.
+            stop pushpin
         done
     }
     for _ in $(rounds); do
         push "Push of $rate writes a second to $LISTENERS keys" --keys "$LISTENERS" --rate $rate
         push "One write to $LISTENERS listeners" --keys 1 --rate 2 --arrivals even
     done
+    end_group pushpin
 }
 
 work_busy() {
@@ -159,7 +177,7 @@ work_busy() {
     sign_in needletail
     for _ in $(rounds); do
         for server in needletail nchan; do
-            paths $server
+            preset $server
             [[ $server != needletail ]] || words=("${auth[@]}" --messages)
             measure "Deliveries of a busy topic to $((LISTENERS / 5)) listeners" $server busy "$(at $server)/health" \
                 "${words[@]}" --listeners $((LISTENERS / 5)) "${short[@]}"
@@ -170,11 +188,15 @@ work_busy() {
 # One round: memory hardly differs from run to run.
 work_idle() {
     need_pushers
-    for server in needletail nchan ntfy; do
+    for server in needletail nchan ntfy pushpin; do
         group $server 0 0 || fail "no control group can be made here"
-        if [[ $server == needletail ]]; then words=(--shards 1); else words=(); fi
+        case $server in
+            needletail) words=(--shards 1) ;;
+            pushpin) words=("$second_port") ;;
+            *) words=() ;;
+        esac
         "start_$server" $server --group $server "${words[@]}"
-        paths $server
+        preset $server
         measure "An idle listener" $server hold "$(at $server)" "${words[@]:0:2}" --listeners "$LISTENERS" \
             --keys "$LISTENERS" --duration $((SECONDS_EACH * 2))
         clear_away
@@ -182,7 +204,7 @@ work_idle() {
     done
     # over_tls WORK SERVER PORT ARGUMENTS…
     over_tls() {
-        paths "$2"
+        preset "$2"
         measure "$1" "$2" hold "127.0.0.1:$3" "${words[@]:0:2}" --tls --listeners "$LISTENERS" --keys "$LISTENERS" \
             --warmup 3s --duration 100ms "${@:4}"
         clear_away
