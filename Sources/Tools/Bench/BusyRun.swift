@@ -53,10 +53,10 @@ struct BusyRun {
     }
 
     /// One listener, on a key whose name ends otherwise.
-    private var quietTopic: Settings {
-        func quiet(_ path: String) -> String {
-            path.split(separator: "}", omittingEmptySubsequences: false).joined(
-                separator: "}-quiet")
+    var quietTopic: Settings {
+        func quiet(_ text: String) -> String {
+            let key = RequestTemplate.keyPlaceholder
+            return RequestTemplate.parts(of: text, around: key).joined(separator: key + "-quiet")
         }
         var settings = others
         settings.command = .push
@@ -64,6 +64,7 @@ struct BusyRun {
         settings.stopped = 0
         settings.subscribePath = quiet(settings.listenPath)
         settings.publishPath = quiet(settings.publishPath ?? settings.keyPath)
+        settings.payload = settings.payload.map(quiet)
         return settings
     }
 
