@@ -434,6 +434,24 @@ import func TestClient.requireInTime
         #expect(report.latency("delivery")?.count == 20)
     }
 
+    @Test func `the quiet topic beside a busy one has its own key in a payload too`() throws {
+        let settings = try settings("busy --peer centrifugo", port: 1)
+        let (peer, maker) = try Bench.reach(settings)
+        let busy = BusyRun(run: PushRun(settings: settings, peer: peer, maker: maker, headers: []))
+        #expect(busy.quietTopic.payload?.contains(#""{key}-quiet""#) == true)
+        #expect(busy.quietTopic.listenPath.contains("{key}-quiet"))
+    }
+
+    @Test func `a reply that never ends holds up no run`() throws {
+        var faults = Faults()
+        faults.dripsForever = true
+        faults.delayUs = { _ in 100_000 }
+        let server = try FaultyServer(faults)
+        defer { server.stop() }
+        let peer = try Peer.resolve(host: "127.0.0.1", port: server.port, sources: 1)
+        #expect(try Exchange.run("GET", "/", peer: peer, host: "h", timeoutSeconds: 1).status == 0)
+    }
+
     @Test func `a server that closes after each reply loses no request`() throws {
         var faults = Faults()
         faults.closesAfterReply = true

@@ -8,7 +8,7 @@ struct NetworkProbe {
     private var settings: Settings
 
     static let path = "/health"
-    /// So few tell whether the server is local, and how many connections the real probe needs.
+    /// These few requests show whether the server is local, and how many connections the real probe needs.
     private static let trialRequests = 3
     private static let timeoutMs = 3_000
     /// That gives enough samples for a p99, and costs a server about 1 % of a processor.
@@ -36,6 +36,7 @@ struct NetworkProbe {
         guard trial.replied > 0,
             let estimate = Network(idle: trial.reads, crossesLink: settings.crossesLink)
         else { return nil }
+        guard !Self.hasReconnected(trial) else { return estimate }
         var steady = settings
         steady.network = estimate
         steady.rate = Self.requestsPerSecond
@@ -46,18 +47,23 @@ struct NetworkProbe {
         progress.show("measuring the round trip")
         defer { progress.clear() }
         let stats = try Self.send(steady)
-        // A reconnect holds up the requests behind it, which would look like jitter.
-        let reconnects = stats.disconnects + stats.timedOut + stats.closedAfterReply
-        guard reconnects == 0, stats.replied > 0 else { return estimate }
+        guard !Self.hasReconnected(stats), stats.replied > 0 else { return estimate }
         let pausedShare = Double(stats.pausedNs) / Double(stats.endNs - stats.startNs)
         return Network(
             idle: stats.reads, pausedShare: pausedShare, crossesLink: settings.crossesLink)
+    }
+
+    /// A reconnect holds up the requests behind it, which would look like jitter.
+    private static func hasReconnected(_ stats: ThreadStats) -> Bool {
+        stats.disconnects + stats.timedOut + stats.closedAfterReply > 0
     }
 
     private static func send(_ settings: Settings) throws(RunError) -> ThreadStats {
         let (peer, maker) = try Bench.reach(settings)
         let run = RequestRun(
             settings: settings, peer: peer, maker: maker, headers: settings.headers)
-        return try run.send(run.plan(thread: 0))
+        let stats = try run.send(run.plan(thread: 0))
+        guard !Interrupt.hasCome else { throw RunError("interrupted") }
+        return stats
     }
 }

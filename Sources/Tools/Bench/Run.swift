@@ -74,7 +74,9 @@ struct RequestRun {
     private func fill() throws(RunError) {
         var plan = plan(thread: 0)
         plan.threads = 1
-        plan.connections = min(settings.connections, 64)
+        // A few batches for each connection. All keys at once would choke a slow link.
+        plan.connections = min(
+            settings.connections, 64, settings.keys / (8 * Self.fillPipeline) + 1)
         plan.pipeline = Self.fillPipeline
         plan.readShare = 0
         plan.rate = nil
@@ -85,7 +87,8 @@ struct RequestRun {
         guard stats.statuses[2] == UInt64(settings.keys) else {
             throw RunError(
                 stats.refusedWrites.text(of: "write")
-                    ?? "only \(stats.statuses[2]) of \(settings.keys) keys could be written")
+                    ?? "only \(stats.statuses[2]) of \(settings.keys) keys could be written; "
+                    + "check the link, or raise --timeout")
         }
     }
 

@@ -11,6 +11,8 @@ public struct Faults: Sendable {
     public var closedEvery = 0
     /// Each reply says `Connection: close`, and is the last.
     public var closesAfterReply = false
+    /// A reply is one byte after each delay, without an end.
+    public var dripsForever = false
     public var refusedEvery = 0
     public var refusal = "503 Busy"
     /// Once, so long after the first request, nothing is answered for so long.
@@ -196,7 +198,9 @@ public final class FaultyServer: Sendable {
             return state.injected.requests
         }
         let delay = faults.delayUs(number)
-        if delay > 0 { usleep(UInt32(delay)) }
+        repeat {
+            if delay > 0 { usleep(UInt32(delay)) }
+        } while faults.dripsForever && write(fd, "x")
         waitForStallsEnd()
         if Self.isDue(number, faults.unansweredEvery) {
             state.withLock { $0.injected.unanswered += 1 }

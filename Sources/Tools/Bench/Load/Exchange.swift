@@ -30,7 +30,8 @@ struct Exchange {
         _ = unsafe send(fd, text, text.count, Int32(MSG_NOSIGNAL))
         var reply: [UInt8] = []
         var block = [UInt8](repeating: 0, count: 4096)
-        while reply.count < replyBytesMax {
+        let deadlineNs = Clock.monotonicNs() + UInt64(timeoutSeconds) * 1_000_000_000
+        while reply.count < replyBytesMax, Clock.monotonicNs() < deadlineNs {
             let count = unsafe recv(fd, &block, block.count, 0)
             // A ring that has just been closed still interrupts its process once.
             if count < 0, errno == EINTR { continue }

@@ -20,7 +20,7 @@ enum Invocation {
         if arguments.contains("--help") || arguments.contains("-h") { return .print(Help.text) }
         let first = arguments.first ?? "measure"
         if arguments.contains("--compare") { return try readComparison(arguments) }
-        let namesCommand = !first.hasPrefix("--") && !first.contains(":")
+        let namesCommand = !first.hasPrefix("--") && !first.contains { ":.".contains($0) }
         guard let command = namesCommand ? Settings.Command(rawValue: first) : .measure else {
             throw UsageError(
                 "\(Values.quoted(first)): is none of measure, get, put, mixed, push, busy, hold, "
@@ -74,6 +74,9 @@ enum Invocation {
         guard !paths.isEmpty else {
             throw UsageError("--compare: needs the files that --json has written")
         }
+        if let path = settings.htmlPath, path.hasSuffix(".json") || paths.contains(path) {
+            throw UsageError("--html: would overwrite a result; give a name that ends in .html")
+        }
         return .compare(paths: paths, htmlPath: settings.htmlPath)
     }
 
@@ -96,8 +99,10 @@ enum Invocation {
             value = next
         }
         guard option.read(value ?? "", &settings) else {
+            // A header may hold a token.
+            let shown = option.name == "header" ? "its value" : Values.quoted(value ?? "")
             throw UsageError(
-                "\(spelling): \(Values.quoted(value ?? "")) is not \(option.expects)")
+                "\(spelling): \(shown) is not \(option.expects)")
         }
         return option.name
     }

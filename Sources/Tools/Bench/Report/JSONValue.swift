@@ -107,7 +107,7 @@ indirect enum JSONValue: Equatable {
         let digits = rest.prefix { "+-.eE0123456789".utf8.contains($0) }
         guard let number = Double(String(decoding: digits, as: UTF8.self)) else { return nil }
         rest = rest.dropFirst(digits.count)
-        return .number(number)
+        return number.isFinite ? .number(number) : .null
     }
 
     private static func object(_ rest: inout ArraySlice<UInt8>, depth: Int) -> JSONValue? {
