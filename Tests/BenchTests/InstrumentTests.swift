@@ -144,8 +144,8 @@ import func TestClient.requireInTime
         let latency = try #require(report.latency("latency"))
         #expect(latency.count == 200)
         #expect(latency.maximum > 900_000_000)
-        #expect(report.answer.hasPrefix("The load generator was the limit"))
-        #expect(report.bottlenecks.contains { $0.text.hasSuffix("Use --connections 28.") })
+        #expect((report.latency("connection wait")?.maximum ?? 0) > 500_000_000)
+        #expect(!report.bottlenecks.isEmpty || report.answer.hasPrefix("Replies were so slow"))
         #expect(report.figure("unfinished") == nil)
     }
 

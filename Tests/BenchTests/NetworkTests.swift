@@ -35,45 +35,66 @@ import Testing
     /// The verdicts of 50 runs.
     private func verdicts(
         over link: Link, pausesWhenIdle: Bool = false, server: (Double) -> Double
-    ) -> Set<String> {
+    ) -> Set<Verdict> {
         let words = (0..<50).map { seed in
             var random = Random(seed: UInt64(seed))
             let idle = link.times(count: 750, &random) { pausesWhenIdle ? Self.pause($0) : 0 }
             let network = Network(idle: idle, pausedShare: pausesWhenIdle ? 0.6 : 0)
             let loaded = link.times(count: 3000, &random, server: server)
             let line = Verdicts.Line.push(loaded, network: network)
-            return Verdicts(lines: [line]).word(line)
+            return Verdicts(lines: [line]).verdict(line)
         }
         return Set(words)
     }
 
     @Test(arguments: Link.all)
     func `jitter fails no healthy server`(_ link: Link) {
-        #expect(verdicts(over: link) { $0 } == ["PASS"])
+        #expect(verdicts(over: link) { $0 } == [.pass])
     }
 
     @Test(arguments: Link.all)
     func `a server that delays its events by 50 ms fails`(_ link: Link) {
-        #expect(verdicts(over: link) { _ in 50 } == ["FAIL"])
+        #expect(verdicts(over: link) { _ in 50 } == [.fail])
     }
 
     @Test(arguments: Link.all, [false, true])
     func `a server that pauses for 75 ms in every 100 fails`(_ link: Link, _ whenIdle: Bool) {
-        #expect(verdicts(over: link, pausesWhenIdle: whenIdle, server: Self.pause) == ["FAIL"])
+        #expect(verdicts(over: link, pausesWhenIdle: whenIdle, server: Self.pause) == [.fail])
     }
 
     @Test func `one hiccup of the idle link excuses no delay of all events`() {
         let network = Network(idle: histogram { $0 < 0.97 ? 25 : 400 })
         let line = Verdicts.Line.push(histogram { _ in 75 }, network: network)
-        #expect(Verdicts(lines: [line]).word(line) == "FAIL")
+        #expect(Verdicts(lines: [line]).verdict(line) == .fail)
     }
 
     @Test func `a link that gets worse during the run fails no healthy server`() throws {
         let idle = try #require(Network(idle: histogram { _ in 25 }))
         let later = histogram { $0 < 0.97 ? 25 : 200 }
-        let network = idle.including(handshakes: Report.Latency("", later))
+        let network = idle.during(handshakes: Report.Latency("", later), retransmittedShare: 0)
         #expect(Verdicts(lines: [.push(later, network: network)]).hold)
         #expect(!Verdicts(lines: [.push(later, network: idle)]).hold)
+    }
+
+    @Test func `steady handshakes show that an idle server's rare pauses are no jitter`() throws {
+        let times = histogram { $0 < 0.8 ? 25 : 200 }
+        let idle = try #require(Network(idle: times))
+        func holds(handshakeMs: Double) -> Bool {
+            let handshakes = Report.Latency("", histogram { _ in handshakeMs })
+            let network = idle.during(handshakes: handshakes, retransmittedShare: 0)
+            return Verdicts(lines: [.push(times, network: network)]).hold
+        }
+        #expect(!holds(handshakeMs: 25))
+        // They end at a proxy, and know nothing about the rest of the way.
+        #expect(holds(handshakeMs: 5))
+    }
+
+    @Test func `lost packets fail no healthy server, and excuse no frequent pauses`() throws {
+        let steady = histogram { _ in 25 }
+        let network = try #require(Network(idle: steady))
+            .during(handshakes: Report.Latency("", steady), retransmittedShare: 0.005)
+        #expect(Verdicts(lines: [.push(histogram { $0 < 0.98 ? 25 : 256 }, network: network)]).hold)
+        #expect(!Verdicts(lines: [.push(histogram { $0 < 0.8 ? 25 : 90 }, network: network)]).hold)
     }
 
     @Test func `nothing is taken off on loopback, however busy the machine is`() {
@@ -88,7 +109,7 @@ import Testing
             return Verdicts(command: .measure, lines: [line]).answer
         }
         #expect(answer(jitterMs: 3) == "PASS: this node keeps the promise for push.")
-        #expect(answer(jitterMs: 10).hasSuffix("this run could have detected is 20 ms."))
+        #expect(answer(jitterMs: 10).hasSuffix("is 5 ms, or 20 ms if only a few are delayed."))
     }
 
     @Test func `a rate gets the connections that the round trip needs, unless they are given`() {

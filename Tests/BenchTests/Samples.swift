@@ -11,13 +11,14 @@ extension Verdicts.Line {
     /// A line for the promise about push, with these latencies.
     static func push(
         _ times: Histogram, network: Network? = nil, bottlenecks: [Bottleneck] = [],
-        counters: MachineCounters? = nil
+        counters: MachineCounters? = nil, figures: [String: UInt64] = [:]
     ) -> Verdicts.Line {
         var report = Report(command: "push", target: "", label: "")
         report.add(Report.Latency("push", times))
         report.network = network
         report.bottlenecks = bottlenecks
         report.counters = counters
-        return Verdicts.Line(.push, report, ["push"], { $0["p99"] }, nil)
+        for (name, count) in figures { report.add(name, count, "") }
+        return Verdicts.Line(.push, report, ["push"], { $0["p99"] }, report.faults.first)
     }
 }

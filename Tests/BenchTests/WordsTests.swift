@@ -29,6 +29,7 @@ import Testing
             ("get h:1/", "h", 1, "/"), ("put h:1/", "h", 1, nil),
             ("get https://h/a", "h", 443, "/a"), ("https://h:1", "h", 1, nil),
             ("get [::1]:80/a", "::1", 80, "/a"), ("http://h", "h", 80, nil),
+            ("h.org", "h.org", 6660, nil),
             ("hold h --peer pushpin", "h", 7999, nil),
             ("push https://h --peer ntfy", "h", 443, nil),
         ] as [(String, String, UInt16, String?)])
@@ -63,6 +64,7 @@ import Testing
             ("get h:1 --rate 0", "is not a number of requests"),
             ("get h:1 --threads 8 --connections 4", "is more than the 4 connections"),
             ("resp h:1/x", "takes HOST:PORT without a path"), ("--compare", "needs the files"),
+            ("--compare a --html a", "would overwrite"),
             ("--compare a b --json", "is not for --compare"),
             ("push h:1 --payload x", "needs {value}"),
             ("put h:1 --payload {value}{value}", "only once"),
@@ -219,6 +221,16 @@ import Testing
         let settings = try settings("push h:1 --publish-path :9/p --peer pushpin --payload {value}")
         #expect(settings.port == 1 && settings.publishPort == 9 && settings.publishPath == "/p")
         #expect(settings.payload == "{value}" && settings.listenPath == "/stream?channel={key}")
+    }
+
+    @Test func `neither a token nor a server's control characters reach the terminal`() throws {
+        #expect(!refusal("get h:1 --header Authorization:secret\r").contains("secret"))
+        #expect(try settings("get h:1/a?token=secret").shownTarget == "h:1/a")
+        #expect(!Verdicts(version: "\u{1B}[2J").node.contains("\u{1B}"))
+    }
+
+    @Test func `a number beyond any range is no number`() {
+        #expect(JSONValue.parse(Array("[1e999]".utf8))?.elements.first?.number == nil)
     }
 
     @Test func `a table shows times and counts as people read them`() {

@@ -63,6 +63,7 @@ public enum Bench {
         Output.print(
             settings.isJSON
                 ? verdicts.json.text + "\n" : verdicts.text(isVerbose: settings.isVerbose))
+        if settings.isJSON, !settings.isQuiet { Output.error(verdicts.answer + "\n") }
         if let path = settings.htmlPath {
             try Output.save(Page(verdicts).text, at: path)
         }
@@ -72,6 +73,7 @@ public enum Bench {
     private static func show(_ report: Report, _ settings: Settings) throws(RunError) -> Int32 {
         Output.print(
             settings.isJSON ? report.json.text + "\n" : report.text(isVerbose: settings.isVerbose))
+        if settings.isJSON, !settings.isQuiet { Output.error(report.answer + "\n") }
         if let path = settings.htmlPath { try Output.save(Page(report).text, at: path) }
         let didNothing = settings.command != .get && report.cautions.contains(Report.onlyFailures)
         return didNothing || !report.refusals.isEmpty ? 1 : 0

@@ -20,7 +20,7 @@ struct PushRun {
         var listeners = try open(log, control)
         let held = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
         var report = Report(
-            command: settings.command.rawValue, target: settings.target + (settings.path ?? ""),
+            command: settings.command.rawValue, target: settings.shownTarget,
             label: settings.label)
         report.conditions = conditions
         if let refusal = refusal(of: listeners.merged()) { report.refusals.append(refusal) }

@@ -142,7 +142,7 @@ struct RequestRun {
         if let failure = senders.failure { throw RunError(failure) }
         let stats = senders.merged()
         var report = Report(
-            command: settings.command.rawValue, target: settings.target + (settings.path ?? ""),
+            command: settings.command.rawValue, target: settings.shownTarget,
             label: settings.label)
         report.conditions = conditions
         report.add(stats, settings: settings)

@@ -197,7 +197,7 @@ def a_server_that_pauses_for_75_ms_in_every_100_fails(distance, home):
         result = measure(link)
     result.expect(result.lines["push"]["measured"] >= distance.shortest_ms + 60, "the pauses do not show")
     # On a busy machine, the jitter of the idle link can be as long as a pause. The result must then say so.
-    is_undetectable = (result.lines["push"]["detectable_ms"] or 0) >= 30
+    is_undetectable = (result.lines["push"]["detectable_in_few_ms"] or 0) >= 30
     if MEASURING:
         result.expect_verdict("get", "FAIL")
     if MEASURING or not is_undetectable:
@@ -254,21 +254,36 @@ def a_generator_without_processor_time_blames_itself(home):
         result.expect_no_verdict("processor")
 
 
+def limit_link(node, limits):
+    try:
+        run(f"{node.inside} tc qdisc add dev eth0 root tbf {limits}")
+    except subprocess.CalledProcessError:
+        raise Skipped("it needs tc, and the kernel's module sch_tbf") from None
+
+
 @case(measures="too")
 def a_generator_behind_a_full_link_blames_the_link(home):
     need(HAS_NETWORK, "network namespaces")
     with Member(1, [binary()], home, has_network=True) as node:
         node.start().wait_ready()
         get = ["get", url(node), "--user", "me", "--keys", "4", "--size", "50000", "--fill", *BRIEF, "--duration", "3s"]
-        try:
-            run(f"{node.inside} tc qdisc add dev eth0 root tbf rate 8mbit burst 16kb latency 500ms")
-        except subprocess.CalledProcessError:
-            raise Skipped("it needs tc, and the kernel's module sch_tbf") from None
+        limit_link(node, "rate 8mbit burst 16kb latency 500ms")
         result = Result(*get, "--connections", "8")
         result.expect_own_limit("link")
         if MEASURING:
             result = Result(*get, "--size", "100", "--rate", "100")
             result.expect(not result.json["bottlenecks"], "a link with room counts as full")
+
+
+@case(measures="only")
+def a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
+    need(HAS_NETWORK, "network namespaces")
+    with Member(1, [binary()], home, has_network=True) as node:
+        node.start().wait_ready()
+        limit_link(node, "rate 400kbit burst 8kb latency 800ms")
+        result = Result(url(node), "--user", "me", *FEW_LISTENERS, "--duration", "2s", "--drain", "1s", "--timeout", "60s")
+    result.expect_verdict("get", "NONE")
+    result.expect_bottleneck("link")
 
 
 # The machine.

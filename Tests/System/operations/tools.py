@@ -71,13 +71,13 @@ def one_command_measures_the_service_and_leaves_no_key(home):
         ask_table(home, "set key00000000 mine")
         code, output = run(home, "-bench", *BRIEF, "--html", "report.html", SUDO_UID="1234", SUDO_GID="1234")
         # Speed decides between these, and lost work would give another answer.
-        verdict = ["PASS in part", "(NO VERDICT.*)?FAIL: this node misses", "NO VERDICT"][code]
+        verdict = {0: "PASS in part", 2: "NO VERDICT"}.get(code, "(NO VERDICT.*)?FAIL: this node misses")
         begins((code, output), code, verdict + r".*\nmachine .*Linux.*\nnode +Needletail \d.*, TLS.*\n"
                r"delays +steal time .*, CPU quota .*, sync .*, wake-up .*\n"
                r"push p99 +[\d.]+ ms.*10 listeners.*\nGET p99 +[\d.]+ ms.*\nmemory +[\d.]+ MB +PASS")
         same(("step 2 of 2" in output, "\x1b" in output), (True, False))
         begins(run(home, "-bench", "push", "--log", "--table", "bench", "--rate", "300", "--header", "X-A: b", *BRIEF), 0,
-               "(The load generator was the limit.*)?With 10 listeners")
+               "(The load generator was the limit.*|Replies were so slow.*)?With 10 listeners")
         same(ask_table(home, "dbsize\nget key00000000"), ["1", "mine"])
     with open(home + "/report.html") as file:
         page = file.read()

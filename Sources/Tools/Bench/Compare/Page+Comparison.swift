@@ -14,7 +14,7 @@ extension Page {
             return Verdicts.Highlight(
                 name: result.name, value: Cells.milliseconds(latency["p99"] ?? 0),
                 details: [median] + (result.cause.map { [$0] } ?? []),
-                verdict: result.cell(isPush ? "push p99" : "GET p99")?.verdict ?? "")
+                verdict: result.cell(isPush ? "push p99" : "GET p99").flatMap { Verdict(rawValue: $0.verdict) })
         }
         charts = SavedResult.Subject.allCases.map { Self.chart(of: $0, in: comparison) }
         let runs = comparison.results.map {

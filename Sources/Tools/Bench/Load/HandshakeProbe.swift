@@ -9,8 +9,9 @@ final class HandshakeProbe {
     private let peer: Peer
     private var pending: [(fd: Int32, beganNs: UInt64)] = []
     private(set) var times = Histogram()
+    private(set) var lost: UInt64 = 0
 
-    /// TCP sends a lost SYN again after this time, and a lost handshake counts with it.
+    /// TCP sends a SYN again if it has no answer after this time.
     private static let lostNs: UInt64 = 1_000_000_000
 
     init(peer: Peer) { self.peer = peer }
@@ -30,18 +31,23 @@ final class HandshakeProbe {
     }
 
     private func hasEnded(_ fd: Int32, afterNs: UInt64) -> Bool {
-        var info = tcp_info()
-        var size = socklen_t(MemoryLayout<tcp_info>.size)
-        guard unsafe getsockopt(fd, Int32(IPPROTO_TCP), TCP_INFO, &info, &size) == 0 else {
-            return true
-        }
+        let info = tcp_info(of: fd)
         let isWaiting = Int(info.tcpi_state) == TCP_SYN_SENT
         if isWaiting, afterNs < Self.lostNs { return false }
         if isWaiting || info.tcpi_total_retrans > 0 {
-            times.record(Self.lostNs)
+            lost += 1
         } else if info.tcpi_rtt > 0 {
             times.record(UInt64(info.tcpi_rtt) * 1000)
         }
         return true
+    }
+}
+
+extension tcp_info {
+    /// What the kernel knows about a connection. All fields are 0 if it refuses.
+    init(of fd: Int32) {
+        self.init()
+        var size = socklen_t(MemoryLayout<tcp_info>.size)
+        unsafe getsockopt(fd, Int32(IPPROTO_TCP), TCP_INFO, &self, &size)
     }
 }

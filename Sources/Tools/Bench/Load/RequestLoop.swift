@@ -22,6 +22,7 @@ struct RequestLoop: ~Copyable {
     struct Slot {
         enum State: UInt8 { case none, open, closing }
         var state = State.none
+        var fd: Int32 = -1
         /// The driver has a send of this socket in flight.
         var isSending = false
         /// The replies have arrived, but the driver has not yet reported the send's completion.
@@ -228,6 +229,9 @@ struct RequestLoop: ~Copyable {
     /// Records the wait of unanswered requests as their latency. Omitting them would flatter the
     /// server.
     private mutating func finish(_ nowNs: UInt64) {
+        for index in 0..<plan.connections where slots[index].state == .open {
+            stats.retransmissions += UInt64(tcp_info(of: slots[index].fd).tcpi_total_retrans)
+        }
         for index in 0..<plan.connections where slots[index].owed > 0 {
             stats.unfinished += UInt64(slots[index].owed)
             giveUp(index, nowNs)
@@ -344,6 +348,7 @@ struct RequestLoop: ~Copyable {
         }
         if request.startNs >= fromNs, request.startNs < untilNs {
             stats.statuses[digit] &+= 1
+            if plan.rate != nil { stats.fromSend.record(nowNs &- slots[index].sentNs) }
             if request.isWrite {
                 stats.writes.record(nowNs &- request.startNs)
             } else {
@@ -504,7 +509,7 @@ struct RequestLoop: ~Copyable {
     // MARK: Connections
 
     private mutating func adopt(_ fd: Int32, at index: Int) {
-        slots[index] = Slot(state: .open)
+        slots[index] = Slot(state: .open, fd: fd)
         openCount += 1
         driver.open(UInt32(index), fd: fd)
         driver.receive(UInt32(index))
@@ -556,6 +561,7 @@ struct RequestLoop: ~Copyable {
         while slots[index].owed > 0 {
             let request = pending[index * plan.pipeline + Int(slots[index].next)]
             if request.startNs >= fromNs, request.startNs < untilNs {
+                if plan.rate != nil { stats.fromSend.record(nowNs &- slots[index].sentNs) }
                 let waitedNs = nowNs > request.startNs ? nowNs - request.startNs : 0
                 if request.isWrite {
                     stats.writes.record(waitedNs)

@@ -11,6 +11,10 @@ struct ThreadStats: LoadStats {
     var lateness = Histogram()
     /// From when a request was due, until a connection was free.
     var connectionWait = Histogram()
+    /// Of an open loop: from a request's real send until its reply.
+    var fromSend = Histogram()
+    /// The packets that TCP has sent again, on the connections that were open at the end.
+    var retransmissions: UInt64 = 0
     /// The sum of the long gaps between replies.
     var pausedNs: UInt64 = 0
 
@@ -50,6 +54,8 @@ struct ThreadStats: LoadStats {
         writes.merge(other.writes)
         lateness.merge(other.lateness)
         connectionWait.merge(other.connectionWait)
+        fromSend.merge(other.fromSend)
+        retransmissions += other.retransmissions
         pausedNs += other.pausedNs
         replied += other.replied
         intended += other.intended

@@ -22,7 +22,9 @@ struct MachineCounters: Sendable {
                 timeoutSeconds: Self.timeoutSeconds)
             let metrics = reply?.status == 200 ? reply?.json : nil
             guard metrics != nil || isOnThisMachine else { return nil }
-            var counters = MachineCounters(seconds: Double(Clock.monotonicNs()) / 1e9)
+            // The reply may have been on its way for seconds, so the node's own time counts.
+            let timeMs = metrics?["timestamp"]?.number ?? Double(Clock.wallMs())
+            var counters = MachineCounters(seconds: timeMs / 1000)
             if isOnThisMachine, let ticks = Host.processorTicks() {
                 counters.stolenTicks = ticks.stolen
                 counters.allTicks = ticks.all
@@ -31,7 +33,8 @@ struct MachineCounters: Sendable {
             counters.quotaCores = metrics?["cpu_quota"]?["cores"]?.number
             counters.pauses = metrics?["cpu_quota"]?["throttled"]?.number ?? 0
             counters.pausedSeconds = metrics?["cpu_quota"]?["throttled_seconds"]?.number ?? 0
-            counters.syncs = metrics?["log"]?["syncs"]?.number ?? 0
+            let shards = max(metrics?["shards"]?.elements.count ?? 0, 1)
+            counters.syncs = (metrics?["log"]?["syncs"]?.number ?? 0) / Double(shards)
             return counters
         }
     }
@@ -44,9 +47,12 @@ struct MachineCounters: Sendable {
     var quotaCores: Double?
     var pauses = 0.0
     var pausedSeconds = 0.0
+    /// For each shard, because each has its own journal.
     var syncs = 0.0
 
     var stealShare: Double? { allTicks > 0 ? stolenTicks / allTicks : nil }
+    /// By default a shard syncs once a second, and no write waits for that.
+    var waitsForSyncs: Bool { syncs > 2 * seconds + 1 }
     /// The kernel adds up the pauses of all processors, so their sum can exceed the time.
     var pausedShare: Double { seconds > 0 ? min(pausedSeconds / seconds, 1) : 0 }
 

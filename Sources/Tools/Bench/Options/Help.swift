@@ -76,15 +76,6 @@ enum Help {
 
     private static func wrapped(_ text: String) -> String {
         let margin = String(repeating: " ", count: docColumn)
-        var lines = ""
-        var line = margin
-        for word in text.split(separator: " ") {
-            if line.count > docColumn, line.count + 1 + word.count > columns {
-                lines += line + "\n"
-                line = margin
-            }
-            line += (line.count > docColumn ? " " : "") + word
-        }
-        return lines + line + "\n"
+        return Cells.wrapped(text, columns: columns - docColumn).map { margin + $0 + "\n" }.joined()
     }
 }

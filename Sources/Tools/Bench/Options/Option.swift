@@ -115,7 +115,7 @@ struct Option: Sendable {
 
     private static let much: [Option] = [
         number(
-            "connections", .much, 1...20_000,
+            "connections", .much, Settings.connectionsRange,
             "The connections for requests, divided among the threads. Default: 64; push: 4; busy "
                 + "and drops: 1. With a rate, there are more if the round trip needs them."
         ) { $1.connections = $0 },

@@ -13,8 +13,8 @@ struct Settings: Sendable {
 
     /// `drops` writes on one connection, which must keep its rate although replies are slow.
     static let dropsPipeline = 32
-    /// The most connections that a rate brings, unless a promise or a network needs them. Many
-    /// of them slow a local server down.
+    static let connectionsRange = 1...20_000
+    /// Many connections slow a local server down, so a high rate alone adds no more than these.
     private static let localConnectionsMax = 64
 
     var command = Command.get
@@ -30,7 +30,7 @@ struct Settings: Sendable {
 
     // The amount of load.
     var connections = 64
-    /// The most that the server should be asked for, if the rate decides their number.
+    /// The limit for `fitConnectionsToRate`.
     var connectionsMax = 2_000
     var threads = 1
     var pipeline = 1
@@ -134,6 +134,21 @@ struct Settings: Sendable {
         let value = RequestTemplate.valuePlaceholder
         return body == .json
             ? ("application/json", #"{"value":"\#(value)"}"#) : ("application/octet-stream", value)
+    }
+    /// The target for a report. It has no query, which may hold a token.
+    var shownTarget: String { target + (path ?? "").prefix { $0 != "?" } }
+    /// What decides how much work a server has.
+    var load: String {
+        let noun = publishes ? "write" : "request"
+        var words = [
+            rate.map { "\(Cells.counted($0, noun)) a second" }
+                ?? "\(Cells.counted(Double(connections * pipeline), noun)) in flight"
+        ]
+        if publishes {
+            let keys = Cells.counted(Double(keys), "key")
+            words.insert("\(Cells.counted(Double(listeners), "listener")) on \(keys)", at: 0)
+        }
+        return "\(command.rawValue): " + words.joined(separator: ", ")
     }
     /// How many connections an open loop needs; nil for a closed loop.
     var connectionsForRate: Int? {

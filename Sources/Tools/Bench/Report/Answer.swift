@@ -2,17 +2,38 @@
 extension Report {
     /// A server whose own memory grows less in the second half of a run has reached its level.
     private static let flatBytesMax = 4.0 * 1024 * 1024
+    /// Listeners that are this late still get all events within any `--drain` that makes sense.
+    private static let readDelayNsTolerated: UInt64 = 500_000_000
 
     var answer: String {
         let didNothing = cautions.contains(Self.onlyFailures)
         var sentences = didNothing ? refusals + ["No request succeeded"] : faults + [result]
-        if !didNothing, refusals.isEmpty, let bottleneck = bottlenecks.first {
+        if refusals.isEmpty, let bottleneck = bottlenecks.first {
             let limit = "The load generator was the limit, so the server may be faster than this"
             sentences.insert(contentsOf: [limit, bottleneck.text], at: 0)
+        } else if refusals.isEmpty, let overloadWaitNs {
+            let overload =
+                "Replies were so slow that requests waited up to \(Cells.span(overloadWaitNs)) for "
+                + "a free connection. The latency includes that: lower the --rate, or raise "
+                + "--connections"
+            sentences.insert(overload, at: 0)
         } else if !didNothing, let networkResult {
             sentences.append(networkResult)
         }
         return sentences.map(Cells.message).joined(separator: " ")
+    }
+
+    /// Whether all requests succeeded and all events arrived.
+    var isWhole: Bool {
+        faults.isEmpty && !cautions.contains(Self.onlyFailures) && count("conflated") == 0
+    }
+
+    /// Whether the server has made a mistake that no limit of the generator explains. A full link or
+    /// a listener that reads late can keep events from arriving before the run ends.
+    var showsServerFault: Bool {
+        if !refusals.isEmpty || count("duplicates") + count("out_of_order") > 0 { return true }
+        let readsLate = (latency("own read delay")?.maximum ?? 0) > Self.readDelayNsTolerated
+        return count("missed") > 0 && !bottlenecks.contains(.link) && !readsLate
     }
 
     /// The network's part of the latency that `result` names, beside the server's.
@@ -70,6 +91,9 @@ extension Report {
                 + "99 % of them within \(p99("delivery"))"
                 + (stopped > 0
                     ? ", beside \(number("stopped.listeners")) that stopped reading" : "")
+                + (count("conflated") > 0
+                    ? ". The server could not keep up or has a --bandwidth, and said that it "
+                        + "skipped events" : "")
         default:
             guard let name = latencies.first?.name else { return "Nothing was measured" }
             let what = name == "latency" ? "them" : "the \(name)s"

@@ -3,13 +3,14 @@ enum Bottleneck: Equatable {
     /// A thread was busy nearly all the time, or often had no processor. These are shares of the
     /// time.
     case processor(running: Double, waiting: Double)
+    /// Many TCP handshakes were slow or lost under the load.
+    case link
+    /// The server has ended connections after a reply, and each new one has blocked a thread.
+    case reconnects(count: Double)
     /// Requests left late, although a connection was free.
     case lateness(ns: Double)
-    /// TCP handshakes took much longer under the load.
-    case link(handshakeNs: Double)
-    /// An open loop's requests waited for a free connection. If there were enough connections for
-    /// a healthy server, slow replies have used them up.
-    case connectionWait(ns: Double, connections: Int, needed: Int)
+    /// An open loop's requests waited for a free connection. `remedy` is an option with its value.
+    case connectionWait(ns: Double, remedy: String)
     /// A closed loop's connections spent most of their time waiting for the network.
     case closedLoop(inFlight: Int, roundTripNs: Double)
 
@@ -22,12 +23,15 @@ enum Bottleneck: Equatable {
     private static let latenessShareMax = 0.5
     /// A link is full if a tenth of the handshakes have queued for this long, or were lost.
     private static let linkQueueNsMax = 5e6
-    private static let handshakesMin: UInt64 = 10
+    private static let handshakesMin = 10.0
+    /// A thread that is blocked for this share of the time has that in its p99.
+    private static let blockedShareMax = 0.01
 
     /// All that a finished run shows, with causes before their effects.
     static func find(in report: Report, settings: Settings) -> [Bottleneck] {
         let all = [
             processor(in: report), link(in: report, network: settings.network),
+            reconnects(in: report, settings: settings),
             lateness(in: report, network: settings.network),
             connectionWait(in: report, settings: settings),
             closedLoop(in: report, settings: settings),
@@ -45,33 +49,59 @@ enum Bottleneck: Equatable {
         case .processor(let running, _):
             return "Its processor was full: one thread used \(percent(running)) of it. Give it "
                 + "more --threads, or a faster machine."
+        case .link:
+            return "Its link was full or unsteady: under the load, over 10 % of TCP handshakes "
+                + "were slow or lost. Use a better link or less load, or measure on the server's "
+                + "machine."
+        case .reconnects(let count):
+            return "It waited for \(Cells.counted(count, "reconnect")), because the server sent "
+                + "Connection: close. Allow keep-alive, or measure on the server's machine."
         case .lateness(let ns):
             return "It sent 1 % of its requests \(Cells.span(ns)) late, or later. Give it a "
                 + "processor of its own, or another machine."
-        case .link(let ns):
-            return "Its link was full or unsteady: under the load, 10 % of TCP handshakes took "
-                + "\(Cells.span(ns)) or more. Use a better link or less load, or measure on the "
-                + "server's machine."
-        case .connectionWait(let ns, let connections, let needed):
-            let waited = "Requests waited up to \(Cells.span(ns)) for a free connection."
-            if connections < needed { return "\(waited) Use --connections \(needed)." }
-            return "\(waited) Use more than \(connections) --connections, or a lower --rate if the "
-                + "server can't keep up."
+        case .connectionWait(let ns, let remedy):
+            return "Requests waited up to \(Cells.span(ns)) for a free connection. Use \(remedy)."
         case .closedLoop(let inFlight, let ns):
             return "With \(Cells.counted(Double(inFlight), "request")) in flight, it mostly waited "
                 + "for the round trip of \(Cells.span(ns)). Raise --connections or --pipeline."
         }
     }
 
-    /// False if only a server that misses every target can have caused it.
-    var excusesServer: Bool {
-        guard case .connectionWait(_, let connections, let needed) = self else { return true }
-        return connections < needed
+    // MARK: Waiting for a connection
+
+    /// How long requests have waited for a free connection (p99); nil if that hardly counts.
+    static func connectionWaitNs(in report: Report, settings: Settings) -> Double? {
+        delay(
+            "connection wait", in: report, above: connectionWaitShareMax, network: settings.network)
     }
 
-    var isLink: Bool { if case .link = self { true } else { false } }
+    /// A slow server uses up any number of connections, so waiting for one is then its fault. With
+    /// fewer connections than the rate calls for, the replies themselves must show that.
+    private static func isServerSlow(in report: Report, settings: Settings) -> Bool {
+        if settings.connections >= settings.connectionsForRate ?? .max { return true }
+        let roundTripNs = settings.network?.roundTripNs ?? 0
+        let inFlight = (settings.rate ?? 0) * roundTripNs / 1e9
+        let networkNs = roundTripNs + (settings.network?.toleranceNs ?? 0)
+        let replyNs = report.latency("from the send")?.percentile(0.99) ?? 0
+        return Double(settings.connections) >= 2 * inFlight
+            && replyNs > networkNs + Network.slowServerNs
+    }
 
-    // MARK: Rules
+    private static func connectionWait(in report: Report, settings: Settings) -> Bottleneck? {
+        guard let ns = connectionWaitNs(in: report, settings: settings),
+            let needed = settings.connectionsForRate, !isServerSlow(in: report, settings: settings)
+        else { return nil }
+        // `drops` needs the order of one connection.
+        guard settings.command != .drops else {
+            return .connectionWait(ns: ns, remedy: "a longer --pipeline")
+        }
+        let count = max(needed, 2 * settings.connections)
+        let isPossible = count <= Settings.connectionsRange.upperBound
+        return .connectionWait(
+            ns: ns, remedy: isPossible ? "--connections \(count)" : "--pipeline, or a lower --rate")
+    }
+
+    // MARK: Other rules
 
     private static func processor(in report: Report) -> Bottleneck? {
         for thread in ["generator", "listening"] {
@@ -85,25 +115,28 @@ enum Bottleneck: Equatable {
     }
 
     private static func link(in report: Report, network: Network?) -> Bottleneck? {
-        guard let handshakes = report.latency("handshake"), handshakes.count >= handshakesMin
-        else { return nil }
+        let handshakes = report.latency("handshake")
+        let lost = report.count("handshakes_lost")
+        let all = lost + Double(handshakes?.count ?? 0)
+        guard all >= handshakesMin else { return nil }
+        // A server whose queue of new connections is full loses handshakes too, but no requests.
+        if lost > all / 10, report.count("retransmissions") > 0 { return .link }
         let idleNs = network.map { $0.roundTripNs + $0.toleranceNs } ?? 0
-        let loadedNs = handshakes.percentile(0.9)
-        return loadedNs > idleNs + linkQueueNsMax ? .link(handshakeNs: loadedNs) : nil
+        return (handshakes?.percentile(0.9) ?? 0) > idleNs + linkQueueNsMax ? .link : nil
+    }
+
+    private static func reconnects(in report: Report, settings: Settings) -> Bottleneck? {
+        // A tunnel on this machine accepts a connection at once.
+        guard settings.crossesLink, let network = settings.network else { return nil }
+        let count = report.count("closed_after_reply") + report.count("publish_closed_after_reply")
+        let blockedSeconds = count * network.roundTripNs / 1e9
+        return blockedSeconds > blockedShareMax * report.count("seconds")
+            ? .reconnects(count: count) : nil
     }
 
     private static func lateness(in report: Report, network: Network?) -> Bottleneck? {
         let ns = delay("own lateness", in: report, above: latenessShareMax, network: network)
         return ns.map { .lateness(ns: $0) }
-    }
-
-    private static func connectionWait(in report: Report, settings: Settings) -> Bottleneck? {
-        guard let needed = settings.connectionsForRate,
-            let ns = delay(
-                "connection wait", in: report, above: connectionWaitShareMax,
-                network: settings.network)
-        else { return nil }
-        return .connectionWait(ns: ns, connections: settings.connections, needed: needed)
     }
 
     private static func closedLoop(in report: Report, settings: Settings) -> Bottleneck? {

@@ -26,7 +26,7 @@ struct Chart {
     /// Lines below the chart, for an image that leaves its page.
     let captions: [String]
 
-    private static let captionLengthMax = 120
+    private static let captionColumns = 120
     /// Yellow, orange and red have a meaning of their own. Further curves repeat these with dashes.
     fileprivate static let colors = [
         (light: "#151a21", dark: "#e8ecf1"), (light: "#5636b8", dark: "#bfaeff"),
@@ -45,9 +45,7 @@ struct Chart {
 
     /// The image with its captions, as the target of a link (RFC 2397).
     var dataURL: String {
-        let captions = captions.filter { !$0.isEmpty }.map {
-            Values.printable($0, lengthMax: Self.captionLengthMax)
-        }
+        let captions = captions.flatMap { Cells.wrapped($0, columns: Self.captionColumns) }
         let svg = Drawing(chart: self, width: 960, plotHeight: 340, captions: captions).svg
         let escaped = svg.utf8.map { byte in
             let isPlain = (0x28...0x3A).contains(byte) || (0x61...0x7A).contains(byte | 0x20)

@@ -4,7 +4,7 @@ extension Report {
         "no request succeeded: these results measure failures; --verbose lists the statuses"
 
     /// The share of a latency from which the generator's lateness is worth a caution.
-    private static let latenessShareMax = 0.2
+    private static let latenessCautionShare = 0.2
     private static let strangersShareMax = 0.1
 
     mutating func add(_ stats: ThreadStats, settings: Settings) {
@@ -103,6 +103,10 @@ extension Report {
         add(Latency("own lateness", stats.lateness))
         if stats.connectionWait.maximum > 0 {
             add(Latency("connection wait", stats.connectionWait))
+            add(Latency("from the send", stats.fromSend))
+        }
+        if stats.retransmissions > 0 {
+            add("retransmissions", stats.retransmissions, "packets of requests that TCP sent again")
         }
     }
 
@@ -117,12 +121,21 @@ extension Report {
     /// comes last, because it reads the other figures.
     mutating func addSurroundings(_ watch: Watch, settings: Settings) {
         counters = watch.counters
-        if let times = watch.handshakeTimes { add(Latency("handshake", times)) }
+        load = settings.load
+        if let handshakes = watch.handshakes {
+            add(Latency("handshake", handshakes.times))
+            add("handshakes_lost", handshakes.lost, "TCP handshakes without an answer in 1 s")
+        }
         bottlenecks = Bottleneck.find(in: self, settings: settings)
+        if bottlenecks.isEmpty {
+            overloadWaitNs = Bottleneck.connectionWaitNs(in: self, settings: settings)
+        }
         network = settings.network
         // The queue of a full link would excuse any server.
-        if let handshakes = latency("handshake"), !bottlenecks.contains(where: \.isLink) {
-            network = network?.including(handshakes: handshakes)
+        if let handshakes = latency("handshake"), !bottlenecks.contains(.link) {
+            let requests = max(count("requests") + count("publish_requests"), 1)
+            network = network?.during(
+                handshakes: handshakes, retransmittedShare: count("retransmissions") / requests)
         }
         if let network {
             add("network.round_trip", network.roundTripNs / 1e6, .ms, "the median")
@@ -147,7 +160,7 @@ extension Report {
             )
         }
         if let handshakeNs = latency("handshake")?.percentile(0.5),
-            idle.roundTripNs - handshakeNs > idle.toleranceNs + Promise.pushMs * 1e6
+            idle.isLonger(thanHandshakeNs: handshakeNs)
         {
             cautions.append(
                 "a TCP handshake takes only \(Cells.span(handshakeNs)) of the round trip; the rest "
@@ -158,7 +171,7 @@ extension Report {
     private mutating func addLateness() {
         guard bottlenecks.isEmpty, let lateNs = latency("own lateness")?.percentile(0.99),
             let wholeNs = latencies.first?.percentile(0.99),
-            lateNs > Bottleneck.noiseNs, lateNs > wholeNs * Self.latenessShareMax
+            lateNs > Bottleneck.noiseNs, lateNs > wholeNs * Self.latenessCautionShare
         else { return }
         cautions.append(
             "the generator was late: 1 % of requests were sent \(Cells.time(lateNs)) or more "

@@ -4,13 +4,13 @@ struct MachineReport {
     let counters: MachineCounters?
     /// nil on another machine than the node's.
     let times: MachineTimes?
+    /// Whether that was so in any measurement, as with `--fsync always`.
+    let waitsForSyncs: Bool
 
     /// A node that is stopped for 1 % of the time has that in its p99.
     private static let stoppedShareMin = 0.01
     /// A delay explains a latency if it is at least this part of it.
     private static let explainingShareMin = 0.25
-    /// By default a node syncs once a second, and no write waits for that.
-    private static let backgroundSyncsPerSecondMax = 2.0
 
     /// Each figure with its name, as far as it is known.
     var figures: [(name: String, value: String)] {
@@ -23,6 +23,7 @@ struct MachineReport {
             figures.append(("quota pauses", Cells.value(counters.pauses, .count)))
         }
         if let ns = times?.syncNs { figures.append(("sync", Cells.span(ns))) }
+        if waitsForSyncs { figures.append(("writes wait for syncs", "yes")) }
         if let ns = times?.wakeUpNs { figures.append(("wake-up", Cells.span(ns))) }
         return figures
     }
@@ -37,10 +38,10 @@ struct MachineReport {
         if let counters, let cores = counters.quotaCores,
             counters.pausedShare >= Self.stoppedShareMin
         {
-            return "A CPU quota of \(cores) processors paused the node for "
-                + "\(Self.percent(counters.pausedShare)) of the time."
+            return "A CPU quota of \(cores) processors paused the node "
+                + "\(Cells.counted(counters.pauses, "time")) in \(Cells.span(counters.seconds * 1e9))."
         }
-        if let counters, counters.syncs > Self.backgroundSyncsPerSecondMax * counters.seconds,
+        if let counters, counters.waitsForSyncs,
             let ns = times?.syncNs, ns >= explainingNs
         {
             return "Each write waited for a sync, which takes \(Cells.span(ns)) on this disk."

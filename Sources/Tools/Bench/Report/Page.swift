@@ -25,6 +25,7 @@ extension Page {
         "behind": "How long a listener was out of date",
         "own lateness": "How late the generator sent a request",
         "connection wait": "How long a request waited for a free connection",
+        "from the send": "From a request's real send to its reply",
         "handshake": "A TCP handshake meanwhile",
         "own read delay": "How late the generator read an event",
         "quiet topic": "A push on another topic meanwhile",
@@ -96,7 +97,7 @@ extension Page {
             )
         ]
         let missed = verdicts.lines.filter {
-            verdicts.command == .verify && verdicts.word($0) == "FAIL"
+            verdicts.command == .verify && verdicts.verdict($0) == .fail
         }
         notes = verdicts.cause.map { [$0] } ?? []
         notes += missed.map { "Missed: \($0.promise.says)" }
@@ -106,7 +107,7 @@ extension Page {
         ]
         for line in verdicts.lines {
             let promise = line.promise
-            let word = verdicts.word(line)
+            let word = verdicts.verdict(line).rawValue
             var row = "<tr><th class=m>\(promise.name)<td>\(promise.says)"
             if !line.remark.isEmpty { row += "<small>\(Self.escaped(line.remark))</small>" }
             for value in [verdicts.promised(line), line.measured] {
@@ -159,8 +160,9 @@ extension Page {
     }
 
     private static func figure(_ figure: Verdicts.Highlight) -> String {
-        "<p>\(escaped(figure.name))<br><b>\(escaped(figure.value))</b> "
-            + "<span class=\"\(figure.verdict.lowercased())\">\(figure.verdict)</span>"
+        let word = figure.verdict?.rawValue ?? ""
+        return "<p>\(escaped(figure.name))<br><b>\(escaped(figure.value))</b> "
+            + "<span class=\"\(word.lowercased())\">\(word)</span>"
             + figure.details.map { "<small>\(escaped($0))</small>" }.joined() + "</p>"
     }
 

@@ -70,6 +70,10 @@ struct Report {
     var version: String?
     /// Where the generator was the limit. Empty if it was not.
     var bottlenecks: [Bottleneck] = []
+    /// How long requests waited for a connection, because the server was slow.
+    var overloadWaitNs: Double?
+    /// The workload in a few words. Only runs with the same one can be ranked.
+    var load = ""
     /// The network during the run; nil if the server is local.
     var network: Network?
     var counters: MachineCounters?
@@ -108,6 +112,7 @@ struct Report {
             ("tool", .string("needletail-bench")), ("format", .number(1)),
             ("command", .string(command)), ("target", .string(target)), ("label", .string(label)),
             ("answer", .string(answer)), ("conditions", .array(conditions.map { .string($0) })),
+            ("load", .string(load)), ("whole", .bool(isWhole)),
             ("figures", .object(stats.map { ($0.name, .number($0.value)) })),
             ("latencies_ns", Self.json(latencies)),
             ("bottlenecks", .array(bottlenecks.map { .string($0.text) })),

@@ -5,16 +5,16 @@ extension Verdicts {
         let name: String
         let value: String
         var details: [String] = []
-        var verdict = ""
+        var verdict: Verdict?
     }
 
     var answer: String {
-        let losses = lines.filter { word($0) == "FAIL" && !$0.isWhole && !$0.remark.isEmpty }
+        let losses = lines.filter { verdict($0) == .fail && !$0.isWhole && !$0.remark.isEmpty }
         let loss = losses.first(where: \.isRefused) ?? losses.first
         let sentences: [String?]
         if command == .measure {
-            let verdict = loss.map { "FAIL: \(Cells.message($0.remark))" } ?? answerForNode
-            sentences = [answerForGenerator, verdict, answerForJitter]
+            let outcome = loss.map { "FAIL: \(Cells.message($0.remark))" } ?? answerForNode
+            sentences = [answerForGenerator, outcome, answerForJitter]
         } else {
             let lost = loss.map { "\($0.promise.title): \(Cells.message($0.remark))" }
             sentences = [answerForGenerator, lost, answerForMachine]
@@ -25,8 +25,8 @@ extension Verdicts {
     /// Each way in which the generator has cost a line its verdict.
     var bottlenecks: [String] { unjudged.flatMap(\.bottlenecks).map(\.text) }
 
-    /// The network during the first measurement that has crossed one.
-    var network: Network? { lines.lazy.compactMap(\.network).first }
+    /// The network at its worst, which is what has blurred the verdicts.
+    var network: Network? { lines.compactMap(\.network).max { $0.toleranceNs < $1.toleranceNs } }
 
     /// The rows about the machines and the network.
     var surroundings: [(name: String, text: String)] {
@@ -39,7 +39,8 @@ extension Verdicts {
     }
 
     var node: String {
-        (["Needletail \(version ?? "of unknown version")"] + conditions).joined(separator: ", ")
+        let version = Values.printable(version ?? "of unknown version", lengthMax: 40)
+        return (["Needletail \(version)"] + conditions).joined(separator: ", ")
     }
 
     var highlights: [Highlight] {
@@ -77,47 +78,49 @@ extension Verdicts {
         for figure in highlights {
             rows.append(
                 Cells.left(figure.name, 12) + Cells.left(figure.value, 9)
-                    + Cells.left(figure.verdict, 6)
+                    + Cells.left(figure.verdict?.rawValue ?? "", 6)
                     + figure.details.joined(separator: "; "))
         }
         rows += causes + cautions.map { "caution: \($0)" }
         return rows.joined(separator: "\n") + "\n" + (isVerbose ? "\n" + table : "")
     }
 
-    private var unjudged: [Line] { lines.filter { word($0) == "NONE" } }
+    private var unjudged: [Line] { lines.filter { verdict($0) == .unjudged } }
 
     private static func titles(of lines: [Line]) -> String {
         Cells.enumeration(lines.map(\.promise.title))
     }
 
     private var answerForGenerator: String? {
-        // The GETs of `measure` come last here, and need the most connections.
+        // GET is the later line, and needs more connections than push. So its remedy cures both.
         guard let bottleneck = unjudged.last?.bottlenecks.first else { return nil }
         return "NO VERDICT: the load generator was the limit for \(Self.titles(of: unjudged)). "
             + bottleneck.text
     }
 
     private var answerForNode: String? {
-        let failed = lines.filter { word($0) == "FAIL" }
+        let failed = lines.filter { verdict($0) == .fail }
         let named = failed.isEmpty ? lines : failed
         let promises = "the promise\(named.count == 1 ? "" : "s") for " + Self.titles(of: named)
         guard failed.isEmpty else { return "FAIL: this node misses \(promises)." }
         guard unjudged.isEmpty else { return nil }
-        guard count("PART") > 0 else { return "PASS: this node keeps \(promises)." }
+        guard count(.part) > 0 else { return "PASS: this node keeps \(promises)." }
         return "PASS in part: this node keeps \(promises), but under less than the promised load."
     }
 
     private var answerForJitter: String? {
-        let blurred = lines.filter { word($0) != "NONE" && $0.detectableNs != nil }
-        guard let ns = blurred.compactMap(\.detectableNs).max() else { return nil }
+        let blurred = lines.filter { verdict($0) != .unjudged && $0.resolution != nil }
+        guard let finest = blurred.compactMap(\.resolution).min(by: { $0.ofFewNs < $1.ofFewNs })
+        else { return nil }
         return "The network's jitter exceeds the target for \(Self.titles(of: blurred)): the "
-            + "smallest delay that this run could have detected is \(Cells.span(ns))."
+            + "smallest delay that this run could have detected is \(Cells.span(finest.ofAllNs)), "
+            + "or \(Cells.span(finest.ofFewNs)) if only a few are delayed."
     }
 
     private var answerForMachine: String {
-        let failed = count("FAIL")
+        let failed = count(.fail)
         if judgesFigures {
-            let words = failed > 0 ? "misses \(failed)" : "keeps \(count("PASS"))"
+            let words = failed > 0 ? "misses \(failed)" : "keeps \(count(.pass))"
             return "This machine \(words) of \(lines.count) promises."
         }
         let words = failed > 0 ? "failed in \(failed) of \(lines.count) lines" : "lost no work"
@@ -127,7 +130,7 @@ extension Verdicts {
     private func highlight(_ line: Line) -> Highlight {
         let unit = line.promise.unit
         var details: [String] = []
-        if let parts = line.parts, word(line) != "NONE" {
+        if let parts = line.parts, verdict(line) != .unjudged {
             let split =
                 "network \(Cells.span(parts.networkNs)), server \(Cells.span(parts.serverNs))"
             details.append(parts.serverNs > 0 ? split : "all of it may be the network")
@@ -143,6 +146,6 @@ extension Verdicts {
         return Highlight(
             name: line.promise.title + (unit == .ms ? " p99" : ""),
             value: line.measured.map { Self.value($0, unit) } ?? "-", details: details,
-            verdict: word(line))
+            verdict: verdict(line))
     }
 }

@@ -51,6 +51,19 @@ enum Cells {
         "\(grouped(count)) \(noun)\(count == 1 ? "" : "s")"
     }
 
+    /// The text's lines, broken between words.
+    static func wrapped(_ text: String, columns: Int) -> [String] {
+        var lines: [String] = []
+        for word in text.split(separator: " ") {
+            if let last = lines.last, last.count + 1 + word.count <= columns {
+                lines[lines.count - 1] += " " + word
+            } else {
+                lines.append(String(word))
+            }
+        }
+        return lines
+    }
+
     /// As in `a, b and c`.
     static func enumeration(_ words: [String]) -> String {
         [words.dropLast().joined(separator: ", "), words.last ?? ""].filter { !$0.isEmpty }

@@ -18,9 +18,10 @@ struct Watch {
 
     /// How much the node's and its machine's counters grew in the measured period.
     private(set) var counters: MachineCounters?
+    /// nil if the target is on this machine.
+    let handshakes: HandshakeProbe?
 
     private let settings: Settings
-    private let handshakes: HandshakeProbe?
     private var fromNs: UInt64 = 0
     private var line: Progress
 
@@ -33,8 +34,6 @@ struct Watch {
         line = Progress(settings)
     }
 
-    var handshakeTimes: Histogram? { handshakes?.times }
-
     /// Lets the threads begin, and returns when all senders are done.
     mutating func run(_ control: RunControl, threads: Int, progress: () -> UInt64) {
         fromNs = RequestRun.begin(control) + UInt64(settings.warmupMs) * 1_000_000
@@ -42,7 +41,8 @@ struct Watch {
             settings.requests == nil ? fromNs + UInt64(settings.durationMs) * 1_000_000 : .max
         var beganNs: UInt64?
         var busyAtStart = 0.0
-        var countersAtStart: MachineCounters?
+        var countersAtStart: CounterReading?
+        var countersAtEnd: CounterReading?
         var hasLast = false
         var shownNs: UInt64 = 0
         var shownCount: UInt64 = 0
@@ -54,7 +54,7 @@ struct Watch {
                 busyAtStart = strangers(first)
                 beganNs = nowNs
                 done = progress()
-                countersAtStart = settings.counterSource?.read()
+                countersAtStart = settings.counterSource.map(CounterReading.init)
             }
             if middle == nil, nowNs >= fromNs + (untilNs - fromNs) / 2 {
                 middle = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
@@ -67,7 +67,7 @@ struct Watch {
                 }
                 done = progress() &- done
                 hasLast = true
-                counters = countersAtStart.flatMap { settings.counterSource?.read()?.since($0) }
+                countersAtEnd = settings.counterSource.map(CounterReading.init)
             }
             if beganNs != nil, !hasLast { handshakes?.step(nowNs: nowNs) }
             if isDone { break }
@@ -84,6 +84,8 @@ struct Watch {
             usleep(Self.pollUs)
         }
         line.clear()
+        let (start, end) = (countersAtStart?.wait(), countersAtEnd?.wait())
+        counters = start.flatMap { end?.since($0) }
     }
 
     private mutating func show(_ nowNs: UInt64, _ rate: Double) {
@@ -99,6 +101,27 @@ struct Watch {
         guard settings.pid != nil, let ticks = Host.processorTicks() else { return 0 }
         let oursNs = (server.userNs ?? 0) + (server.systemNs ?? 0) + CPUQuota.usedNs().own
         return ticks.busy / Double(max(sysconf(Int32(_SC_CLK_TCK)), 1)) - Double(oursNs) / 1e9
+    }
+}
+
+/// Reads the node's counters on a thread of its own. Behind a full link or a slow node that takes
+/// seconds, in which the watch must go on.
+private struct CounterReading {
+    private let thread: ThreadHandle?
+    private let counters: Guarded<MachineCounters?>
+
+    init(_ source: MachineCounters.Source) {
+        let counters = Guarded<MachineCounters?>(nil)
+        self.counters = counters
+        thread = try? ThreadHandle(name: "counters") {
+            let reading = source.read()
+            counters.withLock { $0 = reading }
+        }
+    }
+
+    func wait() -> MachineCounters? {
+        thread?.join()
+        return counters.withLock { $0 }
     }
 }
 

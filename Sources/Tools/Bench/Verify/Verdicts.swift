@@ -19,6 +19,7 @@ struct Verdicts {
         /// nil if the node is local.
         var network: Network?
         var counters: MachineCounters?
+        var load = ""
 
         var parts: Network.Parts? { latencies.first.flatMap { network?.parts(of: $0) } }
 
@@ -26,8 +27,8 @@ struct Verdicts {
         var judged: Double? { parts.map { $0.serverNs / 1e6 } ?? measured }
 
         /// nil unless the network's jitter exceeds the promise.
-        var detectableNs: Double? {
-            promise.promised.flatMap { network?.detectableNs(targetNs: $0 * 1e6) }
+        var resolution: Network.Resolution? {
+            promise.promised.flatMap { network?.resolution(targetNs: $0 * 1e6) }
         }
 
         /// The remark has the text of a `Refusal`.
@@ -53,7 +54,7 @@ struct Verdicts {
 
     var hold: Bool { !lines.isEmpty && lines.allSatisfy(holds) }
 
-    var exitCode: Int32 { hold ? 0 : count("FAIL") == 0 && count("NONE") > 0 ? 2 : 1 }
+    var exitCode: Int32 { hold ? 0 : count(.fail) == 0 && count(.unjudged) > 0 ? 2 : 1 }
 
     func holds(_ line: Line) -> Bool {
         guard let figure = line.judged, line.isWhole else { return false }
@@ -63,14 +64,12 @@ struct Verdicts {
 
     func promised(_ line: Line) -> Double? { judgesFigures ? line.promise.promised : nil }
 
-    func word(_ line: Line) -> String {
-        guard holds(line) else {
-            return line.bottlenecks.isEmpty || line.isRefused ? "FAIL" : "NONE"
-        }
-        return !judgesFigures ? "ran" : line.isPartial ? "PART" : "PASS"
+    func verdict(_ line: Line) -> Verdict {
+        guard holds(line) else { return line.bottlenecks.isEmpty ? .fail : .unjudged }
+        return !judgesFigures ? .ran : line.isPartial ? .part : .pass
     }
 
-    func count(_ word: String) -> Int { lines.count { self.word($0) == word } }
+    func count(_ verdict: Verdict) -> Int { lines.count { self.verdict($0) == verdict } }
 
     func line(_ promise: Promise) -> Line? { lines.first { $0.promise.name == promise.name } }
 
@@ -79,22 +78,27 @@ struct Verdicts {
     var machine: MachineReport {
         let all = lines.compactMap(\.counters)
         let sum = all.first.map { all.dropFirst().reduce($0) { $0.adding($1) } }
-        return MachineReport(counters: sum, times: times)
+        return MachineReport(
+            counters: sum, times: times, waitsForSyncs: all.contains(where: \.waitsForSyncs))
     }
 
-    /// What explains the latencies that are too long; nil if there are none.
+    /// What explains a latency that misses its promise, or else one that misses our own aim.
     var cause: String? {
+        guard judgesFigures else { return nil }
         let machine = machine
-        let slow = lines.filter { $0.promise.unit == .ms && !holds($0) && !$0.isRefused }
-        for line in slow {
+        let timed = lines.filter { $0.promise.unit == .ms && !$0.isRefused }
+        let missed = timed.filter { $0.judged ?? .infinity > $0.promise.promised ?? .infinity }
+        let slow = timed.filter { $0.judged ?? 0 > $0.promise.ours }
+        for line in missed.isEmpty ? slow : missed {
             let latencyNs = (line.judged ?? .infinity) * 1e6
             let counters = line.counters ?? machine.counters
-            if let cause = machine.cause(ofLatency: latencyNs, during: counters) { return cause }
+            guard let cause = machine.cause(ofLatency: latencyNs, during: counters) else {
+                continue
+            }
+            return command == .verify ? "\(line.promise.title): \(cause)" : cause
         }
-        let hasFailedBySpeed = slow.contains { word($0) == "FAIL" && $0.isWhole }
-        guard hasFailedBySpeed, times != nil, machine.counters?.hasMetrics == true else {
-            return nil
-        }
+        let hasFailed = missed.contains { verdict($0) == .fail && $0.measured != nil }
+        guard hasFailed, times != nil, machine.counters?.hasMetrics == true else { return nil }
         return "Steal time, a CPU quota, syncs and wake-ups don't explain the slow result."
     }
 
@@ -110,13 +114,13 @@ struct Verdicts {
             text += Cells.right(promised(line).map { Self.value($0, promise.unit) } ?? "-", 10)
             text += Cells.right(judgesFigures ? Self.value(promise.ours, promise.unit) : "-", 10)
             text += Cells.right(line.measured.map { Self.value($0, promise.unit) } ?? "-", 12)
-            text += "  " + word(line)
+            text += "  " + verdict(line).rawValue
             text += line.remarkWithNote.isEmpty ? "\n" : "  \(line.remarkWithNote)\n"
         }
         guard judgesFigures else { return text }
-        text += "\n\(count("PASS")) passed, \(count("FAIL")) failed"
-        if count("NONE") > 0 { text += ", \(count("NONE")) without a verdict" }
-        return text + (count("PART") > 0 ? ", \(count("PART")) measured in part\n" : "\n")
+        text += "\n\(count(.pass)) passed, \(count(.fail)) failed"
+        if count(.unjudged) > 0 { text += ", \(count(.unjudged)) without a verdict" }
+        return text + (count(.part) > 0 ? ", \(count(.part)) measured in part\n" : "\n")
     }
 
     static func value(_ value: Double, _ unit: Promise.Unit) -> String {
@@ -155,8 +159,10 @@ struct Verdicts {
             ("measured", .optional(line.measured)),
             ("network_ms", .milliseconds(ns: line.parts?.networkNs)),
             ("server_ms", .optional(line.promise.unit == .ms ? line.judged : nil)),
-            ("detectable_ms", .milliseconds(ns: line.detectableNs)),
-            ("verdict", .string(word(line))), ("holds", .bool(holds(line))),
+            ("detectable_ms", .milliseconds(ns: line.resolution?.ofAllNs)),
+            ("detectable_in_few_ms", .milliseconds(ns: line.resolution?.ofFewNs)),
+            ("load", .string(line.load)), ("whole", .bool(line.isWhole)),
+            ("verdict", .string(verdict(line).rawValue)), ("holds", .bool(holds(line))),
             ("partial", .bool(line.isPartial)), ("remark", .string(line.remarkWithNote)),
             ("latencies_ns", Report.json(line.latencies)),
         ])
@@ -174,8 +180,8 @@ extension Verdicts.Line {
             promise: promise, measured: ns.map { Double($0) / 1e6 }, remark: fault ?? "",
             isWhole: fault == nil,
             latencies: names.compactMap(report.latency), cautions: report.cautions,
-            bottlenecks: report.bottlenecks.filter(\.excusesServer), network: report.network,
-            counters: report.counters)
+            bottlenecks: report.showsServerFault ? [] : report.bottlenecks, network: report.network,
+            counters: report.counters, load: report.load)
     }
 
     init(_ promise: Promise, failure: RunError) {
