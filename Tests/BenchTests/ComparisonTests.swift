@@ -33,7 +33,26 @@ import Testing
         let limited = result("c", ms: 900, bottlenecks: [.lateness(ns: 800e6)])
         let comparison = Comparison([result("a", ms: 1), result("a", ms: 1.1), limited])
         #expect(comparison.answer.hasPrefix("a 1 and a 2 are about equally fast"))
-        #expect(comparison.text.contains("c: The load generator was the limit."))
+        #expect(comparison.answer.hasSuffix("c can't be ranked."))
+        #expect(comparison.text.contains("NO VERDICT: the load generator was the limit"))
+    }
+
+    private func requests(_ label: String, ms: Double, load: String = "get", failed: UInt64 = 0)
+        -> SavedResult
+    {
+        var report = Report(command: "get", target: "h:1", label: label)
+        report.add(Report.Latency("latency", histogram { _ in ms }))
+        report.add("requests", failed, "")
+        report.load = load
+        return SavedResult(report.json, fileName: "")
+    }
+
+    @Test func `a run wins neither by a lighter load nor by failing fast`() {
+        let lighter = Comparison([requests("a", ms: 1, load: "less"), requests("b", ms: 5)])
+        #expect(lighter.answer.hasPrefix("These runs had different loads"))
+        let failing = Comparison([requests("a", ms: 1, failed: 9), requests("b", ms: 5)])
+        #expect(failing.answer == "The figures of 2 runs. a can't be ranked.")
+        #expect(Page(failing).text.contains("9 requests failed."))
     }
 
     @Test func `a result of version 1_2 has its figures in the table`() throws {

@@ -15,7 +15,7 @@ struct Comparison {
         guard results.allSatisfy({ $0.isJudged == results[0].isJudged }) else {
             throw UsageError(
                 "--compare: results of measure and verify have other figures than those of other "
-                    + "commands; give files of one kind")
+                    + "commands; beside another server, measure Needletail with push too")
         }
         return Comparison(results)
     }
@@ -52,10 +52,27 @@ struct Comparison {
     /// Pushes decide a comparison, if any run has them.
     var mainSubject: SavedResult.Subject { curves(of: .push).isEmpty ? .request : .push }
 
-    /// Ranks the runs by their whole p99, as a user at the generator's place would see it.
     var answer: String {
+        let unranked = results.filter { !$0.canBeRanked }.map(\.name)
+        var sentences = [ranking]
+        if !unranked.isEmpty {
+            sentences.append("\(Cells.enumeration(unranked)) can't be ranked.")
+        }
+        if results.contains(where: { $0.roundTripMs != nil }) {
+            sentences.append("The times include each run's network.")
+        }
+        return sentences.joined(separator: " ")
+    }
+
+    /// Ranks the runs by their whole p99, as a user at the generator's place would see it.
+    private var ranking: String {
         let subject = mainSubject
-        let ranked = results.filter(\.isComparable)
+        let candidates = results.filter(\.canBeRanked)
+        guard Set(candidates.map(\.load)).subtracting([""]).count <= 1 else {
+            return "These runs had different loads, so none is called the fastest."
+        }
+        let ranked =
+            candidates
             .compactMap { result in result.curves[subject]?["p99"].map { (result.name, $0) } }
             .sorted { $0.1 < $1.1 }
         guard ranked.count > 1, let (fastest, leastNs) = ranked.first,
@@ -101,7 +118,7 @@ struct Comparison {
         var table = [[""] + results.map(\.name) + (results.count == 2 ? ["ratio"] : [])]
         for (name, cells) in rows {
             let texts = cells.map { cell in
-                cell.map { $0.verdict.isEmpty ? $0.text : "\($0.verdict) \($0.text)" } ?? "-"
+                (cell?.verdict.map { $0.rawValue + " " } ?? "") + (cell?.text ?? "-")
             }
             table.append([name] + texts + (results.count == 2 ? [Self.ratio(cells)] : []))
         }
@@ -110,9 +127,7 @@ struct Comparison {
             let figures = zip(row, widths).dropFirst().map { Cells.right($0, $1 + 3) }
             return Cells.left(row[0], widths[0] + 1) + figures.joined()
         }
-        let runs = results.map { "\($0.name): \($0.description)" }
-        let causes = results.compactMap { result in result.cause.map { "\(result.name): \($0)" } }
-        return [[answer], lines, runs, causes].filter { !$0.isEmpty }
+        return [[answer], lines, results.map(\.summary)]
             .map { $0.joined(separator: "\n") + "\n" }.joined(separator: "\n")
     }
 

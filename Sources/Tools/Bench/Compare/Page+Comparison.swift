@@ -5,16 +5,16 @@ extension Page {
         let isPush = comparison.mainSubject == .push
         leads = [
             isPush
-                ? "The time from a write until a listener has it, for the slowest 1 % of writes"
-                : "The time from a request to its reply, for the slowest 1 % of requests"
+                ? "The p99 of the time from a write until a listener has it"
+                : "The p99 of the time from a request to its reply"
         ]
         highlights = comparison.results.compactMap { result in
             guard let latency = result.curves[comparison.mainSubject] else { return nil }
             let median = "p50 " + Cells.milliseconds(latency["p50"] ?? 0)
             return Verdicts.Highlight(
                 name: result.name, value: Cells.milliseconds(latency["p99"] ?? 0),
-                details: [median] + (result.cause.map { [$0] } ?? []),
-                verdict: result.cell(isPush ? "push p99" : "GET p99").flatMap { Verdict(rawValue: $0.verdict) })
+                details: [median] + result.circumstances + (result.note.map { [$0] } ?? []),
+                verdict: result.cell(isPush ? "push p99" : "GET p99")?.verdict)
         }
         charts = SavedResult.Subject.allCases.map { Self.chart(of: $0, in: comparison) }
         let runs = comparison.results.map {
@@ -29,18 +29,15 @@ extension Page {
         let results = comparison.results
         let promise = subject == .push ? Promise.push : .get
         // Over a network, each run has a limit of its own.
-        let hasLimit = results.allSatisfy { $0.isJudged && !$0.hasNetwork }
+        let hasLimit = results.allSatisfy { $0.isJudged && $0.roundTripMs == nil }
         let limit = promise.promised.map {
             Chart.Limit(promisedNs: $0 * 1e6, for: subject == .push ? "pushes" : "GETs")
         }
         let requests = results[0].isJudged ? "GET latency" : "Request latency"
-        let captions = results.map { result in
-            "\(result.name): " + (result.cause ?? result.description)
-        }
         return Chart(
             title: subject == .push ? "Push latency" : requests,
             curves: comparison.curves(of: subject), limit: hasLimit ? limit : nil,
-            captions: captions + ["Measured with needletail-bench"])
+            captions: results.map(\.summary) + ["Measured with needletail-bench"])
     }
 
     private static func rows(of comparison: Comparison) -> [String] {
@@ -48,8 +45,9 @@ extension Page {
         let rows = comparison.rows.map { name, cells in
             let figures = cells.map { cell in
                 guard let cell else { return "<td class=\"n dim\">-" }
-                let verdict = "<small class=\(cell.verdict.lowercased())>\(cell.verdict)</small>"
-                return "<td class=n>\(escaped(cell.text))" + (cell.verdict.isEmpty ? "" : verdict)
+                let word = cell.verdict?.rawValue
+                let verdict = word.map { "<small class=\($0.lowercased())>\($0)</small>" }
+                return "<td class=n>\(escaped(cell.text))\(verdict ?? "")"
             }
             return "<tr><th>\(escaped(name))" + figures.joined()
         }

@@ -6,8 +6,8 @@ struct SavedResult {
         let row: String
         let text: String
         var number: Double?
-        /// Empty if the figure is not judged or has passed.
-        var verdict = ""
+        /// nil if the figure is not judged or has passed.
+        var verdict: Verdict?
     }
 
     /// What a latency curve shows.
@@ -18,17 +18,20 @@ struct SavedResult {
     let isJudged: Bool
     /// The command, the target and the machine.
     let description: String
-    /// What explains a slow result: the generator, or the node's machine.
-    let cause: String?
-    /// False if the generator was the limit.
-    let isComparable: Bool
-    let hasNetwork: Bool
+    /// The workload of the main measurement; empty in the files of 1.2.0.
+    let load: String
+    /// What went wrong, and what explains a slow result.
+    let note: String?
+    /// False if work was lost or the generator was the limit. The latency then says little.
+    let canBeRanked: Bool
+    /// nil if the server was local.
+    let roundTripMs: Double?
     private(set) var cells: [Cell] = []
     private(set) var curves: [Subject: Report.Latency] = [:]
 
     /// Longer names don't fit the legend of a phone's chart.
     private static let nameLengthMax = 20
-    private static let textLengthMax = 300
+    private static let textLengthMax = 400
     /// No count or time of a run comes near it, and sums of such numbers can't overflow.
     private static let numberMax = 1e13
 
@@ -40,15 +43,33 @@ struct SavedResult {
         let machine = Self.text(json["machine"]).map { (isRemote ? "from " : "on ") + $0 }
         description = [Self.text(json["command"]), Self.text(json["target"]), machine]
             .compactMap { $0 }.joined(separator: ", ")
-        let bottleneck = Self.text(json["bottlenecks"]?.elements.first)
-        isComparable = bottleneck == nil
-        let causes = [
-            bottleneck.map { "The load generator was the limit. \($0)" }, Self.text(json["cause"]),
-        ].compactMap { $0 }
-        cause = causes.isEmpty ? nil : causes.joined(separator: " ")
-        hasNetwork =
-            (json["network"]?["round_trip_ms"] ?? json["figures"]?["network.jitter"]) != nil
+        let lines = json["lines"]?.elements ?? []
+        func line(_ promise: Promise) -> JSONValue? {
+            lines.first { $0["target"]?.string == promise.name }
+        }
+        let main = line(.push) ?? line(.get) ?? json
+        load = Self.text(main["load"]) ?? ""
+        let isLimited =
+            isJudged
+            ? Self.verdict(of: main) == .unjudged : json["bottlenecks"]?.elements.first != nil
+        canBeRanked = !isLimited && main["whole"] != .bool(false)
+        let notes = [canBeRanked ? nil : json["answer"], json["cause"]].compactMap(Self.text)
+        note = notes.isEmpty ? nil : notes.joined(separator: " ")
+        roundTripMs = Self.number(
+            json["network"]?["round_trip_ms"] ?? json["figures"]?["network.round_trip"])
         if isJudged { readVerdicts(json) } else { readFigures(json) }
+    }
+
+    /// The load and the distance, which a reader must know beside a latency.
+    var circumstances: [String] {
+        let distance = roundTripMs.map { "over a round trip of \(Cells.span($0 * 1e6))" } ?? ""
+        return [load, distance].filter { !$0.isEmpty }
+    }
+
+    /// All that there is to say about the run, in one line.
+    var summary: String {
+        "\(name): " + ([description] + circumstances).joined(separator: "; ") + "."
+            + (note.map { " " + $0 } ?? "")
     }
 
     func cell(_ row: String) -> Cell? { cells.first { $0.row == row } }
@@ -79,21 +100,25 @@ struct SavedResult {
         }
         let verdict = Self.verdict(of: line)
         add(row, line["measured"], unit: promise.unit, verdict: verdict)
-        guard line["network_ms"]?.number != nil, verdict != "NONE" else { return }
-        add(row + ", server", line["server_ms"], unit: .ms)
+        guard line["network_ms"]?.number != nil, verdict != .unjudged else { return }
+        if line["server_ms"]?.number == 0 {
+            cells.append(Cell(row: row + ", server", text: "below the jitter"))
+        } else {
+            add(row + ", server", line["server_ms"], unit: .ms)
+        }
     }
 
-    private static func verdict(of line: JSONValue) -> String {
-        if line["verdict"]?.string == "NONE" { return "NONE" }
-        if line["holds"] == .bool(false) { return "FAIL" }
-        return line["partial"] == .bool(true) ? "PART" : ""
+    private static func verdict(of line: JSONValue) -> Verdict? {
+        if line["verdict"]?.string == Verdict.unjudged.rawValue { return .unjudged }
+        if line["holds"] == .bool(false) { return .fail }
+        return line["partial"] == .bool(true) ? .part : nil
     }
 
     private mutating func add(
-        _ row: String, _ value: JSONValue?, unit: Promise.Unit, verdict: String = ""
+        _ row: String, _ value: JSONValue?, unit: Promise.Unit, verdict: Verdict? = nil
     ) {
         let number = Self.number(value)
-        guard number != nil || !verdict.isEmpty else { return }
+        guard number != nil || verdict != nil else { return }
         let text = number.map { Verdicts.value($0, unit) } ?? "-"
         cells.append(Cell(row: row, text: text, number: number, verdict: verdict))
     }
