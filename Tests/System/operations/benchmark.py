@@ -278,7 +278,7 @@ def a_generator_behind_a_full_link_blames_the_link(home):
 @case(measures="only")
 def a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
     need(HAS_NETWORK, "network namespaces")
-    with Member(1, [binary()], home, has_network=True) as node:
+    with Member(2, [binary()], home, has_network=True) as node:
         node.start().wait_ready()
         limit_link(node, "rate 400kbit burst 8kb latency 800ms")
         result = Result(url(node), "--user", "me", *FEW_LISTENERS, "--duration", "2s", "--drain", "1s", "--timeout", "60s")
