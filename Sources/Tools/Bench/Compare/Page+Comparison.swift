@@ -8,12 +8,18 @@ extension Page {
                 ? "The p99 of the time from a write until a listener has it"
                 : "The p99 of the time from a request to its reply"
         ]
+        // What all runs have in common is said once.
+        let common = comparison.results[0].circumstances.filter { text in
+            comparison.results.allSatisfy { $0.circumstances.contains(text) }
+        }
+        leads += common
         highlights = comparison.results.compactMap { result in
             guard let latency = result.curves[comparison.mainSubject] else { return nil }
             let median = "p50 " + Cells.milliseconds(latency["p50"] ?? 0)
+            let own = result.circumstances.filter { !common.contains($0) }
             return Verdicts.Highlight(
                 name: result.name, value: Cells.milliseconds(latency["p99"] ?? 0),
-                details: [median] + result.circumstances + (result.note.map { [$0] } ?? []),
+                details: [median] + own + (result.note.map { [$0] } ?? []),
                 verdict: result.cell(isPush ? "push p99" : "GET p99")?.verdict)
         }
         charts = SavedResult.Subject.allCases.map { Self.chart(of: $0, in: comparison) }
