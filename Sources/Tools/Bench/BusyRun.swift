@@ -1,27 +1,27 @@
-import Machine
-
 /// Runs `busy`: one topic gets all the writes that it can take. Beside it, other clients use a
 /// quiet topic and read a record.
 struct BusyRun {
+    private typealias SideRun = BackgroundTask<Result<Report, RunError>>
+
     let run: PushRun
 
     /// Requests a second of each of the other clients. They cost a server about 1 % of a processor.
     private static let othersRate = 100.0
 
     func report() throws(RunError) -> Report {
-        let quiet = Beside(quietTopic)
-        let reader = Beside(reads)
+        var quiet: SideRun?
+        var reader: SideRun?
         var report = try run.report {
-            quiet.start()
-            reader.start()
+            quiet = Self.start(quietTopic)
+            reader = Self.start(reads)
         }
         if let user = report.figure("server.cpu_user"),
             let system = report.figure("server.cpu_system")
         {
             report.add("server.cpu_delivery", (user + system) * 1000, .ns, "a delivery, in all")
         }
-        let heard = try quiet.report()
-        let read = try reader.report()
+        let heard = try Self.report(of: quiet)
+        let read = try Self.report(of: reader)
         report.add(heard.latency("by the kernel") ?? heard.latency("delivery"), as: "quiet topic")
         report.add(read.latency("latency"), as: "GET")
         report.refusals += (heard.refusals + read.refusals).map { "beside the busy topic, \($0)" }
@@ -30,6 +30,15 @@ struct BusyRun {
         let failed = read.count("requests") - read.count("replies_2xx")
         report.add("get_failed", failed, .count, "GETs that were not answered with 200")
         return report
+    }
+
+    private static func start(_ settings: Settings) -> SideRun {
+        SideRun(name: "beside") { Result { () throws(RunError) in try Bench.report(settings) } }
+    }
+
+    private static func report(of run: SideRun?) throws(RunError) -> Report {
+        guard let result = run?.wait() else { throw RunError("no thread could be started") }
+        return try result.get()
     }
 
     private var others: Settings {
@@ -79,31 +88,5 @@ struct BusyRun {
         settings.publishPath = nil
         settings.publishMethod = "PUT"
         return settings
-    }
-}
-
-/// A run on a thread of its own.
-private final class Beside: Sendable {
-    private let settings: Settings
-    private let thread = Guarded<ThreadHandle?>(nil)
-    private let result = Guarded<Result<Report, RunError>>(
-        .failure(RunError("no thread could be started")))
-
-    init(_ settings: Settings) { self.settings = settings }
-
-    func start() {
-        let handle = try? ThreadHandle(name: "beside") { self.run() }
-        thread.withLock { $0 = handle }
-    }
-
-    private func run() {
-        let outcome = Result { () throws(RunError) in try Bench.report(settings) }
-        result.withLock { $0 = outcome }
-    }
-
-    /// Waits for the run's end.
-    func report() throws(RunError) -> Report {
-        thread.withLock { $0 }?.join()
-        return try result.withLock { $0 }.get()
     }
 }

@@ -68,24 +68,19 @@ struct Peer: Sendable {
     func open(
         indices: Range<Int>, secure: SecureConnections?, number: (_ index: Int) -> Int
     ) -> [Result<Int32, SystemError>] {
-        let outcomes = Guarded<[Int: Result<Int32, SystemError>]>([:])
-        var threads: [ThreadHandle] = []
-        for index in indices {
+        let attempts = indices.map { index in
             let number = number(index)
-            let work: @Sendable () -> Void = {
-                let outcome = Result { () throws(SystemError) in
+            let work: @Sendable () -> Result<Int32, SystemError> = {
+                Result { () throws(SystemError) in
                     try open(number: number, index: index, secure: secure)
                 }
-                outcomes.withLock { $0[index] = outcome }
             }
-            if indices.count > 1, let thread = try? ThreadHandle(name: "connect", work) {
-                threads.append(thread)
-            } else {
-                work()
-            }
+            return (
+                work: work, task: indices.count > 1 ? BackgroundTask(name: "connect", work) : nil
+            )
         }
-        for thread in threads { thread.join() }
-        return outcomes.withLock { all in indices.compactMap { all[$0] } }
+        // A connection that has no thread is made on this one.
+        return attempts.map { $0.task?.wait() ?? $0.work() }
     }
 
     /// Splits `count` connections into batches for `open(indices:…)`. The first is alone, so that

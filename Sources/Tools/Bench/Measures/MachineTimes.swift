@@ -34,17 +34,16 @@ struct MachineTimes: Sendable {
 
     /// It takes a thread, because threads and processes inherit a change of the timer slack.
     private static func wakeUpDelay() -> Double? {
-        let delays = Guarded(Histogram())
-        let thread = try? Thread.start(name: "wake-ups") {
+        let task = BackgroundTask(name: "wake-ups") {
             ThreadClock.wakePrecisely()
+            var delays = Histogram()
             for _ in 0..<sleeps {
                 let dueNs = Clock.monotonicNs() + UInt64(sleepUs) * 1000
                 usleep(sleepUs)
-                let delayNs = max(Clock.monotonicNs(), dueNs) - dueNs
-                delays.withLock { $0.record(delayNs) }
+                delays.record(max(Clock.monotonicNs(), dueNs) - dueNs)
             }
+            return Double(delays.percentile(0.99))
         }
-        thread?.join()
-        return delays.withLock { $0.count > 0 ? Double($0.percentile(0.99)) : nil }
+        return task.wait()
     }
 }

@@ -41,8 +41,8 @@ struct Watch {
             settings.requests == nil ? fromNs + UInt64(settings.durationMs) * 1_000_000 : .max
         var beganNs: UInt64?
         var busyAtStart = 0.0
-        var countersAtStart: CounterReading?
-        var countersAtEnd: CounterReading?
+        var countersAtStart: BackgroundTask<MachineCounters?>?
+        var countersAtEnd: BackgroundTask<MachineCounters?>?
         var hasLast = false
         var shownNs: UInt64 = 0
         var shownCount: UInt64 = 0
@@ -54,7 +54,7 @@ struct Watch {
                 busyAtStart = strangers(first)
                 beganNs = nowNs
                 done = progress()
-                countersAtStart = settings.counterSource.map(CounterReading.init)
+                countersAtStart = readCounters()
             }
             if middle == nil, nowNs >= fromNs + (untilNs - fromNs) / 2 {
                 middle = ServerStats.read(pid: settings.pid, cgroup: settings.cgroup)
@@ -67,7 +67,7 @@ struct Watch {
                 }
                 done = progress() &- done
                 hasLast = true
-                countersAtEnd = settings.counterSource.map(CounterReading.init)
+                countersAtEnd = readCounters()
             }
             if beganNs != nil, !hasLast { handshakes?.step(nowNs: nowNs) }
             if isDone { break }
@@ -84,8 +84,15 @@ struct Watch {
             usleep(Self.pollUs)
         }
         line.clear()
-        let (start, end) = (countersAtStart?.wait(), countersAtEnd?.wait())
+        let start = countersAtStart?.wait() ?? nil
+        let end = countersAtEnd?.wait() ?? nil
         counters = start.flatMap { end?.since($0) }
+    }
+
+    /// A full link or a slow node can delay the reply for seconds. The watch must go on meanwhile.
+    private func readCounters() -> BackgroundTask<MachineCounters?>? {
+        guard let source = settings.counterSource else { return nil }
+        return BackgroundTask(name: "counters") { source.read() }
     }
 
     private mutating func show(_ nowNs: UInt64, _ rate: Double) {
@@ -101,27 +108,6 @@ struct Watch {
         guard settings.pid != nil, let ticks = Host.processorTicks() else { return 0 }
         let oursNs = (server.userNs ?? 0) + (server.systemNs ?? 0) + CPUQuota.usedNs().own
         return ticks.busy / Double(max(sysconf(Int32(_SC_CLK_TCK)), 1)) - Double(oursNs) / 1e9
-    }
-}
-
-/// Reads the node's counters on a thread of its own. Behind a full link or a slow node that takes
-/// seconds, in which the watch must go on.
-private struct CounterReading {
-    private let thread: ThreadHandle?
-    private let counters: Guarded<MachineCounters?>
-
-    init(_ source: MachineCounters.Source) {
-        let counters = Guarded<MachineCounters?>(nil)
-        self.counters = counters
-        thread = try? ThreadHandle(name: "counters") {
-            let reading = source.read()
-            counters.withLock { $0 = reading }
-        }
-    }
-
-    func wait() -> MachineCounters? {
-        thread?.join()
-        return counters.withLock { $0 }
     }
 }
 
