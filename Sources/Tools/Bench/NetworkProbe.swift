@@ -8,10 +8,10 @@ struct NetworkProbe {
     private var settings: Settings
 
     static let path = "/health"
-    /// These few requests show whether the server is local, and how many connections the real probe needs.
+    /// The trial shows whether the server is local, and how many connections the probe needs.
     private static let trialRequests = 3
     private static let timeoutMs = 3_000
-    /// That gives enough samples for a p99, and costs a server about 1 % of a processor.
+    /// The probe has enough samples for a p99, and leaves the server nearly idle.
     private static let requestsPerSecond = 250.0
     private static let requests = 750
 

@@ -111,8 +111,8 @@ struct Network: Sendable, Equatable {
         return Resolution(ofAllNs: targetNs + hiddenNs, ofFewNs: targetNs + toleranceNs)
     }
 
-    /// With so many connections, only a slow server makes a request wait for a free one. They are
-    /// twice the mean number in flight, and a few more, because requests come at random times.
+    /// Returns enough connections for a rate, unless the server is slow. Requests come at random
+    /// times, so the number is twice the mean number in flight, plus a few.
     static func connections(forRate perSecond: Double, roundTripNs: Double) -> Int {
         Int(2 * perSecond * (roundTripNs + slowServerNs) / 1e9) + 8
     }

@@ -30,7 +30,8 @@ struct Settings: Sendable {
 
     // The amount of load.
     var connections = 64
-    /// The limit for `fitConnectionsToRate`.
+    /// `fitConnectionsToRate` opens no more. That carries 5,000 requests a second over 150 ms, and
+    /// leaves the server most of its connections.
     var connectionsMax = 2_000
     var threads = 1
     var pipeline = 1

@@ -4,7 +4,7 @@ struct MachineReport {
     let counters: MachineCounters?
     /// nil on another machine than the node's.
     let times: MachineTimes?
-    /// Whether that was so in any measurement, as with `--fsync always`.
+    /// Whether writes waited for syncs in any measurement, as with `--fsync always`.
     let waitsForSyncs: Bool
 
     /// A node that is stopped for 1 % of the time has that in its p99.
