@@ -6,6 +6,7 @@
 """
 import asyncio
 import contextlib
+import json
 import pathlib
 import ssl
 import subprocess
@@ -16,7 +17,7 @@ from unittest import mock
 
 from node import ADMIN, Node, free_port
 
-from harness import TOP, Failure
+from harness import MEASURING, TOP, Failure
 from harness.packages import find_httpx, pip
 from harness.receiver import Receiver
 from harness.run import binary, case, main, same
@@ -133,6 +134,119 @@ def repeats_an_append_with_the_same_key_on_new_connections(kind):
         # The next call does not return to the node that answered 503.
         client.append("t", "k", 1)
         same(len({post.port for post in node.posts}), 6)
+
+
+@with_both
+def pages_through_a_log_and_deletes_an_entry(kind):
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        same(client.entries("t", "a/é?"), {"entries": [], "more": False})
+        entries = [{"offset": client.append("t", "a/é?", number), "value": number} for number in range(23)]
+        entries.reverse()
+        same(client.entries("t", "a/é?"), {"entries": entries[:20], "more": True})
+        same(client.delete_entry("t", "a/é?", entries[21]["offset"]), True)
+        same(client.delete_entry("t", "a/é?", entries[21]["offset"]), False)
+        same(client.entries("t", "a/é?", before=entries[19]["offset"], limit=2), {"entries": [entries[20], entries[22]], "more": False})
+        same(refusal(kind(address(node)).delete_entry, "t", "a/é?", entries[0]["offset"]).status, 401)
+
+
+@with_both
+def appends_to_many_logs_and_names_those_that_refuse(kind):
+    with Node("--shards", "2", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        client.put("t", "record", 1)
+        client.append("t", "7", "old")
+        notify = partial(client.append_many, "t", [7, "7", 'é"/..', "record"], None, keep=1, idempotency_key="notice 1")
+        result = notify()
+        same(notify(), result)
+        same({key: error["status"] for key, error in result["errors"].items()}, {"record": 409})
+        for key in "7", 'é"/..':
+            same(client.entries("t", key)["entries"], [{"offset": result["offsets"][key], "value": None}])
+        same(client.append_many("t", [], 1), {"offsets": {}, "errors": {}})
+        same(refusal(kind(address(node)).append_many, "t", ["7"], 1).status, 401)
+
+
+@with_both
+def splits_a_batch_that_is_too_long_for_its_node(kind):
+    with Node("--shards", "1", "--max-value", "1KiB", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        keys = [f"{number:0500}" for number in range(500)]
+        same(sorted(client.append_many("t", keys, 1)["offsets"]), keys)
+        same(refusal(client.append_many, "t", ["a", "b"], "x" * 2000).status, 413)
+
+
+def batch_reply(post, **statuses):
+    """A stand-in's reply, in which the named keys fail."""
+    offsets = {key: "7" for key in post.json["keys"] if key not in statuses}
+    errors = {key: {"status": status, "error": "No"} for key, status in statuses.items()}
+    return 200, {"Content-Type": "application/json"}, json.dumps({"offsets": offsets, "errors": errors}).encode()
+
+
+@with_both
+def keeps_each_request_of_a_batch_within_the_limits(kind):
+    def request_sizes(key_count, value):
+        with Receiver() as node:
+            node.answers["/t/append"] = batch_reply
+            same(len(kind(node.url).append_many("t", range(key_count), value)["offsets"]), key_count)
+            same(len({post.headers["idempotency-key"] for post in node.posts}), 1)
+            return [len(post.json["keys"]) for post in node.posts]
+
+    same(request_sizes(20_001, 1), [10_000, 10_000, 1])
+    # With its quotes, this value takes exactly 1 MiB.
+    same(request_sizes(17, "é" * (2**19 - 1)), [16, 1])
+
+
+@with_both
+def repeats_a_batch_after_a_lost_reply_and_then_only_its_keys_with_503(kind):
+    with Receiver() as node:
+        answers = iter([node.hang_up, partial(batch_reply, b=503, c=503, d=507), partial(batch_reply, c=503), node.hang_up, batch_reply])
+        node.answers["/t/append"] = lambda post: next(answers)(post)
+        result = kind(node.url).append_many("t", ["a", "b", "c", "d"], 1)
+        same(result, {"offsets": {"a": "7", "b": "7", "c": "7"}, "errors": {"d": {"status": 507, "error": "No"}}})
+        same(["".join(post.json["keys"]) for post in node.posts], ["abcd", "abcd", "bc", "c", "c"])
+        same(len({post.headers["idempotency-key"] for post in node.posts}), 1)
+        same(len({post.port for post in node.posts}), 5)
+
+
+@with_both
+def reports_a_batch_whose_retry_time_has_ended(kind):
+    with Receiver() as node:
+        client = kind(node.url, retry_for=0)
+        node.answers["/t/append"] = partial(batch_reply, b=503)
+        same(client.append_many("t", ["a", "b"], 1), {"offsets": {"a": "7"}, "errors": {"b": {"status": 503, "error": "No"}}})
+        node.answers["/t/append"] = 503
+        same(refusal(client.append_many, "t", ["a", "b"], 1).status, 503)
+
+
+@case
+def a_string_is_not_taken_for_a_list_of_keys():
+    try:
+        Client(retry_for=0).append_many("inbox", "17", "for user 17, not for users 1 and 7")
+    except TypeError:
+        return
+    raise Failure("it was sent")
+
+
+def processor_seconds(work):
+    began = time.process_time()
+    work()
+    return time.process_time() - began
+
+
+@case(measures="too")
+def a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
+    def notify():
+        result = client.append_many("inbox", range(50_000), {"title": "x" * 200}, keep=50)
+        same((len(result["offsets"]), result["errors"]), (50_000, {}))
+
+    for kind in KINDS.values():
+        with Node("--shards", "2", JWT_SECRET=SECRET) as node:
+            client = kind(address(node), sign("backend", role="backend", write=["inbox/*"]))
+            seconds = processor_seconds(notify)
+            same([client.count_after("inbox", key, None) for key in ("0", "10000", "49999")], [1, 1, 1])
+        if MEASURING:
+            print(f"{seconds:.2f} s of processor time")
+            assert seconds < 1
 
 
 @case
@@ -260,9 +374,7 @@ def processor_time_of_an_append_over_HTTPS(home):
                 await client.append("answers", "42", " token")
 
     def measure(name, work):
-        began = time.process_time()
-        work()
-        print(f"{name}: {(time.process_time() - began) / count * 1000:.2f} ms of processor time for each of {count} appends")
+        print(f"{name}: {processor_seconds(work) / count * 1000:.2f} ms of processor time for each of {count} appends")
 
     node, settings = secure_node(home)
     with node, Client(**settings) as client:

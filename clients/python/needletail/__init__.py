@@ -22,7 +22,7 @@ import random
 import secrets
 import ssl
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import aclosing, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,7 +31,10 @@ from urllib.parse import quote, urlencode
 
 import httpx
 
-__all__ = ["AsyncClient", "Change", "Client", "Entry", "File", "Record", "Refused", "Rule", "sign_token"]
+__all__ = [
+    "AsyncClient", "BatchError", "BatchResult", "Change", "Client", "Entry", "File", "Page", "PageEntry", "Record", "Refused", "Rule",
+    "sign_token",
+]
 
 Rule = Literal["public", "authenticated", "owner", "granted", "admin"]
 _T = TypeVar("_T")
@@ -53,6 +56,9 @@ _APPEND_RETRY_SECONDS_MAX = 240
 # An append soon leaves a frozen node. Its later attempts wait longer, in case all nodes are slow.
 _ATTEMPT_SECONDS_MIN = 5
 _ATTEMPT_SECONDS_MAX = 15
+# A node refuses a batch with more keys, or one whose keys times the value's size is more bytes.
+_BATCH_KEYS_MAX = 10_000
+_BATCH_BYTES_MAX = 16 << 20
 
 
 class _Record(TypedDict):
@@ -90,6 +96,35 @@ class Entry(_Change):
     value: Any
     #: The place after this entry. Pass it as `start` to go on there.
     offset: str
+
+
+class _PageEntry(TypedDict):
+    value: Any
+    offset: str
+
+
+class PageEntry(_PageEntry, total=False):
+    encoding: Literal["base64"]
+
+
+class Page(TypedDict):
+    #: Newest first.
+    entries: list[PageEntry]
+    #: Whether the log has older entries. A page of large entries is short, so its length does not tell.
+    more: bool
+
+
+class BatchError(TypedDict):
+    #: The status of a single append. After 503, the log may have the entry.
+    status: int
+    error: str
+
+
+class BatchResult(TypedDict):
+    """Each key is in one of the two."""
+
+    offsets: dict[str, str]
+    errors: dict[str, BatchError]
 
 
 class File(TypedDict):
@@ -199,9 +234,20 @@ def _append(
     table: str, key: str, value: object, keep: int | None, keep_for: str | None, ttl: str | None, idempotency_key: str | None,
 ) -> _Call:
     path = _path(table, "append", key, keep=keep, keep_for=keep_for, ttl=ttl)
-    headers = {"Content-Type": "application/json", "Idempotency-Key": idempotency_key or secrets.token_hex(8)}
     # Each attempt sends the same bytes, even if the caller changes the value meanwhile.
-    return _Call("POST", path, _json({"value": value}), headers, is_repeatable=True, is_append=True)
+    return _Call("POST", path, _json({"value": value}), _append_headers(idempotency_key), is_repeatable=True, is_append=True)
+
+
+def _append_headers(idempotency_key: str | None) -> dict[str, str]:
+    return {"Content-Type": "application/json", "Idempotency-Key": idempotency_key or secrets.token_hex(8)}
+
+
+def _entries(table: str, key: str, before: str | None, limit: int | None) -> _Call:
+    return _Call("GET", _path(table, "entries", key, before=before, limit=limit), is_repeatable=True, may_be_absent=True)
+
+
+def _delete_entry(table: str, key: str, offset: str) -> _Call:
+    return _Call("DELETE", _path(table, "entries", key, offset=offset), is_repeatable=True, may_be_absent=True)
 
 
 def _create_log(table: str, key: str, idle_seconds: int | None) -> _Call:
@@ -331,6 +377,66 @@ def _retry_after(error: Exception | None) -> int:
 def _is_permanent(error: Exception) -> bool:
     """Whether the client's own settings are wrong, so that waiting would only hide it."""
     return isinstance(error, (httpx.UnsupportedProtocol, httpx.LocalProtocolError)) or "CERTIFICATE_VERIFY_FAILED" in str(error)
+
+
+class _Batch:
+    """One value for many logs. It splits the keys into requests, and repeats the keys whose outcome is unknown."""
+
+    def __init__(
+        self, path: str, keys: Iterable[str | int], value: object, idempotency_key: str | None, retry_for: float | None, timeout: float,
+    ) -> None:
+        if isinstance(keys, (str, bytes)):
+            raise TypeError(f"keys must be a list: each character of {keys!r} would name a log")
+        self.path = path
+        self.value = _json(value)
+        # Each log remembers the idempotency key by itself, so all requests share one.
+        self.headers = _append_headers(idempotency_key)
+        self.retry_for = retry_for
+        self.timeout = timeout
+        self.result: BatchResult = {"offsets": {}, "errors": {}}
+        self.unsent = list(dict.fromkeys(map(str, keys)))
+        self.keys_max = max(1, min(_BATCH_KEYS_MAX, _BATCH_BYTES_MAX // len(self.value)))
+        self.begin_request()
+
+    def begin_request(self) -> None:
+        #: The keys of the next attempt. The batch is done when there are none.
+        self.keys = self.unsent[:self.keys_max]
+        del self.unsent[:self.keys_max]
+        self.retries = _Retries(self.call(), self.retry_for, self.timeout)
+
+    def call(self) -> _Call:
+        body = b'{"keys":%b,"value":%b}' % (_json(self.keys), self.value)
+        return _Call("POST", self.path, body, self.headers, is_repeatable=True, is_append=True)
+
+    def pause_after_reply(self, reply: BatchResult) -> float:
+        """The seconds until the next attempt."""
+        errors = self.result["errors"]
+        for key in self.keys:
+            errors.pop(key, None)
+        errors.update(reply["errors"])
+        self.result["offsets"].update(reply["offsets"])
+        self.keys = [key for key, error in reply["errors"].items() if error["status"] == 503]
+        if not self.keys:
+            self.begin_request()
+            return 0
+        self.retries.call = self.call()
+        return self.pause_after_error(Refused(errors[self.keys[0]]["error"], 503))
+
+    def pause_after_error(self, error: Exception) -> float:
+        """The seconds until the next attempt. Raises the error of a request that gives up without any result."""
+        if isinstance(error, Refused) and error.status == 413 and len(self.keys) > 1:
+            # The node's --max-value, or the burst of its --rate, allows fewer keys.
+            self.keys_max = len(self.keys) // 2
+            self.unsent = self.keys + self.unsent
+        else:
+            try:
+                return self.retries.pause_after(error)
+            except (Refused, httpx.TransportError):
+                # Keys that an earlier reply has put into `errors` stay there.
+                if any(key not in self.result["errors"] for key in self.keys):
+                    raise
+        self.begin_request()
+        return 0
 
 
 # --- Streams ---
@@ -503,7 +609,7 @@ class Client:
     url        the node's address, with the path under which a proxy serves it
     token      a token, an API key, or a function that is called for each request. None from it means "signed out"
     timeout    the seconds that the node may be silent in a request
-    retry_for  the seconds during which a failed request is sent again, if that is safe: 10 by default, and 60 for `append`
+    retry_for  the seconds during which a failed request is sent again, if that is safe: 10 by default, and 60 for appends
     silence    the seconds without a heartbeat after which a stream connects again
     verify     an `ssl.SSLContext` for your own certificate authority
     """
@@ -557,6 +663,38 @@ class Client:
         With your own `idempotency_key`, you can safely repeat the call within five minutes.
         """
         return cast(str, self._ask(_append(table, key, value, keep, keep_for, ttl, idempotency_key))["offset"])
+
+    def append_many(
+        self, table: str, keys: Iterable[str | int], value: object, *, keep: int | None = None, keep_for: str | None = None,
+        ttl: str | None = None, idempotency_key: str | None = None,
+    ) -> BatchResult:
+        """Appends one entry to each of any number of logs. It retries as `append` does.
+
+        Look at `errors` in the result: it names the logs that refused the entry, or did not confirm it in time.
+        If a whole request fails, it raises, and some logs may have the entry.
+        With your own `idempotency_key`, you can safely repeat the call within five minutes.
+        """
+        path = _path(table, "append", keep=keep, keep_for=keep_for, ttl=ttl)
+        batch = _Batch(path, keys, value, idempotency_key, self.retry_for, self.timeout)
+        while batch.keys:
+            token = self._token()
+            try:
+                reply = self._attempt(batch.retries, token)
+            except (Refused, httpx.TransportError) as error:
+                pause = batch.pause_after_error(error)
+            else:
+                pause = batch.pause_after_reply(reply.json())
+            time.sleep(pause)
+        return batch.result
+
+    def entries(self, table: str, key: str, *, before: str | None = None, limit: int | None = None) -> Page:
+        """A log's newest entries, 20 by default. For the next page, pass the last entry's offset as `before`."""
+        page: Page | None = self._ask(_entries(table, key, before, limit))
+        return page or {"entries": [], "more": False}
+
+    def delete_entry(self, table: str, key: str, offset: str) -> bool:
+        """Deletes one entry of a log. False means that it was gone already, perhaps by an attempt whose reply was lost."""
+        return self._ask(_delete_entry(table, key, offset)) is not None
 
     def create_log(self, table: str, key: str, *, idle_seconds: int | None = None) -> None:
         """Makes an empty log, which expires `idle_seconds` after its last use."""
@@ -626,9 +764,13 @@ class Client:
         while True:
             token = self._token()
             try:
-                return self._send_once(self._fresh if retries.tries else self._http, call, token, stream, retries.timeout)
+                return self._attempt(retries, token, stream)
             except (Refused, httpx.TransportError) as error:
                 time.sleep(retries.pause_after(error))
+
+    def _attempt(self, retries: _Retries, token: str | None, stream: bool = False) -> httpx.Response:
+        http = self._fresh if retries.tries else self._http
+        return self._send_once(http, retries.call, token, stream, retries.timeout)
 
     def _send_once(
         self, http: httpx.Client, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None,
@@ -710,6 +852,30 @@ class AsyncClient:
     ) -> str:
         return cast(str, (await self._ask(_append(table, key, value, keep, keep_for, ttl, idempotency_key)))["offset"])
 
+    async def append_many(
+        self, table: str, keys: Iterable[str | int], value: object, *, keep: int | None = None, keep_for: str | None = None,
+        ttl: str | None = None, idempotency_key: str | None = None,
+    ) -> BatchResult:
+        path = _path(table, "append", keep=keep, keep_for=keep_for, ttl=ttl)
+        batch = _Batch(path, keys, value, idempotency_key, self.retry_for, self.timeout)
+        while batch.keys:
+            token = await self._token()
+            try:
+                reply = await self._attempt(batch.retries, token)
+            except (Refused, httpx.TransportError) as error:
+                pause = batch.pause_after_error(error)
+            else:
+                pause = batch.pause_after_reply(reply.json())
+            await asyncio.sleep(pause)
+        return batch.result
+
+    async def entries(self, table: str, key: str, *, before: str | None = None, limit: int | None = None) -> Page:
+        page: Page | None = await self._ask(_entries(table, key, before, limit))
+        return page or {"entries": [], "more": False}
+
+    async def delete_entry(self, table: str, key: str, offset: str) -> bool:
+        return await self._ask(_delete_entry(table, key, offset)) is not None
+
     async def create_log(self, table: str, key: str, *, idle_seconds: int | None = None) -> None:
         await self._ask(_create_log(table, key, idle_seconds))
 
@@ -767,9 +933,13 @@ class AsyncClient:
         while True:
             token = await self._token()
             try:
-                return await self._send_once(self._fresh if retries.tries else self._http, call, token, stream, retries.timeout)
+                return await self._attempt(retries, token, stream)
             except (Refused, httpx.TransportError) as error:
                 await asyncio.sleep(retries.pause_after(error))
+
+    async def _attempt(self, retries: _Retries, token: str | None, stream: bool = False) -> httpx.Response:
+        http = self._fresh if retries.tries else self._http
+        return await self._send_once(http, retries.call, token, stream, retries.timeout)
 
     async def _send_once(
         self, http: httpx.AsyncClient, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None,
