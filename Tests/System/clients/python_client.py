@@ -17,7 +17,7 @@ from unittest import mock
 
 from node import ADMIN, Node, free_port
 
-from harness import MEASURING, TOP, Failure
+from harness import MEASURING, TIMEOUT_S, TOP, Failure
 from harness.packages import find_httpx, pip
 from harness.receiver import Receiver
 from harness.run import binary, case, main, same
@@ -250,6 +250,36 @@ def a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
 
 
 @case
+async def gathered_requests_share_8_connections_beside_any_number_of_streams():
+    # On a busy machine, a request would otherwise count as slow.
+    with mock.patch.object(needletail, "_SLOT_SECONDS_MAX", 3600), Node("--shards", "1", JWT_SECRET=SECRET) as node, Receiver() as stand_in:
+        async with needletail.AsyncClient(stand_in.url) as client:
+            await asyncio.gather(*(client.publish("t", "k", number) for number in range(100)))
+        same((len(stand_in.posts), len({post.port for post in stand_in.posts}) <= 8), (100, True))
+
+        async with needletail.AsyncClient(address(node), sign(17)) as client:
+            await client.append("t", "log", 1)
+            streams = [client.follow("t", "log", "start") for _ in range(20)]
+            await asyncio.gather(*map(anext, streams))
+            await client.append("t", "log", 2)
+            same([entry["value"] for entry in await asyncio.gather(*map(anext, streams))], [2] * 20)
+            await asyncio.gather(*(stream.aclose() for stream in streams))
+
+
+@case
+async def requests_that_hang_do_not_block_the_others():
+    with Receiver() as node:
+        node.answers["/t/publish/frozen"] = node.never
+        async with needletail.AsyncClient(node.url, timeout=3600) as client:
+            frozen = [asyncio.create_task(client.publish("t", "frozen", 1)) for _ in range(10)]
+            await asyncio.to_thread(node.wait, "/t/publish/frozen", 10)
+            await asyncio.wait_for(client.publish("t", "k", 1), TIMEOUT_S)
+            for task in frozen:
+                task.cancel()
+            await asyncio.wait(frozen)
+
+
+@case
 def an_append_leaves_a_frozen_node_after_5_s_and_gives_up_after_a_minute():
     def attempts(**settings):
         def wait(seconds):
@@ -368,6 +398,10 @@ with needletail.Client(sys.argv[1]) as client:
 
 @case(mode="time")
 def processor_time_of_an_append_over_HTTPS(home):
+    async def gather_all():
+        async with needletail.AsyncClient(**settings) as client:
+            await asyncio.gather(*(client.append("answers", "42", " token") for _ in range(count)))
+
     async def append_all():
         async with needletail.AsyncClient(**settings) as client:
             for _ in range(count):
@@ -381,7 +415,8 @@ def processor_time_of_an_append_over_HTTPS(home):
         count = 2000
         measure("Client", lambda: [client.append("answers", "42", " token") for _ in range(count)])
         measure("AsyncClient", lambda: asyncio.run(append_all()))
-        same(client.get("answers", "42")["value"]["count"], 2 * count)
+        measure("AsyncClient under gather", lambda: asyncio.run(gather_all()))
+        same(client.get("answers", "42")["value"]["count"], 3 * count)
 
 
 main()

@@ -23,7 +23,7 @@ import secrets
 import ssl
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import aclosing, closing, contextmanager
+from contextlib import aclosing, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Generic, Literal, TypedDict, TypeVar, cast
@@ -45,10 +45,17 @@ _LOCAL_NODE = "http://127.0.0.1:6660"
 _PIECE_BYTES = 1 << 16
 # A stream is back this soon after its node, however long the node was down.
 _BACKOFF_SECONDS_MAX = 5
-# Idle connections go before the node's --idle-timeout ends them. Their number has no limit, because each thread or task takes one.
+# Idle connections go before the node's --idle-timeout ends them. Their number has no limit, because each thread takes one.
 _LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=30)
 # Each retry and each stream gets a new connection, so that a load balancer can choose another node.
 _NO_REUSE = httpx.Limits(max_connections=None, max_keepalive_connections=0)
+# httpx searches all connections for each request, so many requests at once cost far more than the same ones in a row.
+_CONCURRENT_REQUESTS_MAX = 8
+# A slower request stops counting. Otherwise eight uploads, long polls or requests to a frozen node would block all others.
+_SLOT_SECONDS_MAX = 0.25
+# Slow requests open more connections. If those stayed, they would slow down each later request.
+_ASYNC_LIMITS = httpx.Limits(
+    max_connections=None, max_keepalive_connections=2 * _CONCURRENT_REQUESTS_MAX, keepalive_expiry=_LIMITS.keepalive_expiry)
 _RETRY_SECONDS = 10
 _APPEND_RETRY_SECONDS = 60
 # A node remembers an idempotency key for five minutes. A later retry could append again.
@@ -345,14 +352,19 @@ class _Retries:
     def __init__(self, call: _Call, seconds: float | None, timeout: float) -> None:
         if seconds is None:
             seconds = _APPEND_RETRY_SECONDS if call.is_append else _RETRY_SECONDS
-        self.call, self.began, self.tries = call, time.monotonic(), 0
+        self.call, self.tries = call, 0
         #: The timeout of the next try.
         self.timeout = self.timeout_max = timeout
         if call.is_append:
             seconds = min(seconds, _APPEND_RETRY_SECONDS_MAX)
             self.timeout = min(timeout, _ATTEMPT_SECONDS_MIN)
             self.timeout_max = min(timeout, _ATTEMPT_SECONDS_MAX)
-        self.deadline = self.began + seconds
+        self.seconds = seconds
+        self.start_clock()
+
+    def start_clock(self) -> None:
+        self.began = time.monotonic()
+        self.deadline = self.began + self.seconds
 
     def pause_after(self, error: Exception) -> float:
         """The seconds until the next try. Raises the error if there is none."""
@@ -809,6 +821,22 @@ class Client:
             time.sleep(stream.pause_after(failure))
 
 
+@asynccontextmanager
+async def _holding_slot(slots: asyncio.Semaphore) -> AsyncIterator[None]:
+    """Holds a slot until the block ends, or for `_SLOT_SECONDS_MAX`."""
+    def release() -> None:
+        if not timer.cancelled():
+            timer.cancel()
+            slots.release()
+
+    await slots.acquire()
+    timer = asyncio.get_running_loop().call_later(_SLOT_SECONDS_MAX, release)
+    try:
+        yield
+    finally:
+        release()
+
+
 class AsyncClient:
     """`Client` for asyncio, with the same methods. `token` may also be an async function. Make one for each event loop."""
 
@@ -818,8 +846,9 @@ class AsyncClient:
     ) -> None:
         self.token, self.timeout, self.retry_for, self.silence = token, timeout, retry_for, silence
         verify = httpx.create_ssl_context(verify=verify)
-        self._http = httpx.AsyncClient(base_url=url, timeout=timeout, verify=verify, limits=_LIMITS)
+        self._http = httpx.AsyncClient(base_url=url, timeout=timeout, verify=verify, limits=_ASYNC_LIMITS)
         self._fresh = httpx.AsyncClient(base_url=url, timeout=timeout, verify=verify, limits=_NO_REUSE)
+        self._slots = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
 
     async def aclose(self) -> None:
         await self._http.aclose()
@@ -938,8 +967,12 @@ class AsyncClient:
                 await asyncio.sleep(retries.pause_after(error))
 
     async def _attempt(self, retries: _Retries, token: str | None, stream: bool = False) -> httpx.Response:
-        http = self._fresh if retries.tries else self._http
-        return await self._send_once(http, retries.call, token, stream, retries.timeout)
+        if retries.tries:
+            # A retry waits for no slot, because it must arrive while the node remembers its idempotency key.
+            return await self._send_once(self._fresh, retries.call, token, stream, retries.timeout)
+        async with _holding_slot(self._slots):
+            retries.start_clock()
+            return await self._send_once(self._http, retries.call, token, stream, retries.timeout)
 
     async def _send_once(
         self, http: httpx.AsyncClient, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None,
