@@ -117,7 +117,7 @@ extension Paths {
                     Reply(
                         status: 200, text: "The problems. The list is empty if all is well.",
                         schema:
-                            #"{"type":"object","required":["problems"],"properties":{"problems":{"type":"array"}}}"#
+                            #"{"type":"object","required":["problems"],"properties":{"problems":{"type":"array","items":{"type":"object"}}}}"#
                     ), .badRequest, .ended, .notAdmin,
                 ],
                 sample: Sample("/admin/problems", answer: #"{"problems":[]}"#))
@@ -179,7 +179,7 @@ extension Paths {
                     Reply(
                         status: 200, text: "The events, and the nodes that did not answer.",
                         schema:
-                            #"{"type":"object","required":["events","silent"],"properties":{"silent":{"type":"array"},"events":{"type":"array"}}}"#
+                            #"{"type":"object","required":["events","silent"],"properties":{"silent":{"type":"array","items":{"type":"string"}},"events":{"type":"array","items":{"type":"object"}}}}"#
                     ), .badRequest, .ended, .notAdmin,
                 ],
                 sample: Sample("/admin/activity?user=51", answer: #"{"events":[],"silent":[]}"#))
@@ -206,7 +206,7 @@ extension Paths {
                     Reply(
                         status: 200, text: "The connections.",
                         schema:
-                            #"{"type":"object","required":["count","connections","silent"],"properties":{"silent":{"type":"array"},"count":{"type":"integer"},"connections":{"type":"array"}}}"#
+                            #"{"type":"object","required":["count","connections","silent"],"properties":{"silent":{"type":"array","items":{"type":"string"}},"count":{"type":"integer"},"connections":{"type":"array","items":{"type":"object"}}}}"#
                     ), .badRequest, .ended, .notAdmin,
                 ],
                 sample: Sample(

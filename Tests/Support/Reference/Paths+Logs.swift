@@ -41,7 +41,8 @@ extension Paths {
                     .ifMatch,
                     Parameter(
                         name: "If-None-Match", place: .header,
-                        text: "`*`: only if there is no such log yet.", schema: #"{"const":"*"}"#),
+                        text: "`*`: only if there is no such log yet.",
+                        schema: #"{"type":"string","pattern":"^[*]$"}"#),
                     Parameter(
                         name: "Idempotency-Key", place: .header,
                         text:

@@ -37,9 +37,8 @@ extension Parameter {
         schema:
             ##"{"type":"string","pattern":"^(?=.*[1-9])(([0-9]{1,4}d)?([0-9]{1,5}h)?([0-9]{1,7}m)?([0-9]{1,9}s)?([0-9]{1,12}ms)?|[0-9]{1,9})$"}"##
     )
-    /// An ETag, or a star.
-    private static let tagSchema =
-        ##"{"anyOf":[{"const":"*"},{"type":"string","pattern":"^(W/)?\"[!#-~]*\"$"}]}"##
+    /// An ETag, or a star. openapi-python-client drops an operation that has `const` in a header.
+    private static let tagSchema = ##"{"type":"string","pattern":"^([*]|(W/)?\"[!#-~]*\")$"}"##
     static let ifMatch = Parameter(
         name: "If-Match", place: .header,
         text: "Only if the record matches an `ETag`, or its version in quotes, `\"3\"`.",
@@ -142,7 +141,7 @@ extension Paths {
                     """,
                 access: .owner, parameters: [.table, .key, .ttl, .ifMatch],
                 body: Body(
-                    text: "The fields to change.", schema: #"{"type":"object"}"#,
+                    text: "The fields to change.", schema: Schemas.reference("Patch"),
                     types: ["application/json", "application/merge-patch+json"]),
                 replies: [
                     .record(200, "The record as it is now."), .badRequest, .noToken, .notFound,

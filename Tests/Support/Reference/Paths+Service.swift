@@ -9,7 +9,7 @@ extension Reply {
     fileprivate static let stored = Reply(
         status: 200, text: "Done.",
         schema:
-            #"{"type":"object","required":["success","key","primary_node","replicas"],"properties":{"success":{"const":true},"key":{"type":"string"},"primary_node":{"type":"string"},"replicas":{"type":"integer"}}}"#
+            #"{"type":"object","required":["success","key","primary_node","replicas"],"properties":{"success":{"type":"boolean"},"key":{"type":"string"},"primary_node":{"type":"string"},"replicas":{"type":"integer"}}}"#
     )
     fileprivate static let tokens = Reply(
         status: 200, text: "An access token, valid for an hour, and a refresh token.",
@@ -165,7 +165,7 @@ extension Paths {
                     Reply(
                         status: 200, text: "The keys, without their secrets.",
                         schema:
-                            #"{"type":"object","required":["api_keys","count"],"properties":{"api_keys":{"type":"array"},"count":{"type":"integer"}}}"#
+                            #"{"type":"object","required":["api_keys","count"],"properties":{"api_keys":{"type":"array","items":\#(keySchema)},"count":{"type":"integer"}}}"#
                     ), .badRequest, .noKey, .person,
                 ],
                 sample: Sample(
@@ -243,7 +243,7 @@ extension Paths {
 
     private static let bytes = Reply(
         status: 200, text: "The bytes, with the content type that they were stored with.",
-        schema: #"{"type":"string"}"#, type: "application/octet-stream",
+        schema: #"{"type":"string","format":"binary"}"#, type: "application/octet-stream",
         headers: [("ETag", "Identifies this state, for `If-Match`.")])
 
     private static let consistency = Parameter(
@@ -264,7 +264,7 @@ extension Paths {
                 access: .signedIn,
                 parameters: [.key, .ttl, .ifMatch, .ifNoneMatch, consistency],
                 body: Body(
-                    text: "The bytes.", schema: #"{"type":"string"}"#,
+                    text: "The bytes.", schema: #"{"type":"string","format":"binary"}"#,
                     types: ["application/octet-stream"]),
                 replies: [
                     .stored, .badRequest, .noKey, .noScope, .changed, .tooLong, .tooOften, .full,

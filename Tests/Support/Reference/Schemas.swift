@@ -9,7 +9,7 @@ enum Schemas {
     static let all: [(name: String, schema: String)] = [
         (
             "Record",
-            #"{"type":"object","required":["version","timestamp"],"properties":{"value":{"description":"Any JSON. Bytes that are not text are sent as base64, and `encoding` says so."},"version":{"type":"integer","minimum":1,"description":"1, 2, 3… for each key."},"timestamp":{"type":"integer","description":"The time of the last write, in milliseconds since 1970."},"owner":{"type":["string","null"],"description":"Who may change it; null for what a Redis client wrote without a user."},"expires_at":{"type":"integer","description":"When it expires, in milliseconds since 1970."},"encoding":{"const":"base64"},"type":{"const":"log","description":"The value describes a log: `count`, `bytes`, `first`, `last` and `closed`."},"offset":{"type":"string","description":"Where `from` is in the log."},"too_long":{"const":true,"description":"In place of a value that is too large to be shown as JSON."}}}"#
+            #"{"type":"object","required":["version","timestamp"],"properties":{"value":{"description":"Any JSON. Bytes that are not text are sent as base64, and `encoding` says so."},"version":{"type":"integer","minimum":1,"description":"1, 2, 3… for each key."},"timestamp":{"type":"integer","description":"The time of the last write, in milliseconds since 1970."},"owner":{"type":["string","null"],"description":"Who may change it; null for what a Redis client wrote without a user."},"expires_at":{"type":"integer","description":"When it expires, in milliseconds since 1970."},"encoding":{"const":"base64"},"type":{"const":"log","description":"The value describes a log: `count`, `bytes`, `first`, `last` and `closed`."},"offset":{"type":"string","description":"Where `from` is in the log."},"after":{"type":"integer","description":"How many of the log's entries follow the offset `after`."},"too_long":{"type":"boolean","description":"In place of a value that is too large to be shown as JSON."}}}"#
         ),
         (
             "Records",
@@ -19,13 +19,15 @@ enum Schemas {
             "Value",
             #"{"type":"object","required":["value"],"properties":{"value":{}},"additionalProperties":false}"#
         ),
+        // openapi-python-client needs a name for a schema that two content types share.
+        ("Patch", #"{"type":"object"}"#),
         (
             "Values",
             #"{"type":"object","maxProperties":100000,"propertyNames":{"minLength":1,"maxLength":1024},"additionalProperties":{}}"#
         ),
         (
             "Event",
-            ##"{"type":"object","required":["event","table","key"],"properties":{"event":{"enum":["Updated","Deleted","Expired","Evicted","Published","Appended","Closed"]},"offset":{"type":"string"},"table":{"type":"string"},"key":{"type":"string"},"initial":{"const":true},"version":{"type":"integer"},"value":{"description":"The `Record`; a message with its `value`, `timestamp` and `owner`; or the value of a log's entry."}}}"##
+            ##"{"type":"object","required":["event","table","key"],"properties":{"event":{"enum":["Updated","Deleted","Expired","Evicted","Published","Appended","Closed"]},"offset":{"type":"string"},"table":{"type":"string"},"key":{"type":"string"},"initial":{"type":"boolean"},"version":{"type":"integer"},"value":{"description":"The `Record`; a message with its `value`, `timestamp` and `owner`; or the value of a log's entry."}}}"##
         ),
         (
             "Table",
