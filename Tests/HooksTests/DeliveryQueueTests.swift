@@ -161,6 +161,15 @@ private struct Host {
         #expect(host.due().map(\.hook) == [1])
     }
 
+    @Test(arguments: [1, 64])
+    func `a webhook has as many requests under way as its admin allows`(_ parallel: Int) {
+        var hook = makeHook()
+        hook.parallel = parallel
+        var host = Host(hook)
+        for key in 0..<100 { host.change("\(key)") }
+        #expect(host.due().count == parallel)
+    }
+
     @Test(arguments: [false, true])
     func `one owner's burst neither delays nor displaces another's change`(isPush: Bool) {
         var host = Host(makeHook(isPush: isPush))

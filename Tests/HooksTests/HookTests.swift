@@ -16,6 +16,14 @@ import Testing
         for count in encoded.indices { #expect(Hook(encoded: Array(encoded.prefix(count))) == nil) }
     }
 
+    @Test(arguments: [nil, Identifier(high: 0, low: 3)])
+    func `a webhook keeps its parallel requests`(_ session: Identifier?) {
+        var hook = makeHook()
+        hook.parallel = 64
+        hook.maker.session = session
+        #expect(Hook(encoded: hook.encoded) == hook)
+    }
+
     @Test(
         arguments: [
             ("https://Push.Example:443/a?b", "https://push.example"),

@@ -292,12 +292,13 @@ public struct HookOrder: Sendable {
         // The path of an endpoint is the browser's secret.
         let url = hook.isPush ? Destination(hook.url)?.origin : hook.url
         let wait = hook.waitMs % 1000 == 0 ? "\(hook.waitMs / 1000)s" : "\(hook.waitMs)ms"
+        let parallel = hook.parallel.map { "\"parallel\":\($0)," } ?? ""
         return """
             {\(isOfAll ? "\"id\":\(quoted(stored.id))," : "")"name":"\(HookService.name(stored.id))",\
             "owner":\(quoted(owner)),"kind":"\(hook.isPush ? "push" : "webhook")",\
             "topics":[\(hook.topics.map { quoted($0.text) }.joined(separator: ","))],\
             "url":\(quoted(url)),"wait":"\(wait)","unless":\(quoted(hook.unless?.text)),\
-            "owed":\(status.owed),"last_error":\(quoted(status.lastError.map { Array($0.utf8) })),\
+            \(parallel)"owed":\(status.owed),"last_error":\(quoted(status.lastError.map { Array($0.utf8) })),\
             "last_error_at":\(status.lastError == nil ? "null" : "\(status.lastErrorMs)"),\
             "stopped":\(status.isStopped(hook)),\
             "expires_at":\(hook.isPush ? "\(hook.putMs + Hook.pushLifeMs)" : "null")}

@@ -19,7 +19,7 @@ public struct DeliveryQueue {
     public static let pushOwedMax = 100
     static let pushEveryMs: Int64 = 1000
     static let pushBurst: Int64 = 10
-    /// Requests under way: of one hook, to one push service, and of all webhooks or all pushes.
+    /// Requests under way: of one hook by default, to one push service, and of all webhooks or all pushes.
     /// Each may take a socket.
     static let ofHookMax = 8
     static let ofLaneMax = 128
@@ -145,6 +145,7 @@ public struct DeliveryQueue {
         guard hook.putMs != account.putMs else { return }
         account.putMs = hook.putMs
         account.waitMs = hook.waitMs
+        account.parallel = hook.parallel ?? Self.ofHookMax
         leaveLane(account)
         account.lane = enterLane(of: hook, id: account.id)
         if account.isStopped {
@@ -586,6 +587,7 @@ public struct DeliveryQueue {
         let account = HookAccount(number, id: id, hook, lane: enterLane(of: hook, id: id))
         account.putMs = hook.putMs
         account.waitMs = hook.waitMs
+        account.parallel = hook.parallel ?? Self.ofHookMax
         accounts[number] = account
         if !account.isPush { webhooks[number] = account }
         return account
@@ -622,7 +624,7 @@ public struct DeliveryQueue {
         var dueMs: Int64?
         if let firstMs = account.due.isEmpty ? account.waiting.first?.dueMs : account.collectedMs {
             let allowedMs = account.restedMs - (Self.pushBurst - 1) * Self.pushEveryMs
-            if !account.isStopped, account.sendingCount < Self.ofHookMax {
+            if !account.isStopped, account.sendingCount < account.parallel {
                 dueMs = max(firstMs, allowedMs, min(nowMs, account.dueMs))
             }
         } else if account.sendingCount == 0, account.status.lastError == nil,

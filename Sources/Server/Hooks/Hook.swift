@@ -9,6 +9,9 @@ public struct Hook: Equatable, Sendable {
     /// A push hook ends this long after its last PUT. Browsers leave without notice.
     public static let pushLifeMs: Int64 = 30 * 86_400_000
 
+    /// The most requests under way that the admin may give a webhook. Each may take a socket.
+    static let parallelMax = 64
+
     /// The credential of the last PUT, as far as it outlives its token.
     public struct Maker: Equatable, Sendable {
         public var user: Identifier
@@ -41,6 +44,8 @@ public struct Hook: Equatable, Sendable {
     public var point: [UInt8]
     public var waitMs: Int64
     public var unless: Subject?
+    /// The most requests under way; nil is the default.
+    public var parallel: Int?
     public var maker: Maker
     /// Tells this hook from an earlier one of the same name.
     public var createdMs: Int64 = 0
@@ -84,10 +89,12 @@ public struct Hook: Equatable, Sendable {
         packer.add(maker.grants != nil)
         packer.add(maker.era.password)
         packer.add(maker.era.loggedOutS)
-        if let session = maker.session {
-            packer.add(session.high)
-            packer.add(session.low)
+        // Later versions added these, so a hook without them stays readable for earlier ones.
+        if maker.session != nil || parallel != nil {
+            packer.add(maker.session?.high ?? 0)
+            packer.add(maker.session?.low ?? 0)
         }
+        if let parallel { packer.add(Int64(parallel)) }
         return packer.bytes
     }
 }
@@ -122,7 +129,11 @@ extension Hook {
             user: user, apiKey: key.high | key.low == 0 ? nil : key, rights: read.number(),
             grants: read.flag() ? grants : nil,
             era: EndedLogins.Era(password: read.number(), loggedOutS: read.number()))
-        if !read.isAtEnd { maker.session = Identifier(high: read.number(), low: read.number()) }
+        if !read.isAtEnd {
+            let session = Identifier(high: read.number(), low: read.number())
+            maker.session = session.high | session.low == 0 ? nil : session
+        }
+        if !read.isAtEnd { parallel = Int(read.number() as Int64) }
         guard read.isValid else { return nil }
     }
 }

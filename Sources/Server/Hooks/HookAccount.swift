@@ -17,6 +17,7 @@ final class HookAccount: Scheduled {
     let createdMs: Int64
     var putMs: Int64 = 0
     var waitMs: Int64 = 0
+    var parallel = DeliveryQueue.ofHookMax
     var lane: Lane
     var deliveries: [Subject: PendingDelivery] = [:]
     /// The deliveries that wait for their time.

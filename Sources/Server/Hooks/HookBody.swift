@@ -25,8 +25,10 @@ public enum HookBody {
     public static func hook(
         _ body: [UInt8], by maker: Hook.Maker, secret: [UInt8]
     ) throws(HookFault) -> Hook {
-        guard let object = object(body, of: ["topics", "url", "push", "wait", "unless"]) else {
-            throw HookFault("The body needs topics, and url or push; wait and unless are optional")
+        let names = ["topics", "url", "push", "wait", "unless", "parallel"]
+        guard let object = object(body, of: names) else {
+            throw HookFault(
+                "The body needs topics, and url or push; wait, unless and parallel are optional")
         }
         func given(_ name: String) -> JSONText? {
             object[name].flatMap { $0 == .null ? nil : $0 }
@@ -65,6 +67,14 @@ public enum HookBody {
             guard hook.unless?.isPrefix == false else {
                 throw HookFault("unless must be one table/key")
             }
+        }
+        if let parallel = given("parallel") {
+            guard !hook.isPush else { throw HookFault("Only a webhook takes parallel") }
+            let digits = parallel.bytes
+            guard let count = WholeNumber.parse(digits.bytes),
+                (1...Hook.parallelMax).contains(count)
+            else { throw HookFault("parallel must be a number from 1 to 64") }
+            hook.parallel = count
         }
         return hook
     }
