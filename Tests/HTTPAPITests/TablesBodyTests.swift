@@ -246,6 +246,40 @@ import Wire
                 == .settings(.init(read: .authenticated, consistency: .eventual)))
     }
 
+    @Test(arguments: [
+        (#"{"keep":50,"keep_for":"720h"}"#, #","keep":50,"keep_for":"30d""#),
+        (#"{"keep_for":"1h30m"}"#, #","keep_for":"90m""#),
+        (#"{"keep_for":"1s1ms"}"#, #","keep_for":"1001ms""#),
+        (#"{"keep":0,"keep_for":0}"#, ""), (#"{"keep_for":"0"}"#, ""),
+    ])
+    func `a table's retention is stored as it was set`(_ body: String, _ members: String) throws {
+        var tables = Tables(seed: 1)
+        let number = tables.number(adding: bytes("t").bytes, in: .shared)
+        var info = tables[try #require(number)]
+        guard case .settings(let change) = settings(body) else {
+            Issue.record("refused")
+            return
+        }
+        change.apply(to: &info, inherited: TableRules())
+        let stored = written { TableSettingsBody.writeStored(info, into: &$0) }
+        #expect(stored == #"{"table":0\#(members)}"#)
+
+        // Another node has had other limits.
+        var other = info
+        other.retention = LogRetention(count: 7, ageMs: 7)
+        TableSettingsBody.readStored(bytes(stored))?.apply(to: &other, inherited: TableRules())
+        #expect(other.retention == info.retention)
+    }
+
+    @Test func `a retention that is no number or duration is refused`() {
+        for value in ["-1", "1.5", "\"5\"", "null"] {
+            #expect(settings("{\"keep\":\(value)}") == .refused(.badKeep))
+        }
+        for value in ["30", "\"\"", "\"a month\"", "null"] {
+            #expect(settings("{\"keep_for\":\(value)}") == .refused(.badKeepFor))
+        }
+    }
+
     @Test func `settings that are not ours are refused`() {
         for body in ["{\"read\":\"Public\"}", "{\"read\":null}", "{\"read\":[\"public\"]}"] {
             #expect(settings(body) == .refused(.badRead))

@@ -278,7 +278,7 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
             let page = logs.shard.space.firstPart(.page, of: logs.log().parts!)
             logs.delete(try #require(page))
         }
-        let dueMs = logs.shard.space.trimDueMs(of: logs.log())
+        let dueMs = logs.shard.space.trimDueMs(of: logs.log(), tableRetention: LogRetention())
         #expect(dueMs == 0)
         logs.write()
         let left = logs.read().entries

@@ -5,6 +5,9 @@ public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
     public var consistency: TableConsistency?
     public var spread: Bool?
     public var logs: TableConsistency?
+    /// The rules `keep` and `keep_for`. 0 removes the limit.
+    public var keepCount: Int?
+    public var keepForMs: Int64?
 
     public init(
         read: ReadRule? = nil, write: WriteRule? = nil, consistency: TableConsistency? = nil,
@@ -26,5 +29,7 @@ public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
         if let consistency { info.consistency = consistency }
         if let spread { info.spread = spread }
         if let logs { info.logs = logs }
+        if let keepCount { info.retention.count = keepCount }
+        if let keepForMs { info.retention.ageMs = keepForMs }
     }
 }

@@ -50,6 +50,8 @@ public struct TableInfo: Sendable {
     public var consistency = TableConsistency.inherited
     /// The operator's rule `logs`.
     public var logs = TableConsistency.inherited
+    /// The operator's rules `keep` and `keep_for`.
+    public var retention = LogRetention()
     /// The table is one of Redis' databases, in any space.
     public internal(set) var isDatabase = false
     /// The operator's rule `spread`. It takes effect when the cluster's map has it.

@@ -45,6 +45,16 @@ public enum TTL {
         return sum > 0 ? sum : nil
     }
 
+    /// Writes a duration in the largest unit that divides it.
+    static func write(milliseconds: Int64, into writer: inout ByteWriter) {
+        let units: [(ms: Int64, name: StaticString)] = [
+            (86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s"),
+        ]
+        let unit = units.first { milliseconds.isMultiple(of: $0.ms) } ?? (1, "ms")
+        writer.write(decimal: Int(milliseconds / unit.ms))
+        writer.write(unit.name)
+    }
+
     /// The unit's milliseconds and how many letters it has.
     private static func unitOf(_ text: RawSpan, _ at: Int) -> (milliseconds: Int64, count: Int)? {
         switch text[at] {

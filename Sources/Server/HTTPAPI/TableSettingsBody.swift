@@ -4,7 +4,7 @@ public import Wire
 
 /// A table's settings, as the admin sends them with `PUT /{t}` and as `GET /{t}` shows them:
 /// `{"table":"t","read":"public","write":"owner","consistency":"eventual","spread":true,
-/// "logs":"strong"}`.
+/// "logs":"strong"}`. `keep` and `keep_for` follow if they are set.
 ///
 /// A missing member leaves its setting unchanged. Unknown members are refused: a misspelt one could
 /// leave a table open that should be closed. `table` is ignored, so that a client can send back
@@ -20,6 +20,7 @@ public enum TableSettingsBody {
         /// The name, with its quotes.
         case unknownMember(Range<Int>)
         case repeatedMember, badRead, badWrite, badConsistency, badSpread, badLogs
+        case badKeep, badKeepFor
 
         /// The error for the client.
         public func message(in body: RawSpan) -> ErrorText {
@@ -30,13 +31,16 @@ public enum TableSettingsBody {
             case .unknownMember(let place):
                 let name = SentText(member: place, in: body)
                 return
-                    "Unknown field \(name): a table has the settings read, write, consistency, spread and logs"
+                    "Unknown field \(name): a table has the settings read, write, consistency, spread, logs, keep and keep_for"
             case .repeatedMember: return "A setting is given more than once"
             case .badRead: return "read must be public, authenticated, owner, granted or admin"
             case .badWrite: return "write must be owner, authenticated, granted or admin"
             case .badConsistency: return "consistency must be eventual or strong"
             case .badSpread: return "spread must be true or false"
             case .badLogs: return "logs must be eventual or strong"
+            case .badKeep: return "keep must be a number of entries; 0 removes the limit"
+            case .badKeepFor:
+                return "keep_for must be a duration such as \"30d\"; 0 removes the limit"
             }
         }
     }
@@ -76,6 +80,14 @@ public enum TableSettingsBody {
                     if settings.logs != nil { return .refused(.repeatedMember) }
                     guard let logs = consistency(value) else { return .refused(.badLogs) }
                     settings.logs = logs
+                } else if member.isNamed("keep", in: body) {
+                    if settings.keepCount != nil { return .refused(.repeatedMember) }
+                    guard let count = WholeNumber.parse(value) else { return .refused(.badKeep) }
+                    settings.keepCount = count
+                } else if member.isNamed("keep_for", in: body) {
+                    if settings.keepForMs != nil { return .refused(.repeatedMember) }
+                    guard let ageMs = age(value) else { return .refused(.badKeepFor) }
+                    settings.keepForMs = ageMs
                 } else if !member.isNamed("table", in: body) {
                     return .refused(.unknownMember(member.name))
                 }
@@ -83,14 +95,18 @@ public enum TableSettingsBody {
         }
     }
 
+    /// The most bytes of all members, without the table's name.
+    public static var rulesBytesMax: Int { 192 }
+
     /// The most bytes that `write` writes.
     static func byteCountMax(_ table: RawSpan) -> Int {
-        LooseText.byteCount(table) + 128
+        LooseText.byteCount(table) + rulesBytesMax
     }
 
     public static func write(
         _ table: RawSpan, rules: TableRules, consistency: TableConsistency,
-        spread: Bool, logs: TableConsistency, into writer: inout ByteWriter
+        spread: Bool, logs: TableConsistency, retention: LogRetention = LogRetention(),
+        into writer: inout ByteWriter
     ) {
         writer.write("{\"table\":")
         LooseText.write(table, into: &writer)
@@ -103,6 +119,8 @@ public enum TableSettingsBody {
         writer.write("\"")
         writeSpread(spread, into: &writer)
         writeMember(",\"logs\":\"", word(logs), into: &writer)
+        if retention.count > 0 { writeKeep(retention.count, into: &writer) }
+        if retention.ageMs > 0 { writeKeepFor(retention.ageMs, into: &writer) }
         writer.write("}")
     }
 
@@ -116,13 +134,29 @@ public enum TableSettingsBody {
         }
         if let spread = info.spread { writeSpread(spread, into: &writer) }
         if info.logs != .inherited { writeMember(",\"logs\":\"", word(info.logs), into: &writer) }
+        if info.retention.count > 0 { writeKeep(info.retention.count, into: &writer) }
+        if info.retention.ageMs > 0 { writeKeepFor(info.retention.ageMs, into: &writer) }
         writer.write("}")
     }
 
     /// Reads what `writeStored` wrote; nil if it is invalid.
     public static func readStored(_ value: [UInt8]) -> TableSettings? {
-        guard case .settings(let settings) = parse(value.bytes) else { return nil }
+        guard case .settings(var settings) = parse(value.bytes) else { return nil }
+        // A limit that was removed is not stored, and must end on the other nodes too.
+        settings.keepCount = settings.keepCount ?? 0
+        settings.keepForMs = settings.keepForMs ?? 0
         return settings
+    }
+
+    private static func writeKeep(_ count: Int, into writer: inout ByteWriter) {
+        writer.write(",\"keep\":")
+        writer.write(decimal: count)
+    }
+
+    private static func writeKeepFor(_ ageMs: Int64, into writer: inout ByteWriter) {
+        writer.write(",\"keep_for\":\"")
+        TTL.write(milliseconds: ageMs, into: &writer)
+        writer.write("\"")
     }
 
     private static func writeSpread(_ spread: Bool, into writer: inout ByteWriter) {
@@ -152,6 +186,13 @@ public enum TableSettingsBody {
         if isString(value, "eventual") { return .eventual }
         if isString(value, "strong") { return .strong }
         return nil
+    }
+
+    /// A duration in quotes, or 0. Another bare number could mean seconds or days.
+    private static func age(_ value: RawSpan) -> Int64? {
+        if value.equals("0") { return 0 }
+        guard JSONKind(of: value) == .string else { return nil }
+        return AppendOptions.age(value.extracting(1..<value.count - 1))
     }
 
     public static func word(_ consistency: TableConsistency) -> StaticString {

@@ -18,11 +18,12 @@ enum LogAnchor {
 /// Work that a log needs although nobody writes to it.
 public struct LogChore {
     public let head: RecordName
-    /// The head must be trimmed. Otherwise only parts must be deleted.
+    /// The head must be trimmed, or deleted. Otherwise only parts must be deleted.
     public let trims: Bool
     /// No client has asked for it, and another node may have appended to the log or renewed it.
     public let needsMajority: Bool
-    let parts: LogParts
+    /// nil: the log has only its head.
+    let parts: LogParts?
     /// This shard saw the head go.
     let hasEnded: Bool
 }
@@ -49,7 +50,20 @@ public struct LogSweep {
 }
 
 extension Store {
-    public var isSweeping: Bool { mutating get { !logs.sweep.after.isEmpty } }
+    public var isSweeping: Bool {
+        mutating get { !logs.sweep.after.isEmpty || logs.retentionScan.isRunning }
+    }
+
+    /// Call when the tables' rules may have changed. All logs are then examined again.
+    public mutating func reviewRetention() {
+        let limited = (0..<TableNumber(tables.count)).filter {
+            tables[$0].retention != LogRetention()
+        }
+        logs.retentionScan.cover(limited)
+        guard !limited.isEmpty else { return }
+        logs.sweep.dueMs = 0
+        scheduleSweep()
+    }
 
     /// Makes sure that a sweep comes. Called when a log gets parts.
     public mutating func scheduleSweep() {
@@ -68,7 +82,9 @@ extension Store {
     public mutating func findLogChores() -> [LogChore] {
         var chores: [LogChore] = []
         for _ in 0..<LogSweep.anchorsPerSlice {
-            guard let parts = keyspace.nextEndedLog() else { return chores + scanAnchors() }
+            guard let parts = keyspace.nextEndedLog() else {
+                return chores + scanAnchors() + scanHeads()
+            }
             if let chore = chore(for: parts, hasEnded: true) { chores.append(chore) }
         }
         keyspace.sweepDueMs = wallMs
@@ -100,6 +116,32 @@ extension Store {
         return found.compactMap { chore(for: $0, hasEnded: false) }
     }
 
+    private mutating func scanHeads() -> [LogChore] {
+        var scan = logs.retentionScan
+        let heads = scan.advance(in: &self)
+        logs.retentionScan = scan
+        keyspace.sweepDueMs = min(keyspace.sweepDueMs, scan.dueMs)
+        return heads.map {
+            LogChore(head: $0, trims: true, needsMajority: true, parts: nil, hasEnded: false)
+        }
+    }
+
+    /// When a log has to be trimmed or deleted, even if nobody writes to it.
+    mutating func retentionDueMs(of log: Log, in table: TableNumber) -> Int64 {
+        let trimMs = unsafe keyspace.trimDueMs(of: log, tableRetention: retention(of: table))
+        return unsafe min(trimMs, deletionDueMs(of: log, in: table))
+    }
+
+    /// An empty log ends when its last entry would have left by the table's `keep_for`. So one that
+    /// its user has emptied ends too, and one that never had an entry stays.
+    private mutating func deletionDueMs(of log: Log, in table: TableNumber) -> Int64 {
+        let ageMs = retention(of: table).ageMs
+        // A log with a status belongs to a fork, which decides when it ends.
+        guard ageMs > 0, unsafe log.count == 0 && log.addedCount > 0 && log.durableStatus == nil
+        else { return .max }
+        return unsafe log.end.stamp.milliseconds + ageMs
+    }
+
     private mutating func chore(for parts: LogParts, hasEnded: Bool) -> LogChore? {
         guard let anchor = unsafe keyspace.firstPart(.anchor, of: parts) else { return nil }
         let value = unsafe RawSpan(unsafeBuffer: anchor.value)
@@ -112,7 +154,7 @@ extension Store {
         let last = unsafe keyspace.lastVersion(of: key)
         var trims = false
         if let last = unsafe last, let log = unsafe log(last, with: parts) {
-            let dueMs = unsafe keyspace.trimDueMs(of: log)
+            let dueMs = unsafe retentionDueMs(of: log, in: table)
             logs.sweep.dueMs = min(logs.sweep.dueMs, dueMs)
             trims = dueMs <= wallMs
             guard unsafe trims || keyspace.needlessPart(of: parts, before: log.firstPage) != nil
@@ -140,31 +182,41 @@ extension Store {
 
     /// Whether a log whose head is not there has ended. In a cluster the head may be on its way.
     private mutating func isOver(_ chore: LogChore, _ last: Record?) -> Bool {
-        if !isInCluster || chore.hasEnded || keyspace.isSettled(chore.parts.id) { return true }
+        guard isInCluster, !chore.hasEnded, let parts = chore.parts else { return true }
+        if keyspace.isSettled(parts.id) { return true }
         // A later write may still lose to a strong log. See `LogConflicts`.
         guard !hasStrongLogs(chore.head.table) else { return false }
-        return unsafe last.map { unsafe $0.stamp >= chore.parts.id } == true
+        return unsafe last.map { unsafe $0.stamp >= parts.id } == true
     }
 
-    /// Applies the log's retention. False: more entries must go.
+    /// Applies the retention of the log and of its table. False: more entries must go.
     public mutating func trim(for chore: LogChore) -> Bool {
-        unsafe chore.head.key.withUnsafeBytes { bytes in
-            var write = unsafe LogWrite(
-                Key(chore.head.table, bytes, keyspace.hashing), by: .system, reach: .all)
-            write.creates = false
-            write.renews = false
-            return unsafe !writeLog(write).isTrimUnfinished
+        let name = chore.head.key
+        let table = chore.head.table
+        let key = unsafe Key(table, name.bytes.unsafeBuffer, keyspace.hashing)
+        defer { extendLifetime(name) }
+        var write = unsafe LogWrite(key, by: .system, reach: .all)
+        write.creates = false
+        write.renews = false
+        let reply = unsafe writeLog(write)
+        if reply.status == .done, let head = unsafe reply.record,
+            unsafe deletionDueMs(of: Log(head), in: table) <= wallMs
+        {
+            _ = unsafe change(Command(.delete, key, by: .system, reach: .all))
         }
+        return !reply.isTrimUnfinished
     }
 
     /// Deletes the parts that the log does not need now. False: `budget` did not suffice.
     public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
         let table = chore.head.table
-        guard place(of: chore.head.key.bytes, in: table) == .here else { return true }
+        guard let parts = chore.parts, place(of: chore.head.key.bytes, in: table) == .here else {
+            return true
+        }
         let last = unsafe lastVersion(of: chore.head)
-        let log = unsafe last.flatMap { unsafe self.log($0, with: chore.parts) }
+        let log = unsafe last.flatMap { unsafe self.log($0, with: parts) }
         guard unsafe log != nil || isOver(chore, last) else { return true }
-        return unsafe dropParts(chore.parts, before: log?.firstPage, budget: &budget)
+        return unsafe dropParts(parts, before: log?.firstPage, budget: &budget)
     }
 
     mutating func dropParts(_ parts: LogParts, before page: UInt64?, budget: inout Int) -> Bool {

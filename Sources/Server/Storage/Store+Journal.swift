@@ -22,6 +22,7 @@ extension Store {
                 workers: durability.workers, waker: waker))
         registry.update(&tables)
         noteStrongTables(evicts: evicts)
+        reviewRetention()
         for table in ReservedTable.count..<TableNumber(tables.count)
         where tables[table].space != .shared {
             ownSpaceKeys += keyspace.count(of: table)

@@ -14,6 +14,7 @@ public struct DraftedEdit {
 struct LogWork: ~Copyable {
     var plan = LogPlan()
     var sweep = LogSweep()
+    var retentionScan = RetentionScan()
     /// The parts that the running request has changed in a draft.
     var drafted: [RecordName] = []
     /// The last edit of each head that it has changed.
@@ -179,7 +180,8 @@ extension Store {
         if agreesOnLogs, !isDrafting, hasStrongLogs(key.table) {
             return unsafe LogReply(.refused(.strongLog))
         }
-        learn(key.table)
+        var write = write
+        write.tableRetention = retention(of: key.table)
         let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
         var reply = unsafe keyspace.plan(write, entries, into: &logs.plan, at: wallMs) {
             unsafe Slot.of(key.bytes.bytes, offset: offset)

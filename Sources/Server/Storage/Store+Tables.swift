@@ -21,6 +21,12 @@ extension Store {
                 || Placement.isSpreadByDefault(tableName(table)))
     }
 
+    /// The table's rules `keep` and `keep_for`.
+    public mutating func retention(of table: TableNumber) -> LogRetention {
+        learn(table)
+        return tables[table].retention
+    }
+
     /// Called when the settings of tables have changed, or `--eviction`, which spares strong tables.
     @inline(never)
     public mutating func noteStrongTables(evicts: Bool) {

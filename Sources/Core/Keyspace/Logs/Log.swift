@@ -11,6 +11,16 @@ public struct LogRetention: Equatable, Sendable, BitwiseCopyable {
         self.ageMs = ageMs
     }
 
+    /// The stricter of each limit.
+    public func tightened(by other: LogRetention) -> LogRetention {
+        func stricter<Limit: BinaryInteger>(_ one: Limit, _ other: Limit) -> Limit {
+            one == 0 || other == 0 ? max(one, other) : min(one, other)
+        }
+        return LogRetention(
+            count: stricter(count, other.count), bytes: stricter(bytes, other.bytes),
+            ageMs: stricter(ageMs, other.ageMs))
+    }
+
     /// Whether it raises or removes one of the old limits.
     func loosens(_ old: LogRetention) -> Bool {
         func loosens(_ new: Int, _ old: Int) -> Bool { old > 0 && (new == 0 || new > old) }

@@ -114,6 +114,7 @@ public struct LogPlan: ~Copyable {
 @safe private struct Planned {
     let log: Log?
     var state: LogState
+    let tableRetention: LogRetention
     var stored = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     var fresh = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The bytes at the front of the tail that leave it.
@@ -122,6 +123,7 @@ public struct LogPlan: ~Copyable {
     /// A user writes to another's log.
     var isByGuest = false
 
+    var retention: LogRetention { state.retention.tightened(by: tableRetention) }
     var isPaidByGuest: Bool { isByGuest && !state.hasOwnersByteLimit }
     var tailBytes: Int { unsafe stored.count + fresh.count }
     var adds: Bool { unsafe !fresh.isEmpty }
@@ -141,7 +143,7 @@ public struct LogPlan: ~Copyable {
     }
 
     func mustGo(_ entry: LogEntry, _ trim: LogTrim?, at now: Int64) -> Bool {
-        let kept = state.retention
+        let kept = retention
         if kept.count > 0 && state.count > kept.count
             || kept.bytes > 0 && state.bytes > kept.bytes && state.count > 1
             || kept.ageMs > 0 && now - entry.timeMs >= kept.ageMs
@@ -172,7 +174,8 @@ extension Keyspace {
             return unsafe LogReply(status, live)
         }
         let log = unsafe live.map { unsafe Log($0) }
-        var planned = unsafe Planned(log: log, state: log?.state ?? LogState())
+        var planned = unsafe Planned(
+            log: log, state: log?.state ?? LogState(), tableRetention: write.tableRetention)
         if let log = unsafe log, let live = unsafe live {
             unsafe planned.stored = log.tail
             planned.isByGuest = unsafe isGuest(write.command.principal, of: live)
@@ -193,6 +196,7 @@ extension Keyspace {
                 planned.state.deletedIDMax = max(id, planned.state.deletedIDMax)
                 cursor.place -= entry.size
                 hole = (cursor, entry.offset)
+                planned.reply.hasDeleted = true
             }
             if cursor.state == .missing { return unsafe LogReply(.missingPage, live) }
         }
@@ -230,16 +234,17 @@ extension Keyspace {
         return planned.reply
     }
 
-    /// When the log's retention, or the loss of its first page, next asks for a write.
-    public mutating func trimDueMs(of log: Log) -> Int64 {
-        let state = unsafe log.state
-        let kept = unsafe log.retention
+    /// When the retention, or the loss of its first page, next asks for a write.
+    public mutating func trimDueMs(of log: Log, tableRetention: LogRetention) -> Int64 {
+        let planned = unsafe Planned(log: log, state: log.state, tableRetention: tableRetention)
+        let state = planned.state
+        let kept = planned.retention
         var cursor = unsafe seek(log, .start)
         guard let entry = unsafe step(&cursor) else {
             return unsafe cursor.state == .missing
                 && isLost(page: state.firstPage, state.firstPageStamp, of: log) ? 0 : .max
         }
-        if unsafe Planned(log: log, state: state).mustGo(entry, nil, at: entry.timeMs) { return 0 }
+        if planned.mustGo(entry, nil, at: entry.timeMs) { return 0 }
         return kept.ageMs > 0 ? entry.timeMs + min(kept.ageMs, Stamp.millisecondsMax) : .max
     }
 
@@ -364,7 +369,7 @@ extension Keyspace {
     ) -> Bool {
         let isInTail = { (state: LogState) in state.firstPage == state.tailPage }
         defer { if isInTail(planned.state) { planned.cut = planned.state.firstPlace } }
-        guard trim != nil || planned.state.retention != LogRetention() || !planned.adds
+        guard trim != nil || planned.retention != LogRetention() || !planned.adds
         else { return true }
         var page: LogPage?
         if let log = unsafe planned.log, !isInTail(planned.state) {

@@ -29,6 +29,8 @@ public struct LogTrim: Sendable {
     public var note: UnsafeRawBufferPointer? = nil
     public var idleMs: Int64?
     public var retention: LogRetention?
+    /// The limits of the log's table. They hold besides the log's own, and are not stored in it.
+    public var tableRetention = LogRetention()
     public var trim: LogTrim?
     public var closes = false
     public var status: UInt64?
@@ -86,6 +88,8 @@ public struct LogTrim: Sendable {
     public var lastID = LogID.zero
     /// How many entries were trimmed or deleted.
     public var removed = 0
+    /// The log had the entry that `LogWrite.deleted` names.
+    public var hasDeleted = false
     /// More entries must go than one write may trim.
     public var isTrimUnfinished = false
 

@@ -14,7 +14,7 @@ struct LogChores {
     var isWaiting = false
 }
 
-/// Trims logs by age, and deletes the parts of logs that have ended. Both are decided from what the
+/// Trims logs by their retention, and deletes the parts of logs that have ended. Both are decided from what the
 /// head says, so in a cluster they run like any write that reads first.
 extension Shard {
     private static var droppedPerTurnMax: Int { 256 }

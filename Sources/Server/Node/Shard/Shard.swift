@@ -298,6 +298,7 @@ struct Shard: ~Copyable {
         recheckStreams(forRulesAfter: formerGeneration)
         forgetTracked()
         reviewLogRules()
+        store.reviewRetention()
     }
 
     @inline(always)

@@ -207,7 +207,7 @@ extension Call {
         for id in ids {
             let reply = unsafe store.deleteLogEntry(id, logWrite(at: 1))
             guard isDone(reply) else { return }
-            deleted += reply.removed
+            if reply.hasDeleted { deleted += 1 }
         }
         if deleted > 0 { note(.xdel, words[1]) }
         out.integer(deleted)

@@ -145,7 +145,7 @@ extension Shard {
         unsafe TableSettingsBody.write(
             name.bytes, rules: store.tables[table].rules,
             consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
-            logs: store.logsRule(of: table),
+            logs: store.logsRule(of: table), retention: store.retention(of: table),
             into: &writer)
         replyJSON(connection, shape, writer.bytes())
     }
@@ -185,7 +185,9 @@ extension Shard {
     ) {
         var info = store.tables[table]
         settings.apply(to: &info, inherited: store.tables.inherited)
-        let value = [UInt8](capacity: 128) { TableSettingsBody.writeStored(info, into: &$0) }
+        let value = [UInt8](capacity: TableSettingsBody.rulesBytesMax) {
+            TableSettingsBody.writeStored(info, into: &$0)
+        }
         let name = unsafe store.tables.name(table).map { unsafe Array($0) } ?? []
         pinLease()
         store(name, value, in: ReservedTable.settings) { shard, answer in
