@@ -102,6 +102,15 @@ private final class Logs {
         }
         return (found, cursor.state)
     }
+
+    func page(before offset: LogOffset = .max, limit: Int, bytesMax: Int = .max) -> (
+        offsets: [LogOffset], end: BackwardReadEnd
+    ) {
+        var entries: [LogEntry] = []
+        let end = shard.space.readBack(
+            log(), before: offset, limit: limit, bytesMax: bytesMax, into: &entries)
+        return (entries.map(\.offset), end)
+    }
 }
 
 private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]] {
@@ -109,6 +118,43 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
 }
 
 @Suite("Logs") struct LogValueTests {
+    @Test(arguments: [1, 7, 40, 1000])
+    func `pages from the end have each entry once, and none that was deleted`(_ limit: Int) throws {
+        let logs = try Logs()
+        logs.write(values(120, 1)) { $0.retention = LogRetention(count: 100) }
+        for entry in logs.read().entries[30..<70] { logs.write { $0.deleted = entry.id } }
+        var found: [LogOffset] = []
+        var end = BackwardReadEnd.more
+        while end == .more {
+            let page = logs.page(before: found.last ?? .max, limit: limit)
+            #expect(page.offsets.count == min(limit, 60 - found.count))
+            found += page.offsets
+            end = page.end
+        }
+        #expect(found == logs.read().entries.map(\.offset).reversed() && end == .start)
+        #expect(logs.page(before: .zero, limit: limit) == ([], .start))
+    }
+
+    @Test func `a page ends at its bytes, but has one entry`() throws {
+        let logs = try Logs()
+        logs.write(values(10, 1))
+        #expect(logs.page(limit: 10, bytesMax: 3500).offsets.count == 3)
+        #expect(logs.page(limit: 10, bytesMax: 1) == ([logs.log().end], .more))
+    }
+
+    @Test(arguments: [(0, 5, 5), (3, 5, 3), (8, 5, 5), (8, 0, 8)])
+    func `the stricter of a log's and its table's limit holds`(own: Int, table: Int, kept: Int)
+        throws
+    {
+        let logs = try Logs()
+        logs.write(values(10, 1)) {
+            $0.retention = LogRetention(count: own)
+            $0.tableRetention = LogRetention(count: table)
+        }
+        #expect(logs.log().count == kept)
+        #expect(logs.log().retention == LogRetention(count: own))
+    }
+
     @Test(arguments: [1, 2, 3, 4])
     func `a log is what an array has after the same, and so in a replay`(_ seed: UInt64) throws {
         let (logs, copy) = (try Logs(), try Logs())

@@ -69,7 +69,21 @@ public enum LogPlace: Equatable, Sendable {
     }
 }
 
-/// Reading logs. Nothing here allocates.
+/// Why `readBack` has stopped.
+public enum BackwardReadEnd: Equatable, Sendable {
+    /// The log has no older entry.
+    case start
+    case more
+    /// The read has passed `holesMax` deleted entries, the oldest of them at this offset.
+    case holes(downTo: LogOffset)
+    /// A page has not reached this node.
+    case missingPage
+
+    /// Passing so many takes about a millisecond.
+    public static var holesMax: Int { 100_000 }
+}
+
+/// Reading logs. Nothing here allocates, unless it fills an array.
 extension Keyspace {
     public mutating func seek(_ log: Log, _ place: LogPlace) -> LogCursor {
         var cursor = unsafe LogCursor(
@@ -140,6 +154,29 @@ extension Keyspace {
             count += 1
         }
         return cursor.state == .missing ? nil : count
+    }
+
+    /// Adds the newest entries before an offset to `entries`, newest first. It stops at `limit`, or
+    /// before an entry that would exceed `bytesMax` and is not the first.
+    public mutating func readBack(
+        _ log: Log, before offset: LogOffset, limit: Int, bytesMax: Int,
+        into entries: inout [LogEntry]
+    ) -> BackwardReadEnd {
+        var cursor = unsafe seek(log, .end)
+        unsafe search(&cursor) { $0.offset < offset }
+        var bytes = 0
+        var holeCount = 0
+        while let entry = unsafe stepBack(&cursor) {
+            if entry.isHole {
+                holeCount += 1
+                if holeCount == BackwardReadEnd.holesMax { return .holes(downTo: entry.offset) }
+                continue
+            }
+            bytes += entry.size
+            if entries.count == limit || bytes > bytesMax && !entries.isEmpty { return .more }
+            entries.append(entry)
+        }
+        return cursor.state == .missing ? .missingPage : .start
     }
 
     /// The next entries in the form that `LogWrite.copied` takes: at least one, if there is one up to

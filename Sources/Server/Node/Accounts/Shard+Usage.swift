@@ -164,7 +164,7 @@ extension Shard {
         switch form {
         case .usageByDay: .days
         case .usageTotals: .totals
-        case .usageByHour, .record, .value, .place, .log, .total: .hours
+        case .usageByHour, .record, .value, .place, .log, .total, .entries: .hours
         }
     }
 }

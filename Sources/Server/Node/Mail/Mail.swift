@@ -1,7 +1,9 @@
 import Buffers
+import HTTPAPI
 import Machine
 import Pools
 import Safety
+import Storage
 
 /// What a shard needs to work with the others: messages that found a mailbox full, and replies that
 /// are pending because another thread makes them.
@@ -17,8 +19,10 @@ import Safety
     var deferringPlace = PendingReplies.none
     /// Forwarded reads that are answered together: fewer than `aheadMax`, and those of one more message.
     let askedReads: ImmortalArray<AskedRead>
-    /// The text of the last `Outcome` that names a refused key.
-    var message = ScratchBuffer()
+    /// The text of the last `Outcome` whose error is not a literal.
+    private var message = ScratchBuffer()
+    /// The entries of the last `Outcome` that has some.
+    let entryPage = Immortal(EntryPage())
     /// This turn's answers to other shards that reveal a write: they leave after the commit point.
     var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
     /// Work that goes on in the next turn: it found a mailbox full, or has had its share of this turn.
@@ -43,6 +47,14 @@ import Safety
             SlotBudget(capacity: capacities.pendingReplies, shardCount: shards),
             countedIn: start.state.value.clientMemory)
         return Mail(pending: pending, shards: shards, capacities: capacities)
+    }
+
+    /// The body of an error, which is valid until the next call.
+    mutating func body(of error: ErrorText) -> Outcome.Body {
+        let text = error.string.utf8
+        let memory = unsafe message.take(text.count)
+        unsafe memory.copyBytes(from: text)
+        return unsafe .message(.init(memory))
     }
 
     private init(pending: consuming PendingReplies, shards: Int, capacities: Capacities) {

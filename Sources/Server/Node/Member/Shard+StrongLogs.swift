@@ -38,7 +38,7 @@ extension Shard {
         switch work.kind {
         case .check, .publish, .addUse, .listeners: return false
         case .get: return unsafe mustDivert(key, writes: false)
-        case .put, .patch, .delete, .append, .logStep:
+        case .put, .patch, .delete, .append, .logStep, .deleteEntry:
             if unsafe work.writesLog { return true }
             let record = unsafe store.keyspace.get(key, at: turn.wallMs)
             // A WebSocket does not wait for the append that makes the log.

@@ -38,6 +38,7 @@ struct PassedWork {
     var ifNoneMatch: [UInt8]?
     var from: [UInt8]?
     var appendOptions: AppendOptions?
+    var entryQuery: EntryQuery?
     var subscribersCounted: Int?
 
     /// Calls `body` with work that refers to these bytes.
@@ -60,6 +61,7 @@ struct PassedWork {
                 }
                 if let from { unsafe work.from = .init(rebasing: fields.suffix(from.count)) }
                 if let appendOptions { return unsafe work.with(appendOptions, body) }
+                if let entryQuery { return unsafe work.with(entryQuery, body) }
                 guard let subscribersCounted else { return unsafe body(work) }
                 return unsafe work.with(subscribersCounted: subscribersCounted, body)
             }
@@ -127,6 +129,13 @@ extension Shard {
         packer.put(stamps: token.map { [$0] } ?? [])
         packer.put(unsafe Array(work.value))
         packer.put(optional: unsafe work.ifMatch.map { unsafe Array($0) })
+        if work.form == .entries {
+            let query = unsafe work.entryQuery
+            packer.put(query.offset.stamp)
+            packer.put(query.offset.ordinal)
+            packer.put(UInt32(query.limit))
+            return packer.bytes
+        }
         guard work.kind == .append else {
             packer.put(optional: unsafe (work.ifNoneMatch ?? work.from).map { unsafe Array($0) })
             return packer.bytes
@@ -172,6 +181,11 @@ extension Shard {
                     high: from.take(UInt64.self), low: from.take(UInt64.self))
             }
             work.appendOptions = options
+        } else if form == .entries {
+            let offset = LogOffset(stamp: from.takeStamp(), ordinal: from.take(UInt32.self))
+            let limit = Int(from.take(UInt32.self))
+            guard EntryQuery.limits.contains(limit) else { return nil }
+            work.entryQuery = EntryQuery(offset: offset, limit: limit)
         } else if form == .place {
             work.from = from.takeOptional()
         } else {

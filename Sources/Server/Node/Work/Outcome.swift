@@ -38,6 +38,8 @@ import Wire
         case logWithOffset(Record, LogOffset)
         /// The same with a number of entries.
         case logWithCount(Record, Int)
+        /// The shard's one page, which is valid as long as `json` is.
+        case entries(Immortal<EntryPage>)
         case error(StaticString)
         /// An error that names the owner whose quota is used up.
         case overQuota(UnsafeRawBufferPointer)
@@ -138,6 +140,7 @@ import Wire
         case .logWithCount(let record, let count):
             unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
                 + #","after":"#.utf8.count + ByteWriter.decimalDigits(of: UInt64(count))
+        case .entries(let page): page.value.byteCount
         case .error(let message): ErrorText.bodyCount(message)
         case .message(let message): unsafe ErrorText.bodyCount(message.bytes)
         case .moved, .overQuota, .notJSON: unsafe error?.bodyCount ?? 0
@@ -184,6 +187,7 @@ import Wire
             writer.write(",\"after\":")
             writer.write(decimal: count)
             writer.write("}")
+        case .entries(let page): unsafe page.value.write(into: &writer)
         case .error(let message): ErrorText.write(message, into: &writer)
         case .message(let message): unsafe ErrorText.write(message.bytes, into: &writer)
         case .moved, .overQuota, .notJSON: unsafe error?.write(into: &writer)

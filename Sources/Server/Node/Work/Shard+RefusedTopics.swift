@@ -44,13 +44,9 @@ extension Shard {
     }
 
     @unsafe private mutating func naming(_ topic: String, _ outcome: Outcome) -> Outcome {
-        guard outcome.status == .forbidden,
-            let message = unsafe outcome.error?.naming(topic).string
-        else { return outcome }
-        let memory = unsafe mail.message.take(message.utf8.count)
-        unsafe memory.copyBytes(from: message.utf8)
+        guard outcome.status == .forbidden, let error = unsafe outcome.error else { return outcome }
         var named = outcome
-        named.body = unsafe .message(.init(memory))
+        named.body = mail.body(of: error.naming(topic))
         return named
     }
 }

@@ -42,6 +42,7 @@ extension Shard {
         store.keyspace.writer = work.caller
         if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
             if work.kind == .logStep { return unsafe runLogStep(work, key) }
+            if work.kind == .deleteEntry { return unsafe EntryWork.delete(work, key, on: &self) }
             if let refusal = unsafe readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
                 return refusal
             }
@@ -87,7 +88,7 @@ extension Shard {
         switch work.kind {
         case .publish: return unsafe publish(work, isJSON: true)
         case .check: return Outcome(status: .ok, body: .none)
-        case .get, .put, .logStep, .listeners: break
+        case .get, .put, .logStep, .listeners, .deleteEntry: break
         case .addUse: return unsafe addUse(work, command)
         case .append: return unsafe appendOutcome(work, command, record)
         case .delete: command.kind = .delete
@@ -107,6 +108,7 @@ extension Shard {
         switch work.form {
         case .place: unsafe place(work, key)
         case .log: unsafe runLogStep(work, key)
+        case .entries: unsafe EntryWork.readPage(work, key, on: &self)
         default: unsafe showUsage(work, key)
         }
     }

@@ -20,11 +20,13 @@ import Storage
         case addUse
         /// Adds an entry to a log.
         case append
-        /// A write of the Durable Streams protocol. This kind and the next are no plain writes, and
-        /// come last so that one comparison finds both.
+        /// A write of the Durable Streams protocol. From this kind on they are no plain writes,
+        /// and come last so that one comparison finds them.
         case logStep
         /// How many subscribers the key has.
         case listeners
+        /// Deletes the entry of a log that `entryQuery` names.
+        case deleteEntry
     }
 
     /// The format of the request's body and of the reply.
@@ -41,6 +43,8 @@ import Storage
         case log
         /// For `listeners`: `subscribersCounted` alone, because it includes those of this node.
         case total
+        /// The entries of a log that `entryQuery` names.
+        case entries
     }
 
     /// What only some work needs. No work needs two of these, so they share one field, which keeps
@@ -48,7 +52,9 @@ import Storage
     ///
     /// It is safe because it only keeps a pointer, and each use of that is marked.
     @safe struct Argument {
-        enum Kind: UInt8 { case none, ifNoneMatch, from, appendOptions, logStep, subscribers }
+        enum Kind: UInt8 {
+            case none, ifNoneMatch, from, appendOptions, logStep, subscribers, entryQuery
+        }
 
         var bytes = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var kind = Kind.none
@@ -90,11 +96,13 @@ import Storage
     }
 
     /// Whether it writes a log, whatever the key holds now.
-    var writesLog: Bool { kind == .append || (kind == .logStep && form == .log) }
+    var writesLog: Bool {
+        kind == .append || kind == .deleteEntry || (kind == .logStep && form == .log)
+    }
 
     /// Whether it is a write whose effect depends on the record that it finds.
     var readsFirst: Bool {
-        unsafe kind == .patch || kind == .append || kind == .logStep
+        unsafe kind == .patch || kind == .append || kind == .logStep || kind == .deleteEntry
             || (kind != .get && (ifMatch != nil || ifNoneMatch != nil))
     }
 }
@@ -142,6 +150,8 @@ extension TableWork {
 
     var appendOptions: AppendOptions { unsafe load(.appendOptions) ?? AppendOptions() }
 
+    var entryQuery: EntryQuery { unsafe load(.entryQuery) ?? EntryQuery() }
+
     var logStep: LogStep? {
         let step: Unmanaged<LogStep>? = unsafe load(.logStep)
         return unsafe step?.takeUnretainedValue()
@@ -152,6 +162,10 @@ extension TableWork {
 
     func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
         unsafe lend(options, as: .appendOptions, body)
+    }
+
+    func with<Value>(_ query: EntryQuery, _ body: (TableWork) -> Value) -> Value {
+        unsafe lend(query, as: .entryQuery, body)
     }
 
     /// The caller keeps the step alive until the work is answered.

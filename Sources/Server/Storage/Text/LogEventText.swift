@@ -91,7 +91,7 @@ public struct LogEventHead: BitwiseCopyable {
         guard let entry else {
             return logHead.kind == .appended ? count + Self.tooLong.utf8CodeUnitCount : count
         }
-        return unsafe count + Self.valueName.utf8CodeUnitCount + valueCount(entry)
+        return unsafe count + Self.valueName.utf8CodeUnitCount + entry.jsonCount(inJSONLog: isJSON)
     }
 
     /// Writes the event as one line, without its head.
@@ -107,31 +107,33 @@ public struct LogEventHead: BitwiseCopyable {
         logHead.after.writeQuoted(into: &writer)
         if let entry {
             writer.write(Self.valueName)
-            unsafe writeValue(entry, into: &writer)
+            unsafe entry.writeJSON(inJSONLog: isJSON, into: &writer)
         } else if logHead.kind == .appended {
             writer.write(Self.tooLong)
         }
         writer.write(byte: 0x7D)
     }
+}
 
-    @unsafe private func valueCount(_ entry: LogEntry) -> Int {
-        if entry.kind == .fields { return unsafe EntryFields(entry.bytes.bytes).jsonCount }
-        return unsafe isJSON ? entry.bytes.count : RecordText.bytesCount(entry.bytes.bytes)
+/// An entry's value, as events and pages show it.
+extension LogEntry {
+    @unsafe func jsonCount(inJSONLog isJSON: Bool) -> Int {
+        if kind == .fields { return unsafe EntryFields(bytes.bytes).jsonCount }
+        return unsafe isJSON ? bytes.count : RecordText.bytesCount(bytes.bytes)
     }
 
-    @unsafe private func writeValue(_ entry: LogEntry, into writer: inout ByteWriter) {
-        if entry.kind == .fields {
-            return unsafe EntryFields(entry.bytes.bytes).writeJSON(into: &writer)
-        }
+    /// After a value in base64 it adds the member `encoding`.
+    @unsafe func writeJSON(inJSONLog isJSON: Bool, into writer: inout ByteWriter) {
+        if kind == .fields { return unsafe EntryFields(bytes.bytes).writeJSON(into: &writer) }
         guard isJSON else {
-            if unsafe RecordText.writeBytes(entry.bytes.bytes, into: &writer) {
+            if unsafe RecordText.writeBytes(bytes.bytes, into: &writer) {
                 writer.write(RecordText.encoding)
             }
             return
         }
-        let count = unsafe entry.bytes.count
+        let count = unsafe bytes.count
         let line = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
-        unsafe line.copyMemory(from: entry.bytes)
+        unsafe line.copyMemory(from: bytes)
         unsafe EventStream.flatten(line)
     }
 }

@@ -1,0 +1,94 @@
+import Buffers
+public import Keyspace
+public import Wire
+
+/// The reply of `GET /{t}/entries/{k}`: `{"entries":[{"offset":"…","value":V},…],"more":true}`.
+///
+/// It refers to the entries where they lie, so it is valid only until the keyspace changes.
+public struct EntryPage {
+    /// Why there is no page.
+    public enum Refusal: Error {
+        /// Client memory is full, or this turn has rendered enough.
+        case later
+        case missingPage
+        /// The first entry is too large to be shown. The next page is the one before this offset.
+        case tooLong(LogOffset)
+        /// Only deleted entries were found, down to this offset.
+        case onlyDeleted(downTo: LogOffset)
+    }
+
+    /// A page is a short step for its shard, unless its first entry alone is longer.
+    private static var bytesMax: Int { 1 << 20 }
+    private static let opening: StaticString = "{\"entries\":["
+    private static let offsetName: StaticString = "{\"offset\":"
+    private static let valueName: StaticString = ",\"value\":"
+
+    private var entries: [LogEntry] = []
+    private var isJSON = true
+    private var hasMore = false
+    /// Exactly how many bytes `write` writes.
+    public private(set) var byteCount = 0
+
+    public init() {}
+
+    /// Makes this the page of the newest entries before an offset.
+    public mutating func load(
+        from log: Log, before offset: LogOffset, limit: Int, mayWait: Bool, in store: inout Store
+    ) throws(Refusal) {
+        entries.removeAll(keepingCapacity: true)
+        isJSON = unsafe log.holdsJSON
+        let end = unsafe store.keyspace.readBack(
+            log, before: offset, limit: limit, bytesMax: Self.bytesMax, into: &entries)
+        if entries.isEmpty {
+            if end == .missingPage { throw .missingPage }
+            if case .holes(let oldest) = end { throw .onlyDeleted(downTo: oldest) }
+        }
+        hasMore = end != .start
+
+        // Measuring reads every byte, so the limits are asked first.
+        let storedBytes = entries.reduce(0) { unsafe $0 + $1.bytes.count }
+        let textBytesMax = store.textBytesMax(isCopied: false)
+        if storedBytes <= textBytesMax, !store.hasRoom(forText: storedBytes) { throw .later }
+        if storedBytes > ReplyMemory.inlineBytesMax {
+            if mayWait, store.replyMemory.hasMadeEnoughText() { throw .later }
+            store.replyMemory.countRendering(storedBytes)
+        }
+        measure()
+        if byteCount > textBytesMax, let entry = entries.first { throw .tooLong(entry.offset) }
+        guard store.hasRoom(forText: byteCount) else { throw .later }
+    }
+
+    @unsafe public func write(into writer: inout ByteWriter) {
+        writer.write(Self.opening)
+        for (index, entry) in entries.enumerated() {
+            if index > 0 { writer.write(",") }
+            writer.write(Self.offsetName)
+            entry.offset.writeQuoted(into: &writer)
+            writer.write(Self.valueName)
+            unsafe entry.writeJSON(inJSONLog: isJSON, into: &writer)
+            writer.write("}")
+        }
+        writer.write(closing)
+    }
+
+    private var closing: StaticString { hasMore ? "],\"more\":true}" : "],\"more\":false}" }
+
+    /// Sets `byteCount`. Escapes make the text longer than the entries, so this may drop some.
+    private mutating func measure() {
+        let frameBytes =
+            Self.offsetName.utf8CodeUnitCount + LogOffset.quotedBytes
+            + Self.valueName.utf8CodeUnitCount + "}".utf8.count
+        var bytes = 0
+        var fitting = 0
+        for entry in entries {
+            let commaBytes = fitting == 0 ? 0 : 1
+            let entryBytes = unsafe commaBytes + frameBytes + entry.jsonCount(inJSONLog: isJSON)
+            if fitting > 0, bytes + entryBytes > Self.bytesMax { break }
+            bytes += entryBytes
+            fitting += 1
+        }
+        if fitting < entries.count { hasMore = true }
+        entries.removeLast(entries.count - fitting)
+        byteCount = Self.opening.utf8CodeUnitCount + bytes + closing.utf8CodeUnitCount
+    }
+}
