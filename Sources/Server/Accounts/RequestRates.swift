@@ -11,10 +11,12 @@ public final class RequestRates: Sendable {
     /// to its full allowance is forgotten.
     private static let principalsMax = 64 * 1024
 
+    public let limit: RateLimit
     @usableFromInline let buckets: Guarded<RateBuckets>
 
     init(_ limit: RateLimit?) {
         guard let limit else { fatalError("the options accepted an invalid rate") }
+        self.limit = limit
         buckets = Guarded(
             RateBuckets(limit, capacity: Self.principalsMax, seed: Randomness.sipKey()))
     }
@@ -29,6 +31,16 @@ public final class RequestRates: Sendable {
     @inlinable
     public func take(upTo count: Int, _ subject: RateSubject, nowNs: UInt64) -> Int {
         buckets.withLock { $0.take(upTo: count, subject, nowNs: nowNs) }
+    }
+
+    /// Counts all of `count` requests, or none. Returns nil, or in how many seconds the rate allows
+    /// them and one more.
+    public func take(exactly count: Int, _ subject: RateSubject, nowNs: UInt64) -> UInt64? {
+        let taken = take(upTo: count, subject, nowNs: nowNs)
+        guard taken < count else { return nil }
+        refund(taken, subject, nowNs: nowNs)
+        let lacking = UInt64(count - taken + 1)
+        return (lacking * limit.periodS + limit.count - 1) / limit.count
     }
 
     /// Refunds requests that were counted but not served.

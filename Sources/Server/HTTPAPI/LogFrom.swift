@@ -88,6 +88,17 @@ public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
         }
     }
 
+    /// All but the idempotency key, whose digest depends on the log.
+    public init(_ request: borrowing Request) throws(RequestRefusal) {
+        guard let options = AppendOptions(request.queryItems, request.span) else {
+            throw .bad(.badRetention)
+        }
+        self = options
+        guard let field = request.value(of: .ifNoneMatch) else { return }
+        guard field.equals("*") else { throw .bad("An append takes only If-None-Match: *") }
+        isOnlyIfAbsent = true
+    }
+
     /// The log's retention after the append; nil if it stays the same.
     public func retention(replacing old: LogRetention) -> LogRetention? {
         let new = LogRetention(
@@ -96,6 +107,16 @@ public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
     }
 
     static func age(_ text: RawSpan) -> Int64? { text.equals("0") ? 0 : TTL.parse(text) }
+}
+
+extension Request {
+    public func idempotencyKey() throws(RequestRefusal) -> [UInt8]? {
+        guard let field = copiedValue(of: .idempotencyKey) else { return nil }
+        guard (1...255).contains(field.count) else {
+            throw .bad("Idempotency-Key must be 1 to 255 bytes")
+        }
+        return field
+    }
 }
 
 extension ErrorText {

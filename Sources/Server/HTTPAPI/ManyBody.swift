@@ -92,6 +92,11 @@ public struct ManyBody {
         }
     }
 
+    /// A list of keys within a body that is known to be JSON.
+    static func keys(at range: Range<Int>) -> ManyBody {
+        ManyBody(range, .elements(JSONPosition()))
+    }
+
     private init(_ part: Range<Int>, _ walk: Walk) {
         self.part = part
         self.walk = walk

@@ -167,6 +167,15 @@ extension Store {
         return table(name, adding: true)
     }
 
+    /// Whether the client may write the key whoever owns it, so that its shard need not be asked.
+    public mutating func mayWriteAnyRecord(
+        at key: RawSpan, in table: TableNumber, as caller: Caller
+    )
+        -> Bool
+    {
+        unsafe writing(table, caller).reach(at: key).isSuperset(of: .all)
+    }
+
     /// Whether the rules let the client subscribe to a key or a prefix, whoever owns its records.
     public mutating func maySubscribe(
         to name: RawSpan, isKey: Bool, in table: TableNumber, as caller: Caller

@@ -68,7 +68,14 @@ extension Shard {
     mutating func addLocalRights(
         _ work: inout TableWork, _ connection: Connection, _ request: borrowing Request
     ) {
+        addLocalRights(to: &work.caller, connection, request)
+    }
+
+    @inline(always)
+    mutating func addLocalRights(
+        to caller: inout Caller, _ connection: Connection, _ request: borrowing Request
+    ) {
         guard settings.isLocalMode, isLocal(connection, request) else { return }
-        work.caller = work.caller.adding(.ownerless)
+        caller = caller.adding(.ownerless)
     }
 }

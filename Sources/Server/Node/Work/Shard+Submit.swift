@@ -1,3 +1,4 @@
+import HTTPAPI
 import Storage
 import Cluster
 import Keyspace
@@ -13,7 +14,43 @@ enum Submitted {
     case busy
 }
 
+/// The answer to work whose reply is short, as a value of its own.
+struct WorkResult {
+    let status: HTTPStatus
+    let error: ErrorText?
+    /// Empty unless the work has succeeded.
+    let body: [UInt8]
+}
+
 extension Shard {
+    /// Submits one part of a client's request. `then` gets its result, at once or later. False: there
+    /// is no room for the work now, and `then` is never called.
+    mutating func submit(
+        part work: TableWork, from connection: Connection,
+        then: @escaping (inout Shard, WorkResult) -> Void
+    ) -> Bool {
+        let submitted = unsafe submit(work, from: connection) { shard, slot in
+            shard.mail.pending.ticket(in: slot) { shard, answer in
+                let body = answer.status.rawValue < 300 ? unsafe Array(answer.body) : []
+                then(
+                    &shard,
+                    unsafe WorkResult(status: answer.status, error: answer.error, body: body))
+            }
+        }
+        switch submitted {
+        case .busy: return false
+        case .pending: break
+        case .done(let outcome):
+            if outcome.position > 0 { connection.revealedTurn = turn.number }
+            let owners = store.owners
+            let isSuccess = outcome.status.rawValue < 300
+            let body =
+                isSuccess ? unsafe outcome.copyBody(owners, count: outcome.bodyCount(owners)) : []
+            then(&self, unsafe WorkResult(status: outcome.status, error: outcome.error, body: body))
+        }
+        return true
+    }
+
     /// Submits work for a cold path. `then` gets the answer after the commit point, or nil at once if
     /// there is no room for the work. The result is false in that case.
     ///

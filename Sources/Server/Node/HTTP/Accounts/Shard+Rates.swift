@@ -68,7 +68,7 @@ extension Shard {
             && !path.equals("/cluster/file") && !isFromPusherBackend(request)
     }
 
-    private mutating func countRefusal(of subject: RateSubject) {
+    mutating func countRefusal(of subject: RateSubject) {
         var user = RecordOwner.anonymous
 
         if case .user(let id) = subject,
@@ -80,7 +80,7 @@ extension Shard {
     }
 
     /// nil: no rate applies to the sender.
-    private mutating func subject(of request: borrowing Request, _ connection: Connection)
+    mutating func subject(of request: borrowing Request, _ connection: Connection)
         -> RateSubject?
     {
         let authentication = authenticate(of: request)

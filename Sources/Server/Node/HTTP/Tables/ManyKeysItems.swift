@@ -20,9 +20,9 @@ final class ManyKeysItems {
     private var stepWork: Int
     private(set) var isAtEnd = false
 
-    init(_ kind: ManyKeysRequest.Kind, copying body: RawSpan) {
+    init(_ start: ManyBody, copying body: RawSpan) {
         self.body = Array(body)
-        start = kind == .read ? .keys(body) : .store(body)
+        self.start = start
         walk = start
         check = ManyBodyCheck(start)
         // The body was copied, and `keys` may have parsed it.
@@ -30,6 +30,12 @@ final class ManyKeysItems {
     }
 
     var isChecked: Bool { check == nil }
+
+    /// How many items the check has read, repeated ones included.
+    var count: Int { check?.walk.count ?? isOverridden.count }
+
+    /// Known once the body is checked.
+    var hasRepeatedKey: Bool { isOverridden.contains(true) }
 
     /// The memory of an unfinished check.
     var checkBytes: Int { check?.memoryBytes ?? 0 }

@@ -44,22 +44,11 @@ extension Shard {
         if let refusal = unsafe prepareWrite(&work, request) {
             throw RequestRefusal(status: refusal.status, message: refusal.message)
         }
-        guard var options = AppendOptions(request.queryItems, request.span) else {
-            throw .bad(.badRetention)
-        }
+        var options = try AppendOptions(request)
         unsafe work.ifMatch = request.field(.ifMatch)
-        if let field = request.value(of: .ifNoneMatch) {
-            guard field.equals("*") else {
-                throw .bad("An append takes only If-None-Match: *")
-            }
-            options.isOnlyIfAbsent = true
-        }
-        if let field = request.value(of: .idempotencyKey) {
-            guard (1...255).contains(field.count) else {
-                throw .bad("Idempotency-Key must be 1 to 255 bytes")
-            }
+        if let field = try request.idempotencyKey() {
             options.idempotencyKey = unsafe store.digest(
-                ofIdempotencyKey: field.unsafeBuffer, for: work.key, by: work.caller.principal)
+                ofIdempotencyKey: field, for: work.key, by: work.caller.principal)
         }
         return options
     }

@@ -100,7 +100,8 @@ extension Shard {
             return replyError(
                 connection, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
-        let items = ManyKeysItems(kind, copying: request.bodySpan)
+        let walk: ManyBody = kind == .read ? .keys(request.bodySpan) : .store(request.bodySpan)
+        let items = ManyKeysItems(walk, copying: request.bodySpan)
         let replyShape = store.isInCluster && kind == .store ? shape.union(.withToken) : shape
         guard let ticket = awaitAnswerOrRefuse(connection, replyShape, pauses: true) else { return }
         let many = unsafe ManyKeysRequest(
