@@ -217,10 +217,10 @@ struct Led: Equatable {
             let led = Led(to: path)
             kinds.insert(led.kind.rawValue)
             switch led.kind {
-            case .key, .subscribers, .publish, .append, .log:
+            case .key, .subscribers, .publish, .entries, .log:
                 #expect(!led.key.isEmpty && led.key.utf8.count <= 1024 && !led.table.isEmpty)
             case .keys, .store, .table: #expect(!led.table.isEmpty && led.key.isEmpty)
-            case .subscribe: #expect(!led.table.isEmpty)
+            case .subscribe, .append: #expect(!led.table.isEmpty)
             default: #expect(led.key.isEmpty)
             }
         }

@@ -12,6 +12,8 @@ import Wire
         ("GET", .get), ("PUT", .put), ("POST", .post), ("PATCH", .patch), ("DELETE", .delete),
     ]
 
+    private static let someOffset = "?offset=0000000000000001_0000000000000000"
+
     /// A target of the route, and the methods that need no credential on a node whose tables are
     /// all closed.
     private static func sample(_ route: Route) -> (target: String, open: [String]) {
@@ -19,6 +21,8 @@ import Wire
         return switch route {
         case .record: ("/default/key/hers", [])
         case .append: ("/default/append/hers", [])
+        case .batchAppend: ("/default/append", [])
+        case .entries: ("/default/entries/hers", [])
         case .log: ("/default/log/hers", [])
         case .keys: ("/default/keys", [])
         case .records: ("/default/store", [])
@@ -53,6 +57,7 @@ import Wire
         switch body {
         case .none: ""
         case .value: #"{"value":1}"#
+        case .batch: #"{"keys":["hers"],"value":1}"#
         case .names: #"["hers"]"#
         case .settings: #"{"read":"public"}"#
         case .state: #"{"is_active":false}"#
@@ -87,7 +92,8 @@ import Wire
                     let caller = Caller(try node.server.connect(), who.token(node))
                     let type = route == .log ? "Content-Type: application/json\r\n" : ""
                     let body = Self.sample(operation.body)
-                    let status = try caller.say(name, target, body, type).status
+                    let query = route == .entries && method == .delete ? Self.someOffset : ""
+                    let status = try caller.say(name, target + query, body, type).status
                     #expect(status == (who == .nobody ? 401 : 403), "\(name) \(target), \(who)")
                     cells += 1
                 }

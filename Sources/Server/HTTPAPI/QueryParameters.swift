@@ -35,7 +35,9 @@ public struct QueryParameters: OptionSet, Sendable {
     @inlinable static var map: QueryParameters { QueryParameters(rawValue: 1 << 25) }
     @inlinable static var user: QueryParameters { QueryParameters(rawValue: 1 << 26) }
     @inlinable static var history: QueryParameters { QueryParameters(rawValue: 1 << 27) }
-    private static let count = 28
+    @inlinable static var before: QueryParameters { QueryParameters(rawValue: 1 << 28) }
+    @inlinable static var offset: QueryParameters { QueryParameters(rawValue: 1 << 29) }
+    private static let count = 30
 
     /// Accepts everything. Links to pages may carry parameters that another site added.
     @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
@@ -69,6 +71,8 @@ public struct QueryParameters: OptionSet, Sendable {
         case 25: "map"
         case 26: "user"
         case 27: "history"
+        case 28: "before"
+        case 29: "offset"
         default: "node"
         }
     }

@@ -8,7 +8,7 @@ public import Wire
 public enum Route: UInt8, CaseIterable, Sendable {
     case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
     case subscribe, socket
-    case publish, append, log
+    case publish, append, batchAppend, entries, log
     case login, signup, session, renewal, revocation, logout, password, users, user
     case apiKeys, apiKey, usage, usageStats
     case ownRecord, ownKeys, ownStream, ownStreams
@@ -46,6 +46,8 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case names
         /// `{"key":V,…}`
         case values
+        /// `{"keys":["key",…],"value":V}`
+        case batch
         /// `{"read":"public",…}`
         case settings
         /// `{"secret":"…"}`
@@ -158,6 +160,20 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 post: Operation(
                     summary: "Append an entry to a log", takes: [.ttl, .retention], body: .value,
                     access: .writer))
+        case .batchAppend:
+            Row(
+                path: "/{table}/append",
+                post: Operation(
+                    summary: "Append an entry to many logs", takes: [.ttl, .retention],
+                    body: .batch, access: .writer))
+        case .entries:
+            Row(
+                path: "/{table}/entries/{key}",
+                get: Operation(
+                    summary: "Read a page of a log's entries", takes: [.before, .limit],
+                    access: .reader),
+                delete: Operation(
+                    summary: "Delete an entry of a log", takes: .offset, access: .writer))
         case .log:
             Row(
                 path: "/{table}/log/{key}",

@@ -27,8 +27,10 @@ public struct TablePath: ~Escapable {
         case subscribers
         /// `/{t}/publish/{k}`
         case publish
-        /// `/{t}/append/{k}`
+        /// `/{t}/append/{k}`, and `/{t}/append` with the keys in the body.
         case append
+        /// `/{t}/entries/{k}`
+        case entries
         /// `/{t}/log/{k}`
         case log
         /// `/v1/kv/{k}`, `/v1/kv`, `/v1/subscribe/{k}` and `/v1/subscribe`: in the caller's own
@@ -180,11 +182,13 @@ public struct TablePath: ~Escapable {
             if second.equals("store") { return TablePath(.store, first) }
             if second.equals("count") { return TablePath(.count, first) }
             if second.equals("subscribe") { return TablePath(.subscribe, first) }
+            if second.equals("append") { return TablePath(.append, first) }
             return TablePath(kind: .none)
         }
         if second.equals("key") { return TablePath(.key, first, third) }
         if second.equals("publish") { return TablePath(.publish, first, third) }
         if second.equals("append") { return TablePath(.append, first, third) }
+        if second.equals("entries") { return TablePath(.entries, first, third) }
         if second.equals("log") { return TablePath(.log, first, third) }
         if second.equals("subscribe") { return TablePath(.subscribe, first, third) }
         if second.equals("subscribers") { return TablePath(.subscribers, first, third) }

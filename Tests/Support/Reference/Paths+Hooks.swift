@@ -51,7 +51,7 @@ extension Paths {
                 body: Body(
                     text: "`topics`, and either `url` or `push`, a browser's `PushSubscription`.",
                     schema:
-                        #"{"type":"object","required":["topics"],"properties":{"topics":{"type":"array","minItems":1,"maxItems":64,"items":{"type":"string"}},"url":{"type":["string","null"]},"push":{"type":["object","null"]},"wait":{"type":["string","integer","null"]},"unless":{"type":["string","null"]}},"additionalProperties":false}"#
+                        #"{"type":"object","required":["topics"],"properties":{"topics":{"type":"array","minItems":1,"maxItems":64,"items":{"type":"string"}},"url":{"type":["string","null"]},"push":{"type":["object","null"]},"wait":{"type":["string","integer","null"]},"unless":{"type":["string","null"]},"parallel":{"type":["integer","null"],"minimum":1,"maximum":64}},"additionalProperties":false}"#
                 ),
                 replies: [
                     Reply(

@@ -11,6 +11,23 @@ extension Parameter {
             "For a log, instead of `from`: adds `after`, the number of entries that follow this offset.",
         schema: #"{"type":"string","pattern":"^(start|[0-9]{16}_[0-9]{16})$"}"#)
 
+    fileprivate static let ofAppend: [Parameter] = [
+        .ttl, .limit("keep", "The maximum number of entries to keep."),
+        .limit("keep_bytes", "The maximum number of bytes to keep."),
+        Parameter(
+            name: "keep_for", place: .query,
+            text: "How long the log keeps an entry, as in `7d`.", schema: Schemas.age),
+        Parameter(
+            name: "If-None-Match", place: .header,
+            text: "`*`: only if there is no such log yet.",
+            schema: #"{"type":"string","pattern":"^[*]$"}"#),
+        Parameter(
+            name: "Idempotency-Key", place: .header,
+            text:
+                "Makes [a retry](logs.md#retry-safely) safe for five minutes: it appends nothing, and gets the first answer.",
+            schema: #"{"type":"string","pattern":"^[!-~]{1,255}$"}"#),
+    ]
+
     fileprivate static func limit(_ name: String, _ text: String) -> Parameter {
         Parameter(
             name: name, place: .query, text: text,
@@ -30,25 +47,7 @@ extension Paths {
                     removes a limit.
                     """,
                 access: .owner,
-                parameters: [
-                    .table, .key, .ttl, .limit("keep", "The maximum number of entries to keep."),
-                    .limit("keep_bytes", "The maximum number of bytes to keep."),
-                    Parameter(
-                        name: "keep_for", place: .query,
-                        text: "How long the log keeps an entry, as in `7d`.",
-                        schema: #"{"type":"string","pattern":"^(0|[1-9][0-9]{0,3}(d|h|m|s|ms)?)$"}"#
-                    ),
-                    .ifMatch,
-                    Parameter(
-                        name: "If-None-Match", place: .header,
-                        text: "`*`: only if there is no such log yet.",
-                        schema: #"{"type":"string","pattern":"^[*]$"}"#),
-                    Parameter(
-                        name: "Idempotency-Key", place: .header,
-                        text:
-                            "Makes [a retry](logs.md#retry-safely) safe for five minutes: it appends nothing, and gets the first answer.",
-                        schema: #"{"type":"string","pattern":"^[!-~]{1,255}$"}"#),
-                ],
+                parameters: [.table, .key, .ifMatch] + Parameter.ofAppend,
                 body: Body(text: "Any JSON as `value`.", schema: Schemas.reference("Value")),
                 replies: [
                     Reply(
@@ -65,5 +64,97 @@ extension Paths {
                 sample: Sample(
                     "/inbox/append/alice?keep=1000", body: #"{"value":"Your flight is boarding"}"#,
                     answer: #"{"offset":"0001798320647123_…"}"#))
+        ])
+
+    static let batchAppend = PathDescription(
+        path: "/{table}/append", group: .records,
+        operations: [
+            Operation(
+                method: "POST", name: "appendToMany", title: "Append to many logs",
+                text: """
+                    Adds one entry to [each of many logs](logs.md#append-to-many-logs). If you may not write \
+                    one of the keys, nothing is stored. After that, each log succeeds or fails by itself.
+                    """,
+                access: .owner, parameters: [.table] + Parameter.ofAppend,
+                body: Body(
+                    text: "Up to 10,000 `keys`, each named once, and any JSON as `value`.",
+                    schema: Schemas.reference("Batch")),
+                replies: [
+                    Reply(
+                        status: 200,
+                        text:
+                            "Each key is in `offsets` or in `errors`. Repeat those with the status 503.",
+                        schema: Schemas.reference("BatchResult")),
+                    .badRequest, .noToken, .notFound,
+                    .error(
+                        413,
+                        "The keys times the value's size exceed 16 MiB, or there are too many keys: over 10,000, or over the burst of `--rate`."
+                    ),
+                    .notJSON, .full,
+                ],
+                sample: Sample(
+                    "/inbox/append?keep=1000",
+                    body: #"{"keys":["alice","carol"],"value":"The gate has changed"}"#,
+                    answer:
+                        #"{"offsets":{"alice":"0001798320647124_…","carol":"0001798320647124_…"},"errors":{}}"#
+                ))
+        ])
+
+    static let entryPages = PathDescription(
+        path: "/{table}/entries/{key}", group: .records,
+        operations: [
+            Operation(
+                method: "GET", name: "readEntries", title: "Read a log by pages",
+                text: """
+                    Returns [a log's entries](logs.md#read-by-pages), newest first. While `more` is true, \
+                    pass the last entry's `offset` as `before` to get older ones.
+                    """,
+                access: .readers,
+                parameters: [
+                    .table, .key,
+                    Parameter(
+                        name: "before", place: .query,
+                        text: "Only entries with a smaller offset.", schema: Schemas.offset),
+                    Parameter(
+                        name: "limit", place: .query,
+                        text: "The maximum number of entries; 20 by default.",
+                        schema: #"{"type":"integer","minimum":1,"maximum":1000}"#),
+                ],
+                replies: [
+                    Reply(
+                        status: 200, text: "A page. It ends early at about 1 MiB.",
+                        schema: Schemas.reference("EntryPage")),
+                    .badRequest, .notReadable, .error(404, "There is no such log."),
+                    .error(
+                        413,
+                        "The next entry can't be shown. The error names the `before` that skips it."
+                    ),
+                ],
+                sample: Sample(
+                    "/inbox/entries/alice?limit=1",
+                    answer:
+                        #"{"entries":[{"offset":"0001798320647124_…","value":"The gate has changed"}],"more":true}"#
+                )),
+            Operation(
+                method: "DELETE", name: "deleteEntry", title: "Delete an entry of a log",
+                text: "The other entries keep their offsets. Subscribers get no event.",
+                access: .owner,
+                parameters: [
+                    .table, .key,
+                    Parameter(
+                        name: "offset", place: .query, text: "The entry's offset.",
+                        schema: Schemas.offset, isRequired: true),
+                ],
+                replies: [
+                    Reply(
+                        status: 200, text: "The entry is deleted.",
+                        schema:
+                            #"{"type":"object","required":["deleted"],"properties":{"deleted":{"type":"integer"}}}"#
+                    ),
+                    .badRequest, .noToken, .error(404, "There is no such log or entry."),
+                ],
+                sample: Sample(
+                    "/inbox/entries/alice?offset=0001798320647124_0000000000000000",
+                    answer: #"{"deleted":1}"#)),
         ])
 }

@@ -5,7 +5,8 @@
 public enum Paths {
     public static let all: [PathDescription] = [
         record, defaultRecord, store, keys, count, home, keyStream, tableStream, stream, listeners,
-        publish, append, durableLog, socket, table, tables, ownRecord, ownKeys, ownStream,
+        publish, append, batchAppend, entryPages, durableLog, socket, table, tables, ownRecord,
+        ownKeys, ownStream,
         ownStreams, usage,
         usageStats,
         login, signup, session, renewal, revocation, apiKeys, apiKey, users, oneUser, health, ready,
@@ -379,7 +380,9 @@ extension Paths {
                 )),
             Operation(
                 method: "PUT", name: "putTable", title: "Set a table's rules",
-                text: "They apply at once, also to open connections.", access: .admin,
+                text:
+                    "They apply at once, also to open connections. `keep` and `keep_for` [trim all logs](logs.md#limit-all-logs-of-a-table) of the table.",
+                access: .admin,
                 parameters: [.table],
                 body: Body(
                     text: "A rule that is left out stays as it is.",

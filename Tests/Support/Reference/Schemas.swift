@@ -1,6 +1,8 @@
 /// The JSON schemas of requests and replies.
 enum Schemas {
     static let userName = #"{"type":"string","pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}"#
+    static let offset = #"{"type":"string","pattern":"^[0-9]{16}_[0-9]{16}$"}"#
+    static let age = #"{"type":"string","pattern":"^(0|[1-9][0-9]{0,3}(d|h|m|s|ms)?)$"}"#
 
     static func reference(_ name: String) -> String {
         ##"{"$ref":"#/components/schemas/\##(name)"}"##
@@ -26,16 +28,36 @@ enum Schemas {
             #"{"type":"object","maxProperties":100000,"propertyNames":{"minLength":1,"maxLength":1024},"additionalProperties":{}}"#
         ),
         (
+            "Batch",
+            #"{"type":"object","required":["keys","value"],"properties":{"keys":{"type":"array","maxItems":10000,"uniqueItems":true,"items":{"type":"string","minLength":1,"maxLength":1024}},"value":{}},"additionalProperties":false}"#
+        ),
+        (
+            "BatchResult",
+            ##"{"type":"object","required":["offsets","errors"],"properties":{"offsets":{"type":"object","additionalProperties":{"type":"string"}},"errors":{"type":"object","additionalProperties":{"$ref":"#/components/schemas/BatchError"}}}}"##
+        ),
+        (
+            "BatchError",
+            #"{"type":"object","required":["status","error"],"properties":{"status":{"type":"integer","description":"The status that a single append would have got."},"error":{"type":"string"}}}"#
+        ),
+        (
+            "EntryPage",
+            ##"{"type":"object","required":["entries","more"],"properties":{"entries":{"type":"array","items":{"$ref":"#/components/schemas/Entry"}},"more":{"type":"boolean","description":"Whether the log has older entries."}}}"##
+        ),
+        (
+            "Entry",
+            #"{"type":"object","required":["offset","value"],"properties":{"offset":{"type":"string"},"value":{},"encoding":{"type":"string","description":"`base64` for bytes that are not text."}}}"#
+        ),
+        (
             "Event",
             ##"{"type":"object","required":["event","table","key"],"properties":{"event":{"enum":["Updated","Deleted","Expired","Evicted","Published","Appended","Closed"]},"offset":{"type":"string"},"table":{"type":"string"},"key":{"type":"string"},"initial":{"type":"boolean"},"version":{"type":"integer"},"value":{"description":"The `Record`; a message with its `value`, `timestamp` and `owner`; or the value of a log's entry."}}}"##
         ),
         (
             "Table",
-            #"{"type":"object","required":["table","read","write","consistency","spread","logs"],"properties":{"table":{"type":"string"},"read":{"type":"string"},"write":{"type":"string"},"consistency":{"type":"string"},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]}}}"#
+            #"{"type":"object","required":["table","read","write","consistency","spread","logs"],"properties":{"table":{"type":"string"},"read":{"type":"string"},"write":{"type":"string"},"consistency":{"type":"string"},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]},"keep":{"type":"integer"},"keep_for":{"type":"string"}}}"#
         ),
         (
             "TableRules",
-            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","strong"]},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]},"table":{}},"additionalProperties":false}"#
+            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","strong"]},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]},"keep":{"type":"integer","minimum":0,"maximum":999999999999999},"keep_for":\#(age),"table":{}},"additionalProperties":false}"#
         ),
         (
             "Secret",

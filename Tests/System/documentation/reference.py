@@ -12,6 +12,7 @@ ELSEWHERE = {
     "/admin/connections/{address}": "it needs the address of another client",
     "/admin/hooks/{id}": "it needs the id of a hook",
     "/admin/restore": "its body is a part of a backup; Tests/System/storage/backups.py sends real ones",
+    "DELETE /{table}/entries/{key}": "it needs the offset of an entry",
     "/apikeys/{id}": "it needs the id of a key",
     "/cluster/file": "members say it to each other",
     "/cluster/join": "members say it to each other",
@@ -122,8 +123,9 @@ def run(top, name):
                 if not sample:
                     yield None, f"{said}: there is no sample"
                     continue
-                if path in ELSEWHERE:
-                    yield None, f"{said}: {ELSEWHERE[path]}"
+                obstacle = ELSEWHERE.get(path) or ELSEWHERE.get(f"{method.upper()} {path}")
+                if obstacle:
+                    yield None, f"{said}: {obstacle}"
                     continue
                 first = next(iter(operation["responses"].values()))
                 kind, content = next(iter(first.get("content", {"": {}}).items()))

@@ -50,7 +50,7 @@ extension Shard {
         let key = Array(path.key)
         switch path.kind {
         case .subscribe: return subscribedTopics(of: request, path)
-        case .key, .subscribers, .publish, .append, .log, .keys, .store, .count:
+        case .key, .subscribers, .publish, .append, .entries, .log, .keys, .store, .count:
             return [TopicText.of(table: table, key: key, isKey: !key.isEmpty)]
         case .ownKey, .ownKeys, .ownStream:
             return [TopicText.of(table: TopicText.privateSpace, key: key, isKey: !key.isEmpty)]

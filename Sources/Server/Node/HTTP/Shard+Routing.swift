@@ -69,7 +69,9 @@ extension Shard {
             let route: Route = path.key.count > 0 ? .subscribeKey : .subscribeTable
             serve(route, connection, request, shape, path)
         case .subscribers: serve(.subscribers, connection, request, shape, path)
-        case .append: serve(.append, connection, request, shape, path)
+        case .append:
+            serve(path.key.count > 0 ? .append : .batchAppend, connection, request, shape, path)
+        case .entries: serve(.entries, connection, request, shape, path)
         case .log: serve(.log, connection, request, shape, path)
         case .ownKey: serve(.ownRecord, connection, request, shape, path)
         case .publish: serve(.publish, connection, request, shape, path)
@@ -122,6 +124,10 @@ extension Shard {
         switch route {
         case .record: routeKey(connection, request, shape, path)
         case .append: routeAppend(connection, request, shape, path)
+        case .batchAppend:
+            BatchAppend.serve(request, table: path.table, to: connection, shape: shape, on: &self)
+        case .entries:
+            EntryRoute.serve(request, at: path, to: connection, shape: shape, on: &self)
         case .log: routeLog(connection, request, shape, path)
         case .count: routePrefix(connection, request, shape, path)
         case .keys, .records:
@@ -294,7 +300,8 @@ extension Shard {
             case .root: .home
             case .ownKey: .ownRecord
             case .none: Route.fixed(raw)
-            case .count, .subscribe, .subscribers, .ownKeys, .ownStream, .badTable, .badKey,
+            case .count, .entries, .subscribe, .subscribers, .ownKeys, .ownStream, .badTable,
+                .badKey,
                 .badEncoding:
                 nil
             }

@@ -47,26 +47,11 @@ extension Shard {
         guard
             let table = store.table(path.table, for: work.caller, writes: work.kind == .put)
         else {
-            if work.kind != .put,
-                unsafe pass(work, inUnknown: path.table, connection, request, shape)
-            {
-                return
-            }
-            if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
-                if unsafe propose(work, inUnknown: path.table.unsafeBuffer, connection, shape) {
-                    return
-                }
-                return replyError(connection, shape, .serviceUnavailable, .tooBusy)
-            }
-            return unsafe replyOutcome(
-                connection, shape,
-                work.kind == .put ? tableRefusal(Array(path.table), work) : .keyNotFound
-            )
+            return unsafe work.kind == .put
+                ? replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
+                : serve(work, inUnknown: path.table, connection, request, shape)
         }
-        // A read with a refused token is anonymous. If that is not enough, say what is wrong with it.
-        if !work.caller.isSignedIn, store.reading(table, .nobody).reach == .nothing,
-            authenticate(of: request) != .nobody
-        {
+        if !work.caller.isSignedIn, needsRefusedToken(request, toRead: table) {
             return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         // The fast path does not count requests, so it is off when `--rate` applies to all of them.
@@ -82,6 +67,28 @@ extension Shard {
             work, from: connection, ticket: { [shape] in $0.awaitAnswer(connection, shape, in: $1) }
         )
         unsafe replyUnlessPending(connection, shape, submitted)
+    }
+
+    /// A read with a refused token is anonymous. If that is not enough, the client should learn what
+    /// is wrong with the token.
+    @inline(always)
+    mutating func needsRefusedToken(_ request: borrowing Request, toRead table: TableNumber) -> Bool
+    {
+        store.reading(table, .nobody).reach == .nothing && authenticate(of: request) != .nobody
+    }
+
+    /// Answers work on a record of a table that this node does not know, and that it won't create.
+    @inline(never)
+    mutating func serve(
+        _ work: TableWork, inUnknown table: RawSpan, _ connection: Connection,
+        _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if unsafe pass(work, inUnknown: table, connection, request, shape) { return }
+        guard needsAgreement(nil, work.consistency, isRead: work.kind == .get) else {
+            return unsafe replyOutcome(connection, shape, .keyNotFound)
+        }
+        if unsafe propose(work, inUnknown: table.unsafeBuffer, connection, shape) { return }
+        replyError(connection, shape, .serviceUnavailable, .tooBusy)
     }
 
     /// Other nodes may have records in a spread table that this node does not know. False: the table
