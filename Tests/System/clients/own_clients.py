@@ -16,6 +16,7 @@ import subprocess
 import tempfile
 import threading
 import urllib.request
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import own_client
@@ -160,18 +161,30 @@ for name, kind in own_client.KINDS.items():
 
 
 def unsteady_node():
-    """A stand-in that accepts only the fourth append. Its offset describes the attempts."""
+    """A stand-in that fails the first attempts of appends. Its offsets describe the attempts."""
     def accept(_):
-        ports = {post.port for post in stand_in.posts}
-        contents = {(post.headers["idempotency-key"], post.body) for post in stand_in.posts}
-        offset = f"{len(stand_in.posts)} attempts, {len(ports)} connections, {len(contents)} key and body"
+        posts = stand_in.at("/t/append/k")
+        ports = {post.port for post in posts}
+        contents = {(post.headers["idempotency-key"], post.body) for post in posts}
+        offset = f"{len(posts)} attempts, {len(ports)} connections, {len(contents)} key and body"
         return 201, {}, json.dumps({"offset": offset}).encode()
+
+    def accept_batch(post, unknown=()):
+        posts = stand_in.at("/t/append")
+        attempts = " ".join("".join(each.json["keys"]) for each in posts)
+        idempotency_keys = {each.headers["idempotency-key"] for each in posts}
+        offsets = {key: f"{attempts}, {len(idempotency_keys)} key" for key in post.json["keys"] if key not in unknown}
+        errors = {key: {"status": 503, "error": "No majority"} for key in unknown}
+        return 200, {}, json.dumps({"offsets": offsets, "errors": errors}).encode()
 
     def refuse(_):
         return 503, {}
     stand_in = Receiver()
     answers = iter([refuse, stand_in.hang_up, stand_in.never, accept])
     stand_in.answers["/t/append/k"] = lambda post: next(answers, refuse)(post)
+    all_but_b = partial(accept_batch, unknown=["b"])
+    batch_answers = iter([lambda _: (413, {}), stand_in.hang_up, all_but_b, accept_batch, accept_batch, all_but_b])
+    stand_in.answers["/t/append"] = lambda post: next(batch_answers, refuse)(post)
     return stand_in
 
 

@@ -60,27 +60,37 @@ public struct Client: Sendable {
         keepFor: String? = nil, idempotencyKey: String? = nil
     ) async throws -> String {
         let path = path(table, "append", key, ["keep": keep.map(String.init), "keep_for": keepFor])
-        let idempotencyKey = idempotencyKey ?? String(UInt64.random(in: 0 ... .max), radix: 16)
-        // A repeated call must send the same bytes, or the node takes it for another value.
-        let encoder = JSONEncoder()
-        encoder.outputFormatting = .sortedKeys
-        let body = try encoder.encode(["value": value])
+        let append = AppendRequest(path: path, idempotencyKey: idempotencyKey)
+        let body = try AppendRequest.encode(["value": value])
         var retries = Retries(seconds: retryFor)
         while true {
-            // A retry gets a new connection, so that a load balancer can choose another node.
-            let fresh = retries.failures > 0 ? URLSession(configuration: .ephemeral) : nil
-            defer { fresh?.finishTasksAndInvalidate() }
             do {
-                var request = try await request("POST", path)
-                request.setValue("application/json", forHTTPHeaderField: "Content-Type")
-                request.setValue(idempotencyKey, forHTTPHeaderField: "Idempotency-Key")
-                request.httpBody = body
-                request.timeoutInterval = retries.timeout
-                let answer = try await send(request, in: fresh ?? .shared)
-                return try JSONDecoder().decode(Appended.self, from: answer).offset
+                let reply: Appended = try await attempt(append, body: body, retries: retries)
+                return reply.offset
             } catch {
                 try await retries.pause(after: error)
             }
+        }
+    }
+
+    /// A log's newest entries, 20 by default. For the next page, pass the last entry's offset as `before`.
+    /// A missing log gives an empty page.
+    public func entries<Value: Decodable>(
+        _ table: String, _ key: String, before: String? = nil, limit: Int? = nil,
+        as type: Value.Type = Value.self
+    ) async throws -> Page<Value> {
+        let path = path(table, "entries", key, ["before": before, "limit": limit.map(String.init)])
+        return try await find(path) ?? Page(entries: [], hasMore: false)
+    }
+
+    /// Deletes one entry of a log. Returns false if there is no such entry.
+    @discardableResult
+    public func deleteEntry(_ table: String, _ key: String, offset: String) async throws -> Bool {
+        do {
+            _ = try await send(request("DELETE", path(table, "entries", key, ["offset": offset])))
+            return true
+        } catch let refusal as Refusal where refusal.status == 404 {
+            return false
         }
     }
 
@@ -91,12 +101,13 @@ public struct Client: Sendable {
 
     // MARK: Requests
 
-    func path(_ table: String, _ word: String, _ key: String, _ query: [String: String?] = [:])
+    func path(_ table: String, _ word: String, _ key: String?, _ query: [String: String?] = [:])
         -> String
     {
         let pairs = query.compactMap { name, value in value.map { "\(name)=\(escaped($0))" } }
-        return "/\(escaped(table))/\(word)/\(escaped(key))" + (pairs.isEmpty ? "" : "?")
-            + pairs.joined(separator: "&")
+        let segments = [table, word, key].compactMap { $0.map(escaped) }
+        let path = "/" + segments.joined(separator: "/")
+        return pairs.isEmpty ? path : path + "?" + pairs.joined(separator: "&")
     }
 
     func escaped(_ text: String) -> String {
@@ -129,6 +140,22 @@ public struct Client: Sendable {
         return request
     }
 
+    /// Sends an append once.
+    func attempt<Reply: Decodable>(_ append: AppendRequest, body: Data, retries: Retries)
+        async throws -> Reply
+    {
+        // A retry gets a new connection, so that a load balancer can choose another node.
+        let fresh = retries.failures > 0 ? URLSession(configuration: .ephemeral) : nil
+        defer { fresh?.finishTasksAndInvalidate() }
+        var request = try await request("POST", append.path)
+        request.setValue("application/json", forHTTPHeaderField: "Content-Type")
+        request.setValue(append.idempotencyKey, forHTTPHeaderField: "Idempotency-Key")
+        request.httpBody = body
+        request.timeoutInterval = retries.timeout
+        let reply = try await send(request, in: fresh ?? .shared)
+        return try JSONDecoder().decode(Reply.self, from: reply)
+    }
+
     private func send(_ request: URLRequest, in session: URLSession = .shared) async throws -> Data
     {
         let (body, response) = try await session.data(for: request)
@@ -155,9 +182,47 @@ public struct Client: Sendable {
     }
 }
 
+/// What all attempts of an append have in common.
+struct AppendRequest {
+    let path: String
+    let idempotencyKey: String
+
+    init(path: String, idempotencyKey: String?) {
+        self.path = path
+        self.idempotencyKey = idempotencyKey ?? String(UInt64.random(in: 0 ... .max), radix: 16)
+    }
+
+    /// A repeated call must send the same bytes, or the node takes it for another value.
+    static func encode(_ body: some Encodable) throws -> Data {
+        let encoder = JSONEncoder()
+        encoder.outputFormatting = .sortedKeys
+        return try encoder.encode(body)
+    }
+}
+
 private struct Appended: Decodable {
     var offset: String
 }
+
+/// Some entries of a log, newest first.
+public struct Page<Value: Decodable>: Decodable {
+    public struct Entry: Decodable {
+        public var offset: String
+        public var value: Value
+    }
+
+    public var entries: [Entry]
+    /// Whether the log has older entries. A page of large entries is short, so its length does not tell.
+    public var hasMore: Bool
+
+    enum CodingKeys: String, CodingKey {
+        case entries
+        case hasMore = "more"
+    }
+}
+
+extension Page: Sendable where Value: Sendable {}
+extension Page.Entry: Sendable where Value: Sendable {}
 
 public struct Record<Value: Decodable>: Decodable {
     public var value: Value
@@ -182,6 +247,11 @@ public struct Refusal: LocalizedError, Sendable {
     public var errorDescription: String? { message }
     /// The seconds of `Retry-After`.
     var retryAfter: UInt?
+
+    init(status: Int, message: String) {
+        self.status = status
+        self.message = message
+    }
 
     init(status: Int, body: Data) {
         struct Said: Decodable { var error: String }

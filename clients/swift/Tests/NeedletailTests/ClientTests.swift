@@ -73,6 +73,43 @@ struct ClientTests {
         #expect(refusal?.status == 503)
     }
 
+    @Test("pages through a log, and deletes an entry")
+    func pages() async throws {
+        let none = try await client.entries("swift", "pages/ü", as: Int.self)
+        #expect(none.entries.isEmpty && !none.hasMore)
+        for number in 1...4 { try await client.append("swift", "pages/ü", number) }
+        let newest = try await client.entries("swift", "pages/ü", limit: 3, as: Int.self)
+        #expect(newest.entries.map(\.value) == [4, 3, 2] && newest.hasMore)
+        let offsets = newest.entries.map(\.offset)
+        #expect(try await client.deleteEntry("swift", "pages/ü", offset: offsets[2]))
+        #expect(try await !client.deleteEntry("swift", "pages/ü", offset: offsets[2]))
+        let older = try await client.entries("swift", "pages/ü", before: offsets[0], as: Int.self)
+        #expect(older.entries.map(\.value) == [3, 1] && !older.hasMore)
+    }
+
+    @Test("appends to many logs, and names those that refuse")
+    func batch() async throws {
+        try await client.put("swiftmany", "record", 1)
+        let keys = (0...10_000).map(String.init) + ["7", "record"]
+        let result = try await client.appendMany("swiftmany", keys, "hello", keep: 5)
+        #expect(result.offsets.count == 10_001)
+        #expect(result.errors.mapValues(\.status) == ["record": 409])
+        let page = try await client.entries("swiftmany", "7", as: String.self)
+        #expect(page.entries.map(\.offset) == [result.offsets["7"]])
+    }
+
+    @Test("splits a batch after a 413, and repeats only the keys with 503")
+    func batchRetries() async throws {
+        var client = Client(try #require(Node.unsteady))
+        let result = try await client.appendMany("t", ["a", "b", "c", "d"], 1)
+        #expect(result.offsets["d"] == "abcd ab ab b cd, 1 key")
+        #expect(result.offsets.count == 4 && result.errors.isEmpty)
+        client.retryFor = 0
+        let late = try await client.appendMany("t", ["a", "b"], 1)
+        #expect(late.offsets.count == 1 && late.errors.mapValues(\.status) == ["b": 503])
+        await #expect(throws: Refusal.self) { try await client.appendMany("t", ["a"], 1) }
+    }
+
     @Test("goes on with the next token, and holds a key")
     func tokens() async throws {
         try await Node.cause("close/swiftx")

@@ -9,7 +9,7 @@ import FoundationNetworking
 /// The node that `Tests/System/clients/own_clients.py swift` has started, and the faults that it causes on request.
 enum Node {
     static let address = URL(string: ProcessInfo.processInfo.environment["NODE"] ?? "")
-    /// A stand-in that accepts only the fourth append. Its offset describes the attempts.
+    /// A stand-in that fails the first attempts of appends. Its offsets describe the attempts.
     static let unsteady = URL(string: ProcessInfo.processInfo.environment["UNSTEADY"] ?? "")
     private static let control = ProcessInfo.processInfo.environment["CONTROL"] ?? ""
 
