@@ -121,11 +121,11 @@ async def each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_an
         shutil.rmtree(folder, ignore_errors=True)
 
 
-@case
-async def an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_under_300_kb(browser):
+async def stream_1500_tokens_with_two_reloads(browser, page_index):
+    """Plays one of the guide's two pages, and returns the bytes that it got."""
     dice = random.Random(1)
     tokens = [dice.choice([" the", " swift", "ly", ".\n\n", " flies", "\n", " ünder", " ", ' "it"', "1234567"]) for _ in range(1500)]
-    guide = re.search(r"```html\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[1]
+    guide = re.findall(r"```html\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[page_index]
     with Node() as node:
         relay, token = Relay(node.port), node.token("assistant")
         with serving(guide.replace("127.0.0.1:6660", f"127.0.0.1:{relay.port}")) as address:
@@ -140,13 +140,24 @@ async def an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_under_300
                 if count == 1250:
                     relay.cut()
             print(f"  {sum(len(text.encode()) for text in tokens)} bytes of text cost {relay.received} bytes")
-            assert relay.received < 300_000, relay.received
             assert node.ask("POST", "/answers/append/42", {"value": {"error": "It broke off."}}, token)[0] == 201
             await page.until("problem.textContent === 'It broke off.'")
             # The stop button.
             assert node.ask("POST", "/answers/log/42", None, token, ["Stream-Closed: true"])[0] == 204
             assert node.ask("POST", "/answers/append/42", {"value": "more"}, token)[0] == 409
             await page.close()
+            return relay.received
+
+
+@case
+async def an_answer_of_1500_tokens_with_two_reloads_is_exact_with_follow(browser):
+    await stream_1500_tokens_with_two_reloads(browser, page_index=0)
+
+
+@case
+async def an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_under_300_kb_with_EventSource(browser):
+    received = await stream_1500_tokens_with_two_reloads(browser, page_index=1)
+    assert received < 300_000, received
 
 
 @case

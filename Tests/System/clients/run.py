@@ -34,7 +34,7 @@ PROGRAMS = {
     "web_caches": "redis, django, flask_caching", "redis_jobs": "redis", "script_clients": "redis, redis_lock, limits, flask_limiter",
     "own_clients": "httpx", "python_client": "httpx, mypy",
 }
-IN_CHROMIUM = ["chromium_client", "hypermedia", "console", "notifications", "orders", "frameworks"]
+IN_CHROMIUM = ["chromium_client", "hypermedia", "console", "notifications", "orders", "frameworks", "behind_caddy"]
 
 
 def succeeds(*words):
