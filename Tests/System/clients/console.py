@@ -30,7 +30,7 @@ from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.members import Member
 from harness.ports import free_port
 from harness.resp import Redis
-from harness.run import binary, case, engine, main, need
+from harness.run import binary, case, engine, main, need, same
 
 TASK_MS_MAX = 100
 PASSWORD = "correct horse"
@@ -312,7 +312,7 @@ async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
 @case
 async def the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
     token = admin_token(node)
-    hook = {"topics": ["inbox/*"], "url": f"http://127.0.0.1:{free_port()}/inbox"}
+    hook = {"topics": ["inbox/*"], "url": f"http://127.0.0.1:{free_port()}/inbox", "parallel": 16}
     assert node.ask("PUT", "/hooks/backend", hook, token)[0] == 201
     assert node.ask("POST", "/inbox/append/alice", {"value": {"title": ATTACKS[1]}}, token)[0] == 201
     async with as_admin(browser, node, "keys/inbox") as console:
@@ -324,10 +324,80 @@ async def the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
         await console.shoot("log")
         await console.click("Hooks")
         await console.sees("1 hook cannot deliver.", "h1")
+        await console.sees("up to 16 requests at once")
         await console.shoot("hooks")
         await console.click("Delete backend")
         await console.click("Delete", ".end")
         await console.sees("No hooks yet")
+
+
+@case
+async def a_log_is_shown_by_pages_and_stays_live(browser, node):
+    def append(*numbers):
+        assert node.ask("POST", "/inbox/log/alice", numbers, token)[0] == 204
+
+    async def shows(newest, oldest):
+        expected = ",".join(map(str, range(newest, oldest - 1, -1)))
+        await console.until(f"[...document.querySelectorAll('.entries .json')].map((e) => e.textContent).join() === {js(expected)}")
+
+    token = admin_token(node)
+    assert node.ask("PUT", "/inbox/log/alice", list(range(1, 21)), token)[0] == 201
+    async with as_admin(browser, node, "keys/inbox/alice") as console:
+        await shows(20, 1)
+        await console.misses("Show older", ".one")
+        append(*range(21, 46))
+        await shows(45, 26)
+        await console.click("Show older")
+        await shows(45, 6)
+        assert await console.run("{ const e = document.querySelector('.one pre'); e.scrollHeight <= e.clientHeight }"), "the summary is cut"
+        await console.shoot("log-pages")
+        append(46)
+        await shows(46, 6)
+        await console.click("Show older")
+        await shows(46, 1)
+        await console.misses("Show older", ".one")
+        append(*range(47, 1011))
+        await shows(1010, 11)
+        await console.sees("These are the newest 1,000 entries.", ".one")
+        await console.run("location.reload()")
+        await shows(1010, 991)
+        await console.sees("Show older", ".one")
+
+
+@case
+async def the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(browser, node):
+    def retention():
+        rules = node.ask("GET", "/inbox")[1]
+        return rules.get("keep"), rules.get("keep_for")
+
+    async def save(keep, keep_for):
+        await console.fill("[name=keep]", keep)
+        await console.fill("[name=keep_for]", keep_for)
+        await console.click("Save the retention of inbox")
+        await console.sees("Entries beyond these limits are deleted for good")
+        await console.click("Save", ".end")
+
+    assert node.ask("PUT", "/inbox/log/alice", [1, 2, 3], admin_token(node))[0] == 201
+    async with as_admin(browser, node, "admin", refusals=[400]) as console:
+        await console.click("Retention of inbox")
+        await save("2", "30")
+        await console.sees("The age needs a unit")
+        await save("two", "30d")
+        await console.sees("keep must be")
+        same(retention(), (None, None))
+        await save("2", "30d")
+        await console.sees("Each log of inbox now keeps up to 2 entries for 30d.")
+        same(retention(), (2, "30d"))
+
+        await console.click("Retention of inbox")
+        await console.until("document.activeElement.name === 'keep'")
+        same(await console.run("[...document.querySelectorAll('[name^=keep]')].map((e) => e.value)"), ["2", "30d"])
+        await console.click("Save the retention of inbox")
+        await console.shoot("retention")
+        await console.click("Keep it")
+        await save("", "")
+        await console.sees("The table inbox no longer limits its logs.")
+        same(retention(), (None, None))
 
 
 @case

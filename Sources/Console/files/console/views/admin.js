@@ -23,8 +23,9 @@ export function show(place, { signal }) {
 function tableRules(signal) {
   let tables = []
   const saved = h('p.dim', { role: 'status' })
+  const retention = h('div', { hidden: true })
   const search = h('input.m', { type: 'search', placeholder: 'Search the tables', 'aria-label': 'Search the tables', oninput: draw })
-  const list = table('Rules of tables', ['Table', ...Object.values(rules).map(([label]) => label), '_Save'], (now) => {
+  const list = table('Rules of tables', ['Table', ...Object.values(rules).map(([label]) => label), '_Actions'], (now) => {
     const choices = Object.entries(rules).map(([name, [label, options]]) => Object.assign(
       choice({ name, 'aria-label': `${now.name}: ${label}`, onchange: () => { save.disabled = !changed().length } }, options),
       { value: now[name] }))
@@ -34,8 +35,20 @@ function tableRules(signal) {
       return load()
     }).catch(complain))
     Object.assign(save, { disabled: true, ariaLabel: `Save the rules of ${now.name}` })
-    return [rowHead(h('span.m', now.name)), ...choices.map((select) => h('td', select)), h('td.r', save)]
+    const open = button('Retention', () => openRetention(now.name, open).catch(complain))
+    open.ariaLabel = `Retention of ${now.name}`
+    return [rowHead(h('span.m', now.name)), ...choices.map((select) => h('td', select)), h('td', h('div.row.right', save, open))]
   }, 'No tables. Writing a record creates one.')
+
+  async function openRetention(name, opener) {
+    retention.replaceChildren(retentionForm(await get(`/${name}`), (message) => {
+      retention.hidden = true
+      say(saved, message)
+      opener.focus()
+    }))
+    retention.hidden = false
+    retention.querySelector('input').focus()
+  }
 
   function draw() {
     search.hidden = tables.length <= rowsMax
@@ -52,7 +65,39 @@ function tableRules(signal) {
   }
   search.hidden = true
   every(5000, signal, load)
-  return section('Table rules', search, list, saved)
+  return section('Table rules', search, list, retention, saved)
+}
+
+// It is not a <form>, because Enter must not delete entries. `done` gets a sentence about the outcome.
+function retentionForm(current, done) {
+  const field = (name, more) => h('input.m', { name, value: current[name] ?? '', placeholder: 'no limit', autocomplete: 'off', ...more })
+  const keep = field('keep', { inputmode: 'numeric' })
+  const keepFor = field('keep_for', { autocapitalize: 'off', spellcheck: 'false' })
+  const wrong = h('p.wrong', { role: 'alert' })
+
+  async function save() {
+    const age = keepFor.value.trim() || '0'
+    // The node would read 30 as seconds, where somebody meant days.
+    if (age !== '0' && /^\d+$/.test(age)) return say(wrong, 'The age needs a unit, as in 30d, 12h or 90m.')
+    try {
+      const stored = await ask('PUT', `/${current.table}`, { keep: Number(keep.value), keep_for: age })
+      done(describeRetention(stored))
+    } catch (error) {
+      say(wrong, `${error.message}.`)
+    }
+  }
+  const consequence = 'Entries beyond these limits are deleted for good, in every log of the table.'
+  return h('div.frame.stack', h('h3', 'Retention of ', h('span.m', current.table)),
+    h('p', 'These limits delete old entries from every log of the table, within ten minutes. ',
+      'A log that the age limit has emptied is deleted too. Where a log has its own limit, the stricter one holds.'),
+    h('div.fields', h('label', 'Maximum entries in each log', keep), h('label', 'Maximum age, such as 30d', keepFor)), wrong,
+    h('div.row', guarded('Save', `the retention of ${current.table}`, consequence, save), button('Cancel', () => done(''))))
+}
+
+function describeRetention({ table, keep, keep_for }) {
+  if (!keep && !keep_for) return `The table ${table} no longer limits its logs.`
+  const entries = keep ? `up to ${number(keep)} ${keep === 1 ? 'entry' : 'entries'}` : 'its entries'
+  return `Each log of ${table} now keeps ${entries}${keep_for ? ` for ${keep_for}` : ''}.`
 }
 
 function revocation() {

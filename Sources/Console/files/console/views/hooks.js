@@ -10,7 +10,8 @@ export function show(place, { me, signal }) {
   const list = table('Hooks', ['Name', 'Listens to', 'Sends to', 'Pending>', 'Last error', '_Delete'], (hook) => [
     rowHead(hook.name, me.isAdmin && h('div', h('small.dim', hook.owner))),
     h('td.m.long', hook.topics.join(', ')),
-    h('td.long', hook.kind === 'push' && 'Web Push at ', h('span.m', hook.url)),
+    h('td.long', hook.kind === 'push' && 'Web Push at ', h('span.m', hook.url),
+      hook.parallel && h('div', h('small.dim', `up to ${count(hook.parallel, 'request')} at once`))),
     h('td.r', number(hook.owed)),
     h('td.long', hook.stopped && h('b.bad', 'Stopped. '),
       hook.last_error ? `${hook.last_error}${hook.last_error_at ? `, ${moment(hook.last_error_at)}` : ''}` : h('span.dim', 'none')),
