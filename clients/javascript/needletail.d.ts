@@ -9,6 +9,8 @@ export interface Options {
   token?: string | (() => string | null | undefined | Promise<string | null | undefined>)
   /** More header fields, such as `{ 'If-Match': '"3"' }`. */
   headers?: Record<string, string>
+  /** Replaces the global `fetch`. In React Native, `watch`, `follow` and `hold` need one that can stream, such as that of `expo/fetch`. */
+  fetch?: (url: string, init: any) => Promise<unknown>
 }
 
 export interface NeedletailRecord<Value = unknown> {

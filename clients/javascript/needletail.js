@@ -1,4 +1,4 @@
-// Needletail's client for browsers and Node.js.
+// Needletail's client for browsers, Node.js and React Native.
 //
 //   import { watch, put } from 'http://127.0.0.1:6660/needletail.js'
 //   const stop = watch('/flights/subscribe', ({ key, value }) => show(key, value?.value))
@@ -10,6 +10,9 @@
 // The public functions come first. Each call of `watch`, `follow` or `hold` makes a Subscriber.
 // Subscribers with the same node and token share a Feed, which keeps one event stream open.
 // To see why a page reconnects, set breakpoints in `Feed.reconnect` and `Feed.retryLater`.
+//
+// React Native has no usable `URL`, and its AbortSignal has only `aborted` and the event. It can't
+// even parse a file that asks for its own module's address. So this file does without these.
 
 /** @typedef {import('./needletail.js').Options} Options */
 /** @typedef {import('./needletail.js').WatchOptions} WatchOptions */
@@ -38,6 +41,11 @@ const VERSION_TIMEOUT_MS = 1000
 /** A stream takes 256 topics and 16 holds, and a proxy takes 8 KB of address. */
 const PATH_LENGTH_MAX = 3000
 const HOLDS_MAX = 16
+/**
+ * A browser's cache would make a request wait for an equal one that hangs. `no-store` avoids that
+ * too, but React Native's `fetch` then adds a parameter, which the node refuses.
+ */
+const BYPASS_CACHE = 'reload'
 
 // --- Read and write ------------------------------------------------------------------------------
 
@@ -87,8 +95,7 @@ export async function append(url, value, options = {}) {
     // `fetch` can't ask for a new connection, but it can use up the old ones. A load balancer can
     // then choose another node. Browsers ignore this header.
     if (isRetry) headers.Connection = 'close'
-    const response = await request(href, options, { method: 'POST', signal, headers, body })
-    return response.json()
+    return readJSON(await request(href, options, { method: 'POST', signal, headers, body }))
   })
 }
 
@@ -148,7 +155,8 @@ export async function notify(topics, notifyOptions = {}) {
   const permission = await Notification.requestPermission()
   if (permission !== 'granted') throw new Error('Notifications are not allowed')
 
-  const { key } = await requestJSON('GET', '/push-key', { base: options.base })
+  const { base, fetch } = options
+  const { key } = await requestJSON('GET', '/push-key', { base, fetch })
   await navigator.serviceWorker.register(worker)
   const { pushManager } = await navigator.serviceWorker.ready
   const push = await pushManager.subscribe({ userVisibleOnly: true, applicationServerKey: key })
@@ -188,14 +196,16 @@ export function createClient(base, defaults) {
 
 // --- Requests ------------------------------------------------------------------------------------
 
-async function requestJSON(method, url, options = {}, body) {
-  const response = await request(url, options, {
-    method,
-    signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
-    headers: body === undefined ? {} : { 'Content-Type': 'application/json' },
-    body: JSON.stringify(body),
+function requestJSON(method, url, options = {}, body) {
+  return withTimeout(REQUEST_TIMEOUT_MS, async (signal) => {
+    const headers = body === undefined ? {} : { 'Content-Type': 'application/json' }
+    const init = { method, signal, headers, body: JSON.stringify(body) }
+    return readJSON(await request(url, options, init))
   })
-  const text = await response.text()
+}
+
+async function readJSON(response) {
+  const text = await response.text().catch(throwNetworkError)
   return text ? JSON.parse(text) : undefined
 }
 
@@ -208,7 +218,9 @@ async function requestJSON(method, url, options = {}, body) {
 async function request(url, options, init) {
   const token = await tokenOf(options)
   const headers = { ...init.headers, ...authorization(token), ...options.headers }
-  const response = await fetch(locate(url, options).href, { ...init, headers })
+  const { fetch = globalThis.fetch } = options
+  const { href } = locate(url, options)
+  const response = await fetch(href, { ...init, headers }).catch(throwNetworkError)
   if (response.ok) return response
 
   const body = await response.json().catch(() => ({}))
@@ -221,13 +233,40 @@ async function request(url, options, init) {
   throw error
 }
 
+/** The standard `fetch` reports a failure of the network as a TypeError, but Expo's does not. */
+function throwNetworkError(error) {
+  if (error?.name === 'TypeError') throw error
+  throw new TypeError(error?.message, { cause: error })
+}
+
+/** Calls `send` with a signal. After `limitMs` it aborts the signal, and throws a TimeoutError. */
+async function withTimeout(limitMs, send) {
+  const controller = new AbortController()
+  let timer
+  const timeout = new Promise((_, reject) => {
+    timer = setTimeout(() => {
+      reject(Object.assign(new Error('The request timed out'), { name: 'TimeoutError' }))
+      controller.abort()
+    }, limitMs)
+  })
+  try {
+    return await Promise.race([timeout, send(controller.signal)])
+  } finally {
+    clearTimeout(timer)
+  }
+}
+
+function throwIfAborted(signal) {
+  if (signal.aborted) throw new Error('The connection was replaced')
+}
+
 /** Calls `send` until it succeeds, fails for good, or `limitMs` have passed. */
 async function retry(limitMs, send) {
   const beganAt = Date.now()
   let timeoutMs = ATTEMPT_MS_MIN
   for (let failures = 0; ; failures += 1) {
     try {
-      return await send(AbortSignal.timeout(Math.ceil(timeoutMs)), failures > 0)
+      return await withTimeout(timeoutMs, (signal) => send(signal, failures > 0))
     } catch (error) {
       if (!isTemporary(error)) throw error
       const backoffMs = (50 + 50 * Math.random()) * Math.min(20, 2 ** failures)
@@ -242,17 +281,20 @@ async function retry(limitMs, send) {
   }
 }
 
-/** `fetch` reports every failure of the network as a TypeError. */
 function isTemporary(error) {
   if (error?.status) return [408, 429, 502, 503, 504].includes(error.status)
   return ['TypeError', 'TimeoutError', 'AbortError'].includes(error?.name)
 }
 
 function randomKey() {
-  // Node.js 18 has no global `crypto`.
+  // Node.js 18 and React Native have no global `crypto`.
   const bytes = globalThis.crypto?.getRandomValues(new Uint8Array(8))
     ?? Uint8Array.from({ length: 8 }, () => Math.random() * 256)
-  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('')
+  return Array.from(bytes, hexOf).join('')
+}
+
+function hexOf(byte) {
+  return byte.toString(16).padStart(2, '0')
 }
 
 function tokenOf({ token }) {
@@ -274,16 +316,42 @@ function isRefusal(error) {
 // --- Addresses -----------------------------------------------------------------------------------
 
 /**
- * @returns {{ href: string, node: string, route: URL }} the whole URL, the node's address with a
- *   proxy's path prefix, and the path and query that the node itself sees
+ * @returns {{ href: string, node: string, route: { pathname: string, search: string } }} the whole
+ *   URL, the node's address with a proxy's path prefix, and the path and query that the node sees
  */
 function locate(url, { base } = {}) {
-  const homeURL = base ? new URL(base, globalThis.location?.href) : new URL('.', import.meta.url)
-  const home = homeURL.href.replace(/\/$/, '')
-  const isPath = /^\/(?!\/)/.test(url)
-  const { href, origin } = new URL(isPath ? home + url : url, `${home}/`)
-  const node = href.startsWith(`${home}/`) ? home : origin
-  return { href, node, route: new URL(`http://node${href.slice(node.length)}`) }
+  const home = resolveInPage(base || ownFolder()).replace(/\/$/, '')
+  const hasHost = /^(https?:)?\/\//i.test(url)
+  const href = resolveInPage(hasHost ? url : `${home}/${String(url).replace(/^\//, '')}`)
+  const origin = originOf(href)
+  if (!origin) throw new TypeError(`${url} needs the node's whole address in the option base`)
+  const node = home && href.startsWith(`${home}/`) ? home : origin
+  const [, pathname, search] = href.slice(node.length).match(/^([^?#]*)(\?[^#]+)?/)
+  return { href, node, route: { pathname, search: search ?? '' } }
+}
+
+/** Only pages and workers have a location, to which an address can be relative. */
+function resolveInPage(address) {
+  return globalThis.location ? new URL(address, location.href).href : String(address)
+}
+
+/** The folder that this file was loaded from. Without one, a page gets its own origin. */
+function ownFolder() {
+  // Browsers write stack traces in different ways, but all begin with this file's address.
+  return new Error().stack?.match(/https?:\/\/[^\s?#]*\//)?.[0] ?? '/'
+}
+
+function originOf(href) {
+  return href.match(/^https?:\/\/[^/?#]+/i)?.[0]
+}
+
+/** @returns {[string, string][]} the names and values of a query */
+function parametersOf({ search }) {
+  const decode = (text) => decodeURIComponent(text.replace(/\+/g, ' '))
+  return search.slice(1).split('&').filter(Boolean).map((parameter) => {
+    const [name, ...rest] = parameter.split('=')
+    return [decode(name), decode(rest.join('='))]
+  })
 }
 
 /** Splits `/TABLE/VERB/KEY`. The key may have slashes. */
@@ -310,7 +378,7 @@ function topicsOf(route) {
     throw new TypeError(`watch: ${route.pathname} is no /TABLE/subscribe/KEY`)
   }
   const topics = []
-  for (const [parameter, text] of route.searchParams) {
+  for (const [parameter, text] of parametersOf(route)) {
     if (isAnyTable && parameter === 'topic') {
       topics.push({ name: text.replace(/\*$/, ''), isPrefix: text.endsWith('*') })
     } else if (isOneTable && (parameter === 'key' || parameter === 'prefix')) {
@@ -522,9 +590,9 @@ class Holder extends Subscriber {
 const feeds = new Set()
 
 /** Adds the subscriber to a feed, and returns the function that removes it. */
-function subscribe(subscriber, { token, headers, silence = 45 }) {
+function subscribe(subscriber, { token, headers, fetch, silence = 45 }) {
   observePage()
-  const options = { base: subscriber.address.node, token, headers, silence }
+  const options = { base: subscriber.address.node, token, headers, fetch, silence }
   const feed = [...feeds].find((feed) => feed.accepts(subscriber, options)) ?? new Feed(options)
   feed.add(subscriber)
   return () => {
@@ -569,7 +637,7 @@ class Feed {
   /** @param {WatchOptions} options */
   constructor(options) {
     this.options = options
-    this.origin = new URL(options.base).origin
+    this.origin = originOf(options.base)
   }
 
   get active() {
@@ -598,11 +666,12 @@ class Feed {
     return isHidden() && httpVersion(this.origin) === 1
   }
 
-  accepts(subscriber, { base, token, headers, silence }) {
+  accepts(subscriber, { base, token, headers, fetch, silence }) {
     const all = [...this.subscribers, subscriber]
     const heldKeys = new Set(all.map(({ heldKey }) => heldKey).filter(Boolean))
     return base === this.options.base
       && token === this.options.token
+      && fetch === this.options.fetch
       && silence === this.options.silence
       && JSON.stringify(headers) === JSON.stringify(this.options.headers)
       && subscriber.privatePath === all[0].privatePath
@@ -699,12 +768,12 @@ class Feed {
     this.checkForSilence(stream)
     try {
       const response = await this.firstResponse(signal)
-      signal.throwIfAborted()
+      throwIfAborted(signal)
       this.state = FeedState.confirming
       startTimer(CONFIRM_MS, signal, () => this.confirm())
       if (!this.lastEventID) this.beginSnapshot()
       await stream.read(response, signal, (message) => this.receive(message, stream))
-      signal.throwIfAborted()
+      throwIfAborted(signal)
       const wasLive = this.state === FeedState.live
       const error = wasLive ? undefined : new Error('The node is full or stopping')
       this.retryLater(error, stream.retryMs)
@@ -733,7 +802,7 @@ class Feed {
     const open = (attemptSignal) => this.open(attemptSignal)
     const openOnNewSocket = async (attemptSignal) => {
       await sleep(ANSWER_MS, attemptSignal)
-      await closeDeadSockets(this.options.base, attemptSignal)
+      await closeDeadSockets(this.options, attemptSignal)
       return open(attemptSignal)
     }
     const first = attempt(signal, open)
@@ -742,14 +811,14 @@ class Feed {
       const attempts = spare ? [first, spare] : [first]
       const timeout = sleep(RETRY_MS_MAX, signal)
       const winner = await Promise.race([timeout, ...attempts.map(({ result }) => result)])
-      signal.throwIfAborted()
+      throwIfAborted(signal)
       if (winner) {
         const loser = attempts.find(({ controller }) => controller !== winner.controller)
         loser?.controller.abort()
         return winner.response
       }
       spare?.controller.abort()
-      this.reportFailure(new Error('The node or the token function does not answer'))
+      this.reportFailure(noAnswerError(this.options))
       spare = attempt(signal, open)
     }
   }
@@ -778,7 +847,7 @@ class Feed {
 
   async freshCredentials(signal) {
     const token = await tokenOf(this.options)
-    signal.throwIfAborted()
+    throwIfAborted(signal)
     this.lastCredentials = { ...this.options, token }
     return this.lastCredentials
   }
@@ -786,7 +855,7 @@ class Feed {
   async openStream(credentials, signal) {
     await this.resolvePositions(credentials, signal)
     const headers = this.lastEventID ? { 'Last-Event-ID': this.lastEventID } : {}
-    const init = { signal, headers, cache: 'no-store' }
+    const init = { signal, headers, cache: BYPASS_CACHE }
     const response = await request(streamPath(this.active), credentials, init)
     if (!response.headers.get('Content-Type')?.includes('event-stream')) {
       throw new Error('The response is not an event stream')
@@ -802,7 +871,7 @@ class Feed {
       if (!follower.needsOffset || !this.subscribers.some(differs)) continue
       const path = encodeURIComponent(log).replace('%2F', '/key/')
       const summary = await get(`/${path}?from=${position}`, credentials)
-      signal.throwIfAborted()
+      throwIfAborted(signal)
       if (follower.needsOffset) follower.position = summary?.offset ?? ''
     }
   }
@@ -818,7 +887,7 @@ class Feed {
       let credentials
       try {
         credentials = await pendingCredentials
-        const init = { signal, cache: 'no-store' }
+        const init = { signal, cache: BYPASS_CACHE }
         const response = await request(streamPath([subscriber]), credentials, init)
         await response.body.cancel()
       } catch (error) {
@@ -826,7 +895,7 @@ class Feed {
       }
     }
     await Promise.all(this.active.map(tryAlone))
-    signal.throwIfAborted()
+    throwIfAborted(signal)
     for (const [subscriber, error] of refusals) {
       const { href } = subscriber.address
       console.warn(`Needletail: ${href} was refused with ${error.status}. ${error.message}`)
@@ -852,7 +921,7 @@ class Feed {
    */
   learnHTTPVersion() {
     if (httpVersion(this.origin)) return
-    const init = { method: 'HEAD', cache: 'no-store' }
+    const init = { method: 'HEAD', cache: BYPASS_CACHE }
     request(streamPath(this.active), this.lastCredentials, init).catch(() => {})
     startTimer(VERSION_TIMEOUT_MS, this.connection.signal, () => {
       if (!httpVersion(this.origin)) setHTTPVersion(this.origin, 1)
@@ -894,20 +963,29 @@ class Feed {
   }
 }
 
+function noAnswerError({ fetch }) {
+  // React Native's own `fetch` returns only when the response has ended, and a stream has no end.
+  const mayNotStream = !fetch && globalThis.navigator?.product === 'ReactNative'
+  const hint = mayNotStream ? '. Pass a fetch that can stream, such as that of expo/fetch' : ''
+  return new Error(`The node or the token function does not answer${hint}`)
+}
+
 /** Starts a request that can be aborted alone, and that also ends with its connection. */
 function attempt(connectionSignal, open) {
   const controller = new AbortController()
-  const untilAborted = { signal: controller.signal }
-  connectionSignal.addEventListener('abort', () => controller.abort(), untilAborted)
+  const abort = () => controller.abort()
+  const detach = () => connectionSignal.removeEventListener('abort', abort)
+  connectionSignal.addEventListener('abort', abort)
+  controller.signal.addEventListener('abort', detach)
   const result = open(controller.signal).then((response) => ({ response, controller }))
   return { controller, result }
 }
 
 /** Sends a request on each idle HTTP/1.1 socket. Aborting one that hangs closes its socket. */
-async function closeDeadSockets(base, signal) {
+async function closeDeadSockets({ base, fetch }, signal) {
   const probe = (probeSignal) => {
-    const init = { method: 'HEAD', cache: 'no-store', signal: probeSignal }
-    return request('/health', { base }, init).catch(() => {})
+    const init = { method: 'HEAD', cache: BYPASS_CACHE, signal: probeSignal }
+    return request('/health', { base, fetch }, init).catch(() => {})
   }
   const probes = Array.from({ length: SOCKETS_MAX }, () => attempt(signal, probe))
   await sleep(ANSWER_MS, signal)
@@ -945,17 +1023,17 @@ class EventStream {
   async read(response, signal, onMessage) {
     this.openedAt = Date.now()
     const reader = response.body.getReader()
-    const decoder = new TextDecoder()
+    const decode = makeDecoder()
     let partialLine = ''
     while (true) {
       this.heardAt = Date.now()
       const { done, value } = await reader.read()
       if (done) return
-      const lines = decoder.decode(value, { stream: true }).split('\n')
+      const lines = decode(value).split('\n')
       lines[0] = partialLine + lines[0]
       partialLine = lines.pop()
       for (const line of lines) {
-        signal.throwIfAborted()
+        throwIfAborted(signal)
         this.readLine(line, onMessage)
       }
     }
@@ -976,6 +1054,22 @@ class EventStream {
   }
 }
 
+/** Returns a function that decodes UTF-8 piece by piece. A piece may end inside a character. */
+function makeDecoder() {
+  if (globalThis.TextDecoder) {
+    const decoder = new TextDecoder()
+    return (bytes) => decoder.decode(bytes, { stream: true })
+  }
+  // React Native can decode UTF-8 only as percent escapes. A whole line has whole characters.
+  let partialLine = ''
+  return (bytes) => {
+    const lines = Array.from(bytes, (byte) => `%${hexOf(byte)}`).join('').split('%0a')
+    lines[0] = partialLine + lines[0]
+    partialLine = lines.pop()
+    return lines.map((line) => `${decodeURIComponent(line)}\n`).join('')
+  }
+}
+
 // --- The page and its network --------------------------------------------------------------------
 
 const page = {
@@ -987,7 +1081,7 @@ const page = {
   httpVersions: new Map(),
 }
 
-// Node.js and workers have no document, so they are neither hidden nor visible.
+// Node.js, workers and React Native have no document. They are neither hidden nor visible.
 const isHidden = () => globalThis.document?.hidden === true
 const isVisible = () => globalThis.document?.hidden === false
 
@@ -1005,9 +1099,10 @@ function setHTTPVersion(origin, version) {
 /** @param {PerformanceObserverEntryList} requests */
 function noteHTTPVersions(requests) {
   for (const { name, nextHopProtocol } of requests.getEntries()) {
-    // It is empty for a response from another origin that lacks Timing-Allow-Origin.
-    if (!nextHopProtocol) continue
-    setHTTPVersion(new URL(name).origin, nextHopProtocol.startsWith('http/1') ? 1 : 2)
+    const origin = originOf(name)
+    // The protocol is empty for a response from another origin that lacks Timing-Allow-Origin.
+    if (!nextHopProtocol || !origin) continue
+    setHTTPVersion(origin, nextHopProtocol.startsWith('http/1') ? 1 : 2)
   }
 }
 

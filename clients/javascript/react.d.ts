@@ -8,7 +8,9 @@ export interface Status {
 }
 
 /** Names the node and the user for the hooks below it. Give it the user's id as its `key`, so that another user begins anew. */
-export function NeedletailProvider(props: { base: string | URL, token?: Options['token'], children?: ReactNode }): ReactElement
+export function NeedletailProvider(
+  props: { base: string | URL, token?: Options['token'], fetch?: Options['fetch'], children?: ReactNode }
+): ReactElement
 
 /** The provider's client, for writes. */
 export function useClient(): Client

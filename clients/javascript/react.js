@@ -5,13 +5,25 @@ import { createClient } from './needletail.js'
 
 const Context = createContext(null)
 
-export function NeedletailProvider({ base, token, children }) {
-  // A function that is written in place is a new one at each render. That must not end the connection.
-  const newest = useRef(token), isFunction = typeof token === 'function'
-  useEffect(() => { newest.current = token })
+export function NeedletailProvider({ base, token, fetch, children }) {
+  const stableToken = useStable(token)
+  const stableFetch = useStable(fetch)
   const client = useMemo(
-    () => createClient(base, { token: isFunction ? () => newest.current() : token }), [String(base), isFunction || token])
+    () => createClient(base, { token: stableToken, fetch: stableFetch }), [String(base), stableToken, stableFetch])
   return createElement(Context.Provider, { value: client }, children)
+}
+
+// A function that is written in place is a new one at each render. That must not end the connection.
+// So this returns one function that calls the newest. It returns any other value as it is.
+function useStable(value) {
+  const newest = useRef(value)
+  useEffect(() => { newest.current = value })
+  const callNewest = useMemo(() => (...values) => {
+    // A browser's `fetch` can't be called as a method of another object.
+    const call = newest.current
+    return call(...values)
+  }, [])
+  return typeof value === 'function' ? callNewest : value
 }
 
 export function useClient() {

@@ -1,6 +1,9 @@
 // needletail.js with a fake page, network and clock. Arguments choose cases by name.
 import { deepStrictEqual as same, match, ok } from 'node:assert'
+import { readFileSync } from 'node:fs'
+import { loadInReactNative } from './react_native.mjs'
 
+const CLIENT = new URL('../../../clients/javascript/needletail.js', import.meta.url)
 const HTTP = 'http://node.test'
 const HTTPS = 'https://node.test'
 
@@ -17,6 +20,10 @@ class Request {
     const body = new ReadableStream({ start: (stream) => { this.stream = stream } })
     this.resolve({ ok: true, body, headers: new Map([['Content-Type', 'text/event-stream']]) })
     this.write('retry: 2000\n')
+  }
+
+  reply(body) {
+    this.resolve({ ok: true, text: async () => JSON.stringify(body) })
   }
 
   refuse(status, error, headers = {}) {
@@ -76,14 +83,16 @@ class World {
       Object.defineProperty(globalThis, name, { value, configurable: true })
     }
     Date.now = () => this.now
-    AbortSignal.timeout = (delayMs) => {
-      const controller = new AbortController()
-      setTimeout(() => controller.abort(new DOMException('Too late', 'TimeoutError')), delayMs)
-      return controller.signal
-    }
     // Each backoff is as long as it can be.
     Math.random = () => 1
     console.warn = (text) => this.warnings.push(text)
+  }
+
+  /** Loads the client anew, and returns the `fetch` that can stream. */
+  enterReactNative() {
+    const { client, streamingFetch } = loadInReactNative(readFileSync(CLIENT, 'utf8'))
+    this.client = client
+    return streamingFetch
   }
 
   get last() {
@@ -416,7 +425,7 @@ const tests = {
       (request) => request.refuse(502),
       (request) => request.refuse(503, 'No majority', { 'Retry-After': '1' }),
       (request) => request.refuse(504),
-      (request) => request.resolve({ ok: true, json: async () => ({ offset: '07' }) }),
+      (request) => request.reply({ offset: '07' }),
     ]
     world.answer = (request) => answers[value.attempts++](request)
     same((await world.append({}, value)).answer, { offset: '07' })
@@ -471,13 +480,64 @@ const tests = {
     await world.fire(world.window, 'online')
     same([world.open.length, world.timers.size], [0, 0])
   },
+
+  async 'leaves no timer after a request, and gives one up after a minute'(world) {
+    world.answer = (request) => request.reply({ value: 1 })
+    same([await world.client.get(`${HTTP}/t/key/k`), world.timers.size], [{ value: 1 }, 0])
+    world.answer = hang
+    const failure = world.client.get(`${HTTP}/t/key/k`).catch((error) => error.name)
+    await world.pass(60_000)
+    same([await failure, world.last.signal.aborted], ['TimeoutError', true])
+  },
+
+  async 'joins a path to its base, and says when it has none'(world) {
+    world.answer = (request) => request.reply({})
+    for (const [url, base] of [['/t/key/k', `${HTTP}/live/`], ['t/key/k', new URL(`${HTTP}/live`)], [`${HTTP}/live/t/key/k`, HTTPS]]) {
+      await world.client.get(url, { base })
+      same(world.last.url, `${HTTP}/live/t/key/k`)
+    }
+    match(await world.client.get('/t/key/k').catch(String), /TypeError.*option base/)
+  },
+
+  async 'decodes the query of a watch'(world) {
+    await world.listen({}, '/t/subscribe?key=a+b=c&prefix=%C3%A9%2B')
+    same(world.last.url, `${HTTP}/subscribe?topic=t/a b=c&topic=t/é+*`)
+  },
+
+  async 'in React Native follows a log through a cut, with a fetch that streams'(world) {
+    const fetch = world.enterReactNative()
+    const { events, states, stop } = await world.listen({ fetch, from: 'start' }, '/t/subscribe/log', 'follow')
+    world.last.send({ event: 'Appended', key: 'log', offset: '05', value: 'é 🐦 100%0a' })
+    await world.pass()
+    world.last.fail()
+    await world.pass(1100)
+    same([events.map(({ value }) => value), states], [['é 🐦 100%0a'], ['live', 'away', 'live']])
+    match(world.last.url, /from=t\/log:05$/)
+    stop()
+    same([world.open.length, world.timers.size], [0, 0])
+  },
+
+  async 'in React Native repeats an append with either fetch'(world) {
+    for (const fetch of [world.enterReactNative(), undefined]) {
+      const answers = [(request) => request.fail(), hang, (request) => request.reply({ offset: '07' })]
+      world.answer = (request) => answers.shift()(request)
+      same((await world.append({ fetch })).answer.offset, '07')
+    }
+  },
+
+  async 'in React Native says that its own fetch does not stream'(world) {
+    world.enterReactNative()
+    await world.listen()
+    await world.pass(5000)
+    match(world.warnings[0], /Pass a fetch that can stream/)
+  },
 }
 
 const words = process.argv.slice(2)
 for (const [name, test] of Object.entries(tests)) {
   if (words.length > 0 && !words.some((word) => name.includes(word))) continue
   // The query gives each case its own copy of the module.
-  const client = await import(`../../../clients/javascript/needletail.js?${encodeURIComponent(name)}`)
+  const client = await import(`${CLIENT}?${encodeURIComponent(name)}`)
   try {
     await test(new World(client))
     console.log(`ok needletail.js ${name}`)

@@ -240,6 +240,11 @@ export async function run({ client, node, direct, control }) {
       here.stop()
     },
 
+    async 'takes a path to the node that served it, or to its base'() {
+      await put(key('own'), 1, { token })
+      equal((await get(`/${table}/key/own`, globalThis.document ? {} : { base: node })).value, 1)
+    },
+
     async 'refuses an address it can not watch'() {
       for (const path of ['/t/key/k', '/t/subscribers/k', '/t/subscribe?expires=5', '/client']) {
         equal((await refusal((async () => watch(node + path, () => {}))())).name, 'TypeError')

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Needletail's own clients, in node, Chromium, Firefox, Python and Swift, against a node that restarts,
-drops its connections and goes silent.
+"""Needletail's own clients, in node, an imitation of React Native, Chromium, Firefox, Python and Swift,
+against a node that restarts, drops its connections and goes silent.
 
 The page and node's script run the same tests, `own_client.mjs`, and ask this program for the trouble.
 """
@@ -74,7 +74,7 @@ class Control(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path.startswith("/own_client.mjs"):
             return self.answer(200, "text/javascript", (HERE / "own_client.mjs").read_bytes())
-        self.answer(200, "text/html", script().encode())
+        self.answer(200, "text/html", page().encode())
 
     def answer(self, status, kind, body):
         self.send_response(status)
@@ -93,13 +93,17 @@ control = f"http://127.0.0.1:{server.server_port}"
 threading.Thread(target=server.serve_forever, daemon=True).start()
 
 
-def script(client=f"{through}/needletail.js", tests="/own_client.mjs"):
-    """A page of another origin than the node's, as an application's page is."""
-    return f"""<!doctype html><title>tests</title><script type="module">
-import * as client from "{client}"
+def script(load_client, tests):
+    return f"""{load_client}
 import {{ run }} from "{tests}"
 await run({{ client, node: "{through}", direct: "http://{node.address}", control: "{control}" }})
-</script>"""
+"""
+
+
+def page():
+    """A page of another origin than the node's, as an application's page is."""
+    load_client = f"import * as client from '{through}/needletail.js'"
+    return f'<!doctype html><title>tests</title><script type="module">{script(load_client, "/own_client.mjs")}</script>'
 
 
 @contextlib.contextmanager
@@ -118,17 +122,29 @@ def started(command, **more):
         shutil.rmtree(directory, ignore_errors=True)
 
 
-@case
-def in_node():
+def play_in_node(where, load_client):
+    """`load_client` is JavaScript that defines `client`."""
     with tempfile.TemporaryDirectory() as directory:
         place = pathlib.Path(directory)
         with urllib.request.urlopen(f"{through}/needletail.js") as answer:
             (place / "needletail.mjs").write_bytes(answer.read())
-        shutil.copy(HERE / "own_client.mjs", place)
-        text = script("./needletail.mjs", "./own_client.mjs")
-        (place / "main.mjs").write_text(text.split('<script type="module">')[1].split("</script>")[0])
-        with started(["node", str(place / "main.mjs")]):
-            yield from collect("node")
+        (place / "main.mjs").write_text(script(load_client, (HERE / "own_client.mjs").as_uri()))
+        with started(["node", "main.mjs"], cwd=place):
+            yield from collect(where)
+
+
+@case
+def in_node():
+    return play_in_node("node", "import * as client from './needletail.mjs'")
+
+
+@case
+def in_react_native():
+    return play_in_node("an imitation of React Native", f"""
+        import {{ readFileSync }} from 'node:fs'
+        import {{ loadInReactNative }} from '{(HERE / "react_native.mjs").as_uri()}'
+        const app = loadInReactNative(readFileSync('needletail.mjs', 'utf8'))
+        const client = app.client.createClient('{through}', {{ fetch: app.streamingFetch }})""")
 
 
 @case
