@@ -3,7 +3,8 @@ export interface Options {
   /** The node's address, such as `https://live.example.com` or `/live`. By default, where this file came from. */
   base?: string | URL
   /**
-   * A token, an API key, or a function that gets one whenever one is needed.
+   * A token, an API key, or a function that gets one.
+   * The token of an async function is kept until it nears its `exp`, or the node denies it. For another user, make a new function or client.
    * A function that returns nothing says "signed out": what needs a token then ends as `refused`.
    */
   token?: string | (() => string | null | undefined | Promise<string | null | undefined>)

@@ -36,6 +36,12 @@ const CONFIRM_MS = 100
 const RENEW_AFTER_MS = 5000
 /** A node answers 401 until it has a login service's new key. That takes it up to 65 s. */
 const NEW_KEY_MS_MAX = 70_000
+/** A token is replaced this long before it expires. A stream says `expiring` 30 s before. */
+const TOKEN_MARGIN_MS = 60_000
+/** An API key does not say when it expires. Its function is asked again after this time. */
+const OPAQUE_TOKEN_KEEP_MS = 60_000
+/** An older call of a token function may hang, so later requests don't wait for it. */
+const TOKEN_CALL_MS_MAX = 5000
 /** How long a hidden page keeps its stream while it asks for the HTTP version. */
 const VERSION_TIMEOUT_MS = 1000
 /** A stream takes 256 topics and 16 holds, and a proxy takes 8 KB of address. */
@@ -178,6 +184,8 @@ export async function notify(topics, notifyOptions = {}) {
  * @param {WatchOptions} [defaults] options for every call
  */
 export function createClient(base, defaults) {
+  // A new client may be for another user.
+  tokenCacheOf(defaults)?.clear()
   const merged = (options) => ({ ...defaults, base, ...options })
   return {
     get: (url, options) => get(url, merged(options)),
@@ -215,10 +223,13 @@ async function readJSON(response) {
  * @param {Options} options
  * @param {RequestInit} init
  */
-async function request(url, options, init) {
-  const token = await tokenOf(options)
+function request(url, options, init) {
+  return withToken(options, (token) => requestWithToken(url, { ...options, token }, init))
+}
+
+async function requestWithToken(url, options, init) {
+  const { token, fetch = globalThis.fetch } = options
   const headers = { ...init.headers, ...authorization(token), ...options.headers }
-  const { fetch = globalThis.fetch } = options
   const { href } = locate(url, options)
   const response = await fetch(href, { ...init, headers }).catch(throwNetworkError)
   if (response.ok) return response
@@ -297,10 +308,6 @@ function hexOf(byte) {
   return byte.toString(16).padStart(2, '0')
 }
 
-function tokenOf({ token }) {
-  return typeof token === 'function' ? token() : token
-}
-
 function authorization(token) {
   if (!token) return {}
   if (token.startsWith('ntl_')) return { 'X-API-Key': token }
@@ -311,6 +318,116 @@ function authorization(token) {
 function isRefusal(error) {
   const status = error?.status
   return status >= 400 && status < 500 && status !== 408 && status !== 429
+}
+
+// --- Tokens --------------------------------------------------------------------------------------
+
+/** @type {WeakMap<Function, TokenCache>} */
+const tokenCaches = new WeakMap()
+
+/** Returns undefined unless the option `token` is a function. */
+function tokenCacheOf({ token } = {}) {
+  if (typeof token !== 'function') return undefined
+  if (!tokenCaches.has(token)) tokenCaches.set(token, new TokenCache(token))
+  return tokenCaches.get(token)
+}
+
+/**
+ * Calls `send` with a token. If the node denies a cached one, it calls `send` once more with a
+ * fresh one, because the user or her rights may have changed.
+ */
+async function withToken(options, send) {
+  const cache = tokenCacheOf(options)
+  if (!cache) return send(options.token)
+  const cached = cache.current
+  if (cached) {
+    try {
+      return await send(cached)
+    } catch (error) {
+      if (error?.status !== 401 && error?.status !== 403) throw error
+      cache.forget(cached)
+    }
+  }
+  const fresh = await cache.get()
+  try {
+    return await send(fresh)
+  } catch (error) {
+    if (error?.status === 401) cache.forget(fresh)
+    throw error
+  }
+}
+
+/** Keeps the result of one token function, so that its backend is not asked at each request. */
+class TokenCache {
+  /** @type {{ token: string, renewAt: number } | null} */
+  kept = null
+  /** @type {{ result: Promise<string>, beganAt: number } | null} the call that is in flight */
+  call = null
+
+  constructor(getToken) {
+    this.getToken = getToken
+  }
+
+  get current() {
+    return this.kept && Date.now() < this.kept.renewAt ? this.kept.token : undefined
+  }
+
+  async get() {
+    const { current, call, getToken } = this
+    if (current) return current
+    if (call && Date.now() - call.beganAt < TOKEN_CALL_MS_MAX) return call.result
+    const result = getToken()
+    // A function that returns at once asks no backend, and always knows the present user.
+    return result?.then ? this.keep(result) : result
+  }
+
+  async keep(result) {
+    const call = { result, beganAt: Date.now() }
+    this.call = call
+    try {
+      const token = await result
+      // An abandoned call may bring the token of a user who has signed out since.
+      if (this.call === call && token) this.kept = { token, renewAt: Date.now() + keepMsOf(token) }
+      return token
+    } finally {
+      if (this.call === call) this.call = null
+    }
+  }
+
+  /** A newer token stays, so that many requests that fail together cause one call. */
+  forget(token) {
+    if (this.kept?.token === token) this.kept = null
+  }
+
+  abandonCall() {
+    this.call = null
+  }
+
+  clear() {
+    this.kept = null
+    this.abandonCall()
+  }
+}
+
+/** How long a new token is kept. If that is too long, the node answers 401, and it is replaced. */
+function keepMsOf(token) {
+  const { exp, iat } = claimsOf(token)
+  // The device's clock may be wrong, and the token may be older than this call. The shorter of
+  // the two estimates is safer. One that is negative or NaN says nothing.
+  const estimatesMs = [exp * 1000 - Date.now(), (exp - iat) * 1000].filter((ms) => ms > 0)
+  if (estimatesMs.length === 0) return OPAQUE_TOKEN_KEEP_MS
+  const leftMs = Math.min(...estimatesMs)
+  return Math.max(leftMs / 2, leftMs - TOKEN_MARGIN_MS)
+}
+
+/** A token that is no JWT has no claims. */
+function claimsOf(token) {
+  try {
+    const base64 = token.split('.')[1].replace(/-/g, '+').replace(/_/g, '/')
+    return { ...JSON.parse(atob(base64)) }
+  } catch {
+    return {}
+  }
 }
 
 // --- Addresses -----------------------------------------------------------------------------------
@@ -625,7 +742,7 @@ class Feed {
   connection = new AbortController()
   /** Where the next stream resumes. Without it, the node sends all current records. */
   lastEventID = ''
-  /** The options, with the latest result of the token function as their token. */
+  /** The options, with the token of the latest attempt. */
   lastCredentials = null
   /** Failures since the feed was last live. */
   failures = 0
@@ -638,6 +755,7 @@ class Feed {
   constructor(options) {
     this.options = options
     this.origin = originOf(options.base)
+    this.tokenCache = tokenCacheOf(options)
   }
 
   get active() {
@@ -649,7 +767,7 @@ class Feed {
   }
 
   get canRenew() {
-    return typeof this.options.token === 'function'
+    return this.tokenCache !== undefined
   }
 
   get holdsWhileHidden() {
@@ -696,11 +814,15 @@ class Feed {
       this.state = FeedState.ended
       this.connection.abort()
       feeds.delete(this)
+      // A page that stops all its subscriptions may be about to show another user.
+      this.tokenCache?.clear()
     }
   }
 
   /** The page or the network has changed, so even a stream that looks open may be dead. */
   wake() {
+    // The user may have signed out in another tab meanwhile.
+    this.tokenCache?.clear()
     this.failures = 0
     this.unauthorizedAt = null
     this.mayHaveDeadSockets = true
@@ -800,10 +922,15 @@ class Feed {
    */
   async firstResponse(signal) {
     const open = (attemptSignal) => this.open(attemptSignal)
+    const openSpare = (attemptSignal) => {
+      // The first attempt may be waiting for the token function.
+      this.tokenCache?.abandonCall()
+      return open(attemptSignal)
+    }
     const openOnNewSocket = async (attemptSignal) => {
       await sleep(ANSWER_MS, attemptSignal)
       await closeDeadSockets(this.options, attemptSignal)
-      return open(attemptSignal)
+      return openSpare(attemptSignal)
     }
     const first = attempt(signal, open)
     let spare = this.mayHaveDeadSockets ? attempt(signal, openOnNewSocket) : null
@@ -819,16 +946,19 @@ class Feed {
       }
       spare?.controller.abort()
       this.reportFailure(noAnswerError(this.options))
-      spare = attempt(signal, open)
+      spare = attempt(signal, openSpare)
     }
   }
 
-  /** Never reuses a token, because it may have expired, or its user may have signed out. */
   async open(signal) {
     let credentials
     try {
-      credentials = await this.freshCredentials(signal)
-      return await this.openStream(credentials, signal)
+      return await withToken(this.options, (token) => {
+        throwIfAborted(signal)
+        credentials = { ...this.options, token }
+        this.lastCredentials = credentials
+        return this.openStream(credentials, signal)
+      })
     } catch (error) {
       if (this.isFinal(error, credentials) && !signal.aborted) await this.removeRefused(signal)
       throw error
@@ -845,11 +975,14 @@ class Feed {
     return this.unauthorizedAt !== null && Date.now() - this.unauthorizedAt > NEW_KEY_MS_MAX
   }
 
-  async freshCredentials(signal) {
-    const token = await tokenOf(this.options)
-    throwIfAborted(signal)
-    this.lastCredentials = { ...this.options, token }
-    return this.lastCredentials
+  async freshCredentials() {
+    if (!this.tokenCache) return this.options
+    this.forgetToken()
+    return { ...this.options, token: await this.tokenCache.get() }
+  }
+
+  forgetToken() {
+    this.tokenCache?.forget(this.lastCredentials?.token)
   }
 
   async openStream(credentials, signal) {
@@ -881,7 +1014,7 @@ class Feed {
    * with a fresh token. Those that are refused again end, and the others go on.
    */
   async removeRefused(signal) {
-    const pendingCredentials = this.freshCredentials(signal)
+    const pendingCredentials = this.freshCredentials()
     const refusals = new Map()
     const tryAlone = async (subscriber) => {
       let credentials
@@ -930,6 +1063,7 @@ class Feed {
 
   /** @param {Message} message */
   receive({ event: control, data, id, isHeartbeat }, stream) {
+    if (control === 'expiring' || control === 'expired') this.forgetToken()
     // The stream ends after these two, so they don't confirm it.
     if (control === 'bye' || control === 'expired') return
     this.confirm()

@@ -103,6 +103,10 @@ class World {
     return this.requests.filter(({ signal }) => signal && !signal.aborted)
   }
 
+  get sentTokens() {
+    return this.requests.map(({ headers }) => headers.Authorization?.replace('Bearer ', ''))
+  }
+
   get pauses() {
     return this.requests.slice(1).map(({ at }, index) => at - this.requests[index].at)
   }
@@ -138,6 +142,10 @@ class World {
     return result
   }
 
+  read(token) {
+    return this.client.get(`${HTTP}/t/key/k`, { token })
+  }
+
   async listen(options, path = '/t/subscribe', verb = 'watch') {
     const events = []
     const states = []
@@ -151,6 +159,17 @@ class World {
 const updated = (key, version) => ({ event: 'Updated', key, value: { version, timestamp: 1 } })
 const hang = () => new Promise(() => {})
 const after = (delayMs, value) => new Promise((resolve) => setTimeout(() => resolve(value), delayMs))
+const jwt = (claims) => `head.${Buffer.from(JSON.stringify(claims)).toString('base64url')}.signature`
+
+/** A token function that counts its calls. `make` gets the number of the call. */
+function counted(make = (number) => `token${number}`) {
+  const token = async () => {
+    token.calls += 1
+    return make(token.calls)
+  }
+  token.calls = 0
+  return token
+}
 
 const tests = {
   async 'resumes at once after each event of the browser, and tells of the gap'(world) {
@@ -285,7 +304,7 @@ const tests = {
 
   async 'renews a token that is about to expire'(world) {
     const tokens = ['first', 'second']
-    await world.listen({ token: () => tokens.shift() })
+    await world.listen({ token: async () => tokens.shift() })
     await world.pass(6000)
     world.last.write('event: expiring\ndata: {}\n\n')
     await world.pass()
@@ -294,14 +313,112 @@ const tests = {
 
   async 'renews after 5 s a token that was about to expire from the start'(world) {
     const tokens = ['first', 'second']
-    await world.listen({ token: () => tokens.shift() })
+    await world.listen({ token: async () => tokens.shift() })
     world.last.write('event: expiring\ndata: {}\n\n')
     await world.pass(20_000)
     same([world.pauses, world.last.headers.Authorization], [[5000], 'Bearer second'])
   },
 
+  async 'keeps a token until it nears its end, whatever the clock of the device says'(world) {
+    world.answer = (request) => request.reply({})
+    // The claims are seconds from the device's now.
+    const cases = [
+      ['an hour', { iat: 0, exp: 3600 }, 3540],
+      ['a short life', { iat: 0, exp: 10 }, 5],
+      ['no iat', { exp: 3600 }, 3540],
+      ['signed long ago', { iat: -3000, exp: 600 }, 540],
+      ['a clock that is ahead', { iat: -7200, exp: -3600 }, 3540],
+      ['a clock that is behind', { iat: 7200, exp: 10_800 }, 3540],
+      ['a clock that is ahead, and no iat', { exp: -3600 }, 60],
+      ['an API key', null, 60],
+    ]
+    for (const [name, claims, keptS] of cases) {
+      const nowS = world.now / 1000
+      const times = Object.entries(claims ?? {}).map(([claim, seconds]) => [claim, nowS + seconds])
+      const token = counted(() => claims ? jwt({ sub: 'é???>>>', ...Object.fromEntries(times) }) : 'ntl_key')
+      const calls = []
+      for (const seconds of [0, keptS - 1, 1]) {
+        await world.pass(seconds * 1000)
+        await world.read(token)
+        calls.push(token.calls)
+      }
+      same([name, ...calls], [name, 1, 1, 2])
+    }
+  },
+
+  async 'asks for one token for twenty watches that begin one after another, and their requests'(world) {
+    world.answer = (request) => request.url.includes('subscribe') ? request.accept() : request.reply({})
+    const token = counted(() => after(1000, 'slow'))
+    for (let row = 0; row < 20; row++) {
+      world.read(token)
+      await world.listen({ token }, `/t/subscribe/${row}`)
+    }
+    same([token.calls, new Set(world.sentTokens)], [1, new Set(['slow'])])
+  },
+
+  async 'repeats requests once with one fresh token when the node denies the kept one'(world) {
+    for (const status of [401, 403]) {
+      const token = counted()
+      world.answer = (request) => request.reply({})
+      await world.read(token)
+      world.answer = (request) => request.headers.Authorization === 'Bearer token1' ? request.refuse(status) : request.reply('new')
+      same([await Promise.all([world.read(token), world.read(token)]), token.calls], [['new', 'new'], 2])
+      world.answer = (request) => request.refuse(status)
+      same([await world.read(token).catch((error) => error.status), token.calls], [status, 3])
+    }
+  },
+
+  async 'opens a topic that only a fresh token allows, without a warning'(world) {
+    world.answer = (request) => {
+      if (request.url.includes('room') && request.headers.Authorization === 'Bearer token1') request.refuse(403)
+      else request.accept()
+    }
+    const token = counted()
+    await world.listen({ token })
+    const { states } = await world.listen({ token }, '/room/subscribe')
+    same([states, world.warnings], [['live'], []])
+  },
+
+  async 'keeps its token through a cut, but not when the stream has expired'(world) {
+    await world.listen({ token: counted() })
+    world.last.fail()
+    await world.pass(1100)
+    world.last.write('event: expired\ndata: {}\n\n')
+    world.last.stream.close()
+    await world.pass(2100)
+    same(world.sentTokens, ['token1', 'token1', 'token2'])
+  },
+
+  async 'keeps no token of a function that returns at once, and does not remember a sign-out'(world) {
+    world.answer = (request) => request.reply({})
+    const users = ['alice', 'bob', Promise.resolve(null), Promise.resolve('carol')]
+    const token = () => users.shift()
+    while (users.length > 0) await world.read(token)
+    same(world.sentTokens, ['alice', 'bob', undefined, 'carol'])
+  },
+
+  async 'asks for the token of the next user when all watches have stopped, and for a new client'(world) {
+    const token = counted()
+    const { stop } = await world.listen({ token })
+    stop()
+    await world.listen({ token })
+    world.answer = (request) => request.reply({})
+    await world.client.createClient(HTTP, { token }).get('/t/key/k')
+    same(world.sentTokens, ['token1', 'token2', 'token3'])
+  },
+
+  async 'does not wait for a call of the token function that is 5 s old, nor keep its late token'(world) {
+    world.answer = (request) => request.reply({})
+    const token = counted((number) => number === 1 ? after(6000, 'late') : 'new')
+    for (const ms of [5000, 2000, 0]) {
+      world.read(token)
+      await world.pass(ms)
+    }
+    same(world.sentTokens, ['new', 'late', 'new'])
+  },
+
   async 'outlasts the 65 s in which a node may lack a new key, at each rotation'(world) {
-    const { states } = await world.listen({ token: () => 'token' })
+    const { states } = await world.listen({ token: async () => 'token' })
     for (const rotation of [1, 2]) {
       world.answer = (request) => request.refuse(401, 'Wrong signature')
       world.last.fail()
@@ -314,7 +431,7 @@ const tests = {
 
   async 'warns of a wrong secret at once, and is refused after 70 s of trying'(world) {
     world.answer = (request) => request.refuse(401, 'Wrong signature')
-    const { states } = await world.listen({ token: () => 'token' })
+    const { states } = await world.listen({ token: async () => 'token' })
     match(world.warnings[0], /keeps trying.*Wrong signature/)
     await world.setHidden(true)
     await world.pass(100_000)

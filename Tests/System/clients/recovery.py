@@ -124,12 +124,12 @@ async def a_frozen_tab_resumes(window):
 
 
 async def count_attempts(tab):
-    """The page asks its backend for a token at each attempt."""
+    """An attempt fails at the backend, or at the node if the page has a token."""
     await tab.run("""{
         const realFetch = fetch
         window.attempts = 0
         window.fetch = (url, init) => {
-            if (url === '/me') attempts += 1
+            if (url === '/me' || url.includes('/subscribe')) attempts += 1
             return realFetch(url, init)
         }
         // Each backoff is as long as it can be.
