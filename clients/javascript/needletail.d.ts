@@ -22,6 +22,10 @@ export interface NeedletailRecord<Value = unknown> {
   /** Null for what a Redis client wrote without a user. */
   owner: string | null
   expires_at?: number
+  /** Of a log that was read with `?after=`: the number of later entries. */
+  after?: number
+  /** Of a log that was read with `?from=`: where such a reader would start. */
+  offset?: string
 }
 
 export interface Change<Value = unknown> {
@@ -125,6 +129,47 @@ export interface AppendOptions extends Options {
  * It retries, and the entry is stored once. If it gives up, the entry may have been stored.
  */
 export function append(url: string | URL, value: unknown, options?: AppendOptions): Promise<{ offset: string }>
+
+/** Each key is in one of the two. */
+export interface BatchResult {
+  offsets: Record<string, string>
+  /** The status is that of a single append. After 503, the log may have the entry. */
+  errors: Record<string, { status: number, error: string }>
+}
+
+/**
+ * Appends one entry to each of any number of logs, at `/TABLE/append`. It retries as `append` does.
+ * Look at `errors` in the result. If a whole request fails, it throws, and some logs may have the entry.
+ */
+export function appendMany(
+  url: string | URL, keys: Iterable<string | number> & object, value: unknown, options?: AppendOptions
+): Promise<BatchResult>
+
+export interface PageEntry<Value = unknown> {
+  offset: string
+  value: Value
+  /** Only for a binary value. */
+  encoding?: 'base64'
+}
+
+export interface Page<Value = unknown> {
+  /** Newest first. */
+  entries: PageEntry<Value>[]
+  /** Whether the log has older entries. A page of large entries is short, so its length does not tell. */
+  more: boolean
+}
+
+/**
+ * The newest entries of the log at `/TABLE/entries/KEY`: 20, or `limit` up to 1,000. A missing log gives an empty page.
+ * For the next page, pass the last entry's offset as `before`.
+ */
+export function entries<Value = unknown>(
+  url: string | URL, options?: Options & { before?: string, limit?: number }
+): Promise<Page<Value>>
+/** Deletes one entry of the log at `/TABLE/entries/KEY`. False if it was gone already. Subscribers get no event. */
+export function deleteEntry(url: string | URL, offset: string, options?: Options): Promise<boolean>
+/** The number of entries after `offset` in the log at `/TABLE/key/KEY`, up to 100,000. Without an offset, it counts all. */
+export function countAfter(url: string | URL, offset?: string | null, options?: Options): Promise<number>
 /** Sends a message that is not stored to the listeners of a key, at `/TABLE/publish/KEY`. */
 export function publish(url: string | URL, value: unknown, options?: Options): Promise<unknown>
 /** The record, or whatever else the path answers with, such as `/TABLE/count`; undefined where there is nothing. */
@@ -146,6 +191,10 @@ export interface Client {
   post: typeof post
   delete: typeof remove
   append: typeof append
+  appendMany: typeof appendMany
+  entries: typeof entries
+  deleteEntry: typeof deleteEntry
+  countAfter: typeof countAfter
   publish: typeof publish
   watch: typeof watch
   follow: typeof follow

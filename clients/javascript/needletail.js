@@ -24,6 +24,9 @@ const APPEND_RETRY_MS_MAX = 240_000
 /** An append soon leaves a frozen node. Later attempts wait longer, in case the link is slow. */
 const ATTEMPT_MS_MIN = 5000
 const ATTEMPT_MS_MAX = 15_000
+/** A node refuses a batch with more keys, or one whose keys times the value's size is more. */
+const BATCH_KEYS_MAX = 10_000
+const BATCH_BYTES_MAX = 16 * 1024 * 1024
 /** The longest time between two attempts to connect. A hidden page saves its battery. */
 const RETRY_MS_MAX = 5000
 const HIDDEN_RETRY_MS_MAX = 30_000
@@ -88,21 +91,53 @@ export function post(url, body, options) {
  * @param {import('./needletail.js').AppendOptions} [options]
  */
 export async function append(url, value, options = {}) {
-  const { idempotencyKey, retryFor = 60 } = options
-  const { href } = locate(url, options)
+  const appender = new Appender(url, options)
   const body = JSON.stringify({ value })
-  const headers = {
-    'Content-Type': 'application/json',
-    'Idempotency-Key': idempotencyKey || randomKey(),
+  return appender.retry((send) => send(body))
+}
+
+/**
+ * Adds one entry to each of any number of logs, at `/TABLE/append`. It retries as `append` does.
+ * @param {string | URL} url
+ * @param {Iterable<string | number>} keys
+ * @param {unknown} value
+ * @param {import('./needletail.js').AppendOptions} [options]
+ */
+export async function appendMany(url, keys, value, options = {}) {
+  if (typeof keys === 'string') throw new TypeError('appendMany: keys must be a list')
+  const batch = new Batch(new Appender(url, options), value)
+  await batch.appendAll([...new Set(Array.from(keys, String))])
+  return { offsets: Object.fromEntries(batch.offsets), errors: Object.fromEntries(batch.errors) }
+}
+
+/**
+ * Returns a page of the log at `/TABLE/entries/KEY`, newest first. A missing log has no entries.
+ * @param {string | URL} url
+ * @param {Options & { before?: string, limit?: number }} [options]
+ */
+export async function entries(url, options = {}) {
+  const { before, limit } = options
+  const page = await get(withParameters(url, { before, limit }), options)
+  return page ?? { entries: [], more: false }
+}
+
+/** Deletes one entry of the log at `/TABLE/entries/KEY`. Returns false if it was gone already. */
+export async function deleteEntry(url, offset, options) {
+  // On a record's path, a DELETE without an offset would delete the whole log.
+  if (!offset) throw new TypeError('deleteEntry: the offset is missing')
+  try {
+    await remove(withParameters(url, { offset }), options)
+    return true
+  } catch (error) {
+    if (error.status === 404) return false
+    throw error
   }
-  // `fetch` would report a bad key like a failure of the network.
-  if (/[^ -~]/.test(headers['Idempotency-Key'])) throw new Error('idempotencyKey must be ASCII')
-  return retry(Math.min(retryFor * 1000, APPEND_RETRY_MS_MAX), async (signal, isRetry) => {
-    // `fetch` can't ask for a new connection, but it can use up the old ones. A load balancer can
-    // then choose another node. Browsers ignore this header.
-    if (isRetry) headers.Connection = 'close'
-    return readJSON(await request(href, options, { method: 'POST', signal, headers, body }))
-  })
+}
+
+/** Counts the entries after an offset in the log at `/TABLE/key/KEY`. No offset counts all. */
+export async function countAfter(url, offset, options) {
+  const summary = await get(withParameters(url, { after: offset || 'start' }), options)
+  return summary?.after ?? 0
 }
 
 /** Sends a message that is not stored, at `/TABLE/publish/KEY`. */
@@ -193,6 +228,10 @@ export function createClient(base, defaults) {
     patch: (url, changes, options) => patch(url, changes, merged(options)),
     post: (url, body, options) => post(url, body, merged(options)),
     append: (url, value, options) => append(url, value, merged(options)),
+    appendMany: (url, keys, value, options) => appendMany(url, keys, value, merged(options)),
+    entries: (url, options) => entries(url, merged(options)),
+    deleteEntry: (url, offset, options) => deleteEntry(url, offset, merged(options)),
+    countAfter: (url, offset, options) => countAfter(url, offset, merged(options)),
     publish: (url, value, options) => publish(url, value, merged(options)),
     delete: (url, options) => remove(url, merged(options)),
     watch: (url, onEvent, options) => watch(url, onEvent, merged(options)),
@@ -318,6 +357,94 @@ function authorization(token) {
 function isRefusal(error) {
   const status = error?.status
   return status >= 400 && status < 500 && status !== 408 && status !== 429
+}
+
+// --- Appends -------------------------------------------------------------------------------------
+
+/** Sends the requests of one `append` or `appendMany`. They share an idempotency key. */
+class Appender {
+  constructor(url, options) {
+    const { idempotencyKey, retryFor = 60 } = options
+    // `fetch` would report a bad key like a failure of the network.
+    if (/[^ -~]/.test(idempotencyKey ?? '')) throw new Error('idempotencyKey must be ASCII')
+    this.href = locate(url, options).href
+    this.options = options
+    this.idempotencyKey = idempotencyKey || randomKey()
+    this.limitMs = Math.min(retryFor * 1000, APPEND_RETRY_MS_MAX)
+  }
+
+  /** Calls `tryOnce` for each attempt, with a function that sends a body and returns the reply. */
+  retry(tryOnce) {
+    return retry(this.limitMs, (signal, isRetry) => {
+      return tryOnce((body) => this.send(body, signal, isRetry))
+    })
+  }
+
+  async send(body, signal, isRetry) {
+    const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': this.idempotencyKey }
+    // `fetch` can't ask for a new connection, but it can use up the old ones. A load balancer can
+    // then choose another node. Browsers ignore this header.
+    if (isRetry) headers.Connection = 'close'
+    const init = { method: 'POST', signal, headers, body }
+    return readJSON(await request(this.href, this.options, init))
+  }
+}
+
+/** One value for many logs. Each key ends up in `offsets` or in `errors`, or the batch throws. */
+class Batch {
+  offsets = new Map()
+  errors = new Map()
+
+  constructor(appender, value) {
+    this.appender = appender
+    this.valueText = JSON.stringify(value)
+    if (this.valueText === undefined) throw new TypeError('appendMany: the value is missing')
+  }
+
+  async appendAll(keys) {
+    const fitting = Math.floor(BATCH_BYTES_MAX / byteLengthOf(this.valueText))
+    let keysMax = Math.max(1, Math.min(BATCH_KEYS_MAX, fitting))
+    let done = 0
+    while (done < keys.length) {
+      const part = keys.slice(done, done + keysMax)
+      try {
+        await this.appendPart(part)
+        done += part.length
+      } catch (error) {
+        if (error?.status !== 413 || part.length === 1) throw error
+        // The node's --max-value, or the burst of its --rate, allows fewer keys.
+        keysMax = Math.floor(part.length / 2)
+      }
+    }
+  }
+
+  /** Sends one request, and repeats the keys whose outcome is unknown. */
+  async appendPart(keys) {
+    let pending = keys
+    try {
+      await this.appender.retry(async (send) => {
+        this.record(await send(`{"keys":${JSON.stringify(pending)},"value":${this.valueText}}`))
+        pending = pending.filter((key) => this.errors.get(key)?.status === 503)
+        if (pending.length > 0) throw Object.assign(new Error('Not confirmed'), { status: 503 })
+      })
+    } catch (error) {
+      const isInResult = pending.every((key) => this.errors.has(key))
+      if (!isInResult) throw error
+    }
+  }
+
+  record({ offsets, errors }) {
+    for (const [key, error] of Object.entries(errors)) this.errors.set(key, error)
+    for (const [key, offset] of Object.entries(offsets)) {
+      this.offsets.set(key, offset)
+      this.errors.delete(key)
+    }
+  }
+}
+
+/** In UTF-8. Each escape stands for one byte. */
+function byteLengthOf(text) {
+  return encodeURIComponent(text).replace(/%../g, '_').length
 }
 
 // --- Tokens --------------------------------------------------------------------------------------
@@ -460,6 +587,17 @@ function ownFolder() {
 
 function originOf(href) {
   return href.match(/^https?:\/\/[^/?#]+/i)?.[0]
+}
+
+/** Adds those parameters that have a value. */
+function withParameters(url, parameters) {
+  let address = String(url)
+  for (const [name, value] of Object.entries(parameters)) {
+    if (value === undefined || value === null) continue
+    const separator = address.includes('?') ? '&' : '?'
+    address += `${separator}${name}=${encodeURIComponent(value)}`
+  }
+  return address
 }
 
 /** @returns {[string, string][]} the names and values of a query */

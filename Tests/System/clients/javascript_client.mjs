@@ -142,6 +142,24 @@ class World {
     return result
   }
 
+  /** `outcomeOf` gives the status of a key in a request. Returns the result or the error, and the keys of each request. */
+  async appendMany(keys, value, outcomeOf) {
+    const sent = []
+    this.answer = (request) => {
+      const { keys } = JSON.parse(request.body)
+      sent.push(keys)
+      const statuses = keys.map((key) => [key, outcomeOf(key, keys, sent.length)])
+      const wholeStatus = statuses.find(([, status]) => status === 403 || status === 413)?.[1]
+      if (wholeStatus) return request.refuse(wholeStatus)
+      const offsets = statuses.filter(([, status]) => status === 201).map(([key]) => [key, '07'])
+      const errors = statuses.filter(([, status]) => status !== 201).map(([key, status]) => [key, { status }])
+      request.reply({ offsets: Object.fromEntries(offsets), errors: Object.fromEntries(errors) })
+    }
+    const result = this.client.appendMany(`${HTTP}/t/append`, keys, value).catch((error) => ({ error }))
+    await this.pass(3_600_000)
+    return { ...await result, sent, sizes: sent.map(({ length }) => length) }
+  }
+
   read(token) {
     return this.client.get(`${HTTP}/t/key/k`, { token })
   }
@@ -157,6 +175,7 @@ class World {
 }
 
 const updated = (key, version) => ({ event: 'Updated', key, value: { version, timestamp: 1 } })
+const numbers = (length) => Array.from({ length }, (_, number) => number)
 const hang = () => new Promise(() => {})
 const after = (delayMs, value) => new Promise((resolve) => setTimeout(() => resolve(value), delayMs))
 const jwt = (claims) => `head.${Buffer.from(JSON.stringify(claims)).toString('base64url')}.signature`
@@ -568,6 +587,40 @@ const tests = {
     }
     await world.append({ retryFor: 3600 })
     same(world.requests.length, 2)
+  },
+
+  async 'splits a batch by keys and by bytes, names each key once, and sends one idempotency key'(world) {
+    const { offsets, sizes } = await world.appendMany([...numbers(20_001), '7', '__proto__'], 1, () => 201)
+    same([sizes, Object.keys(offsets).length], [[10_000, 10_000, 2], 20_002])
+    same(new Set(world.requests.map(({ headers }) => headers['Idempotency-Key'])).size, 1)
+    // With its quotes, this value has 4,096 bytes.
+    same((await world.appendMany(numbers(5000), 'é'.repeat(2047), () => 201)).sizes, [4096, 904])
+    same(await world.appendMany([], 1, () => 201), { offsets: {}, errors: {}, sent: [], sizes: [] })
+  },
+
+  async 'halves a batch that the node finds too large'(world) {
+    const { offsets, sizes } = await world.appendMany(numbers(10), 1, (_, keys) => keys.length > 4 ? 413 : 201)
+    same([sizes, Object.keys(offsets).length], [[10, 5, 2, 2, 2, 2, 2], 10])
+    same((await world.appendMany(numbers(2), 1, () => 413)).error.status, 413)
+  },
+
+  async 'repeats only the keys of unknown outcome in a batch, and reports those that remain'(world) {
+    const outcomeOf = (key, _, attempt) => ({ good: 201, full: 507, late: attempt < 3 ? 503 : 201, lost: 503 })[key]
+    const { offsets, errors, sent } = await world.appendMany(['good', 'full', 'late', 'lost'], 1, outcomeOf)
+    same([offsets, errors], [{ good: '07', late: '07' }, { full: { status: 507 }, lost: { status: 503 } }])
+    same(sent.slice(1, 4), [['late', 'lost'], ['late', 'lost'], ['lost']])
+    ok(world.last.at > 55_000 && world.last.at < 60_000)
+  },
+
+  async 'throws when a whole batch is refused, or its keys are a text'(world) {
+    const { error, sizes } = await world.appendMany(['a', 'b'], 1, () => 403)
+    same([error.status, sizes], [403, [2]])
+    same((await world.appendMany('17', 1, () => 201)).error.name, 'TypeError')
+  },
+
+  async 'sends no DELETE for an entry without an offset'(world) {
+    const error = await world.client.deleteEntry(`${HTTP}/t/key/k`).catch((error) => error)
+    same([error.name, world.requests], ['TypeError', []])
   },
 
   async 'holds a key only while visible'(world) {

@@ -12,13 +12,15 @@ export async function run({ client, node, direct, control }) {
   const { watch, follow, hold } = client
   const [get, put, patch, post, remove, append, publish] =
     ['get', 'put', 'patch', 'post', 'delete', 'append', 'publish'].map((name) => again(client[name]))
+  const [appendMany, entries, deleteEntry, countAfter] =
+    ['appendMany', 'entries', 'deleteEntry', 'countAfter'].map((name) => again(client[name]))
   const ask = async (what) => {
     const answer = await fetch(`${control}/${what}`, { method: 'POST' })
     if (!answer.ok) throw new Error(await answer.text())
     return answer.json()
   }
   const table = `t${Math.random().toString(36).slice(2, 8)}`
-  // Tokens of this node end after three seconds, so each request gets its own.
+  // Tokens of this node end after three seconds, so the client often needs another.
   const token = async () => (await post(`${node}/auth/${table}`, { secret: 'a long secret' })).token
   const key = (name) => `${node}/${table}/key/${name}`
 
@@ -226,6 +228,29 @@ export async function run({ client, node, direct, control }) {
       await newest.until('+4')
       equal([late.events, newest.events], [['reset', '+3', '+4'], ['+4']])
       for (const one of [late, newest]) one.stop()
+    },
+
+    async 'appends to many logs once, and names the one that refuses'() {
+      await put(key('many/record'), 1, { token })
+      const send = () => appendMany(`${node}/${table}/append?keep=5`, ['many/a', 'many/é', 'many/a', 'many/record'], 'hi',
+        { token, idempotencyKey: 'once' })
+      const { offsets, errors } = await send()
+      equal([Object.keys(offsets).sort(), errors['many/record'].status], [['many/a', 'many/é'], 409])
+      equal((await send()).offsets['many/é'], offsets['many/é'])
+      equal(await entries(`${node}/${table}/entries/many/é`), { entries: [{ offset: offsets['many/é'], value: 'hi' }], more: false })
+      equal((await get(key('many/a'))).value.keep, 5)
+    },
+
+    async 'pages through a log, deletes an entry, and counts the rest'() {
+      const url = `${node}/${table}/entries/pages`
+      const valuesOf = (page) => [page.entries.map(({ value }) => value), page.more]
+      equal([valuesOf(await entries(url)), await countAfter(key('pages'))], [[[], false], 0])
+      const offsets = []
+      for (const value of [0, 1, 2, 3, 4]) offsets.push((await add('pages', value)).offset)
+      equal(valuesOf(await entries(url, { limit: 2 })), [[4, 3], true])
+      equal([await deleteEntry(url, offsets[3], { token }), await deleteEntry(url, offsets[3], { token })], [true, false])
+      equal(valuesOf(await entries(url, { before: offsets[3] })), [[2, 1, 0], false])
+      equal([await countAfter(key('pages')), await countAfter(key('pages'), offsets[1]), await countAfter(key('pages'), offsets[3])], [4, 2, 1])
     },
 
     async 'holds a key until it is stopped, and passes on messages that are not stored'() {
