@@ -53,7 +53,7 @@ class Site(BaseHTTPRequestHandler):
             while piece := reply.read1():
                 self.wfile.write(piece)
 
-    do_PUT = pass_on
+    do_PUT = do_DELETE = pass_on
 
     def log_message(self, *_):
         pass
@@ -64,13 +64,13 @@ def site(home):
     subprocess.run([ROOT / "deploy/package-clients", home], check=True, stdout=subprocess.DEVNULL)
     with tarfile.open(next(pathlib.Path(home).glob("*.tgz"))) as package:
         served.update({"/" + file.name: package.extractfile(file).read().decode() for file in package if file.isfile()})
-    for table in "flights", "inbox", "online":
+    for table in "flights", "inbox", "online", "read", "dismissed":
         admin.set_rules(table, read="granted", write="granted")
     with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server, chromium(home) as browser:
         threading.Thread(target=server.serve_forever, daemon=True).start()
 
         async def show(script, head=""):
-            served["/"] = f"""<!doctype html><div id="root"></div>{head}
+            served["/"] = f"""<!doctype html><meta charset="utf-8"><div id="root"></div>{head}
                 <script type="importmap">{json.dumps({"imports": IMPORTS})}</script><script type="module">
                 window.token = '{sign_token(SECRET, 17, read=["flights/*", "inbox/17", "online/*"], write=["flights/*", "online/17"])}'
                 {script}</script>"""
@@ -89,7 +89,7 @@ def with_react(show, script):
     served["/react.js"] = "\n".join((MODULES / f"{name}/umd/{name}.development.js").read_text() for name in ("react", "react-dom"))
     served["/react.mjs"] = "export const { createContext, createElement, useContext, useEffect, useMemo, useRef, useState } = React"
     return show("""
-        import { NeedletailProvider, useLog, usePresence, useRecord } from 'needletail/react'
+        import { NeedletailProvider, useInbox, useLog, usePresence, useRecord } from 'needletail/react'
         const h = React.createElement, root = ReactDOM.createRoot(document.querySelector('#root'))
         window.shown = []
         function Board({ flight }) {
@@ -141,6 +141,121 @@ async def a_React_component_drops_its_data_when_the_user_is_signed_out(show):
 
 
 @case
+async def twenty_React_rows_that_mount_one_after_another_ask_for_one_token(show):
+    admin.put("flights", "LH454", "B42")
+    page = await with_react(show, """
+        window.calls = 0
+        const Row = ({ number }) => useRecord('flights', number).state === 'live' ? '+' : '-'
+        async function getToken() {
+          calls += 1
+          return window.token
+        }
+        window.renderRows = (length) => root.render(
+          h(NeedletailProvider, { base: '/live', token: () => getToken(), fetch: (url, init) => fetch(url, init) },
+            Array.from({ length }, (_, number) => h(Row, { number, key: number }))))""")
+    for count in range(1, 21):
+        await page.run(f"renderRows({count})")
+        await page.until(f"root.textContent === '{'+' * count}'")
+    same(await page.run("calls"), 1)
+    await page.close()
+
+
+def with_inbox(show, user, script="", may_write_log=True):
+    """A device of that user. It shows the state, the unread count, the entries with `*` if unread, and `…` for older ones."""
+    topics = [f"{table}/{user}" for table in ("read", "dismissed", "inbox")]
+    token = sign_token(SECRET, user, read=topics, write=topics if may_write_log else topics[:1])
+    return with_react(show, f"window.token = '{token}', window.user = '{user}'" + """
+        const options = { pageSize: 3 }
+        function Bell() {
+          window.inbox = useInbox('inbox', user, options)
+          const { state, unread, entries, more } = inbox
+          return `${state} ${unread} [${entries.map(({ value, isUnread }) => value + (isUnread ? '*' : ''))}]${more ? '…' : ''}`
+        }
+        window.beforeFetch = () => {}
+        async function send(url, init) {
+          await beforeFetch(url)
+          return fetch(url, init)
+        }
+        window.setOffline = (isOffline) => {
+          window.beforeFetch = () => isOffline && Promise.reject(new TypeError('Offline'))
+          dispatchEvent(new Event(isOffline ? 'offline' : 'online'))
+        }
+        """ + script + """
+        root.render(h(React.StrictMode, null,
+          h(NeedletailProvider, { base: '/live', token: async () => window.token, fetch: send }, h(Bell))))""")
+
+
+async def all_show(text, *pages):
+    for page in pages:
+        await page.until(f"root.textContent === {json.dumps(text)}")
+
+
+@case
+async def a_React_inbox_is_the_same_on_all_devices_also_on_one_that_was_offline(show):
+    offsets = [admin.append("inbox", "ada", number) for number in range(7)]
+    desk, phone = await with_inbox(show, "ada"), await with_inbox(show, "ada")
+    await all_show("live 7 [6*,5*,4*]…", desk, phone)
+    await desk.run("inbox.markRead()")
+    offsets.append(admin.append("inbox", "ada", 7))
+    await all_show("live 1 [7*,6,5,4]…", desk, phone)
+    await desk.run(f"inbox.dismiss('{offsets[4]}')")
+    await all_show("live 1 [7*,6,5]…", desk, phone)
+    for page in desk, phone:
+        await page.run("Promise.all([inbox.showOlder(), inbox.showOlder(), inbox.showOlder()])")
+    await all_show("live 1 [7*,6,5,3,2,1,0]", desk, phone)
+
+    await phone.run("setOffline(true)")
+    await all_show("away 1 [7*,6,5,3,2,1,0]", phone)
+    offsets += [admin.append("inbox", "ada", number) for number in (8, 9, 10)]
+    for number in 7, 0, 9:
+        await desk.run(f"inbox.dismiss('{offsets[number]}')")
+    await phone.run("setOffline(false)")
+    await all_show("live 2 [10*,8*,6,5,3,2,1]", desk, phone)
+
+    admin.delete("inbox", "ada")
+    await all_show("live 0 []", desk, phone)
+    admin.append("inbox", "ada", 11)
+    await all_show("live 1 [11*]", desk, phone)
+    await phone.run("window.token = null")
+    await desk.close()
+    admin.revoke("ada")
+    await all_show("refused 0 []", phone)
+    no_stream_is_left()
+    await phone.close()
+
+
+@case
+async def a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(show):
+    offsets = [admin.append("inbox", "bea", number) for number in (0, 1)]
+    page = await with_inbox(show, "bea", """
+        const streamMayOpen = new Promise((resolve) => { window.openStream = resolve })
+        window.beforeFetch = (url) => url.includes('/subscribe') && streamMayOpen""")
+    await page.until("root.textContent.endsWith('2 [1*,0*]')")
+    for number in range(2, 7):
+        admin.append("inbox", "bea", number)
+    admin.delete_entry("inbox", "bea", offsets[1])
+    admin.put("dismissed", "bea", offsets[1])
+    await page.run("openStream()")
+    await all_show("live 6 [6*,5*,4*,3*,2*,0*]", page)
+    await page.close()
+
+
+@case
+async def a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_backend(show):
+    offset = admin.append("inbox", "cleo", 0)
+    page = await with_inbox(show, "cleo", """
+        setOffline(true)
+        options.dismiss = async (offset) => { window.asked = offset }""", may_write_log=False)
+    await all_show("away 0 []", page)
+    await page.run("setOffline(false)")
+    await all_show("live 1 [0*]", page)
+    await page.run(f"inbox.dismiss('{offset}')")
+    same(await page.run("asked"), offset)
+    await page.until("root.textContent.endsWith('[]')")
+    await page.close()
+
+
+@case
 async def the_Vue_sample_shows_changes_and_leaves_no_subscription(show):
     wheels = ROOT / ".build/clients/vue"
     if not any(wheels.glob("*.whl")):
@@ -187,10 +302,17 @@ def the_types_pass_a_strict_TypeScript(_, home):
     (home / "node_modules/@types").symlink_to(MODULES / "@types")
     (home / "program.mts").write_text("""
         import { createClient } from 'needletail'
-        import { useLog, usePresence, useRecord } from 'needletail/react'
+        import { useInbox, useLog, usePresence, useRecord } from 'needletail/react'
         const stop: () => void = createClient('/live', { token: async () => null }).watch('/t/subscribe', () => {})
         const gate: string | undefined = useRecord<{ gate: string }>('flights', 'LH454').value?.gate
         const count: number = useLog<number>('inbox', 17).entries[0].value + usePresence('online', { me: 17 }).online.size
+        const client = createClient('/live', { fetch })
+        const unread: number = (await client.get('/inbox/key/17?after=start'))?.after ?? await client.countAfter('/inbox/key/17', null)
+        const [{ offset, value }] = (await client.entries<string>('/inbox/entries/17', { limit: 1 })).entries
+        const status: number = (await client.appendMany('/inbox/append', [17, '18'], value)).errors['17'].status
+        const isUnread: boolean = useInbox('inbox', 17, { dismiss: () => client.deleteEntry('/inbox/entries/17', offset) }).entries[0].isUnread
+        // @ts-expect-error
+        client.appendMany('/inbox/append', '17', value)
         // @ts-expect-error
         const wrong: number = useRecord<string>('t', 'k').value""")
     (home / "tsconfig.json").write_text(json.dumps({"files": ["program.mts"], "compilerOptions": {
