@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Needletail's own clients, in node, an imitation of React Native, Chromium, Firefox, Python and Swift,
+"""Needletail's own clients, in node, an imitation of React Native, Chromium, Firefox, WebKitGTK, Python and Swift,
 against a node that restarts, drops its connections and goes silent.
 
 The page and node's script run the same tests, `own_client.mjs`, and ask this program for the trouble.
@@ -22,6 +22,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import own_client
 from node import Node
 from relay import Relay
+from webkit import webkit
 
 from harness import Failure
 from harness.receiver import Receiver
@@ -158,6 +159,12 @@ def in_chromium():
 def in_firefox():
     with started(["firefox-esr", "--headless", "--no-remote", "--profile", "DIRECTORY", control]):
         yield from collect("Firefox")
+
+
+@case
+def in_webkit():
+    with webkit(control):
+        yield from collect("WebKitGTK")
 
 
 def collect(where):

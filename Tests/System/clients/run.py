@@ -26,13 +26,14 @@ PACKAGES = {
     "bullmq, celery, faststream, huey, arq, taskiq_redis, redis_lock, limits, flask_limiter": ["-r", HERE + "/jobs.txt"],
 }
 DEBIAN_PACKAGES = {NODE_MODULES + "/redis": "node-redis", "/usr/include/hiredis/hiredis.h": "libhiredis-dev", "lftp": "lftp", "rclone": "rclone",
-                   NODE_MODULES + "/react-dom": "node-react-dom", "tsc": "node-typescript"}
+                   NODE_MODULES + "/react-dom": "node-react-dom", "tsc": "node-typescript",
+                   "WebKitWebDriver": "webkit2gtk-driver", "xvfb-run": "xvfb", "xauth": "xauth"}
 #: The programs in Python, and the modules without which they cannot start.
 PROGRAMS = {
     "python_clients": "websockets, httpx, httpx_sse", "durable_client": "durable_streams", "tls_clients": "os", "ftp_clients": "os",
     "token_client": "jwt, cryptography", "hook_receivers": "standardwebhooks, http_ece, py_vapid", "redis_client": "redis, hiredis",
     "web_caches": "redis, django, flask_caching", "redis_jobs": "redis", "script_clients": "redis, redis_lock, limits, flask_limiter",
-    "own_clients": "httpx", "python_client": "httpx, mypy",
+    "own_clients": "httpx, websockets", "python_client": "httpx, mypy",
 }
 IN_CHROMIUM = ["chromium_client", "hypermedia", "console", "notifications", "orders", "frameworks", "behind_caddy"]
 
