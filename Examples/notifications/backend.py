@@ -1,14 +1,16 @@
 #!/usr/bin/env python3
 """A backend with users of its own, who send each other notifications: backend.py [PORT] [NODE]
 
-It signs tokens with the node's JWT_SECRET, appends to inboxes, and revokes at sign-out. The node does the rest.
+It signs tokens with the node's JWT_SECRET, writes the inboxes, and revokes at sign-out. The node does the rest.
 Needs `pip install httpx`.
 """
 import json
 import os
 import pathlib
+import re
 import secrets
 import sys
+import time
 from collections import namedtuple
 from http.cookies import SimpleCookie
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -24,27 +26,55 @@ PORT = int(sys.argv[1]) if len(sys.argv) > 1 else 8000
 NODE = sys.argv[2] if len(sys.argv) > 2 else "http://127.0.0.1:6660"
 SECRET = os.environ.get("JWT_SECRET") or sys.exit("Set JWT_SECRET to the secret that the node was started with.")
 
-User = namedtuple("User", "id name password")
+# With these limits, nobody can fill the node through an inbox.
+RETENTION = {"keep": 100, "keep_for": "30d"}
+TEXT_LENGTH_MAX = 500
+OFFSET = re.compile(r"[0-9]{16}_[0-9]{16}")
+
+User = namedtuple("User", "id name password is_staff")
 # Pages can read `sid` in their tokens, so it is not the cookie.
 Session = namedtuple("Session", "user sid")
 
 # These two stand for your database. A real one has hashes of the passwords.
-USERS = {user.id: user for user in [User("1", "alice", "wonderland"), User("2", "bob", "builder")]}
+USERS = {user.id: user for user in [User("1", "alice", "wonderland", False), User("2", "bob", "builder", True)]}
 sessions = {}
 
 # The node does not count a backend as one user: it has no quota and no rate limit.
-backend = Client(NODE, lambda: sign_token(SECRET, "backend", role="backend", write=["inbox/*"]))
+backend = Client(NODE, lambda: sign_token(SECRET, "backend", role="backend", write=["inbox/*", "dismissed/*"]))
 
 
 def page_token(session):
     """Topics have the user's id. A name could change hands, or end in `*`."""
     me = session.user.id
-    return sign_token(SECRET, me, sid=session.sid, read=[f"inbox/{me}", f"read/{me}", "online/*"], write=[f"read/{me}", f"online/{me}"])
+    # A page may not write its inbox, or it could forge entries.
+    return sign_token(
+        SECRET, me, sid=session.sid,
+        read=[f"inbox/{me}", f"read/{me}", f"dismissed/{me}", "online/*"], write=[f"read/{me}", f"online/{me}"])
+
+
+def describe(session):
+    names = {user.id: user.name for user in USERS.values()}
+    return {"id": session.user.id, "isStaff": session.user.is_staff, "token": page_token(session), "names": names}
+
+
+def notification(title, text):
+    return {"title": title, "body": str(text)[:TEXT_LENGTH_MAX], "at": int(time.time() * 1000)}
 
 
 def send(sender, receiver, text):
     """One write reaches the open page, waits in the inbox, and is pushed if nobody sees it."""
-    backend.append("inbox", receiver.id, {"title": f"From {sender.name}", "body": text}, keep=1000)
+    backend.append("inbox", receiver.id, notification(f"From {sender.name}", text), **RETENTION)
+
+
+def send_to_everybody(text):
+    """Returns the inboxes that did not take it, each with the reason."""
+    return backend.append_many("inbox", USERS.keys(), notification("To everybody", text), **RETENTION)["errors"]
+
+
+def dismiss(user, offset):
+    """A log has no event for a deleted entry. So her devices watch one record, and read their entries again when it changes."""
+    backend.delete_entry("inbox", user.id, offset)
+    backend.put("dismissed", user.id, offset)
 
 
 def sign_out(cookie):
@@ -65,11 +95,13 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/":
             self.answer(200, (HERE / "index.html").read_text().replace("NODE_ADDRESS", NODE), "text/html")
+        elif self.path == "/style.css":
+            self.answer(200, (HERE / "style.css").read_text(), "text/css")
         elif self.path == "/service-worker.js":
             self.answer(200, (CLIENTS / "javascript/service-worker.js").read_text(), "text/javascript")
         elif self.path == "/me":
-            session, names = sessions.get(self.cookie()), {user.id: user.name for user in USERS.values()}
-            self.answer(200, json.dumps(session and {"id": session.user.id, "token": page_token(session), "names": names}))
+            session = sessions.get(self.cookie())
+            self.answer(200, json.dumps(session and describe(session)))
         else:
             self.answer(404, "{}")
 
@@ -94,6 +126,13 @@ class Handler(BaseHTTPRequestHandler):
         elif self.path == "/send" and session and body["to"] in USERS:
             send(session.user, USERS[body["to"]], body["text"])
             self.answer(200, "{}")
+        elif self.path == "/send" and session and body["to"] == "everybody" and session.user.is_staff:
+            if errors := send_to_everybody(body["text"]):
+                self.log_error("not delivered: %r", errors)
+            self.answer(502 if errors else 200, "{}")
+        elif self.path == "/dismiss" and session and OFFSET.fullmatch(body["offset"]):
+            dismiss(session.user, body["offset"])
+            self.answer(200, "{}")
         else:
             self.answer(403, "{}")
 
@@ -109,7 +148,7 @@ class Handler(BaseHTTPRequestHandler):
 
 # In these tables a token opens the topics that it names, and nothing else.
 with Client(NODE, sign_token(SECRET, "setup", role="admin", seconds=60)) as admin:
-    for table in ["inbox", "read", "online"]:
+    for table in ["inbox", "read", "dismissed", "online"]:
         admin.set_rules(table, read="granted", write="granted")
 server = ThreadingHTTPServer(("127.0.0.1", PORT), Handler)
 print(f"Open http://127.0.0.1:{PORT} as alice (wonderland), and in a private window as bob (builder).", flush=True)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The guides for notifications and AI answers, and Examples/notifications, in Chromium."""
+"""The guides for notifications and AI answers, and Examples/notifications, in Chromium. The example also runs in WebKitGTK."""
 import asyncio
 import contextlib
 import json
@@ -7,6 +7,7 @@ import os
 import random
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -17,6 +18,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from browser import ROOT, chromium
 from node import ADMIN, Node
 from relay import Relay
+from webkit import webkit
 
 from harness import spread
 from harness.http1 import Connection, Link, request
@@ -24,6 +26,9 @@ from harness.members import Member, eventually
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.run import binary, case, engine, main, same
+
+sys.path.insert(0, str(ROOT / "clients/python"))
+from needletail import Client, sign_token  # noqa: E402
 
 SECRET = "0123456789abcdef" * 2
 js = json.dumps
@@ -172,6 +177,33 @@ def the_guide_closes_an_answer_whose_model_fails(_):
         same(node.ask("GET", "/answers/key/42")[1]["value"]["closed"], True)
 
 
+@case
+async def the_WebSocket_of_the_guide_gets_each_entry_once_through_a_kill_and_a_new_token(browser):
+    samples = re.findall(r"```js\n(.*?)```", (ROOT / "docs/guides/notifications.md").read_text(), re.S)
+    [sample] = [sample for sample in samples if "new WebSocket(" in sample]
+    with Node("--table-read", "granted", JWT_SECRET=SECRET) as node, \
+            Client(f"http://{node.address}", sign_token(SECRET, "test", role="admin")) as admin:
+        def new_token(sid):
+            return f"window.token = '{sign_token(SECRET, 17, sid=sid, read=['inbox/17'])}'"
+
+        admin.append("inbox", "17", 0)
+        with serving(f"""<script type="module">{new_token("first")}
+                window.shown = []
+                const show = (value) => shown.push(value), tokenFromYourBackend = async () => window.token
+                {sample.replace("127.0.0.1:6660", node.address)}</script>""") as address:
+            page = await browser.open(address)
+            await page.until("window.shown?.length === 1")
+            await asyncio.to_thread(node.restart, signal.SIGKILL)
+            admin.append("inbox", "17", 1)
+            await page.until("shown.includes(1)")
+            admin.revoke(17, sid="first")
+            admin.append("inbox", "17", 2)
+            await page.run(new_token("second"))
+            await page.until("shown.includes(2)")
+            same(await page.run("shown"), [0, 1, 2])
+            await page.close()
+
+
 PUSH_OPTIONS = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
 PASSWORDS = {"alice": "wonderland", "bob": "builder"}
 
@@ -183,18 +215,29 @@ async def sign_in(page, name):
     await page.until(f"who.textContent === 'Inbox of {name}' && online.textContent.includes({js(name)})")
 
 
+@contextlib.contextmanager
+def example_backend(node):
+    """Yields its address."""
+    port = free_port()
+    with subprocess.Popen(
+            [sys.executable, ROOT / "Examples/notifications/backend.py", str(port), f"http://{node.address}"],
+            env={**os.environ, "JWT_SECRET": SECRET}, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as backend:
+        try:
+            assert backend.stdout.readline().startswith(b"Open ")
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            backend.kill()
+
+
 @contextlib.asynccontextmanager
-async def example(browser, node=None, expected="404.*/inbox/key/"):
+async def example(browser, node=None, expected="404.*/(inbox|read)/"):
     """The node, a function that opens a tab, and the push service.
 
     Tabs of the device "shared" are in one browser, and any other device is a browser of its own. Its pushes go to /DEVICE.
-    A second tab asks where an inbox begins, also if it is empty: that error is `expected`.
+    A new user has no inbox, and has read nothing: those errors are `expected`.
     """
-    port = free_port()
-    address = f"http://127.0.0.1:{port}"
-    with contextlib.nullcontext(node) if node else Node(*PUSH_OPTIONS, JWT_SECRET=SECRET) as node, Receiver() as pushes, subprocess.Popen(
-            [sys.executable, ROOT / "Examples/notifications/backend.py", str(port), f"http://{node.address}"],
-            env={**os.environ, "JWT_SECRET": SECRET}, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as backend:
+    with contextlib.nullcontext(node) if node else Node(*PUSH_OPTIONS, "--quota-bytes", "64KiB", JWT_SECRET=SECRET) as node, \
+            Receiver() as pushes, example_backend(node) as address:
         pages = []
 
         async def tab(name="alice", device="shared"):
@@ -207,13 +250,11 @@ async def example(browser, node=None, expected="404.*/inbox/key/"):
             await sign_in(page, name)
             return page
         try:
-            assert backend.stdout.readline().startswith(b"Open ")
             await browser.call("Browser.grantPermissions", origin=address, permissions=["notifications"])
             yield node, tab, pushes
             errors = [error for page in pages for error in browser.errors(page) if not re.search(expected, error)]
             assert not errors, errors
         finally:
-            backend.kill()
             for page in pages:
                 with contextlib.suppress(AssertionError):
                     await page.close()
@@ -230,7 +271,7 @@ async def the_example_pushes_only_what_no_tab_has_shown(browser):
         bob, alice = await tab("bob", "desk"), await tab()
         await alice.until("push.hidden")
         await say(bob, "Lunch at noon?")
-        await alice.until("inbox.innerText.includes('From bob: Lunch at noon?') && document.title === '(1) Inbox'")
+        await alice.until("/From bob.*Lunch at noon/s.test(inbox.innerText) && document.title === '(1) Inbox'")
         await alice.shoot("example-notifications")
         await asyncio.sleep(8)
         assert not pushes.posts
@@ -291,6 +332,113 @@ async def the_badge_shows_35_for_35(browser):
         await alice.until("badge.textContent === '1' && document.title === '(1) Inbox'")
 
 
+#: A script that defines `setOffline`.
+NETWORK_SWITCH = """{
+    const realFetch = fetch
+    window.setOffline = (isOffline) => {
+        window.fetch = isOffline ? () => Promise.reject(new TypeError('Offline')) : realFetch
+        dispatchEvent(new Event(isOffline ? 'offline' : 'online'))
+    }
+}"""
+TEXTS = "[...inbox.querySelectorAll('p')].map((line) => line.textContent)"
+
+
+async def all_show(texts, unread, *pages):
+    for page in pages:
+        await page.until(f"{TEXTS}.join() === {js(','.join(map(str, texts)))} && badge.textContent === '{unread}'")
+        await page.until(f"inbox.querySelectorAll('.unread').length === {min(unread, len(texts))}")
+
+
+async def dismiss(page, text):
+    await page.run(f"inbox.children[{TEXTS}.indexOf('{text}')].querySelector('button').click()")
+    await page.until(f"!{TEXTS}.includes('{text}')")
+
+
+async def use_the_inbox(node, bob, desk, phone):
+    """Each page is a browser of its own. Alice has two."""
+    await sign_in(bob, "bob")
+    for number in range(25):
+        await say(bob, str(number))
+    texts = list(range(24, -1, -1))
+    for page in desk, phone:
+        await sign_in(page, "alice")
+    await all_show(texts[:20], 25, desk, phone)
+    for page in desk, phone:
+        await page.run("older.click()")
+        await page.until("older.hidden")
+    await all_show(texts, 25, desk, phone)
+
+    await dismiss(desk, 22)
+    texts.remove(22)
+    await all_show(texts, 24, desk, phone)
+
+    # The phone misses three dismissals, of which one is on its second page, and one is where its stream resumes.
+    await phone.run(NETWORK_SWITCH)
+    await phone.run("setOffline(true)")
+    await desk.run("read.click()")
+    await say(bob, "brief")
+    await say(bob, "new")
+    await all_show(["new", "brief", *texts], 2, desk)
+    for text in "brief", 24, 1:
+        await dismiss(desk, text)
+    texts = ["new", *(text for text in texts if text not in (24, 1))]
+    await phone.run("setOffline(false)")
+    await all_show(texts, 1, desk, phone)
+
+    await asyncio.to_thread(node.restart, signal.SIGKILL)
+    await bob.run("send.elements.to.value = 'everybody'")
+    await say(bob, "notice")
+    await all_show(["notice", *texts], 2, desk, phone)
+    await all_show(["notice"], 1, bob)
+
+    await desk.run("logout.requestSubmit()")
+    await desk.until("!login.hidden")
+    await dismiss(phone, "notice")
+    await all_show(texts, 1, phone)
+    await all_show(["notice"], 1, bob)
+
+
+@case
+async def the_example_is_a_whole_inbox_in_Chromium(browser):
+    with Node(JWT_SECRET=SECRET) as node, example_backend(node) as address:
+        pages = [await browser.open(address) for _ in range(3)]
+        await use_the_inbox(node, *pages)
+        for page in pages:
+            same([error for error in browser.errors(page) if not error.startswith("Failed to load resource")], [])
+            await page.close()
+
+
+@case
+async def the_example_is_a_whole_inbox_in_WebKitGTK(_):
+    with Node(JWT_SECRET=SECRET) as node, example_backend(node) as address, \
+            webkit(address) as bob, webkit(address) as desk, webkit(address) as phone:
+        await use_the_inbox(node, bob, desk, phone)
+        await phone.shoot("example-webkit")
+
+
+@case
+async def a_user_of_the_example_cannot_forge_an_entry_fill_the_node_or_notify_everybody(browser):
+    async with example(browser, expected="40[34]") as (node, tab, _):
+        alice = await tab()
+        token = await alice.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
+        for method, path in ("POST", "/inbox/append/1"), ("PUT", "/dismissed/key/1"), ("PUT", "/read/key/2"):
+            same(node.ask(method, path, {"value": 1}, token)[0], 403)
+        same(node.ask("PUT", "/read/key/1", {"value": "x" * 100_000}, token)[0], 507)
+        for path, body in ("/send", {"to": "everybody", "text": "hi"}), ("/dismiss", {"offset": "no offset"}):
+            same(await alice.run(f"fetch('{path}', {{ method: 'POST', body: {js(js(body))} }}).then((reply) => reply.status)"), 403)
+
+
+@case
+async def notifications_cost_the_example_no_requests_for_a_token(browser):
+    async with example(browser) as (_, tab, _):
+        bob, alice = await tab("bob", "desk"), await tab()
+        for number in range(15):
+            await say(bob, str(number))
+            await alice.until(f"badge.textContent === '{number + 1}'")
+        # One request asks who she is, and one gets her token.
+        same(await alice.run("performance.getEntriesByName(`${origin}/me`).length"), 2)
+
+
 @contextlib.contextmanager
 def three_nodes():
     with tempfile.TemporaryDirectory(prefix="needletail-notifications-") as folder:
@@ -337,7 +485,7 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
         return page.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
 
     with three_nodes() as members:
-        async with example(browser, members[0], expected="40[14].*/(subscribe|inbox/key/|hooks/)|ERR_") as (_, tab, pushes):
+        async with example(browser, members[0], expected="40[14].*/(subscribe|inbox/|read/|hooks/)|ERR_") as (_, tab, pushes):
             bob, phone = await tab("bob", "desk"), await tab("alice", "phone")
             await phone.run("push.click()")
             await phone.until("push.hidden")
