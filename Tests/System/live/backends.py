@@ -437,6 +437,19 @@ def a_user_cannot_make_another_pay_for_her_entries(s):
 
 
 @case
+def a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte_limit(s):
+    node, mallory = s.start(*CLOSED, "--quota-bytes", "1MiB"), granted("mallory", write=["chat/7"])
+    ask(node, 201, "POST", "/chat/append/7?keep_bytes=100000", {"value": "welcome"})
+    for _ in range(30):
+        last = node.ask("POST", "/chat/append/7", {"value": "x" * 90_000}, mallory)
+        if last.status != 201:
+            break
+        ask(node, 200, "DELETE", f"/chat/entries/7?offset={last.json['offset']}", None, mallory)
+    same(last.status, 507)
+    same("'app:mallory'" in last.json["error"], True)
+
+
+@case
 def the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
     node, ann = s.start(*CLOSED, "--quota-bytes", "16KiB"), granted("ann", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100", {"value": 1})

@@ -44,7 +44,7 @@ struct LogState: BitwiseCopyable {
     var retention = LogRetention()
     var idleMs: Int64 = 0
     var status: UInt64 = 0
-    /// Bit 0: closed. Bit 1: a guest has added the limit on bytes.
+    /// Bit 0: closed. Bit 1: a guest has added the limit on bytes, or has deleted an entry since.
     /// Bits 16 to 31: the tag of the parts.
     private var flags: UInt64 = 0
     private var partsID = Stamp(rawValue: 0)
@@ -79,6 +79,12 @@ struct LogState: BitwiseCopyable {
 
     /// Whether the owner, a backend or the admin has limited the log's bytes.
     var hasOwnersByteLimit: Bool { retention.bytes > 0 && flags & 2 == 0 }
+
+    /// A deleted entry keeps its memory, but leaves `bytes`. So the owner's limit no longer bounds
+    /// what guests can make her pay for.
+    mutating func noteDeletionByGuest() {
+        if retention.bytes > 0 { flags |= 2 }
+    }
 
     mutating func set(_ new: LogRetention, byGuest isGuest: Bool) {
         if new.bytes != retention.bytes {

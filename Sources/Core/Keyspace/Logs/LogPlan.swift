@@ -197,6 +197,7 @@ extension Keyspace {
                 cursor.place -= entry.size
                 hole = (cursor, entry.offset)
                 planned.reply.hasDeleted = true
+                if planned.isByGuest { planned.state.noteDeletionByGuest() }
             }
             if cursor.state == .missing { return unsafe LogReply(.missingPage, live) }
         }
