@@ -26,7 +26,7 @@ PORT = int(sys.argv[1]) if len(sys.argv) > 1 else 8000
 NODE = sys.argv[2] if len(sys.argv) > 2 else "http://127.0.0.1:6660"
 SECRET = os.environ.get("JWT_SECRET") or sys.exit("Set JWT_SECRET to the secret that the node was started with.")
 
-# With these limits, nobody can fill the node through an inbox.
+# These limits bound each inbox. A dismissed entry takes memory until the older ones have gone.
 RETENTION = {"keep": 100, "keep_for": "30d"}
 TEXT_LENGTH_MAX = 500
 OFFSET = re.compile(r"[0-9]{16}_[0-9]{16}")
