@@ -59,6 +59,22 @@ struct MemoryTests {
         small.space.audit()
     }
 
+    @Test(arguments: [4400, 7500, 13_500])
+    func `the cleaner comes to rest although long values leave the ends of segments empty`(
+        _ valueBytes: Int
+    ) throws {
+        let shard = try Shard({ $0.segmentBytes = 64 << 10 })
+        let value = String(repeating: "v", count: valueBytes)
+        for number in 0..<1000 { shard.put("k\(number)", value) }
+        let full = shard.memoryBytes
+        for number in stride(from: 0, to: 1000, by: 2) { shard.delete("k\(number)") }
+        var calls = 0
+        while shard.runUpkeep(128), calls < 1000 { calls += 1 }
+        #expect(calls < 1000)
+        #expect(shard.memoryBytes < full / 10 * 7)
+        shard.space.audit()
+    }
+
     @Test func `a refused overwrite leaves the old value`() throws {
         let shard = try Shard({
             $0.memoryBytesMax = 4 << 20

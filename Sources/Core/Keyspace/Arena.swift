@@ -25,6 +25,9 @@ import Safety
         /// Links dead large records whose memory is not fully released yet.
         var next: UInt32
         var state: State
+        /// The cleaner has filled and closed it. Moving its records again would leave as long an
+        /// empty end, so only its dead bytes are worth cleaning.
+        var isPacked = false
     }
 
     /// How many empty segments are kept for reuse instead of being returned to the kernel.
@@ -59,6 +62,8 @@ import Safety
     private(set) var live = 0
     private(set) var heldSegments = 0
     private(set) var largeBytes = 0
+    /// The empty ends of the packed segments.
+    private var packedEndBytes = 0
     /// The segment that the cleaner is emptying, and the cleaner's offset in it.
     private(set) var victim = -1
     private var victimOffset = 0
@@ -86,14 +91,26 @@ import Safety
     /// The size in bytes of a table of `count` segments.
     static func tableBytes(_ count: Int) -> Int { count * MemoryLayout<Segment>.stride }
 
+    private subscript(segment: Int) -> Segment {
+        get {
+            invariant(segment >= 0 && segment < used, "a segment outside the arena")
+            return unsafe segments[segment]
+        }
+        set {
+            invariant(segment >= 0 && segment < used, "a segment outside the arena")
+            unsafe segments[segment] = newValue
+        }
+    }
+
     // MARK: Accounting
 
     /// The arena's resident memory, including garbage, open segments and warm segments.
     var residentBytes: Int { (heldSegments + warmCount) * segmentBytes + largeBytes }
 
-    /// Resident bytes that belong to no live record and cannot be reused until they are cleaned.
+    /// Resident bytes that belong to no live record, and that cleaning can free.
     var garbage: Int {
         heldSegments * segmentBytes - (live - largeBytes) - room(writing) - room(surviving)
+            - packedEndBytes
     }
 
     @inline(__always)
@@ -148,7 +165,7 @@ import Safety
             guard isSurvivor || spareSegments > Arena.cleanerReserve else { return 0 }
             let taken = takeSegment(limit: limit)
             guard taken >= 0 else { return 0 }
-            if segment >= 0 { unsafe segments[segment].state = .closed }
+            if segment >= 0 { close(segment, isPacked: isSurvivor) }
             segment = taken
             if isSurvivor { surviving = taken } else { writing = taken }
         }
@@ -268,9 +285,11 @@ import Safety
     mutating func chooseVictim() -> Bool {
         var best = -1
         var least = UInt32(segmentBytes - segmentBytes / 16)
+        let deadBytesMin = UInt32(segmentBytes / 32)
         for segment in 0..<used {
             let entry = unsafe segments[segment]
             guard entry.state == .closed, entry.live < least else { continue }
+            if entry.isPacked, entry.fill - entry.live < deadBytesMin { continue }
             best = segment
             least = entry.live
             if least == 0 { break }
@@ -331,7 +350,14 @@ import Safety
         return segment
     }
 
+    private mutating func close(_ segment: Int, isPacked: Bool) {
+        self[segment].state = .closed
+        self[segment].isPacked = isPacked
+        if isPacked { packedEndBytes += room(segment) }
+    }
+
     private mutating func giveSegment(_ segment: Int) {
+        if self[segment].isPacked { packedEndBytes -= room(segment) }
         heldSegments -= 1
         freeCount += 1
         lowestFree = min(lowestFree, segment)
@@ -456,6 +482,7 @@ extension Arena {
         var held = 0
         var large = 0
         var warm = 0
+        var packedEnds = 0
         var dead = Set<Int>()
         for first in [deadLarge, leavingLarge] {
             var next = first
@@ -465,7 +492,8 @@ extension Arena {
             }
         }
         for segment in 0..<used {
-            let entry = unsafe segments[segment]
+            let entry = self[segment]
+            if entry.isPacked { packedEnds += room(segment) }
             switch entry.state {
             case .free, .largeRest: break
             case .freeWarm: warm += 1
@@ -498,6 +526,7 @@ extension Arena {
         invariant(liveSeen == live, "the arena's live bytes are miscounted")
         invariant(held == heldSegments, "the held segments are miscounted")
         invariant(large == largeBytes, "the large records' bytes are miscounted")
+        invariant(packedEnds == packedEndBytes, "the ends of packed segments are miscounted")
         invariant(warm == warmCount, "the warm segments are miscounted")
     }
 }
