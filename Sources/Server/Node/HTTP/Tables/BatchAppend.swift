@@ -24,6 +24,8 @@ final class BatchAppend {
     /// The appends in flight share syncs and rounds of consensus. Each holds a reply slot, and may
     /// hold a copy of the value.
     private static var inFlightMax: Int { 512 }
+    /// While slots are scarce, so that a client takes hardly more of them than it has connections.
+    private static var inFlightMin: Int { 2 }
     private static var inFlightBytesMax: Int { 1 << 20 }
     /// A batch that has met 503 for this long gives up its other keys, each of which could wait as
     /// long. Its client repeats them, perhaps at another node.
@@ -203,7 +205,9 @@ final class BatchAppend {
     /// Submits the next keys. What follows is another step, or the wait for an answer.
     private func submitKeys(from connection: Connection, on shard: inout Shard) {
         let valueBytes = phase == .appending ? body.value.count : 1
-        let windowSize = max(1, min(Self.inFlightMax, Self.inFlightBytesMax / valueBytes))
+        // Like deep pipelines, batches leave half of the reply slots to other requests.
+        let slots = shard.replySlots.hasPlenty ? Self.inFlightMax : Self.inFlightMin
+        let windowSize = max(1, min(slots, Self.inFlightBytesMax / valueBytes))
         var keysLeft = max(1, min(Self.keysPerStep, Self.valueBytesPerStep / valueBytes))
         while keysLeft > 0, inFlight < windowSize, refusal == nil, let item = items.next() {
             guard submit(item.key, from: connection, on: &shard) else {
