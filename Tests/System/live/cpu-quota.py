@@ -5,7 +5,6 @@ A case repeats one kind of bulk work in a quarter of a core, and reads the kerne
 `./dev measure` adds a tight bound on that count, and a quiet client whose latencies are judged.
 """
 import itertools
-import multiprocessing
 import os
 import re
 import resource
@@ -17,11 +16,12 @@ from pathlib import Path
 
 sys.path[0] += "/.."
 from harness import MEASURING, Failure, until
-from harness.http1 import Connection, Origin, request
+from harness.http1 import Connection, request
 from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.members import ADMIN, Member, eventually
 from harness.node import Node
+from harness.quiet import QuietClient
 from harness.resp import Redis
 from harness.run import Skipped, binary, case, engine, main, need, same
 
@@ -185,41 +185,16 @@ def the_time_of_nats_counts(s):
 
 # Bulk work.
 
-def time_quiet_client(node, is_over, results):
-    """It runs in a process of its own, so that it does not wait for Python's lock."""
-    origin = Origin(node, "127.0.0.2")
-    http, listener = Connection(origin), Stream(origin, "/quiet/subscribe/k")
-    topic_ms, get_ms = [], []
-    while not is_over.wait(0.005):
-        began = time.monotonic()
-        http.send(request("POST", "/quiet/publish/k", {"value": 1}, BOB))
-        listener.message()
-        topic_ms.append(1000 * (time.monotonic() - began))
-        same(http.read().status, 202)
-        began = time.monotonic()
-        http.expect(404, "GET", "/quiet/key/k")
-        get_ms.append(1000 * (time.monotonic() - began))
-    results.put([sorted(times)[len(times) * 99 // 100] for times in (topic_ms, get_ms)])
-
-
 @contextmanager
 def quiet_client(node):
     if not MEASURING:
         yield
         return
-    processes = multiprocessing.get_context("fork")
-    is_over, results = processes.Event(), processes.Queue()
-    client = processes.Process(target=time_quiet_client, args=(node, is_over, results))
-    client.start()
-    try:
+    with QuietClient(node, BOB) as p99:
         yield
-    finally:
-        is_over.set()
-        client.join()
-    topic_ms, get_ms = results.get(timeout=1)
-    print(f"  p99 of a quiet topic {topic_ms:.1f} ms, of a GET {get_ms:.1f} ms")
-    at_most(topic_ms, QUIET_TOPIC_MS_MAX, "a quiet topic's p99 in ms")
-    at_most(get_ms, GET_MS_MAX, "a GET's p99 in ms")
+    print(f"  p99 of a quiet topic {p99.topic_ms:.1f} ms, of a GET {p99.get_ms:.1f} ms")
+    at_most(p99.topic_ms, QUIET_TOPIC_MS_MAX, "a quiet topic's p99 in ms")
+    at_most(p99.get_ms, GET_MS_MAX, "a GET's p99 in ms")
 
 
 def stays_below_the_quota(s, work):
