@@ -272,6 +272,48 @@ def a_receiver_that_never_answers_delays_nobody(s):
         same(s.wait_hook("silent", lambda hook: hook["last_error"])["last_error"], "Timeout was reached")
 
 
+@case
+def parallel_sets_how_many_requests_a_webhook_has_in_flight(s):
+    def check(counts):
+        for name, count in counts.items():
+            s.receiver.wait(f"/{name}", count)
+        # Each of these hooks has had time for a request too many when another hook has sent all changes.
+        s.webhook("quick", "marker/*")
+        s.put_many("marker", [f"k{number}" for number in range(100)])
+        s.events("quick", 100)
+        same({name: len(s.receiver.at(f"/{name}")) for name in counts}, counts)
+        same({name: s.ask(200, "GET", f"/hooks/{name}").json["parallel"] for name in counts}, counts)
+        s.ask(204, "DELETE", "/hooks/quick")
+    s.start()
+    counts = {"one": 1, "many": 64}
+    for name, count in counts.items():
+        s.receiver.answers[f"/{name}"] = s.receiver.never
+        s.webhook(name, "t/*", parallel=count)
+    s.put_many("t", [f"k{number}" for number in range(100)])
+    check(counts)
+    s.node.kill()
+    s.receiver.posts.clear()
+    s.restart()
+    check(counts)
+
+
+@case
+def parallel_is_only_for_webhooks_and_keeps_the_order_of_each_log(s):
+    s.start(*PUSH)
+    for count in [0, 65, -1, 1.5, "8"]:
+        s.webhook("w", "t/*", status=400, parallel=count)
+    s.push("p", "t/*", status=400, parallel=2)
+    s.webhook("w", "t/*", parallel=64)
+    keys = [f"k{number}" for number in range(10)]
+    for number in range(10):
+        s.ask(200, "POST", "/t/append", {"keys": keys, "value": number})
+    posts = [post.json for post in s.receiver.wait("/w", 100)]
+    for key in keys:
+        same([post["value"] for post in posts if post["key"] == key], list(range(10)))
+    s.webhook("w", "t/*", status=200)
+    same("parallel" in s.ask(200, "GET", "/hooks/w").json, False)
+
+
 def check_all_arrives(s, name, states, entries):
     """`states` has each key's acknowledged value, None if it is gone. A write without an answer may be there too."""
     def missing():
