@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import tempfile
 import threading
 import time
 import uuid
@@ -85,6 +86,12 @@ class Shell:
             said.append(line)
         late.cancel()
         return -1, "".join(said) + f"it did not end within {LIMIT} s"
+
+    def exported(self):
+        """A reader starts a program from this shell, so it gets the variables that the page has exported."""
+        with tempfile.NamedTemporaryFile("r") as file:
+            self.say(f"env -0 >{file.name}")
+            return dict(pair.split("=", 1) for pair in file.read().split("\0") if pair)
 
     def kill(self):
         """With all that it has started: they hold its output open."""
@@ -167,7 +174,7 @@ def run(top, name):
                 good = status in (0, 124)
                 yield good, f"{said}: {block.splitlines()[0]}" + ("" if good else f"\n{found}")
             elif language in ("js", "python"):
-                status, found = place.play(language, block)
+                status, found = place.play(language, block, shell.exported())
                 good = status in (0, None) and "Error" not in found
                 yield good, f"{said}: {language}" + ("" if good else f"\n{found}")
             elif language == "sql" and place.postgres:

@@ -56,7 +56,7 @@ class Place:
         with closing(Session(self.environment["OUTBOX_URL"])) as sql:
             until(lambda: not sql("TABLE needletail.outbox"), "the outbox does not drain")
 
-    def play(self, language, text, seconds=8):
+    def play(self, language, text, environment=None, seconds=8):
         """What a program prints. One that listens is ended after its first line and a moment."""
         if language == "js":
             shutil.copy(os.path.join(self.top, "clients/javascript/needletail.js"),
@@ -77,7 +77,7 @@ class Place:
                        "python": [own if os.path.exists(own) else "python3"]}[language]
             process = subprocess.Popen(
                 [*command, name], cwd=self.folder,
-                env=self.environment, stdout=output, stderr=subprocess.STDOUT)
+                env=environment or self.environment, stdout=output, stderr=subprocess.STDOUT)
         end = time.monotonic() + seconds
         while process.poll() is None and time.monotonic() < end:
             time.sleep(0.05)
