@@ -1,0 +1,15 @@
+#!/usr/bin/env python3
+"""Batches of appends, pages of entries, the deletion of an entry, and a table's retention.
+
+Most cases run on one node, on three nodes, and at a node that does not hold their keys. Words such as `spread` or
+`"one node"` choose among these.
+"""
+import sys
+
+sys.path[0] += "/.."
+from harness.run import main
+from inbox import batches, entries, retention  # noqa: F401
+from inbox.sites import all_cases
+
+# The two clusters start side by side.
+main(cases=all_cases, at_once=3)

@@ -1,0 +1,198 @@
+"""The nodes that a case asks, and the two ways to mark a case."""
+import itertools
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from urllib.parse import quote
+
+from harness import until
+from harness.http1 import Connection, request
+from harness.listeners import SIGNING_KEY, Stream, granted
+from harness.members import ADMIN, PATIENCE_S, Redis
+from harness.node import Node
+from harness.ports import free_port
+from harness.run import Case, binary, same
+from harness.spread import Spread
+
+QUOTA_BYTES = 1 << 20
+OPTIONS = ["--table-read", "granted", "--table-write", "granted", "--quota-bytes", str(QUOTA_BYTES)]
+SECRETS = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
+#: The nodes of a busy machine must not pass for dead.
+CLUSTER_OPTIONS = [*OPTIONS, "--ttl", "10s"]
+#: A case may move its node's clock by weeks.
+TOKEN_S = 365 * 86400
+BACKEND = granted("backend", TOKEN_S, needletail="backend", read=["*"], write=["*"])
+ROOT = granted("admin", TOKEN_S, needletail="admin")
+#: Enough keys to meet every shard, and every holder of a spread table.
+KEY_COUNT = 12
+PAGE_ENTRIES_MAX = 1000
+
+
+def user(name, read=(), write=()):
+    return granted(name, TOKEN_S, read=read, write=write)
+
+
+class Site(ExitStack):
+    """A table that belongs to one case, and the node that the case asks."""
+    table_numbers = itertools.count(1)
+
+    def __init__(self, node, cluster=None, **rules):
+        super().__init__()
+        self.node, self.cluster = node, cluster
+        self.table = f"inbox{next(self.table_numbers)}"
+        #: In a cluster, this header makes a read wait for the last write.
+        self.last_write = []
+        self.set_rules(**rules)
+
+    def keys(self, count=KEY_COUNT):
+        """If the table is spread, the node holds none of them."""
+        names = (f"u{number}" for number in itertools.count())
+        if self.cluster:
+            names = (name for name in names if self.node in self.cluster.strangers(name, self.table))
+        return list(itertools.islice(names, count))
+
+    def key(self):
+        return self.keys(1)[0]
+
+    def path(self, route, key):
+        return f"/{self.table}/{route}/{quote(key, safe='')}"
+
+    def ask(self, status, method, path, body=None, token=BACKEND, headers=()):
+        if method == "GET":
+            headers = [*headers, *self.last_write]
+        with closing(Connection(self.node, PATIENCE_S)) as http:
+            answer = http.expect(status, method, path, body, token, headers)
+        if position := answer.headers.get("x-needletail-token"):
+            self.last_write = [f"X-Needletail-Token: {position}"]
+        return answer
+
+    def set_rules(self, status=200, **rules):
+        return self.ask(status, "PUT", f"/{self.table}", rules, ROOT).json
+
+    def append(self, key, value, query="", status=201, **more):
+        return self.ask(status, "POST", self.path("append", key) + query, {"value": value}, **more).json.get("offset")
+
+    def batch(self, keys, value, query="", status=200, **more):
+        return self.ask(status, "POST", f"/{self.table}/append{query}", {"keys": keys, "value": value}, **more).json
+
+    def fill(self, key, values):
+        """Makes a log with one request."""
+        self.ask(201, "PUT", self.path("log", key), list(values))
+
+    def append_bytes(self, key, data):
+        """The harness would send a body as JSON."""
+        headers = ["Content-Type: application/octet-stream", f"Content-Length: {len(data)}"]
+        with closing(Connection(self.node, PATIENCE_S)) as http:
+            http.send(request("POST", self.path("log", key), None, BACKEND, headers) + data)
+            same(http.read().status, 204)
+
+    def page(self, key, query="", status=200, **more):
+        return self.ask(status, "GET", self.path("entries", key) + query, **more).json
+
+    def pages(self, key, limit=PAGE_ENTRIES_MAX):
+        pages = [self.page(key, f"?limit={limit}")]
+        while pages[-1]["more"]:
+            before = pages[-1]["entries"][-1]["offset"]
+            pages.append(self.page(key, f"?limit={limit}&before={before}"))
+        return [page["entries"] for page in pages]
+
+    def entries(self, key):
+        """All entries, oldest first."""
+        return [entry for page in self.pages(key) for entry in page][::-1]
+
+    def values(self, key):
+        return [entry["value"] for entry in self.entries(key)]
+
+    def delete_entry(self, key, offset, status=200, **more):
+        return self.ask(status, "DELETE", self.path("entries", key) + f"?offset={offset}", **more).json
+
+    def summary(self, key):
+        return self.ask(200, "GET", self.path("key", key)).json["value"]
+
+    def count(self, key):
+        """None if there is no log."""
+        answer = self.node.ask("GET", self.path("key", key), None, BACKEND, self.last_write)
+        return None if answer.status == 404 else answer.json["value"]["count"]
+
+    def await_count(self, key, count):
+        until(lambda: self.count(key) == count, f"the count of {key} does not become {count}", self.node, PATIENCE_S, 0.02)
+
+    def follow(self, key):
+        """A stream that gets each later event of the log."""
+        stream = self.enter_context(closing(Stream(self.node, self.path("subscribe", key), BACKEND, self.last_write)))
+        next(event for event in iter(stream.event, None) if event["event"] == "following")
+        return stream
+
+    def redis(self):
+        redis = self.enter_context(closing(Redis(self.node)))
+        redis("SELECT", self.table)
+        return redis
+
+    def restart(self):
+        self.node.kill()
+        self.node.start()
+        self.node.wait_ready()
+
+
+def start_node(directory, *options):
+    return Node(binary(), directory, "--test-routes", *OPTIONS, *options, env=SECRETS, shards=3, port=free_port())
+
+
+@contextmanager
+def one_node(home):
+    with start_node(home + "/data") as node:
+        yield partial(Site, node.wait_ready())
+
+
+@contextmanager
+def three_nodes(home):
+    with Spread(binary(), home, 3, *CLUSTER_OPTIONS, replicas=None, env=SECRETS) as cluster:
+        yield partial(Site, cluster.nodes[1])
+
+
+@contextmanager
+def four_nodes_with_two_replicas(home):
+    with Spread(binary(), home, 4, *CLUSTER_OPTIONS, replicas=2, env=SECRETS) as cluster:
+        yield partial(Site, cluster.nodes[1], cluster)
+
+
+#: Each setup has the end of its cases' names, its nodes, and its table's rules.
+SETUPS = [
+    ("in a spread table", four_nodes_with_two_replicas, {}),
+    ("in a spread table with eventual logs", four_nodes_with_two_replicas, {"logs": "eventual"}),
+    ("with strong logs", three_nodes, {}),
+    ("with eventual logs", three_nodes, {"logs": "eventual"}),
+    ("in a strong table", three_nodes, {"consistency": "strong"}),
+    ("on one node", one_node, {}),
+]
+portable_functions = []
+lone_cases = []
+
+
+def everywhere(function):
+    """The case runs in each of the setups."""
+    portable_functions.append(function)
+
+
+def alone(*options):
+    """The case gets its own node with these options, so it may restart the node or move its clock."""
+    def register(function):
+        def run(home):
+            with start_node(home + "/data", *options) as node, Site(node.wait_ready()) as site:
+                function(site)
+        lone_cases.append(Case(run, name_of(function)))
+    return register
+
+
+def name_of(function):
+    return function.__name__.replace("_", " ")
+
+
+def run_with_rules(function, rules, make_site):
+    with make_site(**rules) as site:
+        function(site)
+
+
+def all_cases():
+    portable_cases = [Case(partial(run_with_rules, function, rules), f"{name_of(function)}, {where}", shared=nodes)
+                      for where, nodes, rules in SETUPS for function in portable_functions]
+    return portable_cases + lone_cases
