@@ -1,0 +1,129 @@
+"""The recipes that docs/guides/inboxes.md quotes from here."""
+import subprocess
+
+from harness import until
+from harness.listeners import granted
+from harness.receiver import PUSH_KEYS, Receiver
+from harness.run import binary, same
+from harness.stored_bytes import stored_bytes
+
+from .python_client import Client
+from .sites import ROOT, TOKEN_S, alone, user
+
+PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
+#: It has only the rights that the guide gives to the backend.
+GUIDES_BACKEND = granted("backend", TOKEN_S, needletail="backend", read=["read/*"], write=["inbox/*", "read/*", "dismissed/*"])
+ALICE, BOB = "id-of-alice", "id-of-bob"
+
+
+def on_webhook(backend, event, send_email):
+    if event["event"] != "Appended":
+        return
+    read = backend.get("read", event["key"])
+    if read is None or read["value"] < event["offset"]:
+        send_email(event["key"], event["value"])
+
+
+def erase(backend, user_id):
+    backend.revoke(user_id)
+    for table in "inbox", "read", "dismissed":
+        backend.delete(table, user_id)
+
+
+def connect(s, token=GUIDES_BACKEND):
+    return s.enter_context(Client(f"http://127.0.0.1:{s.node.port}", token))
+
+
+def page_token(user_id):
+    return user(user_id, read=[f"inbox/{user_id}", f"read/{user_id}"], write=[f"read/{user_id}"])
+
+
+@alone()
+def an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(s):
+    backend, receiver = connect(s), s.enter_context(Receiver())
+    # The guide's ten seconds could pass on a busy machine before the test has read anything.
+    hook = {"topics": ["inbox/*"], "url": receiver.url + "/unseen", "wait": "1h", "parallel": 32}
+    s.ask(201, "PUT", "/hooks/unseen", hook, ROOT)
+    seen = backend.append("inbox", ALICE, "seen")
+    dismissed = backend.append("inbox", ALICE, "dismissed")
+    backend.append("inbox", ALICE, "unseen")
+    backend.append("inbox", BOB, "his first")
+    page = connect(s, page_token(ALICE))
+    page.put("read", ALICE, seen)
+    backend.delete_entry("inbox", ALICE, dismissed)
+    same(receiver.posts, [])
+    s.node.advance_clock(3601)
+    until(lambda: {"unseen", "his first"} <= {post.json.get("value") for post in receiver.at("/unseen")}, "the webhook misses an entry")
+    emails = []
+    for post in receiver.at("/unseen"):
+        on_webhook(backend, post.json, lambda *email: emails.append(email))
+    same(sorted(emails), [(ALICE, "unseen"), (BOB, "his first")])
+
+
+def use_inbox(s, backend, receiver, user_id):
+    """Leaves a text of the user in each place that holds one. Returns these texts."""
+    texts = {place: f"{place} of {user_id[::-1]}" for place in ["oldest", "dismissed", "paged", "newest", "batched", "pending"]}
+    page = connect(s, page_token(user_id))
+    backend.append("inbox", user_id, texts["oldest"])
+    dismissed = backend.append("inbox", user_id, texts["dismissed"])
+    s.ask(204, "POST", f"/inbox/log/{user_id}", [{"title": texts["paged"], "body": "Your order has shipped. " * 8}] * 2000)
+    backend.append_many("inbox", [user_id], texts["batched"])
+    texts["read marker"] = backend.append("inbox", user_id, texts["newest"], idempotency_key=f"key of {user_id}")
+    page.put("read", user_id, texts["read marker"])
+    backend.delete_entry("inbox", user_id, dismissed)
+    backend.put("dismissed", user_id, dismissed)
+    texts["dismissal"] = dismissed
+    texts["push address"] = f"{receiver.url}/{user_id[::-1]}"
+    push = {"endpoint": texts["push address"], "keys": PUSH_KEYS}
+    page.request("PUT", "/hooks/browser", {"topics": [f"inbox/{user_id}"], "push": push, "wait": "24h"})
+    backend.append("inbox", user_id, texts["pending"])
+    until(lambda: page.request("GET", "/hooks/browser")["owed"], "no push is pending", pause=0.02)
+    return texts
+
+
+def found_in(directory, texts):
+    data = stored_bytes(directory)
+    return {place for place, text in texts.items() if text.encode() in data}
+
+
+def restore_new_backup(s, name):
+    """A restore moves the backup's files into place as they are."""
+    directory = f"{s.node.directory}-{name}"
+    backup = s.ask(200, "GET", "/admin/backup", token=ROOT).body
+    subprocess.run([binary(), "restore", "-", directory], input=backup, check=True, capture_output=True)
+    return directory
+
+
+def prepare_erasure(s):
+    """The search must find all her texts before the recipe, or their absence would prove nothing."""
+    backend, receiver = connect(s), s.enter_context(Receiver())
+    hers, his = (use_inbox(s, backend, receiver, user_id) for user_id in (ALICE, BOB))
+    same(found_in(restore_new_backup(s, "before"), hers), set(hers))
+    hers["in the journal"] = "written after the snapshot"
+    backend.append("inbox", ALICE, hers["in the journal"])
+    same(found_in(s.node.directory, hers), set(hers))
+    return backend, hers, his
+
+
+def check_erased(directory, hers, his):
+    same(found_in(directory, hers), set())
+    same(found_in(directory, his), set(his))
+    # The guide says that her id remains.
+    same(found_in(directory, {"id": ALICE}), {"id"})
+
+
+@alone(*PUSH)
+def after_the_recipe_and_a_snapshot_her_text_is_neither_in_the_data_folder_nor_in_a_new_backup(s):
+    backend, hers, his = prepare_erasure(s)
+    erase(backend, ALICE)
+    s.ask(200, "POST", "/admin/snapshot", token=ROOT)
+    check_erased(s.node.directory, hers, his)
+    check_erased(restore_new_backup(s, "after"), hers, his)
+
+
+@alone(*PUSH)
+def a_backup_right_after_the_recipe_lacks_her_text_and_also_cleans_the_data_folder(s):
+    backend, hers, his = prepare_erasure(s)
+    erase(backend, ALICE)
+    check_erased(restore_new_backup(s, "after"), hers, his)
+    check_erased(s.node.directory, hers, his)
