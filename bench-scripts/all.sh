@@ -1,5 +1,5 @@
 #!/bin/bash
-# Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in about 40 minutes.
+# Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in about 50 minutes.
 #
 # It needs root, release builds, the engine, and a machine that does nothing else. Each part replaces its own file in
 # Benchmarks/results. A part that fails does not stop the others.
@@ -16,7 +16,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
 
-parts="verify vps million pusher push busy idle http redis records synced three six waits logs hooks link failover"
+parts="verify vps million pusher push busy idle http redis records synced three six waits logs inboxes hooks link failover"
 RESULTS=${RESULTS:-Benchmarks/results}
 # A part that hangs ends after this long.
 seconds_max=900
@@ -41,6 +41,7 @@ part() {
         six) run Tests/System/spread/audits.py --six every_key ;;
         waits) ROUNDS=1 run bench-scripts/waits.py idle lposall keys mset flushall sunionstore ;;
         logs) PARTS="everysec crowd" SECONDS_EACH=1 run bench-scripts/logs.sh ;;
+        inboxes) run bench-scripts/inboxes.py ;;
         hooks) run bench-scripts/hooks.py ;;
         link) run bench-scripts/link.sh ;;
         failover) run bench-scripts/cluster.py failover ;;

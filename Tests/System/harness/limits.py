@@ -7,14 +7,14 @@ from .members import eventually
 
 
 @contextmanager
-def limited(name, cpus):
-    """A command that starts another within so many processors and 512 MB, and the folders of its control group."""
+def limited(name, cpus, memory_bytes=512 << 20):
+    """A command that starts another within these limits, and the folders of its control group."""
     root, name, quota = Path("/sys/fs/cgroup"), f"needletail-{os.getpid()}-{name}", int(cpus * 100_000)
     if (root / "cgroup.controllers").exists():
-        limits = {root / name / "cpu.max": f"{quota} 100000", root / name / "memory.max": 512 << 20}
+        limits = {root / name / "cpu.max": f"{quota} 100000", root / name / "memory.max": memory_bytes}
     else:
         limits = {root / "cpu" / name / "cpu.cfs_quota_us": quota,
-                  root / "memory" / name / "memory.limit_in_bytes": 512 << 20}
+                  root / "memory" / name / "memory.limit_in_bytes": memory_bytes}
     folders = {file.parent for file in limits}
     with ExitStack() as stack:
         for folder in folders:
