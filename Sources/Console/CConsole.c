@@ -193,6 +193,9 @@ static const unsigned char web_push_md[] = {
 static const unsigned char hooks_md[] = {
 #embed "../../docs/reference/hooks.md"
 };
+static const unsigned char inboxes_md[] = {
+#embed "../../docs/guides/inboxes.md"
+};
 static const unsigned char notifications_md[] = {
 #embed "../../docs/guides/notifications.md"
 };
@@ -401,6 +404,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/docs/ai-answer.md", MARKDOWN, ai_answer_md),
     FILE("/assets/docs/coming-from.md", MARKDOWN, coming_from_md),
     FILE("/assets/docs/htmx.md", MARKDOWN, htmx_md),
+    FILE("/assets/docs/inboxes.md", MARKDOWN, inboxes_md),
     FILE("/assets/docs/notifications.md", MARKDOWN, notifications_md),
     FILE("/assets/docs/webhooks.md", MARKDOWN, webhooks_md),
     FILE("/assets/docs/pusher.md", MARKDOWN, pusher_md),
