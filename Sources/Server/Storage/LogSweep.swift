@@ -137,7 +137,7 @@ extension Store {
     private mutating func deletionDueMs(of log: Log, in table: TableNumber) -> Int64 {
         let ageMs = retention(of: table).ageMs
         // A log with a status belongs to a fork, which decides when it ends.
-        guard ageMs > 0, unsafe log.count == 0 && log.addedCount > 0 && log.durableStatus == nil
+        guard ageMs > 0, unsafe log.count == 0 && log.end != .zero && log.durableStatus == nil
         else { return .max }
         return unsafe log.end.stamp.milliseconds + ageMs
     }

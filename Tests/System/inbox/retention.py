@@ -152,3 +152,17 @@ def retention_goes_on_in_a_restored_backup(s):
     subprocess.run([binary(), "restore", "-", restored], input=backup, check=True, capture_output=True)
     s.node = s.enter_context(start_node(restored)).wait_ready()
     check_that_retention_goes_on(s, "idle")
+
+
+@alone()
+def a_stream_that_only_claims_earlier_entries_is_not_deleted(s):
+    claiming, expiring = s.keys(2)
+    redis = s.redis()
+    redis("XGROUP", "CREATE", claiming, "workers", "$", "MKSTREAM")
+    redis("XSETID", claiming, "5-0", "ENTRIESADDED", "3")
+    s.set_rules(keep_for="1s")
+    # The second round of the sweep begins when the first has seen every log.
+    for _ in range(2):
+        s.append(expiring, 1)
+        s.await_count(expiring, None)
+    same(redis("EXISTS", claiming), 1)
