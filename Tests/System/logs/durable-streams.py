@@ -113,7 +113,7 @@ def a_delete_that_names_entries_leaves_the_log(home):
     with start(home) as node:
         alice = Client(node, log_in(node, "alice"))
         offset = alice(201, "PUT", "/t/log/a", TEXT, "kept").headers["Stream-Next-Offset"]
-        for query in f"offset={offset}", f"before={offset}", "other=1&limit=1", "offset=", "offset":
+        for query in f"offset={offset}", f"before={offset}", "other=1&limit=1", "offset=", "offset", "%6fffset=1":
             alice(400, "DELETE", "/t/log/a?" + query)
         same(alice(200, "GET", "/t/log/a").body, b"kept")
         alice(204, "DELETE", "/t/log/a?other=1")

@@ -79,8 +79,8 @@ public struct DurableRequest {
     private static func refuseEntryParameters(of request: borrowing Request) throws(DurableReply) {
         var items = request.queryItems
         while let item = items.next(in: request.span) {
-            let name = String(decoding: request.slice(item.name))
-            if ["offset", "before", "limit"].contains(name) {
+            let names: [StaticString] = ["offset", "before", "limit"]
+            for name in names where QueryName.isNamed(request.slice(item.name), name) {
                 throw .bad("DELETE removes the whole log, so it takes no offset, before or limit")
             }
         }
