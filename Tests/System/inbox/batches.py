@@ -1,10 +1,16 @@
 """POST /TABLE/append"""
 import itertools
+from contextlib import closing
 
+from harness import until
+from harness.faults import HANG, Faults
+from harness.http1 import Connection, request
+from harness.members import PATIENCE_S
+from harness.node import Node
 from harness.receiver import Receiver
-from harness.run import same
+from harness.run import binary, same
 
-from .sites import BACKEND, QUOTA_BYTES, ROOT, alone, everywhere, user
+from .sites import BACKEND, OPTIONS, QUOTA_BYTES, ROOT, SECRETS, Site, alone, everywhere, user, without_node
 
 KEYS_MAX = 10_000
 BYTES_MAX = 16 << 20
@@ -208,3 +214,27 @@ def a_full_node_names_the_logs_that_it_refused_and_a_repeat_completes_them(s):
     s.restart()
     same(s.batch(keys, value, headers=headers)["errors"], {})
     same({s.count(key) for key in keys}, {number + 1})
+
+
+@without_node
+def batches_that_wait_for_the_disk_leave_reply_slots_to_other_clients(home):
+    faults = Faults(home)
+    with Node(binary(), home + "/data", *OPTIONS, env={**SECRETS, **faults.environment}, shards=1) as node, Site(node.wait_ready()) as s:
+        # A shard has 16,384 slots, and each batch would like 512.
+        connections = [s.enter_context(closing(Connection(node, PATIENCE_S))) for _ in range(40)]
+        faults.arm("sync", HANG)
+        s.callback(faults.disarm, "sync")
+        for number, connection in enumerate(connections):
+            body = {"keys": [f"{number}/{key}" for key in range(600)], "value": 1}
+            connection.send(request("POST", f"/{s.table}/append", body, BACKEND, ["X-Consistency: strong"]))
+
+        key_counts = [0]
+
+        def have_stopped():
+            key_counts.append(s.ask(200, "GET", "/stats", token=ROOT).json["total_keys"])
+            return key_counts[-1] == key_counts[-2] > 4000
+
+        until(have_stopped, "the batches do not wait", node, PATIENCE_S, 0.1)
+        s.append("bystander", 1)
+        faults.disarm("sync")
+        same({len(connection.read().json["offsets"]) for connection in connections}, {600})

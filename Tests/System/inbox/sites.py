@@ -1,4 +1,4 @@
-"""The nodes that a case asks, and the two ways to mark a case."""
+"""The nodes that a case asks, and the ways to mark a case."""
 import itertools
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -181,6 +181,11 @@ def alone(*options):
                 function(site)
         lone_cases.append(Case(run, name_of(function)))
     return register
+
+
+def without_node(function):
+    """The case gets a folder, and starts its node by itself."""
+    lone_cases.append(Case(function, name_of(function)))
 
 
 def name_of(function):
