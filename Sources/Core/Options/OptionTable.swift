@@ -119,7 +119,7 @@ extension Option {
             "snapshot-every", .node,
             .duration(1_000...(365 * 86_400_000)) { $0.snapshotEveryMs = $1 },
             default: .value("1h"),
-            doc: "Take a snapshot at this interval, if anything was written."),
+            doc: "Take a snapshot at this interval, if 64 KiB or more were written."),
         Option(
             "dbfilename", .node,
             .text(
