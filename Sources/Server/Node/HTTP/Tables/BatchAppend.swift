@@ -205,9 +205,7 @@ final class BatchAppend {
     /// Submits the next keys. What follows is another step, or the wait for an answer.
     private func submitKeys(from connection: Connection, on shard: inout Shard) {
         let valueBytes = phase == .appending ? body.value.count : 1
-        // Like deep pipelines, batches leave half of the reply slots to other requests.
-        let slots = shard.replySlots.hasPlenty ? Self.inFlightMax : Self.inFlightMin
-        let windowSize = max(1, min(slots, Self.inFlightBytesMax / valueBytes))
+        let windowSize = max(1, min(inFlightLimit(on: &shard), Self.inFlightBytesMax / valueBytes))
         var keysLeft = max(1, min(Self.keysPerStep, Self.valueBytesPerStep / valueBytes))
         while keysLeft > 0, inFlight < windowSize, refusal == nil, let item = items.next() {
             guard submit(item.key, from: connection, on: &shard) else {
@@ -227,6 +225,16 @@ final class BatchAppend {
             items.restart()
         }
         scheduleStep(on: &shard)
+    }
+
+    private func inFlightLimit(on shard: inout Shard) -> Int {
+        // Like deep pipelines, batches leave half of the reply slots to other requests.
+        guard shard.replySlots.hasPlenty else { return Self.inFlightMin }
+        let answersWait =
+            shard.store.isInCluster || shard.store.commitPoint.waitsForDisk
+            || parameters.consistency == .strong || shard.store.consistency(of: table) == .strong
+        // Otherwise more would only queue on the other shards, ahead of the payer's other requests.
+        return answersWait ? Self.inFlightMax : Self.keysPerStep
     }
 
     /// False: there is no room for the work now.
