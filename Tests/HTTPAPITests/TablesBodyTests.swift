@@ -275,7 +275,7 @@ import Wire
         for value in ["-1", "1.5", "\"5\"", "null"] {
             #expect(settings("{\"keep\":\(value)}") == .refused(.badKeep))
         }
-        for value in ["30", "\"\"", "\"a month\"", "null"] {
+        for value in ["30", "\"30\"", "\"\"", "\"a month\"", "null"] {
             #expect(settings("{\"keep_for\":\(value)}") == .refused(.badKeepFor))
         }
     }

@@ -40,7 +40,8 @@ public enum TableSettingsBody {
             case .badLogs: return "logs must be eventual or strong"
             case .badKeep: return "keep must be a number of entries; 0 removes the limit"
             case .badKeepFor:
-                return "keep_for must be a duration such as \"30d\"; 0 removes the limit"
+                return
+                    "keep_for must be a duration with a unit, such as \"30d\"; 0 removes the limit"
             }
         }
     }
@@ -188,11 +189,14 @@ public enum TableSettingsBody {
         return nil
     }
 
-    /// A duration in quotes, or 0. Another bare number could mean seconds or days.
+    /// A duration with a unit, or 0. Whoever writes 30 may mean days, and 30 seconds would empty the
+    /// table.
     private static func age(_ value: RawSpan) -> Int64? {
-        if value.equals("0") { return 0 }
+        if value.equals("0") || isString(value, "0") { return 0 }
         guard JSONKind(of: value) == .string else { return nil }
-        return AppendOptions.age(value.extracting(1..<value.count - 1))
+        let text = value.extracting(1..<value.count - 1)
+        let hasUnit = text.contains { $0 >= UInt8(ascii: "a") }
+        return hasUnit ? TTL.parse(text) : nil
     }
 
     public static func word(_ consistency: TableConsistency) -> StaticString {

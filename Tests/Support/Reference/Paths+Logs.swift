@@ -16,7 +16,8 @@ extension Parameter {
         .limit("keep_bytes", "The maximum number of bytes to keep."),
         Parameter(
             name: "keep_for", place: .query,
-            text: "How long the log keeps an entry, as in `7d`.", schema: Schemas.age),
+            text: "How long the log keeps an entry, as in `7d`.",
+            schema: #"{"type":"string","pattern":"^(0|[1-9][0-9]{0,3}(d|h|m|s|ms)?)$"}"#),
         Parameter(
             name: "If-None-Match", place: .header,
             text: "`*`: only if there is no such log yet.",

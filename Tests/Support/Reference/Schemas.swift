@@ -2,7 +2,6 @@
 enum Schemas {
     static let userName = #"{"type":"string","pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}"#
     static let offset = #"{"type":"string","pattern":"^[0-9]{16}_[0-9]{16}$"}"#
-    static let age = #"{"type":"string","pattern":"^(0|[1-9][0-9]{0,3}(d|h|m|s|ms)?)$"}"#
 
     static func reference(_ name: String) -> String {
         ##"{"$ref":"#/components/schemas/\##(name)"}"##
@@ -57,7 +56,7 @@ enum Schemas {
         ),
         (
             "TableRules",
-            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","strong"]},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]},"keep":{"type":"integer","minimum":0,"maximum":999999999999999},"keep_for":\#(age),"table":{}},"additionalProperties":false}"#
+            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","strong"]},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]},"keep":{"type":"integer","minimum":0,"maximum":999999999999999},"keep_for":{"type":"string","pattern":"^(0|[1-9][0-9]{0,3}(d|h|m|s|ms))$"},"table":{}},"additionalProperties":false}"#
         ),
         (
             "Secret",

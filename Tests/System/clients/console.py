@@ -381,7 +381,7 @@ async def the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(brow
     async with as_admin(browser, node, "admin", refusals=[400]) as console:
         await console.click("Retention of inbox")
         await save("2", "30")
-        await console.sees("The age needs a unit")
+        await console.sees("keep_for must be a duration with a unit")
         await save("two", "30d")
         await console.sees("keep must be")
         same(retention(), (None, None))

@@ -77,8 +77,6 @@ function retentionForm(current, done) {
 
   async function save() {
     const age = keepFor.value.trim() || '0'
-    // The node would read 30 as seconds, where somebody meant days.
-    if (age !== '0' && /^\d+$/.test(age)) return say(wrong, 'The age needs a unit, as in 30d, 12h or 90m.')
     try {
       const stored = await ask('PUT', `/${current.table}`, { keep: Number(keep.value), keep_for: age })
       done(describeRetention(stored))
