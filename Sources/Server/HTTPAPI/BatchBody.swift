@@ -71,7 +71,9 @@ public struct BatchReply {
 
     /// `singleReply` is the body of the reply to a single append: `{"offset":"…"}`.
     public mutating func add(_ key: [UInt8], singleReply: [UInt8]) {
-        let offset = singleReply.dropFirst("{\"offset\":".utf8.count).dropLast()
+        let offset = singleReply.dropFirst("{\"offset\":".utf8.count).prefix {
+            $0 != UInt8(ascii: ",") && $0 != UInt8(ascii: "}")
+        }
         Self.addMember(key, value: offset, to: &offsets)
     }
 

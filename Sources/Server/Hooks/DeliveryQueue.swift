@@ -19,8 +19,8 @@ public struct DeliveryQueue {
     public static let pushOwedMax = 100
     static let pushEveryMs: Int64 = 1000
     static let pushBurst: Int64 = 10
-    /// Requests under way: of one hook by default, to one push service, and of all webhooks or all pushes.
-    /// Each may take a socket.
+    /// Requests under way: of one hook by default, to one push service, and of all webhooks or all
+    /// pushes. Each may take a socket.
     static let ofHookMax = 8
     static let ofLaneMax = 128
     static let ofKindMax = 1024

@@ -301,8 +301,7 @@ extension Shard {
             case .ownKey: .ownRecord
             case .none: Route.fixed(raw)
             case .count, .entries, .subscribe, .subscribers, .ownKeys, .ownStream, .badTable,
-                .badKey,
-                .badEncoding:
+                .badKey, .badEncoding:
                 nil
             }
         return route?.row.operation(head.method).map { $0.body != .none } ?? false

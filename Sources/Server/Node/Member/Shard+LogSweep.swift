@@ -14,8 +14,8 @@ struct LogChores {
     var isWaiting = false
 }
 
-/// Trims logs by their retention, and deletes the parts of logs that have ended. Both are decided from what the
-/// head says, so in a cluster they run like any write that reads first.
+/// Trims logs by their retention, and deletes the parts of logs that have ended. Both are decided
+/// from what the head says, so in a cluster they run like any write that reads first.
 extension Shard {
     private static var droppedPerTurnMax: Int { 256 }
     private static var sweepNsMax: UInt64 { 500_000 }

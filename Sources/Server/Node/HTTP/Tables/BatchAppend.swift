@@ -28,8 +28,8 @@ final class BatchAppend {
     private static var inFlightMin: Int { 2 }
     private static var inFlightBytesMax: Int { 1 << 20 }
     /// A batch that has met 503 for this long gives up its other keys, each of which could wait as
-    /// long. Its client repeats them, perhaps at another node.
-    private static var patienceMs: UInt64 { 5000 }
+    /// long. Its client repeats them, perhaps at another node. Our clients wait 5 s at first.
+    private static var patienceMs: UInt64 { 3000 }
 
     private let table: TableNumber
     private let caller: Caller
