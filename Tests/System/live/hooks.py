@@ -281,7 +281,10 @@ def parallel_sets_how_many_requests_a_webhook_has_in_flight(s):
         s.webhook("quick", "marker/*")
         s.put_many("marker", [f"k{number}" for number in range(100)])
         s.events("quick", 100)
-        same({name: len(s.receiver.at(f"/{name}")) for name in counts}, counts)
+        for name, count in counts.items():
+            posts = s.receiver.at(f"/{name}")
+            # After 15 s the first requests time out, and others take their places.
+            same([post for post in posts[count:] if post.at < posts[0].at + 10], [])
         same({name: s.ask(200, "GET", f"/hooks/{name}").json["parallel"] for name in counts}, counts)
         s.ask(204, "DELETE", "/hooks/quick")
     s.start()
