@@ -20,7 +20,9 @@ def on_webhook(backend, event, send_email):
     if event["event"] != "Appended":
         return
     read = backend.get("read", event["key"])
-    if read is None or read["value"] < event["offset"]:
+    # Her page writes the marker, so it may be any JSON.
+    read_up_to = str(read["value"]) if read else ""
+    if read_up_to < event["offset"]:
         send_email(event["key"], event["value"])
 
 

@@ -16,6 +16,7 @@ extension Client {
     ///
     /// Look at `errors` in the result: it names the logs that refused the entry, or did not confirm it in time.
     /// If a whole request fails, it throws, and some logs may have the entry.
+    /// Swift takes keys that differ only in their Unicode normalization for one key, but the node does not.
     /// With your own `idempotencyKey`, you can safely repeat the call within five minutes.
     public func appendMany(
         _ table: String, _ keys: some Sequence<String>, _ value: some Encodable, keep: Int? = nil,
