@@ -17,7 +17,7 @@ ALICE, BOB = "id-of-alice", "id-of-bob"
 
 
 def on_webhook(backend, event, send_email):
-    if event["event"] != "Appended":
+    if event["event"] != "Appended" or event["value"].get("silent"):
         return
     read = backend.get("read", event["key"])
     # Her page writes the marker, so it may be any JSON.
@@ -46,20 +46,22 @@ def an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(s):
     # The guide's ten seconds could pass on a busy machine before the test has read anything.
     hook = {"topics": ["inbox/*"], "url": receiver.url + "/unseen", "wait": "1h", "parallel": 32}
     s.ask(201, "PUT", "/hooks/unseen", hook, ROOT)
-    seen = backend.append("inbox", ALICE, "seen")
-    dismissed = backend.append("inbox", ALICE, "dismissed")
-    backend.append("inbox", ALICE, "unseen")
-    backend.append("inbox", BOB, "his first")
+    seen = backend.append("inbox", ALICE, {"title": "seen"})
+    dismissed = backend.append("inbox", ALICE, {"title": "dismissed"})
+    backend.append_many("inbox", [ALICE, BOB], {"title": "new terms", "silent": True})
+    backend.append("inbox", ALICE, {"title": "unseen"})
+    backend.append("inbox", BOB, {"title": "his first"})
     page = connect(s, page_token(ALICE))
     page.put("read", ALICE, seen)
+    connect(s, page_token(BOB)).put("read", BOB, 0)
     backend.delete_entry("inbox", ALICE, dismissed)
     same(receiver.posts, [])
     s.node.advance_clock(3601)
-    until(lambda: {"unseen", "his first"} <= {post.json.get("value") for post in receiver.at("/unseen")}, "the webhook misses an entry")
+    until(lambda: {"unseen", "his first"} <= {post.json["value"]["title"] for post in receiver.at("/unseen")}, "the webhook misses an entry")
     emails = []
     for post in receiver.at("/unseen"):
         on_webhook(backend, post.json, lambda *email: emails.append(email))
-    same(sorted(emails), [(ALICE, "unseen"), (BOB, "his first")])
+    same(sorted(emails, key=str), [(ALICE, {"title": "unseen"}), (BOB, {"title": "his first"})])
 
 
 def use_inbox(s, backend, receiver, user_id):
