@@ -339,7 +339,8 @@ class Round:
     def fill(self, holder):
         fuzzer, http, tokens = self.fuzzer, self.fuzzer.http, self.fuzzer.tokens
         for table, rules in self.rules.items():
-            http.expect(200, "PUT", f"/{table}", {"read": "owner", "write": "owner"}, tokens["admin"])
+            # The admin of an earlier round may have set a retention, which would trim the keeper's logs.
+            http.expect(200, "PUT", f"/{table}", {"read": "owner", "write": "owner", "keep": 0, "keep_for": 0}, tokens["admin"])
             for owner, account in (*zip(OWNERS, OWNERS), ("user", self.account)):
                 secret = self.secrets[table] if owner in OWNERS else "c"
                 replies = fuzzer.links[account].pipeline(
@@ -433,7 +434,8 @@ class Visit:
         if name in ("topic", "topics", "hold", "unless", "seen", "read", "write"):
             return f"{self.table()}/{self.random.choice([self.key(), self.key(), '*'])}"
         url = f"{self.fuzzer.receiver.url}/{self.user.name.replace(' ', '-')}"
-        return {"table": self.table, "key": lambda: self.key(kinds), "path": self.path, "url": lambda: url,
+        return {"table": self.table, "key": lambda: self.key(kinds), "keys": lambda: self.key(kinds),
+                "path": self.path, "url": lambda: url,
                 "push": lambda: {"endpoint": url, "keys": PUSH_KEYS}, "access_token": lambda: self.user.token,
                 "Stream-Forked-From": lambda: f"/{self.table()}/log/{self.key(['log', 'stream'])}",
                 "user": lambda: "spare" if self.is_admin else self.random.choice(["spare", "keeper"]),

@@ -37,7 +37,7 @@ KINDS = {"string": ["string", "number", "json", "held"], "bitmap": ["string"], "
 
 #: Values for the parameters of routes and the fields of their bodies, by name.
 FIELDS = {name: values for names, values in {
-    "ttl linger keep_for keepFor wait": TIMES, "from": ["start", "end", "-2", *OFFSETS], "offset": ["-1", "now", *OFFSETS],
+    "ttl linger keep_for keepFor wait": TIMES, "from": ["start", "end", "-2", *OFFSETS], "offset before": ["-1", "now", *OFFSETS],
     "Stream-Fork-Offset": ["-1", *OFFSETS], "If-Match If-None-Match ifMatch ifNoneMatch": ["*", '"1"'],
     "Stream-Closed": ["true", "false"], "Stream-Expires-At": ["2099-01-01T00:00:00Z"], "lastEventId": ["0-0.0", "x"],
     "Stream-TTL Stream-Fork-Sub-Offset Producer-Epoch Producer-Seq Stream-Seq": INTEGERS,
@@ -173,7 +173,8 @@ class RouteForm:
             return random.choice(schema["enum"])
         if kind == "array":
             return [self.value(random, names, name or "key", schema["items"]) for _ in range(random.choice([1, 1, 3]))]
-        if (value := names.field(name, ["log", "stream"] if "/log/" in self.path or "/append/" in self.path else None)):
+        is_for_logs = any(part in self.path for part in ("/log/", "/append", "/entries/"))
+        if (value := names.field(name, ["log", "stream"] if is_for_logs else None)):
             return value
         if name in FIELDS:
             return random.choice(FIELDS[name])
