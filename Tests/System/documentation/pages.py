@@ -174,7 +174,7 @@ def run(top, name):
                 good = status in (0, 124)
                 yield good, f"{said}: {block.splitlines()[0]}" + ("" if good else f"\n{found}")
             elif language in ("js", "python"):
-                status, found = place.play(language, block, shell.exported())
+                status, found = place.play(language, block, environment=shell.exported())
                 good = status in (0, None) and "Error" not in found
                 yield good, f"{said}: {language}" + ("" if good else f"\n{found}")
             elif language == "sql" and place.postgres:

@@ -56,7 +56,7 @@ class Place:
         with closing(Session(self.environment["OUTBOX_URL"])) as sql:
             until(lambda: not sql("TABLE needletail.outbox"), "the outbox does not drain")
 
-    def play(self, language, text, environment=None, seconds=8):
+    def play(self, language, text, seconds=8, environment=None):
         """What a program prints. One that listens is ended after its first line and a moment."""
         if language == "js":
             shutil.copy(os.path.join(self.top, "clients/javascript/needletail.js"),
