@@ -21,11 +21,11 @@ final class BatchAppend {
     /// A step takes about a quarter of a millisecond.
     private static var keysPerStep: Int { 64 }
     private static var valueBytesPerStep: Int { 256 << 10 }
-    /// The appends in flight share syncs and rounds of consensus. Each holds a reply slot, and may
-    /// hold a copy of the value.
+    /// The appends in flight share syncs and rounds of consensus. Each holds a reply slot.
     private static var inFlightMax: Int { 512 }
-    /// While slots are scarce, so that a client takes hardly more of them than it has connections.
+    /// The limit while slots are scarce. A client's connections then bound its slots.
     private static var inFlightMin: Int { 2 }
+    /// Each append in flight may hold a copy of the value.
     private static var inFlightBytesMax: Int { 1 << 20 }
     /// A batch that has met 503 for this long gives up its other keys, each of which could wait as
     /// long. Its client repeats them, perhaps at another node. Our clients wait 5 s at first.
@@ -46,8 +46,9 @@ final class BatchAppend {
     private var inFlight = 0
     /// A step is running or due, so an answer need not ask for one.
     private var hasStep = true
-    /// When a key first got 503, or since when the next key has found no room.
+    /// When a key first got 503.
     private var troubleSinceMs: UInt64?
+    /// Since when the shard has had no room for the next key.
     private var busySinceMs: UInt64?
     private var reply = BatchReply()
     /// Ends the batch before anything is stored.
@@ -208,7 +209,11 @@ final class BatchAppend {
         let windowSize = max(1, min(inFlightLimit(on: &shard), Self.inFlightBytesMax / valueBytes))
         var keysLeft = max(1, min(Self.keysPerStep, Self.valueBytesPerStep / valueBytes))
         while keysLeft > 0, inFlight < windowSize, refusal == nil, let item = items.next() {
-            guard submit(item.key, from: connection, on: &shard) else {
+            let isSubmitted =
+                phase == .appending
+                ? append(to: item.key, from: connection, on: &shard)
+                : checkRight(to: item.key, from: connection, on: &shard)
+            guard isSubmitted else {
                 items.putBack(item)
                 busySinceMs = busySinceMs ?? shard.turn.nowMs
                 return shard.after(ms: 1, scheduleStep)
@@ -237,46 +242,56 @@ final class BatchAppend {
         return answersWait ? Self.inFlightMax : Self.keysPerStep
     }
 
-    /// False: there is no room for the work now.
-    private func submit(_ key: [UInt8], from connection: Connection, on shard: inout Shard) -> Bool
+    /// False: the shard has no room for the work now.
+    private func checkRight(to key: [UInt8], from connection: Connection, on shard: inout Shard)
+        -> Bool
     {
-        let isAppending = phase == .appending
-        if !isAppending, shard.store.mayWriteAnyRecord(at: key.bytes, in: table, as: caller) {
-            return true
+        if shard.store.mayWriteAnyRecord(at: key.bytes, in: table, as: caller) { return true }
+        return unsafe shard.withWork(.check, as: caller, in: table, key: key) { shard, work in
+            unsafe submit(work, for: key, from: connection, on: &shard)
         }
-        let sinceMs = troubleSinceMs ?? busySinceMs ?? shard.turn.nowMs
-        if shard.turn.nowMs - sinceMs >= Self.patienceMs {
-            let error: ErrorText = "The batch has waited too long, and left this log out: try again"
-            note(
-                WorkResult(status: .serviceUnavailable, error: error, body: []), for: key,
-                on: &shard)
-            return true
-        }
+    }
+
+    /// False: the shard has no room for the work now.
+    private func append(to key: [UInt8], from connection: Connection, on shard: inout Shard) -> Bool
+    {
         var options = parameters.options
-        if isAppending, let field = parameters.idempotencyKey {
+        if let field = parameters.idempotencyKey {
             options.idempotencyKey = shard.store.digest(
                 ofIdempotencyKey: field, for: key, by: caller.principal)
         }
         let text = items.body
-        let value = text.bytes.extracting(isAppending ? body.value : 0..<0)
-        inFlight += 1
-        let isSubmitted = unsafe shard.withWork(
-            isAppending ? .append : .check, as: caller, in: table, key: key, value: value
-        ) { shard, work in
-            if isAppending {
-                work.consistency = parameters.consistency
-                work.needsSync = parameters.consistency == .strong
-                work.ttlMs = parameters.ttlMs
+        let value = text.bytes.extracting(body.value)
+        return unsafe shard.withWork(.append, as: caller, in: table, key: key, value: value) {
+            shard, work in
+            work.consistency = parameters.consistency
+            work.needsSync = parameters.consistency == .strong
+            work.ttlMs = parameters.ttlMs
+            return unsafe work.with(options) {
+                unsafe submit($0, for: key, from: connection, on: &shard)
             }
-            let send = { (work: TableWork, shard: inout Shard) in
-                unsafe shard.submit(part: work, from: connection) { shard, result in
-                    self.receive(result, for: key, on: &shard)
-                }
-            }
-            return unsafe isAppending
-                ? work.with(options) { unsafe send($0, &shard) } : send(work, &shard)
         }
-        if isSubmitted { busySinceMs = nil } else { inFlight -= 1 }
+    }
+
+    private func submit(
+        _ work: TableWork, for key: [UInt8], from connection: Connection, on shard: inout Shard
+    ) -> Bool {
+        let sinceMs = troubleSinceMs ?? busySinceMs ?? shard.turn.nowMs
+        if shard.turn.nowMs - sinceMs >= Self.patienceMs {
+            let error: ErrorText = "The batch has waited too long, and left this log out: try again"
+            let result = WorkResult(status: .serviceUnavailable, error: error, body: [])
+            record(result, for: key, on: &shard)
+            return true
+        }
+        inFlight += 1
+        let isSubmitted = unsafe shard.submit(part: work, from: connection) { shard, result in
+            self.receive(result, for: key, on: &shard)
+        }
+        if isSubmitted {
+            busySinceMs = nil
+        } else {
+            inFlight -= 1
+        }
         return isSubmitted
     }
 
@@ -284,30 +299,29 @@ final class BatchAppend {
 
     private func receive(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
         inFlight -= 1
-        note(result, for: key, on: &shard)
+        record(result, for: key, on: &shard)
         if !hasStep { scheduleStep(on: &shard) }
     }
 
-    private func note(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
-        guard phase == .appending else {
-            guard result.status != .ok, refusal == nil else { return }
-            var message = result.error ?? ""
-            // A 403 has named its key already.
-            if result.status != .forbidden {
-                message = message.naming(shard.store.text(in: table, key: key, isKey: true))
-            }
-            refusal = RequestRefusal(status: result.status, message: message)
-            return
+    private func record(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
+        if phase == .appending { return addToReply(result, for: key, atMs: shard.turn.nowMs) }
+        guard result.status != .ok, refusal == nil else { return }
+        var message = result.error ?? ""
+        // A 403 has named its key already.
+        if result.status != .forbidden {
+            message = message.naming(shard.store.text(in: table, key: key, isKey: true))
         }
+        refusal = RequestRefusal(status: result.status, message: message)
+    }
+
+    private func addToReply(_ result: WorkResult, for key: [UInt8], atMs nowMs: UInt64) {
         if result.status == .created {
             reply.add(key, singleReply: result.body)
         } else {
             // A single 412 has the record in place of an error.
             reply.add(key, status: result.status, error: result.error ?? "The key exists already")
         }
-        if result.status == .serviceUnavailable, troubleSinceMs == nil {
-            troubleSinceMs = shard.turn.nowMs
-        }
+        if result.status == .serviceUnavailable, troubleSinceMs == nil { troubleSinceMs = nowMs }
         let lackingBytes = items.body.count + reply.memoryBytes - held.count
         if lackingBytes > 0 { _ = held.grow(by: lackingBytes, isNeeded: true) }
     }

@@ -28,7 +28,7 @@ enum EntryRoute {
         let table = shard.store.table(path.table, adding: false)
         if caller == nil {
             var needsToken = deletes
-            if let table, shard.needsRefusedToken(request, toRead: table) { needsToken = true }
+            if let table, shard.lacksValidToken(request, toRead: table) { needsToken = true }
             if needsToken {
                 throw RequestRefusal(status: .unauthorized, message: shard.tokenRefusal(request))
             }

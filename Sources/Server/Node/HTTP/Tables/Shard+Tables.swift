@@ -51,7 +51,7 @@ extension Shard {
                 ? replyOutcome(connection, shape, tableRefusal(Array(path.table), work))
                 : serve(work, inUnknown: path.table, connection, request, shape)
         }
-        if !work.caller.isSignedIn, needsRefusedToken(request, toRead: table) {
+        if !work.caller.isSignedIn, lacksValidToken(request, toRead: table) {
             return replyError(connection, shape, .unauthorized, tokenRefusal(request))
         }
         // The fast path does not count requests, so it is off when `--rate` applies to all of them.
@@ -72,8 +72,7 @@ extension Shard {
     /// A read with a refused token is anonymous. If that is not enough, the client should learn what
     /// is wrong with the token.
     @inline(always)
-    mutating func needsRefusedToken(_ request: borrowing Request, toRead table: TableNumber) -> Bool
-    {
+    mutating func lacksValidToken(_ request: borrowing Request, toRead table: TableNumber) -> Bool {
         store.reading(table, .nobody).reach == .nothing && authenticate(of: request) != .nobody
     }
 
