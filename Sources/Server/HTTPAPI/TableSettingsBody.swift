@@ -120,8 +120,7 @@ public enum TableSettingsBody {
         writer.write("\"")
         writeSpread(spread, into: &writer)
         writeMember(",\"logs\":\"", word(logs), into: &writer)
-        if retention.count > 0 { writeKeep(retention.count, into: &writer) }
-        if retention.ageMs > 0 { writeKeepFor(retention.ageMs, into: &writer) }
+        writeRetention(retention, into: &writer)
         writer.write("}")
     }
 
@@ -135,8 +134,7 @@ public enum TableSettingsBody {
         }
         if let spread = info.spread { writeSpread(spread, into: &writer) }
         if info.logs != .inherited { writeMember(",\"logs\":\"", word(info.logs), into: &writer) }
-        if info.retention.count > 0 { writeKeep(info.retention.count, into: &writer) }
-        if info.retention.ageMs > 0 { writeKeepFor(info.retention.ageMs, into: &writer) }
+        writeRetention(info.retention, into: &writer)
         writer.write("}")
     }
 
@@ -149,15 +147,16 @@ public enum TableSettingsBody {
         return settings
     }
 
-    private static func writeKeep(_ count: Int, into writer: inout ByteWriter) {
-        writer.write(",\"keep\":")
-        writer.write(decimal: count)
-    }
-
-    private static func writeKeepFor(_ ageMs: Int64, into writer: inout ByteWriter) {
-        writer.write(",\"keep_for\":\"")
-        TTL.write(milliseconds: ageMs, into: &writer)
-        writer.write("\"")
+    private static func writeRetention(_ retention: LogRetention, into writer: inout ByteWriter) {
+        if retention.count > 0 {
+            writer.write(",\"keep\":")
+            writer.write(decimal: retention.count)
+        }
+        if retention.ageMs > 0 {
+            writer.write(",\"keep_for\":\"")
+            TTL.write(milliseconds: retention.ageMs, into: &writer)
+            writer.write("\"")
+        }
     }
 
     private static func writeSpread(_ spread: Bool, into writer: inout ByteWriter) {
