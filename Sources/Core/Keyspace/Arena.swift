@@ -25,8 +25,8 @@ import Safety
         /// Links dead large records whose memory is not fully released yet.
         var next: UInt32
         var state: State
-        /// The cleaner has filled and closed it. Moving its records again would leave as long an
-        /// empty end, so only its dead bytes are worth cleaning.
+        /// The cleaner has filled and closed it. Another move would leave the same empty end, so
+        /// cleaning frees only its dead bytes.
         var isPacked = false
     }
 
@@ -285,6 +285,7 @@ import Safety
     mutating func chooseVictim() -> Bool {
         var best = -1
         var least = UInt32(segmentBytes - segmentBytes / 16)
+        // Fewer dead bytes do not pay for moving a whole segment.
         let deadBytesMin = UInt32(segmentBytes / 32)
         for segment in 0..<used {
             let entry = unsafe segments[segment]

@@ -188,8 +188,8 @@ public enum TableSettingsBody {
         return nil
     }
 
-    /// A duration with a unit, or 0. Whoever writes 30 may mean days, and 30 seconds would empty the
-    /// table.
+    /// Parses 0, or a duration with a unit. An admin who writes 30 may mean days. Thirty seconds
+    /// would empty the table.
     private static func age(_ value: RawSpan) -> Int64? {
         if value.equals("0") || isString(value, "0") { return 0 }
         guard JSONKind(of: value) == .string else { return nil }

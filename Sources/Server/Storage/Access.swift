@@ -167,7 +167,8 @@ extension Store {
         return table(name, adding: true)
     }
 
-    /// Whether the client may write the key whoever owns it, so that its shard need not be asked.
+    /// Whether the client may write the key regardless of its owner. The caller then need not ask
+    /// the key's shard.
     public mutating func mayWriteAnyRecord(
         at key: RawSpan, in table: TableNumber, as caller: Caller
     )

@@ -79,7 +79,7 @@ public enum BackwardReadEnd: Equatable, Sendable {
     /// A page has not reached this node.
     case missingPage
 
-    /// Passing so many takes about a millisecond.
+    /// A read skips this many deleted entries in about a millisecond.
     public static var holesMax: Int { 100_000 }
 }
 
