@@ -272,13 +272,7 @@ extension Shard {
     /// The `"key":` that precedes a record in the reply to a read. Empty for a store.
     private mutating func text(_ request: ManyKeysRequest, _ key: RawSpan) -> [UInt8] {
         guard request.kind == .read else { return [] }
-        let count = JSONString.encodedCount(key)
-        return unsafe Array(unsafeUninitializedCapacity: count + 1) { place, initialized in
-            let room = unsafe UnsafeMutableRawBufferPointer(start: place.baseAddress, count: count)
-            let written = unsafe JSONString.encode(key, into: room) ?? 0
-            unsafe place[written] = UInt8(ascii: ":")
-            initialized = written + 1
-        }
+        return LooseText.quoted(Array(key)) + [UInt8(ascii: ":")]
     }
 
     /// Another shard has answered the request for one key.
