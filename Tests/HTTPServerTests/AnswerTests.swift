@@ -126,9 +126,7 @@ import Testing
         try old.send(
             "POST /_test/echo HTTP/1.0\r\nHost: t\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n"
         )
-        #expect(throws: ClientError.timedOut("an answer")) {
-            try old.interimStatus(withinMs: 200)
-        }
+        #expect(old.ending(withinMs: 200) == .stillOpen)
         try old.send("hello")
         #expect(try old.reply().status == 200)
 

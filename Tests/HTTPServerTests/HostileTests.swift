@@ -83,7 +83,7 @@ enum Delivery: CaseIterable, Sendable {
                     let isLast = index == row.answers.count - 1
                     found += complaints(
                         about: reply, answer, closes: isLast && row.after == .closes && !row.ends)
-                } catch .ended(unfinished: "") where row.mayStaySilent {
+                } catch .ended(unfinished: "", _) where row.mayStaySilent {
                     return found
                 } catch .reset where row.mayStaySilent {
                     return found

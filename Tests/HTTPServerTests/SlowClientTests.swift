@@ -124,8 +124,8 @@ import Testing
         do throws(ClientError) {
             let reply = try client.reply(withinMs: Self.soonEnoughMs)
             #expect(reply.status == 408)
-        } catch {
-            #expect(error == .ended(unfinished: ""))
+        } catch .ended(unfinished: "", _) {
+            // The node may close without a reply.
         }
         #expect(monotonicMs() - begun >= Self.limitMs - 50)
     }

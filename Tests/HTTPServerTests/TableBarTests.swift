@@ -116,7 +116,9 @@ import Testing
             let begun = monotonicNs()
             let reply = try caller.client.ask("GET", "/t/key/stays")
             took.append(Int(monotonicNs() - begun) / 1000)
-            guard reply.status == 200 || reply.status == 404 else { throw ClientError.reset }
+            guard reply.status == 200 || reply.status == 404 else {
+                throw ClientError.malformed("\(reply.status) \(reply.text)")
+            }
             usleep(500)
         }
         return Latencies(took)

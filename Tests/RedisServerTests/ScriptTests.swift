@@ -136,7 +136,9 @@ import Wire
         #expect(try redis.ask("FCALL", "none", "0") == "-ERR Function not found")
         #expect(try redis.ask("FUNCTION", "LIST").contains("the number"))
         try redis.say("FUNCTION", "DUMP")
-        guard case .bulk(let dump) = try redis.hear() else { throw RESPCaller.Silence() }
+        guard case .bulk(let dump) = try redis.hear() else {
+            throw ClientError.malformed("a dump that is no bulk string")
+        }
         #expect(try redis.ask("FUNCTION", "FLUSH") == "OK")
         #expect(try redis.ask("FCALL", "add", "1", "n", "5") == "-ERR Function not found")
         try redis.client.send(

@@ -18,9 +18,11 @@ extension Client {
         }
         if let body { fields.append(("content-length", "\(body.count)")) }
         let id = link.http.ask(method, target, fields, body: body)
-        guard try link.runs(withinMs: withinMs, until: { $0.replies[id]?.code != nil }),
-            let reply = link.http.replies.removeValue(forKey: id), let status = Int(reply.status)
-        else { throw .ended(unfinished: "\(method) \(target)") }
+        let reply = try link.reply(to: id, withinMs: withinMs)
+        link.http.replies[id] = nil
+        guard let status = Int(reply.status) else {
+            throw .ended(unfinished: "a stream without a status", link.client.report())
+        }
         return Reply(
             status: status, version: "HTTP/2", headers: reply.fields.map { ($0, $1) },
             body: reply.body, interim: reply.earlier.compactMap { Int($0) })

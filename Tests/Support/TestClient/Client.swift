@@ -16,12 +16,14 @@ public enum Ending: Equatable, Sendable {
 /// Says what a test tells it to say and no more: no header is added, no mistake repaired. Every
 /// wait ends at a deadline.
 ///
-/// One thread may say while another hears: the two touch nothing in common but the descriptor.
+/// One thread may say while another hears: they share only the descriptor and a locked report.
 public final class Client: @unchecked Sendable {
     public private(set) var fd: Int32
     private var unread: [UInt8] = []
     private var start = 0
     private var channel: SecureChannel?
+    private let node: NodeProcess?
+    private let history = Guarded(ConnectionReport())
     let port: UInt16
     /// The second connection, which carries `ask` under `NEEDLETAIL_VIA=h2`.
     var http2: HTTP2Link?
@@ -34,6 +36,8 @@ public final class Client: @unchecked Sendable {
         port: UInt16, receiveBuffer: Int32? = nil, tls: TLSWish? = .ofAll, from host: UInt32? = nil
     ) throws(ClientError) {
         self.port = port
+        node = NodeProcess.listening(on: port)
+        node?.noteCurrentTest()
         fd = socket(
             AF_INET, Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
         guard fd >= 0 else { throw .system("socket", errno) }
@@ -64,7 +68,7 @@ public final class Client: @unchecked Sendable {
             let code = errno
             Glibc.close(fd)
             fd = -1
-            throw .system("connect", code)
+            throw .system("connect", code, report())
         }
         if let tls {
             channel = try SecureChannel(fd, version: tls.version, applications: tls.applications)
@@ -92,10 +96,23 @@ public final class Client: @unchecked Sendable {
 
     // MARK: Saying
 
-    public func send(_ text: String) throws(ClientError) { try send(Array(text.utf8)) }
+    public func send(_ text: String, file: String = #fileID, line: Int = #line) throws(ClientError)
+    {
+        noteCall(file: file, line: line)
+        try send(Array(text.utf8))
+    }
 
     /// Sends all of it, waiting while the server does not read.
-    public func send(_ bytes: [UInt8], withinMs: Int = patienceMs) throws(ClientError) {
+    public func send(
+        _ bytes: [UInt8], withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
+    ) throws(ClientError) {
+        noteCall(file: file, line: line)
+        noteRequest(bytes)
+        try transmit(bytes, withinMs: withinMs)
+    }
+
+    /// Like `send`, but a failure names the request that was noted before.
+    func transmit(_ bytes: [UInt8], withinMs: Int = patienceMs) throws(ClientError) {
         let deadline = Deadline.after(ms: withinMs)
         var sent = 0
         while sent < bytes.count {
@@ -104,20 +121,19 @@ public final class Client: @unchecked Sendable {
                 sent += count
             } else if errno == EAGAIN {
                 try wait(for: Int16(POLLOUT), until: deadline, "the server to read")
-            } else if errno == EPIPE || errno == ECONNRESET {
-                throw .reset
             } else {
-                throw .system("send", errno)
+                throw systemError(in: "send")
             }
         }
     }
 
     /// Sends as much as the kernel takes at once; how much that was.
     public func sendWhatFits(_ bytes: [UInt8]) throws(ClientError) -> Int {
+        noteRequest(bytes)
         let count = push(bytes[...])
         if count >= 0 { return count }
         if errno == EAGAIN { return 0 }
-        throw errno == EPIPE || errno == ECONNRESET ? .reset : .system("send", errno)
+        throw systemError(in: "send")
     }
 
     /// Sends in pieces of one byte, each its own segment.
@@ -125,12 +141,13 @@ public final class Client: @unchecked Sendable {
     /// The server may refuse half-way and close: what is left is then not sent. In the middle of something very long the pieces are
     /// larger: the thousandth filler byte shows nothing that the first hundred did not.
     public func sendByteByByte(_ bytes: [UInt8], ends: Int = 600) throws(ClientError) {
+        noteRequest(bytes)
         var at = 0
         while at < bytes.count {
             let inMiddle = at >= ends && at < bytes.count - ends
             let size = inMiddle ? min(997, bytes.count - ends - at) : 1
             do throws(ClientError) {
-                try send(Array(bytes[at..<at + size]))
+                try transmit(Array(bytes[at..<at + size]))
             } catch .reset {
                 return
             }
@@ -160,8 +177,9 @@ public final class Client: @unchecked Sendable {
 
     /// Reads one answer, with the interim ones before it.
     public func reply(
-        toHead: Bool = false, withinMs: Int = patienceMs
+        toHead: Bool = false, withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
+        noteCall(file: file, line: line)
         let deadline = Deadline.after(ms: withinMs)
         var interim: [Int] = []
         while true {
@@ -187,16 +205,20 @@ public final class Client: @unchecked Sendable {
     }
 
     /// Whatever has arrived, waiting for something if nothing has; empty at the end.
-    public func heard(withinMs: Int) throws(ClientError) -> [UInt8] {
-        if start == unread.count { _ = try receive(.after(ms: withinMs), "anything") }
+    public func heard(withinMs: Int, waitingFor what: String = "anything") throws(ClientError)
+        -> [UInt8]
+    {
+        if start == unread.count { _ = try receive(.after(ms: withinMs), what) }
         defer { start = unread.count }
         return Array(unread[start...])
     }
 
     /// Waits until something has arrived, and leaves it to be read; false at the end.
-    public func hears(withinMs: Int = patienceMs) throws(ClientError) -> Bool {
+    public func hears(withinMs: Int = patienceMs, waitingFor what: String = "anything")
+        throws(ClientError) -> Bool
+    {
         guard start == unread.count else { return true }
-        return try receive(.after(ms: withinMs), "anything")
+        return try receive(.after(ms: withinMs), what)
     }
 
     /// Reads one answer of any size without keeping it; nil where a byte of its body was not
@@ -239,8 +261,9 @@ public final class Client: @unchecked Sendable {
     /// Sends a request without a body and reads its answer.
     public func ask(
         _ method: String = "GET", _ target: String, _ headers: String = "",
-        withinMs: Int = patienceMs
+        withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
+        noteCall(file: file, line: line)
         if Self.asksByHTTP2 { return try askByHTTP2(method, target, headers, nil, withinMs) }
         try send("\(method) \(target) HTTP/1.1\r\nHost: localhost\r\n\(headers)\r\n")
         return try reply(toHead: method == "HEAD", withinMs: withinMs)
@@ -277,7 +300,38 @@ public final class Client: @unchecked Sendable {
         try take(count, .after(ms: withinMs))
     }
 
+    // MARK: Explaining a failure
+
+    /// Remembers where the test is. Calls within this module don't count.
+    ///
+    /// The methods take `#fileID` and `#line`, because `#_sourceLocation` would expand a macro for
+    /// each of thousands of calls.
+    func noteCall(file: String, line: Int) {
+        if file.hasPrefix("TestClient/") { return }
+        history.withLock { $0.call = (file, line) }
+    }
+
+    /// Remembers the start of a request, in the form that a failure shows.
+    func noteRequest(_ bytes: some Sequence<UInt8>) { history.withLock { $0.noteRequest(bytes) } }
+
+    func report() -> ConnectionReport {
+        var report = history.withLock { $0 }
+        report.failedAtMs = monotonicMs()
+        report.node = node?.description
+        return report
+    }
+
     // MARK: Private parts
+
+    private func noteReceived(count: Int) {
+        history.withLock { $0.noteReceived(unread.suffix(count)) }
+    }
+
+    private func systemError(in call: String) -> ClientError {
+        let code = errno
+        let isReset = code == EPIPE || code == ECONNRESET
+        return isReset ? .reset(report()) : .system(call, code, report())
+    }
 
     private func push(_ bytes: ArraySlice<UInt8>) -> Int {
         bytes.withUnsafeBytes {
@@ -294,8 +348,10 @@ public final class Client: @unchecked Sendable {
         while true {
             let count = poll(&entry, 1, deadline.leftMs)
             if count > 0 { return }
-            if count == 0 && deadline.isOver { throw .timedOut(what) }
-            if count < 0 && errno != EINTR { throw .system("poll", errno) }
+            if count == 0 && deadline.isOver {
+                throw .timedOut("\(what) for \(deadline.lengthMs) ms", report())
+            }
+            if count < 0 && errno != EINTR { throw systemError(in: "poll") }
         }
     }
 
@@ -318,9 +374,8 @@ public final class Client: @unchecked Sendable {
             }
             return count
         }
-        if count < 0 {
-            throw errno == ECONNRESET ? .reset : .system("recv", errno)
-        }
+        if count < 0 { throw systemError(in: "recv") }
+        noteReceived(count: count)
         return count > 0
     }
 
@@ -336,9 +391,12 @@ public final class Client: @unchecked Sendable {
                 }
                 return count
             }
-            if count >= 0 { return count > 0 }
+            if count >= 0 {
+                noteReceived(count: count)
+                return count > 0
+            }
             guard errno == EAGAIN else {
-                throw errno == ECONNRESET ? .reset : .system("TLS", errno)
+                throw systemError(in: "TLS")
             }
             try wait(for: Int16(POLLIN), until: deadline, what)
         }
@@ -354,9 +412,10 @@ public final class Client: @unchecked Sendable {
                 return head
             }
             scanned = unread.count - start
-            if scanned > 65536 { throw .malformed("an endless head") }
-            guard try receive(deadline, "an answer") else {
-                throw .ended(unfinished: String(decoding: unread[start...], as: UTF8.self))
+            if scanned > 65536 { throw .malformed("an endless head", report()) }
+            guard try receive(deadline, "a reply") else {
+                throw .ended(
+                    unfinished: String(decoding: unread[start...], as: UTF8.self), report())
             }
         }
     }
@@ -402,10 +461,10 @@ public final class Client: @unchecked Sendable {
         while true {
             let line = try takeLine(deadline)
             guard let size = Int(line, radix: 16), size >= 0, line.first != "+"
-            else { throw .malformed("chunk size \(line)") }
+            else { throw .malformed("chunk size \(line)", report()) }
             if size == 0 { break }
             try data(size)
-            guard try take(2, deadline) == [13, 10] else { throw .malformed("chunk end") }
+            guard try take(2, deadline) == [13, 10] else { throw .malformed("chunk end", report()) }
         }
         while try !takeLine(deadline).isEmpty {}
     }
@@ -432,7 +491,7 @@ public final class Client: @unchecked Sendable {
     func take(_ count: Int, _ deadline: Deadline) throws(ClientError) -> [UInt8] {
         while unread.count - start < count {
             guard try receive(deadline, "\(count) bytes of a body") else {
-                throw .ended(unfinished: "\(unread.count - start) of \(count) body bytes")
+                throw .ended(unfinished: "\(unread.count - start) of \(count) body bytes", report())
             }
         }
         defer { start += count }

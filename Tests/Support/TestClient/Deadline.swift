@@ -9,8 +9,12 @@ public let patienceMs = 25_000
 /// Monotonic, so that a clock step during a run neither fails a test nor hangs it.
 public struct Deadline: Sendable {
     let atMs: Int64
+    /// How far away the moment was at first.
+    let lengthMs: Int
 
-    public static func after(ms: Int) -> Deadline { Deadline(atMs: monotonicMs() + Int64(ms)) }
+    public static func after(ms: Int) -> Deadline {
+        Deadline(atMs: monotonicMs() + Int64(ms), lengthMs: ms)
+    }
 
     public var leftMs: Int32 { Int32(clamping: max(0, atMs - monotonicMs())) }
     public var isOver: Bool { monotonicMs() >= atMs }

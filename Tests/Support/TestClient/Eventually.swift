@@ -1,8 +1,12 @@
 import Testing
 
 /// Fails the test unless a condition holds in time.
-public func eventually(at place: SourceLocation = #_sourceLocation, _ condition: () throws -> Bool)
-    throws
-{
-    if try !becomes(condition) { Issue.record("it never happened", sourceLocation: place) }
+public func eventually(
+    at place: SourceLocation = #_sourceLocation,
+    _ condition: () throws -> Bool
+) throws {
+    if try becomes(condition) { return }
+    let summary = "Late: the condition was still false after \(patienceMs) ms."
+    let lines = [summary] + NodeProcess.ofCurrentTest.map(\.description)
+    Issue.record("\(lines.joined(separator: "\n  "))", sourceLocation: place)
 }

@@ -58,7 +58,10 @@ public final class Feed {
     }
 
     /// The next message with data; nil at the end, or when none came in time.
-    public func next(withinMs: Int = patienceMs) throws(ClientError) -> Message? {
+    public func next(withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line)
+        throws(ClientError) -> Message?
+    {
+        client.noteCall(file: file, line: line)
         let deadline = Deadline.after(ms: withinMs)
         while true {
             if let message = try takeMessage() { return message }
@@ -71,7 +74,9 @@ public final class Feed {
                 throw error
             }
             if piece.isEmpty {
-                if isChunked { throw .ended(unfinished: "a stream without its last chunk") }
+                if isChunked {
+                    throw .ended(unfinished: "a stream without its last chunk", client.report())
+                }
                 hasEnded = true
             }
             wire += piece
@@ -80,13 +85,19 @@ public final class Feed {
     }
 
     /// The next messages, which all have to come.
-    public func next(_ count: Int, withinMs: Int = patienceMs) throws(ClientError)
+    public func next(
+        _ count: Int, withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
+    ) throws(ClientError)
         -> [Message]
     {
+        client.noteCall(file: file, line: line)
         var messages: [Message] = []
         while messages.count < count {
             guard let message = try next(withinMs: withinMs) else {
-                throw .timedOut("message \(messages.count + 1) of \(count): \(messages)")
+                let missing =
+                    "message \(messages.count + 1) of \(count), after \(messages.suffix(3))"
+                if hasEnded { throw .ended(unfinished: missing, client.report()) }
+                throw .timedOut("\(missing), for \(withinMs) ms", client.report())
             }
             messages.append(message)
         }
@@ -120,11 +131,14 @@ public final class Feed {
         while let lineEnd = wire.firstIndex(of: 10) {
             guard lineEnd > 0, wire[lineEnd - 1] == 13,
                 let size = Int(String(decoding: wire[..<(lineEnd - 1)], as: UTF8.self), radix: 16)
-            else { throw .malformed("chunk head \(String(decoding: wire, as: UTF8.self))") }
+            else {
+                throw .malformed(
+                    "chunk head \(String(decoding: wire, as: UTF8.self))", client.report())
+            }
             let start = lineEnd + 1
             guard wire.count >= start + size + 2 else { return }
             guard wire[start + size] == 13, wire[start + size + 1] == 10 else {
-                throw .malformed("chunk end")
+                throw .malformed("chunk end", client.report())
             }
             if size == 0 { hasEnded = true }
             text += wire[start..<(start + size)]
@@ -136,7 +150,9 @@ public final class Feed {
         while let end = text.firstIndex(of: 10) {
             let line = String(decoding: text[..<end], as: UTF8.self)
             text.removeFirst(end + 1)
-            guard !line.contains("\r") else { throw .malformed("a carriage return: \(line)") }
+            guard !line.contains("\r") else {
+                throw .malformed("a carriage return: \(line)", client.report())
+            }
             if line.isEmpty {
                 defer {
                     arriving = Message(data: "")
@@ -151,7 +167,7 @@ public final class Feed {
                 continue
             }
             guard let colon = line.firstIndex(of: ":") else {
-                throw .malformed("a line of a stream: \(line)")
+                throw .malformed("a line of a stream: \(line)", client.report())
             }
             let value = String(line[line.index(after: colon)...].drop { $0 == " " })
             switch line[..<colon] {
@@ -161,7 +177,7 @@ public final class Feed {
             case "event": arriving.name = value
             case "data": data.append(value)
             case "retry": retryMs = Int(value)
-            default: throw .malformed("a field of a stream: \(line)")
+            default: throw .malformed("a field of a stream: \(line)", client.report())
             }
         }
         return nil

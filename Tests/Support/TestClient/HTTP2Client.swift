@@ -35,6 +35,8 @@ public final class HTTP2Client {
     public private(set) var settings: [Int32: UInt32] = [:]
     /// Whether what arrives makes room for more.
     public var reads = true
+    /// The method and path of the last request, until a link sends it.
+    fileprivate var unsentRequest: String?
 
     public init() {
         var callbacks: OpaquePointer?
@@ -109,6 +111,7 @@ public final class HTTP2Client {
         _ method: String, _ path: String?, _ fields: [(String, String)] = [],
         body: [UInt8]? = nil, ends: Bool = true
     ) -> Int32 {
+        unsentRequest = "\(method) \(path ?? "") over HTTP/2"
         var all = [(":method", method), (":scheme", "https"), (":authority", "localhost")]
         if let path { all.append((":path", path)) }
         all += fields
@@ -201,7 +204,8 @@ public final class HTTP2Link {
         let deadline = Deadline.after(ms: withinMs)
         while true {
             let output = http.output()
-            if !output.isEmpty { try client.send(output) }
+            if let request = http.unsentRequest.take() { client.noteRequest(request.utf8) }
+            if !output.isEmpty { try client.transmit(output) }
             if isDone(http) { return true }
             guard !deadline.isOver, try client.hears(withinMs: Int(deadline.leftMs)) else {
                 return false
@@ -213,11 +217,19 @@ public final class HTTP2Link {
     /// The reply to one request, once it is whole.
     public func ask(
         _ method: String = "GET", _ path: String, _ fields: [(String, String)] = [],
-        body: String? = nil
+        body: String? = nil, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> HTTP2Client.Reply {
+        client.noteCall(file: file, line: line)
         let id = http.ask(method, path, fields, body: body.map { Array($0.utf8) })
-        guard try runs(until: { $0.replies[id]?.code != nil }), let reply = http.replies[id] else {
-            throw .ended(unfinished: "\(method) \(path)")
+        return try reply(to: id, withinMs: patienceMs)
+    }
+
+    func reply(to id: Int32, withinMs: Int) throws(ClientError) -> HTTP2Client.Reply {
+        let deadline = Deadline.after(ms: withinMs)
+        let isWhole = try runs(withinMs: withinMs) { $0.replies[id]?.code != nil }
+        guard isWhole, let reply = http.replies[id] else {
+            if deadline.isOver { throw .timedOut("a reply for \(withinMs) ms", client.report()) }
+            throw .ended(unfinished: "stream \(id)", client.report())
         }
         return reply
     }

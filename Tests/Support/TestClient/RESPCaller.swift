@@ -9,32 +9,41 @@ public final class RESPCaller: @unchecked Sendable {
 
     public init(port: UInt16) throws { client = try Client(port: port) }
 
-    public struct Silence: Error { public init() {} }
-    public struct Nonsense: Error { let sentence: String }
-
     public static func bytes(_ words: [[UInt8]]) -> [UInt8] {
         var bytes = Array("*\(words.count)\r\n".utf8)
         for word in words { bytes += Array("$\(word.count)\r\n".utf8) + word + [0x0D, 0x0A] }
         return bytes
     }
 
-    public func say(_ words: String...) throws { try say(words) }
-
-    public func say(_ words: [String]) throws {
-        try client.send(Self.bytes(words.map { Array($0.utf8) }))
+    public func say(_ words: String..., file: String = #fileID, line: Int = #line) throws {
+        try say(words, file: file, line: line)
     }
 
-    /// The next reply, whatever it is.
-    public func hear() throws -> RESPValue {
+    public func say(_ words: [String], file: String = #fileID, line: Int = #line) throws {
+        let arguments = words.map { Array($0.utf8) }
+        client.noteCall(file: file, line: line)
+        client.noteRequest(arguments.joined(separator: [UInt8(ascii: " ")]))
+        try client.transmit(Self.bytes(arguments))
+    }
+
+    /// The next reply, whatever it is. `withinMs` limits the wait for each of its pieces.
+    public func hear(withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line) throws
+        -> RESPValue
+    {
+        client.noteCall(file: file, line: line)
+        var receivedCount = 0
         while true {
             switch parser.next() {
             case .reply(let value): return value
-            case .violation(let sentence): throw Nonsense(sentence: sentence)
+            case .violation(let sentence): throw ClientError.malformed(sentence, client.report())
             case .needMore: break
             }
-            guard let piece = try? client.heard(withinMs: patienceMs), !piece.isEmpty else {
-                throw Silence()
+            let piece = try client.heard(withinMs: withinMs, waitingFor: "a reply")
+            guard !piece.isEmpty else {
+                let unfinished = receivedCount == 0 ? "" : "\(receivedCount) bytes"
+                throw ClientError.ended(unfinished: unfinished, client.report())
             }
+            receivedCount += piece.count
             parser.feed(piece)
         }
     }
@@ -44,7 +53,7 @@ public final class RESPCaller: @unchecked Sendable {
         while true {
             switch parser.next() {
             case .reply: return true
-            case .violation(let sentence): throw Nonsense(sentence: sentence)
+            case .violation(let sentence): throw ClientError.malformed(sentence, client.report())
             case .needMore: break
             }
             guard let piece = try? client.heard(withinMs: 0), !piece.isEmpty else { return false }
@@ -52,12 +61,15 @@ public final class RESPCaller: @unchecked Sendable {
         }
     }
 
-    public func ask(_ words: [String]) throws -> String {
-        try client.send(Self.bytes(words.map { Array($0.utf8) }))
+    public func ask(_ words: [String], file: String = #fileID, line: Int = #line) throws -> String {
+        try say(words, file: file, line: line)
         return Self.text(try hear())
     }
 
-    public func ask(_ words: String...) throws -> String { try ask(words) }
+    public func ask(_ words: String..., file: String = #fileID, line: Int = #line) throws -> String
+    {
+        try ask(words, file: file, line: line)
+    }
 
     /// A reply as `redis-cli` would show it on one line.
     public static func text(_ value: RESPValue) -> String {

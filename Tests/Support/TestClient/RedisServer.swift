@@ -197,7 +197,7 @@ public final class RedisServer {
         guard poll(&wanted, 1, deadline.leftMs) > 0 else { throw .timedOut("redis-server") }
         var piece = [UInt8](repeating: 0, count: 1 << 16)
         let count = recv(fd, &piece, piece.count, 0)
-        guard count > 0 else { throw .reset }
+        guard count > 0 else { throw .reset() }
         unread.append(contentsOf: piece[..<count])
     }
 }

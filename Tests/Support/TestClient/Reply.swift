@@ -28,29 +28,6 @@ public struct Reply: Sendable {
     }
 }
 
-/// Why an answer could not be read.
-public enum ClientError: Error, CustomStringConvertible, Equatable {
-    case system(String, Int32)
-    case timedOut(String)
-    /// The server closed in good order, with so many bytes of an unfinished answer received.
-    case ended(unfinished: String)
-    case reset
-    /// The server's own framing is wrong.
-    case malformed(String)
-
-    public var description: String {
-        switch self {
-        case .system(let call, let code): "\(call) failed with errno \(code)"
-        case .timedOut(let what): "timed out waiting for \(what)"
-        case .ended(let unfinished):
-            unfinished.isEmpty
-                ? "closed without an answer" : "closed in the middle of an answer: \(unfinished)"
-        case .reset: "connection reset"
-        case .malformed(let what): "malformed answer: \(what)"
-        }
-    }
-}
-
 /// The head of an answer, read strictly: what a lenient client would repair is a defect to us.
 struct ReplyHead {
     var version: String

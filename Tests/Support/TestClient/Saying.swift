@@ -13,8 +13,9 @@ extension Client {
     /// Sends a request with a body and reads its answer.
     public func ask(
         _ method: String, _ target: String, _ headers: String = "", body: [UInt8],
-        withinMs: Int = patienceMs
+        withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
+        noteCall(file: file, line: line)
         if Self.asksByHTTP2 { return try askByHTTP2(method, target, headers, body, withinMs) }
         let bytes = Self.request(method, target, headers, body: body)
         if bytes.count < 1 << 16 {
@@ -28,8 +29,9 @@ extension Client {
 
     public func ask(
         _ method: String, _ target: String, _ headers: String = "", body: String,
-        withinMs: Int = patienceMs
+        withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line
     ) throws(ClientError) -> Reply {
-        try ask(method, target, headers, body: Array(body.utf8), withinMs: withinMs)
+        noteCall(file: file, line: line)
+        return try ask(method, target, headers, body: Array(body.utf8), withinMs: withinMs)
     }
 }

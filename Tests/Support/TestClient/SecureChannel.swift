@@ -47,7 +47,7 @@ final class SecureChannel {
         guard outcome == 1 else {
             let code = errno
             let reason = ERR_reason_error_string(ERR_peek_error()).map { String(cString: $0) }
-            if code == ECONNRESET { throw .reset }
+            if code == ECONNRESET { throw .reset() }
             throw .malformed("handshake: \(reason ?? "ended, errno \(code)")")
         }
         _ = fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) | O_NONBLOCK)

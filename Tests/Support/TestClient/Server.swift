@@ -35,11 +35,12 @@ public struct StartError: Error, CustomStringConvertible {
 /// It gets an address of its own (port 0) and a directory of its own, and is gone when this
 /// object is: killed in `deinit`, and by the kernel should the tests die first.
 public final class Server {
-    public let pid: pid_t
+    public var pid: pid_t { process.pid }
     public let directory: String
     public private(set) var port: UInt16 = 0
     /// How far its clock was ahead after the last `advanceClock`. A restart needs it as `--test-clock`.
     public private(set) var clockAheadMs = 0
+    private let process: NodeProcess
     private let logFile: String
     private let home: String
     private var exit: Exit = .stillRunning
@@ -80,6 +81,7 @@ public final class Server {
             throw StartError(
                 description: "needletail did not start (\(server.exitNow())): \(server.log)")
         }
+        server.process.register(port: server.port)
         return server
     }
 
@@ -101,7 +103,8 @@ public final class Server {
     ) throws {
         home = try Self.temporaryDirectory()
         self.directory = directory ?? home + "/data"
-        logFile = home + "/stderr"
+        let name = home.dropFirst(Self.parent(home).count + 1)
+        logFile = "\(NodeProcess.logFolder ?? home)/\(name).log"
         var command = [Self.beside("leash")]
         if let refusingURing { command += ["--refuse-uring", "\(refusingURing.rawValue)"] }
         if let softFiles { command += ["--soft-files", "\(softFiles)"] }
@@ -109,17 +112,17 @@ public final class Server {
         // A subcommand says by itself what it is about.
         let serves = arguments.first != "check" && arguments.first != "cert"
         if serves, !arguments.contains("--dir") { command += ["--dir", self.directory] }
-        pid = try Spawner.shared.spawn(
+        let pid = try Spawner.shared.spawn(
             command,
             environment: ["PATH=/usr/bin:/bin", "LANG=C"] + Self.sanitizerOptions + environment,
             outputFile: home + "/stdout", errorFile: logFile)
+        process = NodeProcess(pid: pid, arguments: arguments, logFile: logFile)
     }
 
     deinit {
-        if exitNow() == .stillRunning {
-            kill(pid, SIGKILL)
-            _ = waitForExit()
-        }
+        process.release()
+        // This checks the log of a clean stop.
+        exitNow()
         Self.removeTree(home)
     }
 
@@ -138,12 +141,16 @@ public final class Server {
             port = announcedPort("listening for RESP")
             return port != nil
         }
-        return try #require(port, "\(log)")
+        let announced = try #require(port, "\(log)")
+        process.register(port: announced)
+        return announced
     }
 
     /// One request on a connection of its own.
-    public func ask(_ method: String = "GET", _ target: String) throws(ClientError) -> Reply {
-        try connect().ask(method, target)
+    public func ask(
+        _ method: String = "GET", _ target: String, file: String = #fileID, line: Int = #line
+    ) throws(ClientError) -> Reply {
+        try connect().ask(method, target, file: file, line: line)
     }
 
     public var answers: Bool { (try? ask("GET", "/health"))?.status == 200 }
@@ -199,14 +206,10 @@ public final class Server {
     @discardableResult
     public func exitNow() -> Exit {
         guard exit == .stillRunning else { return exit }
-        var status: Int32 = 0
-        if waitpid(pid, &status, WNOHANG) == pid {
-            exit = status & 0x7F == 0 ? .code((status >> 8) & 0xFF) : .signal(status & 0x7F)
-            // The node checks at each clean stop that its clients have left nothing behind.
-            for line in logLines where exit == .code(0) && line.contains("not at rest") {
-                Issue.record("\(line)")
-            }
-        }
+        exit = process.exitNow()
+        guard exit == .code(0) else { return exit }
+        // The node checks at each clean stop that its clients have left nothing behind.
+        for line in logLines where line.contains("not at rest") { Issue.record("\(line)") }
         return exit
     }
 

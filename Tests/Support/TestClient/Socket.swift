@@ -65,58 +65,77 @@ public final class Socket: Sendable {
     }
 
     public func say(_ text: String) throws(ClientError) {
-        try client.send(Self.frame(1, Array(text.utf8)))
+        client.noteRequest(text.utf8)
+        try client.transmit(Self.frame(1, Array(text.utf8)))
     }
 
     // MARK: Hearing
 
-    public func hear(withinMs: Int = patienceMs) throws(ClientError) -> Heard {
+    public func hear(withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line)
+        throws(ClientError) -> Heard
+    {
+        client.noteCall(file: file, line: line)
         let deadline = Deadline.after(ms: withinMs)
+        guard try client.hears(withinMs: withinMs, waitingFor: "a frame") else {
+            throw .ended(unfinished: "", client.report())
+        }
         let head = try client.take(2, deadline)
-        guard head[0] & 0xF0 == 0x80 else { throw .malformed("a frame that begins \(head[0])") }
-        guard head[1] < 0x80 else { throw .malformed("a masked frame") }
+        guard head[0] & 0xF0 == 0x80 else {
+            throw .malformed("a frame that begins \(head[0])", client.report())
+        }
+        guard head[1] < 0x80 else { throw .malformed("a masked frame", client.report()) }
         var count = Int(head[1])
         if count >= 126 {
             let least = count == 126 ? 126 : 65536
             let digits = try client.take(count == 126 ? 2 : 8, deadline)
             count = digits.reduce(0) { $0 << 8 | Int($1) }
-            guard count >= least else { throw .malformed("a length that is not the shortest") }
+            guard count >= least else {
+                throw .malformed("a length that is not the shortest", client.report())
+            }
         }
         let payload = try client.take(count, deadline)
         switch head[0] & 15 {
         case 1:
             guard let text = String(validating: payload, as: UTF8.self) else {
-                throw .malformed("a text that is not UTF-8")
+                throw .malformed("a text that is not UTF-8", client.report())
             }
             return .text(text)
         case 2: return .bytes(payload)
         case 8:
-            guard count != 1, count <= 125 else { throw .malformed("a close of \(count) bytes") }
+            guard count != 1, count <= 125 else {
+                throw .malformed("a close of \(count) bytes", client.report())
+            }
             guard count > 0 else { return .close(nil, "") }
             return .close(
                 Int(payload[0]) << 8 | Int(payload[1]),
                 String(decoding: payload[2...], as: UTF8.self))
         case 9: return .ping(payload)
         case 10: return .pong(payload)
-        default: throw .malformed("opcode \(head[0] & 15)")
+        default: throw .malformed("opcode \(head[0] & 15)", client.report())
         }
     }
 
     /// The next text message, as JSON. Pings before it are answered.
-    public func json(withinMs: Int = patienceMs) throws(ClientError) -> JSON {
+    public func json(withinMs: Int = patienceMs, file: String = #fileID, line: Int = #line)
+        throws(ClientError) -> JSON
+    {
+        client.noteCall(file: file, line: line)
         var heard = try hear(withinMs: withinMs)
         while case .ping(let payload) = heard {
-            try client.send(Self.frame(10, payload))
+            try client.transmit(Self.frame(10, payload))
             heard = try hear(withinMs: withinMs)
         }
         guard case .text(let text) = heard, let json = JSON(text) else {
-            throw .malformed("\(heard) where JSON was due")
+            throw .malformed("\(heard) where JSON was due", client.report())
         }
         return json
     }
 
     /// Says an operation and hears one message.
-    public func ask(_ operation: String) throws(ClientError) -> JSON {
+    public func ask(_ operation: String, file: String = #fileID, line: Int = #line)
+        throws(ClientError) -> JSON
+    {
+        client.noteCall(file: file, line: line)
         try say(operation)
         return try json()
     }
@@ -131,7 +150,7 @@ extension Server {
         try client.send(Socket.opening(target, headers))
         let reply = try client.reply()
         guard reply.status == 101 else {
-            throw .malformed("\(reply.status) \(reply.text) where 101 was due")
+            throw .malformed("\(reply.status) \(reply.text) where 101 was due", client.report())
         }
         return Socket(client)
     }

@@ -140,38 +140,59 @@ public final class Caller: Sendable {
     /// The field that says who asks, or nothing.
     public var credentials: String { token.map { "Authorization: Bearer \($0)\r\n" } ?? "" }
 
-    public func get(_ target: String, _ headers: String = "") throws -> Reply {
-        try client.ask("GET", target, credentials + headers)
+    public func get(
+        _ target: String, _ headers: String = "", file: String = #fileID, line: Int = #line
+    ) throws -> Reply {
+        client.noteCall(file: file, line: line)
+        return try client.ask("GET", target, credentials + headers)
     }
 
-    public func head(_ target: String, _ headers: String = "") throws -> Reply {
-        try client.ask("HEAD", target, credentials + headers)
+    public func head(
+        _ target: String, _ headers: String = "", file: String = #fileID, line: Int = #line
+    ) throws -> Reply {
+        client.noteCall(file: file, line: line)
+        return try client.ask("HEAD", target, credentials + headers)
     }
 
     /// PUT of `{"value":…}`, or of another body.
-    public func put(_ target: String, _ value: String, _ headers: String = "") throws -> Reply {
-        try say("PUT", target, "{\"value\":\(value)}", headers)
+    public func put(
+        _ target: String, _ value: String, _ headers: String = "", file: String = #fileID,
+        line: Int = #line
+    ) throws -> Reply {
+        client.noteCall(file: file, line: line)
+        return try say("PUT", target, "{\"value\":\(value)}", headers)
     }
 
     public func patch(
         _ target: String, _ patch: String,
-        _ headers: String = "Content-Type: application/merge-patch+json\r\n"
+        _ headers: String = "Content-Type: application/merge-patch+json\r\n",
+        file: String = #fileID, line: Int = #line
     ) throws -> Reply {
-        try say("PATCH", target, patch, headers)
+        client.noteCall(file: file, line: line)
+        return try say("PATCH", target, patch, headers)
     }
 
-    public func delete(_ target: String, _ headers: String = "") throws -> Reply {
-        try client.ask("DELETE", target, credentials + headers)
+    public func delete(
+        _ target: String, _ headers: String = "", file: String = #fileID, line: Int = #line
+    ) throws -> Reply {
+        client.noteCall(file: file, line: line)
+        return try client.ask("DELETE", target, credentials + headers)
     }
 
-    public func post(_ target: String, _ body: String, _ headers: String = "") throws -> Reply {
-        try say("POST", target, body, headers)
+    public func post(
+        _ target: String, _ body: String, _ headers: String = "", file: String = #fileID,
+        line: Int = #line
+    ) throws -> Reply {
+        client.noteCall(file: file, line: line)
+        return try say("POST", target, body, headers)
     }
 
     public func say(
-        _ method: String, _ target: String, _ body: String, _ headers: String = ""
+        _ method: String, _ target: String, _ body: String, _ headers: String = "",
+        file: String = #fileID, line: Int = #line
     ) throws -> Reply {
-        try client.ask(method, target, credentials + headers, body: body)
+        client.noteCall(file: file, line: line)
+        return try client.ask(method, target, credentials + headers, body: body)
     }
 }
 
