@@ -45,8 +45,10 @@ import Testing
         let server = try NodeShape(io: .uring, shards: 2).start()
         let (listener, redis) = (try RESPCaller(server), try RESPCaller(server))
         defer { withExtendedLifetime(server) {} }
-        _ = try redis.ask(
-            "EVAL", "for i = 1, 20000 do redis.call('SADD', KEYS[1], i) end", "1", "{t}a")
+        // A script would wait for the key's shard once per member. A busy machine makes that slow.
+        let members = (1...20_000).map { "\($0)" }
+        #expect(try redis.ask(["SADD", "{t}a"] + members) == "20000")
+        let stepsBefore = try LongMemberTests.steps(server)
         #expect(try redis.ask("CONFIG", "SET", "notify-keyspace-events", "KA") == "OK")
         _ = try listener.ask("SUBSCRIBE", "__keyspace@0__:{t}b")
         _ = try redis.ask("MULTI")
@@ -56,6 +58,7 @@ import Testing
         for event in ["sunionstore", "after"] {
             #expect(RESPCaller.text(try listener.hear()).hasSuffix(" \(event)]"))
         }
+        try eventually { try LongMemberTests.steps(server) > stepsBefore }
     }
 
     @Test func `a paused node lets reads through and carries out writes afterwards`() throws {
