@@ -4,6 +4,7 @@
 Each step says which version it was made from (`ifMatch`). Who comes second is answered 412 with
 the present record, and tries again from there: so no step is lost. Needs `pip install websockets`.
 """
+
 import asyncio
 import itertools
 import json
@@ -15,8 +16,11 @@ import websockets
 
 def login(node, user, secret):
     request = urllib.request.Request(
-        f"http://{node}/auth/{user}", data=json.dumps({"secret": secret}).encode(),
-        headers={"Content-Type": "application/json"}, method="POST")
+        f"http://{node}/auth/{user}",
+        data=json.dumps({"secret": secret}).encode(),
+        headers={"Content-Type": "application/json"},
+        method="POST",
+    )
     with urllib.request.urlopen(request) as answer:
         return json.load(answer)["token"]
 
@@ -45,5 +49,5 @@ async def count(node, steps):
 
 if __name__ == "__main__":
     asyncio.run(
-        count(sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:6660",
-              int(sys.argv[2]) if len(sys.argv) > 2 else 100))
+        count(sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:6660", int(sys.argv[2]) if len(sys.argv) > 2 else 100)
+    )

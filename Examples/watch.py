@@ -4,6 +4,7 @@
 Needs `pip install websockets`. Comes back by itself, with the last event's id, so that nothing is
 missed while the node restarts or the network is away.
 """
+
 import asyncio
 import json
 import sys

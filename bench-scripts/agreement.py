@@ -7,6 +7,7 @@
 Each program keeps 16 connections busy, with one request in flight on each. BENCH names another generator than the release
 build. Exits with 3 if our p50 or p99 differs by more than a fifth from another program's, or from the known delay.
 """
+
 import argparse
 import itertools
 import json
@@ -60,9 +61,13 @@ def output(*command, script=None):
 
 # Each of these returns the p50 and the p99 in milliseconds.
 
+
 def run_ours(url, seconds):
-    result = json.loads(output(BENCH, "get", url, "--connections", CONNECTIONS, "--duration", seconds, "--warmup", 0,
-                               "--quiet", "--json"))
+    result = json.loads(
+        output(
+            BENCH, "get", url, "--connections", CONNECTIONS, "--duration", seconds, "--warmup", 0, "--quiet", "--json"
+        )
+    )
     for text in result["bottlenecks"] + result["cautions"]:
         print(f"needletail-bench: {text}", file=sys.stderr)
     latency = result["latencies_ns"]["latency"]
@@ -73,7 +78,9 @@ def run_wrk(url, seconds):
     with tempfile.NamedTemporaryFile("w", suffix=".lua") as script:
         script.write("function done(_, latency) print(latency:percentile(50), latency:percentile(99)) end")
         script.flush()
-        text = output("wrk", "--threads", 1, "--connections", CONNECTIONS, "--duration", seconds, "--script", script.name, url)
+        text = output(
+            "wrk", "--threads", 1, "--connections", CONNECTIONS, "--duration", seconds, "--script", script.name, url
+        )
     return [float(microseconds) / 1000 for microseconds in text.splitlines()[-1].split()]
 
 
@@ -82,8 +89,24 @@ def run_k6(url, seconds):
         import http from "k6/http";
         export default () => {{ http.get("{url}"); }};
         export const handleSummary = (data) => ({{ stdout: JSON.stringify(data.metrics.http_req_duration.values) }});"""
-    latency = json.loads(output("k6", "run", "--quiet", "--no-usage-report", "--address", "127.0.0.1:0", "--vus", CONNECTIONS,
-                                "--duration", f"{seconds}s", "--summary-trend-stats", "p(50),p(99)", "-", script=script))
+    latency = json.loads(
+        output(
+            "k6",
+            "run",
+            "--quiet",
+            "--no-usage-report",
+            "--address",
+            "127.0.0.1:0",
+            "--vus",
+            CONNECTIONS,
+            "--duration",
+            f"{seconds}s",
+            "--summary-trend-stats",
+            "p(50),p(99)",
+            "-",
+            script=script,
+        )
+    )
     return latency["p(50)"], latency["p(99)"]
 
 

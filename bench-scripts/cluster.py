@@ -19,6 +19,7 @@ this machine, and without it those figures include the wait for a core.
 Rates of nodes and times of eventual writes come from needletail-bench. This script takes the other figures,
 so they include Python's own time.
 """
+
 import base64
 import itertools
 import json
@@ -97,8 +98,9 @@ def load(kind, node, *options, launcher=()):
     command = [*launcher, BINARY + "-bench", kind, f"{node.host}:{node.port}", "--user", "admin", "--quiet", "--json"]
     if "--requests" not in options:
         command += ["--duration", f"{SECONDS}s", "--warmup", "500ms", "--size", len(VALUE)]
-    found = json.loads(subprocess.check_output(
-        [str(word) for word in [*command, *options]], env={"NEEDLETAIL_BENCH_SECRET": ADMIN}))
+    found = json.loads(
+        subprocess.check_output([str(word) for word in [*command, *options]], env={"NEEDLETAIL_BENCH_SECRET": ADMIN})
+    )
     same(found["figures"].keys() & {"replies_4xx", "replies_5xx"}, set())
     return found
 
@@ -160,8 +162,11 @@ def heard():
         report("  p99 ms", p99(times), "<= 5")
         streams = [listen(node, "all") for node in nodes for _ in range(5000 // SHARE)]
         nodes[0].expect(201, "PUT", "/live/key/all", {"value": 1}, admin)
-        report("listeners on three nodes that heard one write", sum(next(values(one.text)) for one in streams),
-               f"= {len(streams)}")
+        report(
+            "listeners on three nodes that heard one write",
+            sum(next(values(one.text)) for one in streams),
+            f"= {len(streams)}",
+        )
         for stream in streams:
             stream.close()
 
@@ -170,8 +175,16 @@ def eventual():
     with cluster(1) as single, cluster() as nodes:
         favour_shards([single[0], *nodes])
         launcher = [shutil.which("chrt"), "-f", "5"] if IS_REALTIME else []
-        rounds = [[load("put", node, "--connections", 1, "--rate", 1000 // SHARE, launcher=launcher)
-                   ["latencies_ns"]["latency"]["p50"] / 1e6 for node in [single[0], nodes[0]]] for _ in range(3)]
+        rounds = [
+            [
+                load("put", node, "--connections", 1, "--rate", 1000 // SHARE, launcher=launcher)["latencies_ns"][
+                    "latency"
+                ]["p50"]
+                / 1e6
+                for node in [single[0], nodes[0]]
+            ]
+            for _ in range(3)
+        ]
     alone, member = map(median, zip(*rounds))
     report("write on a single node at 1,000 a second, p50 ms", alone)
     report("eventual write on one of three, p50 ms", member)
@@ -180,14 +193,18 @@ def eventual():
 
 def home():
     """INCR brings the home to a node. The SET after it is timed, on that node or on another."""
+
     def set_ms(home, writer):
         home("INCR", "n")
         began = now()
         same(writer("SET", "k", VALUE), "OK")
         return 1000 * (now() - began)
+
     with cluster() as nodes:
         one, two = map(Redis, nodes[:2])
-        rounds = [[median(set_ms(one, writer) for _ in range(1000 // SHARE)) for writer in [one, two]] for _ in range(3)]
+        rounds = [
+            [median(set_ms(one, writer) for _ in range(1000 // SHARE)) for writer in [one, two]] for _ in range(3)
+        ]
     at_home, elsewhere = map(median, zip(*rounds))
     report("SET over RESP at the home, p50 ms", at_home)
     report("SET on a node that is not the home, p50 ms", elsewhere)
@@ -222,11 +239,16 @@ def bare_engines():
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
         for port in ports:
             with open(f"{folder}/{port}.conf", "w") as file:
-                file.write(f'server_name: n{port}\nlisten: "127.0.0.1:{port}"\n'
-                           f'jetstream {{ store_dir: "{folder}/{port}", sync_interval: "always" }}\n'
-                           f'cluster {{ name: bare, listen: "127.0.0.1:{port + 10000}", routes: [{routes}] }}\n')
-            engine = subprocess.Popen([ENGINE, "-c", file.name], stderr=subprocess.DEVNULL,
-                                      env={"GOMEMLIMIT": "64MiB", "GOGC": "50", "GOMAXPROCS": "1"})
+                file.write(
+                    f'server_name: n{port}\nlisten: "127.0.0.1:{port}"\n'
+                    f'jetstream {{ store_dir: "{folder}/{port}", sync_interval: "always" }}\n'
+                    f'cluster {{ name: bare, listen: "127.0.0.1:{port + 10000}", routes: [{routes}] }}\n'
+                )
+            engine = subprocess.Popen(
+                [ENGINE, "-c", file.name],
+                stderr=subprocess.DEVNULL,
+                env={"GOMEMLIMIT": "64MiB", "GOGC": "50", "GOMAXPROCS": "1"},
+            )
             stack.callback(engine.wait)
             stack.callback(engine.kill)
         stream = json.dumps({"name": "S", "subjects": ["s"], "num_replicas": 3})
@@ -247,6 +269,7 @@ def times_ms(write, clients):
 
 class Etcd(Server):
     """One member of etcd, through its JSON gateway."""
+
     #: etcd drops a write that it has passed to a dead leader, and says so only after seconds. So the client repeats it.
     put_wait_s = 0.05
 
@@ -254,10 +277,27 @@ class Etcd(Server):
         peers = {one: f"http://127.0.0.1:{one + ENGINE_OFFSET}" for one in ports}
         url = f"http://127.0.0.1:{port}"
         super().__init__(
-            ["etcd", "--name", str(port), "--data-dir", f"{folder}/{port}", "--listen-client-urls", url,
-             "--advertise-client-urls", url, "--listen-peer-urls", peers[port], "--initial-advertise-peer-urls", peers[port],
-             "--initial-cluster", ",".join(f"{name}={at}" for name, at in peers.items()), *options],
-            f"{folder}/{port}.log", port)
+            [
+                "etcd",
+                "--name",
+                str(port),
+                "--data-dir",
+                f"{folder}/{port}",
+                "--listen-client-urls",
+                url,
+                "--advertise-client-urls",
+                url,
+                "--listen-peer-urls",
+                peers[port],
+                "--initial-advertise-peer-urls",
+                peers[port],
+                "--initial-cluster",
+                ",".join(f"{name}={at}" for name, at in peers.items()),
+                *options,
+            ],
+            f"{folder}/{port}.log",
+            port,
+        )
 
     def call(self, path, wait_s=5, **texts):
         fields = {name: base64.b64encode(text.encode()).decode() for name, text in texts.items()}
@@ -287,12 +327,14 @@ def etcd_cluster(*options):
 
 def etcd_leader(members):
     """Waits until all members follow one leader and have its log."""
+
     def leader():
         statuses = [member.status() for member in members]
         if len({(status.get("leader"), status.get("raftIndex")) for status in statuses}) > 1:
             return None
         by_id = {status["header"]["member_id"]: member for status, member in zip(statuses, members)}
         return by_id.get(statuses[0].get("leader"))
+
     return eventually(leader, "etcd elects no leader")
 
 
@@ -303,8 +345,19 @@ def etcd_rate():
         # A PutRequest in protobuf: the key "k" and the value, whose length takes two bytes.
         put = b"\x0a\x01k\x12" + bytes([len(VALUE) % 128 + 128, len(VALUE) // 128]) + VALUE.encode()
         Path(folder, "put").write_bytes(len(put).to_bytes(5, "big") + put)
-        subprocess.check_output(["h2load", "-c64", "-m16", f"-D{SECONDS}", "-d", f"{folder}/put", "-H",
-                                 "content-type: application/grpc", f"http://127.0.0.1:{leader.port}/etcdserverpb.KV/Put"])
+        subprocess.check_output(
+            [
+                "h2load",
+                "-c64",
+                "-m16",
+                f"-D{SECONDS}",
+                "-d",
+                f"{folder}/put",
+                "-H",
+                "content-type: application/grpc",
+                f"http://127.0.0.1:{leader.port}/etcdserverpb.KV/Put",
+            ]
+        )
         return int(leader.status()["header"]["revision"]) / SECONDS
 
 
@@ -318,10 +371,16 @@ def strong():
 
     def own_rate(node, depth):
         return load("put", node, "--table", "db9", "--connections", 64, "--pipeline", depth)["figures"]["rate"]
+
     with bare_engines() as engines, cluster() as nodes:
         clients = [Strong(node) for node in nodes]
-        times = [[median(times_ms(Engine.__call__, engines)),
-                  median(times_ms(lambda redis: redis("SET", "k", VALUE), clients))] for _ in range(3)]
+        times = [
+            [
+                median(times_ms(Engine.__call__, engines)),
+                median(times_ms(lambda redis: redis("SET", "k", VALUE), clients)),
+            ]
+            for _ in range(3)
+        ]
         rates = [[bare_rate(engine), own_rate(node, 1)] for engine, node in zip(engines, nodes)]
         deep = median(own_rate(node, 16) for node in nodes)
     (bare_ms, own_ms), (bare, wide), etcd = map(median, zip(*times)), map(median, zip(*rates)), etcd_rate()
@@ -385,8 +444,21 @@ def report_append_rates(nodes):
     def append_rate(place):
         connections = len(range(place, 64, len(nodes)))
         # With equal seeds, all generators would choose the same inbox at the same time.
-        return load("put", nodes[place], "--publish-method", "POST", "--publish-path", "/inbox/append/{key}",
-                    "--keys", INBOXES, "--connections", connections, "--seed", next(seeds))["figures"]["rate"]
+        return load(
+            "put",
+            nodes[place],
+            "--publish-method",
+            "POST",
+            "--publish-path",
+            "/inbox/append/{key}",
+            "--keys",
+            INBOXES,
+            "--connections",
+            connections,
+            "--seed",
+            next(seeds),
+        )["figures"]["rate"]
+
     seeds = itertools.count(1)
     puts, appended = [], []
     for node in nodes:
@@ -399,6 +471,7 @@ def report_append_rates(nodes):
 
 def single_node_costs(has_key):
     """What a new node needs for three short notifications in each of 100,000 inboxes."""
+
     def texts(inboxes):
         return [append_request(inbox, admin, has_key, value="x" * 100) for inbox in inboxes]
 
@@ -407,8 +480,10 @@ def single_node_costs(has_key):
         return int(re.search(r"^needletail_keyspace_bytes\S* (\d+)", text, re.MULTILINE)[1]) / (1 << 20)
 
     count, batch = 100_000 // SHARE, 50
-    with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, \
-            Node(BINARY, folder + "/data", "--test-routes", env=ENVIRONMENT, shards=1) as node:
+    with (
+        tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder,
+        Node(BINARY, folder + "/data", "--test-routes", env=ENVIRONMENT, shards=1) as node,
+    ):
         http = Connection(node.wait_ready())
         admin = http.token("admin", ADMIN)
         before_s = processor_s([node.process.pid])
@@ -426,11 +501,13 @@ def single_node_costs(has_key):
             time.sleep(SECONDS)
             sizes.append(records_mib())
         resident_pages = int(Path(f"/proc/{node.process.pid}/statm").read_text().split()[1])
-    return {("one append at a time, p50 ms", "<= 1.25"): one_ms,
-            ("processor time of a pipelined append, µs", "<= 1.25"): processor_us,
-            (f"records of {count} inboxes, MiB", ""): remembering_mib,
-            ("the records ten minutes later, MiB", "<= 1.1"): sizes[-1],
-            ("resident memory then, MiB", ""): resident_pages * resource.getpagesize() / (1 << 20)}
+    return {
+        ("one append at a time, p50 ms", "<= 1.25"): one_ms,
+        ("processor time of a pipelined append, µs", "<= 1.25"): processor_us,
+        (f"records of {count} inboxes, MiB", ""): remembering_mib,
+        ("the records ten minutes later, MiB", "<= 1.1"): sizes[-1],
+        ("resident memory then, MiB", ""): resident_pages * resource.getpagesize() / (1 << 20),
+    }
 
 
 def report_key_costs():
@@ -463,11 +540,26 @@ def small():
             nodes = stack.enter_context(cluster(3, launchers))
             delays = delays_ms(nodes, log_in(nodes[0], "admin", ADMIN), 5000 // SHARE, 300, 3 * SECONDS)
             times = [next(delays)]
-            reads = pool.submit(load, "get", nodes[0], "--keys", 10, "--fill", "--connections", 8, "--rate", 500,
-                                "--duration", f"{2 * SECONDS}s")
+            reads = pool.submit(
+                load,
+                "get",
+                nodes[0],
+                "--keys",
+                10,
+                "--fill",
+                "--connections",
+                8,
+                "--rate",
+                500,
+                "--duration",
+                f"{2 * SECONDS}s",
+            )
             times += delays
-            report(f"{cpus} CPU and 512 MB a node, 300 writes a second: GET p99 ms",
-                   reads.result()["latencies_ns"]["latency"]["p99"] / 1e6, f"<= {get_bar}")
+            report(
+                f"{cpus} CPU and 512 MB a node, 300 writes a second: GET p99 ms",
+                reads.result()["latencies_ns"]["latency"]["p99"] / 1e6,
+                f"<= {get_bar}",
+            )
             report("  events on another node, p99 ms", p99(times), f"<= {event_bar}")
             report("  killed for memory", sum(memory_kills(folder) for group in groups for folder in group), "= 0")
 
@@ -540,7 +632,10 @@ def rolling():
                     while True:
                         number = len(acknowledged)
                         time.sleep(max(0, began + number / 250 - now()))
-                        if http.ask("POST", "/live/store", {number % count: number, f"w{number}": 1}, admin).status != 200:
+                        if (
+                            http.ask("POST", "/live/store", {number % count: number, f"w{number}": 1}, admin).status
+                            != 200
+                        ):
                             break
                         acknowledged[f"w{number}"] = number
                         if restarts.done():
@@ -548,6 +643,7 @@ def rolling():
                 if restarts.done() and restarts.exception():
                     return
                 place += 1
+
         restarts = pool.submit(restart)
         writes = pool.submit(write)
         while not writes.done():
@@ -576,12 +672,30 @@ def turns(nodes):
 def join():
     with cluster(1) as nodes:
         for node, count, bar in [(nodes[1], 100_000 // SHARE, "<= 1"), (nodes[2], 1_000_000 // SHARE, "< 30")]:
-            load("put", nodes[0], "--table", "default", "--keys", count, "--requests", count, "--size", 100,
-                 "--distribution", "sequential", "--connections", 1, "--pipeline", 100)
-            others = nodes[:nodes.index(node)]
+            load(
+                "put",
+                nodes[0],
+                "--table",
+                "default",
+                "--keys",
+                count,
+                "--requests",
+                count,
+                "--size",
+                100,
+                "--distribution",
+                "sequential",
+                "--connections",
+                1,
+                "--pipeline",
+                100,
+            )
+            others = nodes[: nodes.index(node)]
             favour_shards(others)
             settle(others)
-            eventually(lambda: nodes[0].ask("GET", "/metrics").json.get("queue_size", 0) == 0, "the engine stays behind")
+            eventually(
+                lambda: nodes[0].ask("GET", "/metrics").json.get("queue_size", 0) == 0, "the engine stays behind"
+            )
             before, began = turns(others), now()
             node.start(nodes[0]).wait_ready()
             report(f"a node joins {count} records and is ready, s", now() - began, bar)
@@ -608,6 +722,7 @@ def start():
         began = now()
         third.start(nodes[0])
         return seconds_until(is_ready, began)
+
     joins, reads, ready, count = [], [], [], 100_000 // SHARE
     for last in [False, False, True]:
         with cluster(2) as nodes:
@@ -623,7 +738,9 @@ def start():
                 third.drain()
                 began = now()
                 third.start()
-                reads.append(seconds_until(lambda: third.ask("GET", f"/shop/key/{count - 1}", None, admin).status == 200, began))
+                reads.append(
+                    seconds_until(lambda: third.ask("GET", f"/shop/key/{count - 1}", None, admin).status == 200, began)
+                )
                 ready.append(seconds_until(is_ready, began))
     report("an empty third node joins and is ready, median of 3, s", median(joins), "<= 1")
     report(f"a node restarts with {count} records and serves reads, s", median(reads), "<= 1")
@@ -639,10 +756,12 @@ def idle_counters(nodes):
     """What all nodes have used so far. The bytes are those between the engines, with TLS but without TCP's headers."""
     routes = " or ".join(f"sport = :{node.port + ENGINE_OFFSET}" for node in nodes)
     sockets = subprocess.check_output(["ss", "-tinH", routes], text=True)
-    return {"% of a CPU for the node": 100 * processor_s(node.process.pid for node in nodes),
-            "% of a CPU for its engine": 100 * processor_s(node.engine_pid() for node in nodes),
-            "bytes a second to the others": sum(map(int, re.findall(r" bytes_(?:sent|received):(\d+)", sockets))),
-            "packets a second to the others": sum(map(int, re.findall(r" segs_(?:out|in):(\d+)", sockets)))}
+    return {
+        "% of a CPU for the node": 100 * processor_s(node.process.pid for node in nodes),
+        "% of a CPU for its engine": 100 * processor_s(node.engine_pid() for node in nodes),
+        "bytes a second to the others": sum(map(int, re.findall(r" bytes_(?:sent|received):(\d+)", sockets))),
+        "packets a second to the others": sum(map(int, re.findall(r" segs_(?:out|in):(\d+)", sockets))),
+    }
 
 
 def report_idle_cost(nodes):
@@ -712,7 +831,9 @@ def failover():
 
 
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in [heard, eventual, home, strong, appends, small, rolling, join, start, failover]}
+    parts = {
+        part.__name__: part for part in [heard, eventual, home, strong, appends, small, rolling, join, start, failover]
+    }
     names = [word for word in sys.argv[1:] if word != "--smoke"] or list(parts)
     if set(names) - set(parts):
         sys.exit(__doc__)

@@ -11,6 +11,7 @@ It needs root, for vsftpd. Memory is how far the node's resident peak rises abov
 process sends a GET to the node every millisecond, also while vsftpd works: that line shows what the machine alone
 makes a client wait. The exit status is 3 if a figure of plain FTP misses its bar.
 """
+
 import hashlib
 import multiprocessing
 import os
@@ -45,11 +46,26 @@ def start_vsftpd(home):
     shutil.chown(home + "/top/in", "ftp")
     port = free_port()
     settings = dict(
-        listen="YES", listen_address="127.0.0.1", listen_port=port, anon_root=home + "/top",
-        secure_chroot_dir=home + "/empty", anonymous_enable="YES", write_enable="YES", anon_upload_enable="YES",
-        anon_other_write_enable="YES", anon_umask="022", seccomp_sandbox="NO", isolate="NO", isolate_network="NO",
-        ssl_enable="YES", allow_anon_ssl="YES", require_ssl_reuse="NO", ssl_ciphers="HIGH",
-        rsa_cert_file=home + "/cert.pem", rsa_private_key_file=home + "/key.pem")
+        listen="YES",
+        listen_address="127.0.0.1",
+        listen_port=port,
+        anon_root=home + "/top",
+        secure_chroot_dir=home + "/empty",
+        anonymous_enable="YES",
+        write_enable="YES",
+        anon_upload_enable="YES",
+        anon_other_write_enable="YES",
+        anon_umask="022",
+        seccomp_sandbox="NO",
+        isolate="NO",
+        isolate_network="NO",
+        ssl_enable="YES",
+        allow_anon_ssl="YES",
+        require_ssl_reuse="NO",
+        ssl_ciphers="HIGH",
+        rsa_cert_file=home + "/cert.pem",
+        rsa_private_key_file=home + "/key.pem",
+    )
     with open(home + "/vsftpd.conf", "w") as file:
         file.writelines(f"{name}={value}\n" for name, value in settings.items())
     return Server([shutil.which("vsftpd") or "/usr/sbin/vsftpd", home + "/vsftpd.conf"], home + "/vsftpd.log", port)
@@ -97,8 +113,10 @@ def memory_mb(node, field):
 def compare(home, node, vsftpd, is_secure, digest):
     """Prints the figures, and says whether they hold."""
     curl = ["curl", "-sS", "--cacert", home + "/ca.pem", *["--ssl-reqd"] * is_secure]
-    servers = {"needletail": [*curl, "-u", f"admin:{SECRET}", f"ftp://127.0.0.1:{port_of(node)}/file"],
-               "vsftpd": [*curl, f"ftp://127.0.0.1:{vsftpd.port}/in/file"]}
+    servers = {
+        "needletail": [*curl, "-u", f"admin:{SECRET}", f"ftp://127.0.0.1:{port_of(node)}/file"],
+        "vsftpd": [*curl, f"ftp://127.0.0.1:{vsftpd.port}/in/file"],
+    }
     resting = memory_mb(node, "VmRSS")
     # The peak begins anew: a password's hash has raised it.
     with open(f"/proc/{node.process.pid}/clear_refs", "w") as file:
@@ -107,8 +125,11 @@ def compare(home, node, vsftpd, is_secure, digest):
     for _ in range(ROUNDS):
         for name, command in servers.items():
             # Neither server spends its time on removing the last round's file.
-            subprocess.run([*command[:-1], "-Q", "*DELE " + ("in/file" if name == "vsftpd" else "file"), command[-1][:-4]],
-                           check=True, stdout=subprocess.DEVNULL)
+            subprocess.run(
+                [*command[:-1], "-Q", "*DELE " + ("in/file" if name == "vsftpd" else "file"), command[-1][:-4]],
+                check=True,
+                stdout=subprocess.DEVNULL,
+            )
             for way, more in ("up", ["-T", home + "/file"]), ("down", []):
                 found.setdefault((way, name), []).append(measure(node, command + more))
     with subprocess.Popen(servers["needletail"], stdout=subprocess.PIPE) as download:
@@ -116,11 +137,17 @@ def compare(home, node, vsftpd, is_secure, digest):
             raise Failure("the file came back with other bytes")
     grown = memory_mb(node, "VmHWM") - resting
     holds = grown < MEMORY_MB_MAX
-    print(f"{'TLS' if is_secure else 'plain'}, {MEGABYTES} MB: memory rose by {grown:.1f} MB (bar {MEMORY_MB_MAX}) from {resting:.1f}")
+    print(
+        f"{'TLS' if is_secure else 'plain'}, {MEGABYTES} MB: memory rose by {grown:.1f} MB (bar {MEMORY_MB_MAX}) from {resting:.1f}"
+    )
     for way in "up", "down":
-        (rate, p99), (peer_rate, peer_p99) = ([median(figures) for figures in zip(*found[way, name])] for name in servers)
-        print(f"  {way:4} {rate:6.0f} MB/s, vsftpd {peer_rate:6.0f}: {rate / peer_rate:.2f} (bar {RATIO_MIN});"
-              f" GET p99 {p99:.2f} ms (bar {P99_MS_MAX}), beside vsftpd {peer_p99:.2f}")
+        (rate, p99), (peer_rate, peer_p99) = (
+            [median(figures) for figures in zip(*found[way, name])] for name in servers
+        )
+        print(
+            f"  {way:4} {rate:6.0f} MB/s, vsftpd {peer_rate:6.0f}: {rate / peer_rate:.2f} (bar {RATIO_MIN});"
+            f" GET p99 {p99:.2f} ms (bar {P99_MS_MAX}), beside vsftpd {peer_p99:.2f}"
+        )
         holds &= rate / peer_rate >= RATIO_MIN and p99 < P99_MS_MAX
     return holds or is_secure
 
@@ -133,7 +160,10 @@ def main():
                 file.write(piece)
                 digest.update(piece)
         options = *OPTIONS, *make_certificate(BINARY, home)
-        with Node(BINARY, home + "/data", *options, env={"ADMIN_PASSWORD": SECRET}) as node, start_vsftpd(home) as vsftpd:
+        with (
+            Node(BINARY, home + "/data", *options, env={"ADMIN_PASSWORD": SECRET}) as node,
+            start_vsftpd(home) as vsftpd,
+        ):
             until(lambda: listens(vsftpd), "vsftpd does not listen", vsftpd)
             with closing(Connection(node.wait_ready())) as http:
                 token = http.token("admin", SECRET)

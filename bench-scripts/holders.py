@@ -3,6 +3,7 @@
 
 Each connection holds 16 keys; the default is 100,000 keys. NEEDLETAIL_BINARY names another binary than the release build.
 """
+
 import os
 import resource
 import sys
@@ -24,11 +25,17 @@ def usage(node):
     with open(f"/proc/{node.process.pid}/stat") as stat, open(f"/proc/{node.process.pid}/io") as io:
         fields = stat.read().rpartition(")")[2].split()
         written = dict(line.split(": ") for line in io)["write_bytes"]
-    return int(fields[21]) * resource.getpagesize(), (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"), int(written)
+    return (
+        int(fields[21]) * resource.getpagesize(),
+        (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"),
+        int(written),
+    )
 
 
-with tempfile.TemporaryDirectory() as home, Node(
-        find_binary(os.environ.get("NEEDLETAIL_BINARY")), home + "/data", shards=1).wait_ready() as node:
+with (
+    tempfile.TemporaryDirectory() as home,
+    Node(find_binary(os.environ.get("NEEDLETAIL_BINARY")), home + "/data", shards=1).wait_ready() as node,
+):
     token = Connection(node).token("alice", "her long secret")
     time.sleep(3)
     empty, began, streams = usage(node), time.monotonic(), []
@@ -43,8 +50,12 @@ with tempfile.TemporaryDirectory() as home, Node(
     before = usage(node)
     time.sleep(REST_S)
     after = usage(node)
-    print(f"{(after[0] - empty[0]) / count:.0f} bytes of memory for each key, with its record and its share of a stream")
-    print(f"at rest: {(after[1] - before[1]) / REST_S:.1%} of a core, {after[2] - before[2]} bytes written in {REST_S} s")
+    print(
+        f"{(after[0] - empty[0]) / count:.0f} bytes of memory for each key, with its record and its share of a stream"
+    )
+    print(
+        f"at rest: {(after[1] - before[1]) / REST_S:.1%} of a core, {after[2] - before[2]} bytes written in {REST_S} s"
+    )
     began = time.monotonic()
     for stream in streams:
         stream.close()

@@ -5,6 +5,7 @@ The node has one shard, and all its threads share one processor. This script, wh
 another. COUNT is the number of push hooks (100,000); half as many webhooks are sent.
 NEEDLETAIL_BINARY names another binary than the release build. Exits with 3 if a figure misses its bar.
 """
+
 import base64
 import hmac
 import json
@@ -31,9 +32,17 @@ os.sched_setaffinity(0, CPUS[-1:])
 
 
 def start(directory):
-    return Node(find_binary(os.environ.get("NEEDLETAIL_BINARY")), directory, "--push-contact", "mailto:ops@example.org",
-                "--snapshot-after", "1TiB", env={"JWT_SECRET": SECRET}, shards=1,
-                launcher=["taskset", "-c", str(CPUS[0])]).wait_ready()
+    return Node(
+        find_binary(os.environ.get("NEEDLETAIL_BINARY")),
+        directory,
+        "--push-contact",
+        "mailto:ops@example.org",
+        "--snapshot-after",
+        "1TiB",
+        env={"JWT_SECRET": SECRET},
+        shards=1,
+        launcher=["taskset", "-c", str(CPUS[0])],
+    ).wait_ready()
 
 
 def text(data):
@@ -92,8 +101,10 @@ def webhooks(node, admin):
                 key.fileobj.send(b"HTTP/1.1 204 No Content\r\n\r\n")
                 received += 1
     rate = count / (time.monotonic() - began)
-    print(f"{rate:,.0f} webhooks a second, with their writes; {(busy_s(node) - busy) / count * 1e6:.0f} µs of the node's core each"
-          " (bar: 2,000 a second)")
+    print(
+        f"{rate:,.0f} webhooks a second, with their writes; {(busy_s(node) - busy) / count * 1e6:.0f} µs of the node's core each"
+        " (bar: 2,000 a second)"
+    )
     return rate >= 2000
 
 
@@ -111,6 +122,7 @@ def write_ns(node, prefix):
 
 def push_hooks(node, plain):
     """Each hook has a user of its own, a token with a topic list, and an endpoint as long as Chrome's."""
+
     def user(number):
         return token(sub=f"user-{number}", read=[f"default/inbox/user-{number}/*"])
 
@@ -118,19 +130,29 @@ def push_hooks(node, plain):
         push = {"endpoint": "https://fcm.googleapis.com/fcm/send/" + text(os.urandom(114)), "keys": PUSH_KEYS}
         body = {"topics": [f"default/inbox/user-{number}/*"], "push": push, "wait": "10s"}
         return request("PUT", "/hooks/browser", body, user(number))
+
     empty = resident_mb(node)
     ask_all(node, 200, lambda number: request("GET", "/hooks", token=user(number)))
     known = resident_mb(node)
     ask_all(node, 201, hook)
-    until(lambda: f"needletail_hooks {COUNT}\n".encode() in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body,
-          "the hooks are not counted", pause=0.1)
+    until(
+        lambda: (
+            f"needletail_hooks {COUNT}\n".encode() in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body
+        ),
+        "the hooks are not counted",
+        pause=0.1,
+    )
     taken = resident_mb(node) - known
-    print(f"{COUNT:,} push hooks take {taken:.1f} MB (bar: 100 MB for 100,000); their users and tokens took {known - empty:.1f} MB before")
+    print(
+        f"{COUNT:,} push hooks take {taken:.1f} MB (bar: 100 MB for 100,000); their users and tokens took {known - empty:.1f} MB before"
+    )
     ask_all(plain, 200, lambda number: request("GET", "/hooks", token=user(number)))
     for prefix in ["session/", "inbox/guest-"]:
         pairs = [(write_ns(node, prefix), write_ns(plain, prefix)) for _ in range(7)]
         beside, without = (statistics.median(times) for times in zip(*pairs))
-        print(f"SET {prefix}… in the hooks' table: {beside:.0f} ns beside them, {without:.0f} ns on a node without hooks")
+        print(
+            f"SET {prefix}… in the hooks' table: {beside:.0f} ns beside them, {without:.0f} ns on a node without hooks"
+        )
     return taken <= 100
 
 

@@ -7,6 +7,7 @@ They must refuse none, and their memory must be within a fifth of what the first
 
 NEEDLETAIL_BINARY names another binary than the release build. Exits with 3 if a figure misses its bar.
 """
+
 import os
 import random
 import re
@@ -31,8 +32,18 @@ USERS = 100 if IS_SMOKE else 10_000
 ROWS = [(USERS, 20), (USERS, 50), (USERS, 100), (USERS // 10, 1000), (USERS * 5, 20)]
 #: The guides' own settings, and then 60 % of 1 GB: --max-memory, and `keep`.
 SETTINGS = [("300MiB", 50), ("600MiB", 50), ("600MiB", 100)]
-PRODUCTION = ["--table-read", "granted", "--table-write", "granted", "--quota-bytes", "16MiB", "--rate", "100/s,200",
-              "--bandwidth", "100Mbit"]
+PRODUCTION = [
+    "--table-read",
+    "granted",
+    "--table-write",
+    "granted",
+    "--quota-bytes",
+    "16MiB",
+    "--rate",
+    "100/s,200",
+    "--bandwidth",
+    "100Mbit",
+]
 MACHINE_BYTES = 10**9
 RATE = 300
 #: On a busy machine this script falls behind, and the run then proves less.
@@ -69,7 +80,9 @@ def notify_all(node, users, keep, headers=()):
     with closing(Connection(node)) as http:
         for first in range(0, users, BATCH_KEYS_MAX):
             keys = [str(user) for user in range(first, min(users, first + BATCH_KEYS_MAX))]
-            answer = http.expect(200, "POST", "/inbox/append" + retention(keep), {"keys": keys, "value": NOTIFICATION}, BACKEND, headers)
+            answer = http.expect(
+                200, "POST", "/inbox/append" + retention(keep), {"keys": keys, "value": NOTIFICATION}, BACKEND, headers
+            )
             if b'"errors":{}' not in answer.body:
                 raise Failure(f"the node refused a notification: {next(iter(answer.json['errors'].values()))}")
 
@@ -98,7 +111,9 @@ def measure_idempotency_key():
         for number in range(notices):
             notify_all(node, USERS, 1, [f"Idempotency-Key: {number:016x}"])
         key_bytes = (keyspace_bytes(node) - before) / (notices * USERS)
-    print(f"{notices} batches to {USERS:,} inboxes, each with an idempotency key: {key_bytes:.0f} bytes for each batch and inbox")
+    print(
+        f"{notices} batches to {USERS:,} inboxes, each with an idempotency key: {key_bytes:.0f} bytes for each batch and inbox"
+    )
     return key_bytes
 
 
@@ -110,7 +125,9 @@ def send_steadily(node, keep):
             time.sleep(max(0, began + number / RATE - time.monotonic()))
             user = dice.randrange(USERS)
             headers = [f"Idempotency-Key: {number:016x}"]
-            appended = http.ask("POST", f"/inbox/append/{user}{retention(keep)}", {"value": NOTIFICATION}, BACKEND, headers)
+            appended = http.ask(
+                "POST", f"/inbox/append/{user}{retention(keep)}", {"value": NOTIFICATION}, BACKEND, headers
+            )
             token = granted(str(user), write=[f"read/{user}"], exp=2**32)
             marked = http.ask("PUT", f"/read/key/{user}", {"value": appended.json.get("offset")}, token)
             statuses.update([appended.status, marked.status])
@@ -137,9 +154,11 @@ def run_small_machines(inbox_bytes, key_bytes):
         for node, (max_memory, keep), (statuses, peak_bytes, rate) in zip(nodes, SETTINGS, results):
             predicted_bytes = inbox_bytes[USERS, keep] + RATE * IDEMPOTENCY_S * key_bytes
             refused = statuses.total() - statuses[201]
-            print(f"1 GB, --max-memory {max_memory}, {USERS:,} full inboxes with keep={keep}, {rate:.0f} notifications a second"
-                  f" (bar: {RATE_MIN}): {refused} of {statuses.total():,} writes were refused (bar: 0); records took {peak_bytes / 1e6:.0f} MB"
-                  f" (bar: within a fifth of {predicted_bytes / 1e6:.0f} MB), and the process {peak_resident_bytes(node) / 1e6:.0f} MB")
+            print(
+                f"1 GB, --max-memory {max_memory}, {USERS:,} full inboxes with keep={keep}, {rate:.0f} notifications a second"
+                f" (bar: {RATE_MIN}): {refused} of {statuses.total():,} writes were refused (bar: 0); records took {peak_bytes / 1e6:.0f} MB"
+                f" (bar: within a fifth of {predicted_bytes / 1e6:.0f} MB), and the process {peak_resident_bytes(node) / 1e6:.0f} MB"
+            )
             verdicts.append(refused == 0 and rate >= RATE_MIN and abs(peak_bytes / predicted_bytes - 1) <= ERROR_MAX)
         return all(verdicts)
 

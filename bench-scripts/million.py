@@ -16,6 +16,7 @@ the arrival of its event, and includes this script's own time. Exits 3 when a fi
   SECONDS_EACH    how long keys are written        (20)
   OUT             a file for the figures as JSON
 """
+
 import gc, json, os, random, re, resource, select, socket, struct, subprocess, sys, tempfile, time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
@@ -107,7 +108,9 @@ def open_streams(sockets):
                 del missing[fd]
                 sockets.open[fd].sendall(frame(SETTINGS, 1, 0))
         if now() - began > OPEN_S_MAX + 10:
-            sys.exit(f"only {len(sockets.open) - len(missing)} of {SOCKETS} sockets have their streams\n{sockets.node.log()}")
+            sys.exit(
+                f"only {len(sockets.open) - len(missing)} of {SOCKETS} sockets have their streams\n{sockets.node.log()}"
+            )
     return now() - began
 
 
@@ -192,10 +195,17 @@ def main():
     subprocess.run(["taskset", "-pc", client_cpus, str(os.getpid())], check=True, stdout=subprocess.DEVNULL)
     # Each stream counts 1 KiB, and listeners never get all of it.
     options = ["--client-memory", f"{max(256, COUNT * 3 // 2 >> 10)}MiB", "--heartbeat", str(HEARTBEAT_S)]
-    with tempfile.TemporaryDirectory() as home, Node(
-            find_binary(os.environ.get("NEEDLETAIL")), home + "/data", *options,
-            shards=int(os.environ.get("SHARDS", 1)), launcher=["taskset", "-c", server_cpus],
-            env={"ADMIN_PASSWORD": PASSWORD}) as node:
+    with (
+        tempfile.TemporaryDirectory() as home,
+        Node(
+            find_binary(os.environ.get("NEEDLETAIL")),
+            home + "/data",
+            *options,
+            shards=int(os.environ.get("SHARDS", 1)),
+            launcher=["taskset", "-c", server_cpus],
+            env={"ADMIN_PASSWORD": PASSWORD},
+        ) as node,
+    ):
         token = node.wait_ready().ask("POST", "/auth/admin", {"secret": PASSWORD}).json["token"]
         node.ask("PUT", "/default", {"read": "public"}, token)
         figures = measure(node)

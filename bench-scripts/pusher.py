@@ -11,6 +11,7 @@ compared with that of a native WebSocket listener, on another node with the same
 
 Exits with 3 if a figure misses its bar.
 """
+
 import hashlib
 import hmac
 import json
@@ -51,7 +52,9 @@ def fresh_node():
         if QUOTA:
             launcher += stack.enter_context(limited("pusher", QUOTA))[0]
         folder = stack.enter_context(tempfile.TemporaryDirectory())
-        node = Node(find_binary(os.environ.get("NEEDLETAIL_BINARY")), folder + "/data", env=APP, shards=1, launcher=launcher)
+        node = Node(
+            find_binary(os.environ.get("NEEDLETAIL_BINARY")), folder + "/data", env=APP, shards=1, launcher=launcher
+        )
         yield stack.enter_context(node).wait_ready(), stack
 
 
@@ -70,8 +73,10 @@ def expect(link, word):
 
 def upgrade(node, path, word):
     link = connect(node)
-    link.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-                 "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n".encode())
+    link.sendall(
+        f"GET {path} HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+        "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n".encode()
+    )
     expect(link, word)
     return link
 
@@ -91,10 +96,12 @@ def pusher_client(node, number):
 
 def open_all(node, stack, open_one):
     """Returns the clients, and the bytes that each adds to the node's own memory."""
+
     def resident():
         time.sleep(min(SECONDS, 3))
         with open(f"/proc/{node.process.pid}/status") as status:
             return 1024 * sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s+(\d+)", status.read())))
+
     stack.enter_context(open_one(node, "first"))
     before = resident()
     links = [stack.enter_context(open_one(node, number)) for number in range(CLIENTS)]
@@ -103,13 +110,18 @@ def open_all(node, stack, open_one):
 
 def trigger(number):
     path = f"/apps/{APP['PUSHER_APP_ID']}/events"
-    body = json.dumps({"name": "update", "channel": f"channel-{random.randrange(CLIENTS)}",
-                       "data": f"<{number}>".ljust(200, "x")})
-    query = (f"auth_key={APP['PUSHER_APP_KEY']}&auth_timestamp={int(time.time())}&auth_version=1.0"
-             f"&body_md5={hashlib.md5(body.encode()).hexdigest()}")
+    body = json.dumps(
+        {"name": "update", "channel": f"channel-{random.randrange(CLIENTS)}", "data": f"<{number}>".ljust(200, "x")}
+    )
+    query = (
+        f"auth_key={APP['PUSHER_APP_KEY']}&auth_timestamp={int(time.time())}&auth_version=1.0"
+        f"&body_md5={hashlib.md5(body.encode()).hexdigest()}"
+    )
     signature = hmac.new(APP["PUSHER_APP_SECRET"].encode(), f"POST\n{path}\n{query}".encode(), "sha256").hexdigest()
-    return (f"POST {path}?{query}&auth_signature={signature} HTTP/1.1\r\nHost: localhost\r\n"
-            f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}").encode()
+    return (
+        f"POST {path}?{query}&auth_signature={signature} HTTP/1.1\r\nHost: localhost\r\n"
+        f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+    ).encode()
 
 
 def delays_ms(backend, clients):
@@ -144,8 +156,12 @@ with fresh_node() as (node, stack):
     clients, pusher_bytes = open_all(node, stack, pusher_client)
     delays = delays_ms(stack.enter_context(connect(node)), clients)
 p50, p99, more = delays[len(delays) // 2], delays[len(delays) * 99 // 100], pusher_bytes - native_bytes
-print(f"{CLIENTS:,} Pusher clients, {f'{QUOTA} CPU and 512 MiB' if QUOTA else 'no limits'}, {RATE} events a second; all arrived")
+print(
+    f"{CLIENTS:,} Pusher clients, {f'{QUOTA} CPU and 512 MiB' if QUOTA else 'no limits'}, {RATE} events a second; all arrived"
+)
 print(f"from trigger to client: p50 {p50:.2f} ms, p99 {p99:.2f} ms (bar {P99_MS_MAX})")
-print(f"a client: {pusher_bytes:,.0f} bytes, a native WebSocket listener: {native_bytes:,.0f}, "
-      f"so {more:,.0f} more (bar {MORE_BYTES_MAX:,})")
+print(
+    f"a client: {pusher_bytes:,.0f} bytes, a native WebSocket listener: {native_bytes:,.0f}, "
+    f"so {more:,.0f} more (bar {MORE_BYTES_MAX:,})"
+)
 sys.exit(3 if p99 >= P99_MS_MAX or more > MORE_BYTES_MAX else 0)

@@ -15,6 +15,7 @@ has nothing else to do: what the machine itself makes a client wait. Where it ma
 node and the second client the highest ordinary priority, so that other work on the machine counts for
 little.
 """
+
 import multiprocessing, os, socket, statistics, sys, tempfile, time, types
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
@@ -101,7 +102,7 @@ def names(count):
 def fill_keys(client, count=KEYS):
     all_names = names(count)
     for start in range(0, count, 1000):
-        client(b"MSET", *[word for name in all_names[start:start + 1000] for word in (name, b"v")])
+        client(b"MSET", *[word for name in all_names[start : start + 1000] for word in (name, b"v")])
 
 
 def fill_long_keys(client):
@@ -168,51 +169,54 @@ some_names = names(KEYS // 3)
 # name: what it says in the table, what is made before, what the first client then sends.
 ATTACKS = {
     "idle": ("nothing", nothing, lambda client: time.sleep(0.3)),
-    "lindex": (f"500 pipelined LINDEX, middle of {LIST:,}", fill_list,
-               pipeline(*[("LINDEX", "list", half)] * 500)),
+    "lindex": (f"500 pipelined LINDEX, middle of {LIST:,}", fill_list, pipeline(*[("LINDEX", "list", half)] * 500)),
     "lpos": ("LPOS of what is not there", fill_list, pipeline(("LPOS", "list", "z"))),
-    "lposall": ("LPOS … COUNT 0 of what is everywhere", fill_list,
-                pipeline(("LPOS", "list", "a", "COUNT", 0))),
-    "exec": ("MULTI, 300 × LPOS, EXEC", fill_list,
-             pipeline(("MULTI",), *[("LPOS", "list", "z")] * 300, ("EXEC",))),
-    "linsert": ("LINSERT beside the last element", fill_list,
-                pipeline(("LINSERT", "list", "BEFORE", "last", "x"))),
+    "lposall": ("LPOS … COUNT 0 of what is everywhere", fill_list, pipeline(("LPOS", "list", "a", "COUNT", 0))),
+    "exec": ("MULTI, 300 × LPOS, EXEC", fill_list, pipeline(("MULTI",), *[("LPOS", "list", "z")] * 300, ("EXEC",))),
+    "linsert": ("LINSERT beside the last element", fill_list, pipeline(("LINSERT", "list", "BEFORE", "last", "x"))),
     "lset": ("LSET in the middle", fill_list, pipeline(("LSET", "list", half, "longer"))),
     "lrem": ("LREM of the last element", fill_list, pipeline(("LREM", "list", 0, "last"))),
     "lremall": ("LREM of all but one", fill_list, pipeline(("LREM", "list", 0, "a"))),
-    "ltrim": ("LTRIM to the middle half", fill_list,
-              pipeline(("LTRIM", "list", LIST // 4, LIST // 4 * 3))),
+    "ltrim": ("LTRIM to the middle half", fill_list, pipeline(("LTRIM", "list", LIST // 4, LIST // 4 * 3))),
     "lrange": ("LRANGE 0 -1", fill_list, pipeline(("LRANGE", "list", 0, -1))),
     "copy": ("COPY of the list", fill_list, pipeline(("COPY", "list", "list2"))),
     "dellist": ("DEL of the list", fill_list, pipeline(("DEL", "list"))),
-    "keys": (f"KEYS *, {KEYS * 2 // 3:,} keys", lambda c: fill_keys(c, KEYS * 2 // 3),
-             pipeline(("KEYS", "*"))),
-    "glob": ("KEYS *a?a?…b, 200 keys of 1000 bytes", fill_long_keys,
-             pipeline(("KEYS", "*" + "a?" * 200 + "b"))),
-    "randomkey": (f"RANDOMKEY, 1 key beside {KEYS * 2 // 3:,} of another table", fill_other_table,
-                  pipeline(("SELECT", 1), ("RANDOMKEY",))),
+    "keys": (f"KEYS *, {KEYS * 2 // 3:,} keys", lambda c: fill_keys(c, KEYS * 2 // 3), pipeline(("KEYS", "*"))),
+    "glob": ("KEYS *a?a?…b, 200 keys of 1000 bytes", fill_long_keys, pipeline(("KEYS", "*" + "a?" * 200 + "b"))),
+    "randomkey": (
+        f"RANDOMKEY, 1 key beside {KEYS * 2 // 3:,} of another table",
+        fill_other_table,
+        pipeline(("SELECT", 1), ("RANDOMKEY",)),
+    ),
     "mget": (f"MGET of {KEYS // 3:,} keys", fill_keys, pipeline(("MGET", *some_names))),
     "exists": (f"EXISTS of {KEYS // 3:,} keys", fill_keys, pipeline(("EXISTS", *some_names))),
     "del": (f"DEL of {KEYS // 3:,} keys", fill_keys, pipeline(("DEL", *some_names))),
-    "mset": (f"MSET of {KEYS // 3:,} keys", nothing,
-             pipeline(("MSET", *[word for name in some_names for word in (name, b"v")]))),
+    "mset": (
+        f"MSET of {KEYS // 3:,} keys",
+        nothing,
+        pipeline(("MSET", *[word for name in some_names for word in (name, b"v")])),
+    ),
     "flushall": (f"FLUSHALL, {KEYS:,} keys", fill_keys, pipeline(("FLUSHALL",))),
     "delset": (f"DEL of a set of {MEMBERS:,} members", fill_collections, pipeline(("DEL", "set"))),
     "delzset": (f"DEL of a sorted set of {MEMBERS:,}", fill_collections, pipeline(("DEL", "zset"))),
     "smembers": (f"SMEMBERS, {MEMBERS:,} members", fill_collections, pipeline(("SMEMBERS", "set"))),
     "hgetall": (f"HGETALL, {MEMBERS:,} fields", fill_collections, pipeline(("HGETALL", "hash"))),
-    "zrange": (f"ZRANGE 0 -1 WITHSCORES, {MEMBERS:,}", fill_collections,
-               pipeline(("ZRANGE", "zset", 0, -1, "WITHSCORES"))),
+    "zrange": (
+        f"ZRANGE 0 -1 WITHSCORES, {MEMBERS:,}",
+        fill_collections,
+        pipeline(("ZRANGE", "zset", 0, -1, "WITHSCORES")),
+    ),
     "zadd": ("ZADD, until a sorted set has 1,100,000 members", nothing, grow_ranking),
-    "zremrange": ("ZREMRANGEBYRANK of the middle half", fill_collections,
-                  pipeline(("ZREMRANGEBYRANK", "zset", MEMBERS // 4, MEMBERS // 4 * 3))),
+    "zremrange": (
+        "ZREMRANGEBYRANK of the middle half",
+        fill_collections,
+        pipeline(("ZREMRANGEBYRANK", "zset", MEMBERS // 4, MEMBERS // 4 * 3)),
+    ),
     "sunion": (f"SUNION of two sets of {MEMBERS:,}", fill_pairs, pipeline(("SUNION", "set", "set2"))),
     "sinter": ("SINTER of these", fill_pairs, pipeline(("SINTER", "set", "set2"))),
     "sdiff": ("SDIFF of these", fill_pairs, pipeline(("SDIFF", "set", "set2"))),
-    "sunionstore": ("SUNIONSTORE of these", fill_pairs,
-                    pipeline(("SUNIONSTORE", "set3", "set", "set2"))),
-    "zunion": (f"ZUNION of two sorted sets of {MEMBERS:,}", fill_pairs,
-               pipeline(("ZUNION", 2, "zset", "zset2"))),
+    "sunionstore": ("SUNIONSTORE of these", fill_pairs, pipeline(("SUNIONSTORE", "set3", "set", "set2"))),
+    "zunion": (f"ZUNION of two sorted sets of {MEMBERS:,}", fill_pairs, pipeline(("ZUNION", 2, "zset", "zset2"))),
     "zinter": ("ZINTER of these", fill_pairs, pipeline(("ZINTER", 2, "zset", "zset2"))),
     "subscribe": ("SUBSCRIBE of 4 × 4096 patterns", nothing, subscribe_patterns),
     "disconnect": ("a connection with 16,384 patterns closes", subscribe_patterns, close),
@@ -224,9 +228,19 @@ def measure(binary, name):
     waits = []
     for _ in range(ROUNDS):
         # Where `nice` may not raise the priority, it runs the node all the same.
-        with tempfile.TemporaryDirectory() as folder, Node(
-                binary, folder + "/data", "--fsync", "no", "--snapshot-after", "64GiB", shards=1,
-                launcher=["nice", "-n", "-20"]) as node:
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            Node(
+                binary,
+                folder + "/data",
+                "--fsync",
+                "no",
+                "--snapshot-after",
+                "64GiB",
+                shards=1,
+                launcher=["nice", "-n", "-20"],
+            ) as node,
+        ):
             client = Client(node.wait_ready())
             client("SET", "other", "value")
             prepare(client)

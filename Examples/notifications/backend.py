@@ -4,6 +4,7 @@
 It signs tokens with the node's JWT_SECRET, writes the inboxes, and revokes at sign-out. The node does the rest.
 Needs `pip install httpx`.
 """
+
 import json
 import os
 import pathlib
@@ -48,8 +49,12 @@ def page_token(session):
     me = session.user.id
     # A page may not write its inbox, or it could forge entries.
     return sign_token(
-        SECRET, me, sid=session.sid,
-        read=[f"inbox/{me}", f"read/{me}", f"dismissed/{me}", "online/*"], write=[f"read/{me}", f"online/{me}"])
+        SECRET,
+        me,
+        sid=session.sid,
+        read=[f"inbox/{me}", f"read/{me}", f"dismissed/{me}", "online/*"],
+        write=[f"read/{me}", f"online/{me}"],
+    )
 
 
 def describe(session):
@@ -114,7 +119,10 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(502, "{}")
 
     def post(self, body, session):
-        user = next((user for user in USERS.values() if (user.name, user.password) == (body.get("name"), body.get("password"))), None)
+        user = next(
+            (user for user in USERS.values() if (user.name, user.password) == (body.get("name"), body.get("password"))),
+            None,
+        )
         if self.path == "/login" and user:
             sign_out(self.cookie())
             cookie = secrets.token_urlsafe()

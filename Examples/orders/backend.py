@@ -4,6 +4,7 @@
 The orders don't pass through here: they go from PostgreSQL to the node, and from there to the page.
 Needs `pip install httpx`. The guide is docs/guides/push-from-postgresql.md.
 """
+
 import json
 import os
 import pathlib

@@ -4,6 +4,7 @@ A battle is a list of steps, a step some talks that happen at once, and a talk o
 the seed and its place alone. So any part can be left out and the rest stays what it was: that is how a failure is
 brought down to the few commands it takes.
 """
+
 import random
 import shutil
 import ssl
@@ -53,7 +54,8 @@ class Cast:
             self.admin = connection.token("admin", ADMIN)
             self.owner, self.mallory, _ = (
                 connection.expect(200, "POST", f"/auth/{name}", {"secret": f"of {name}"}, self.admin).json["token"]
-                for name in (OWNER, "mallory", GLUTTON))
+                for name in (OWNER, "mallory", GLUTTON)
+            )
             connection.close()
             node.drain()
         finally:
@@ -70,6 +72,7 @@ def commands_of(node):
         docs.say(encoded(b"COMMAND", b"DOCS") + encoded(b"COMMAND", b"INFO"))
         for _ in range(2):
             found.append((yield from redis.answer()))
+
     carry_out(node, [learn()])
     docs.close()
     return redis_talk.Commands(*found)
@@ -82,8 +85,7 @@ class Choice:
         self.places = places
 
     def __contains__(self, place):
-        return self.places is None or any(
-            one[:len(place)] == place or place[:len(one)] == one for one in self.places)
+        return self.places is None or any(one[: len(place)] == place or place[: len(one)] == one for one in self.places)
 
 
 class Battle:
@@ -110,10 +112,22 @@ class Battle:
         # Only a clean stop shows whether the node comes to rest.
         self.drains = number % 2 == 1
         self.options = [
-            "--shards", str(self.shard_count(rng)), "--io", rng.choice(["auto", "epoll"]),
-            "--fsync", rng.choice(["always", "everysec", "no"]), "--max-memory", str(self.max_memory),
-            "--eviction", "lru" if self.evicts else "none", "--max-connections", "400", "--snapshot-after", "1MiB",
-            *self.limits(rng)]
+            "--shards",
+            str(self.shard_count(rng)),
+            "--io",
+            rng.choice(["auto", "epoll"]),
+            "--fsync",
+            rng.choice(["always", "everysec", "no"]),
+            "--max-memory",
+            str(self.max_memory),
+            "--eviction",
+            "lru" if self.evicts else "none",
+            "--max-connections",
+            "400",
+            "--snapshot-after",
+            "1MiB",
+            *self.limits(rng),
+        ]
         Peer.tls = None
         if rng.random() < 0.4:
             self.options += ["--tls-cert", cast.tls + "/cert.pem", "--tls-key", cast.tls + "/key.pem"]
@@ -129,8 +143,16 @@ class Battle:
         return rng.choice([1, 2, 3])
 
     def limits(self, rng):
-        return ["--max-value", "1MiB", "--body-budget", "8MiB", "--client-memory", str(CLIENT_MEMORY_BYTES),
-                "--stream-buffer", rng.choice(["1KiB", "64KiB"])]
+        return [
+            "--max-value",
+            "1MiB",
+            "--body-budget",
+            "8MiB",
+            "--client-memory",
+            str(CLIENT_MEMORY_BYTES),
+            "--stream-buffer",
+            rng.choice(["1KiB", "64KiB"]),
+        ]
 
     def start(self):
         environment = {"ADMIN_PASSWORD": ADMIN, **SETTINGS}
@@ -207,8 +229,23 @@ class Battle:
         """Some talks at once; afterwards the node is there, and no larger than it may be."""
         rng = random.Random(f"{self.seed}/{number}")
         kinds = rng.choices(
-            [self.redis, self.unheard, self.http, self.socket, self.stream, self.rude, self.greedy, self.look, self.leave,
-             self.write, self.http2, self.rude_http2], [6, 1, 5, 2, 2, 3, 1, 2, 1, 3, 3, 1], k=rng.choice([1, 2, 4, 6]))
+            [
+                self.redis,
+                self.unheard,
+                self.http,
+                self.socket,
+                self.stream,
+                self.rude,
+                self.greedy,
+                self.look,
+                self.leave,
+                self.write,
+                self.http2,
+                self.rude_http2,
+            ],
+            [6, 1, 5, 2, 2, 3, 1, 2, 1, 3, 3, 1],
+            k=rng.choice([1, 2, 4, 6]),
+        )
         talks = []
         taken = set()
         # Those of this step are still busy.
@@ -378,6 +415,7 @@ class Battle:
 
 class ScarceBattle(Battle):
     """The node has tiny pools, and crowds fill them. Strangers may be disconnected, and the bystander comes after them."""
+
     client_memory_bytes = scarcity.VALUES_IN_CLIENT_MEMORY * MIB
     #: Each of four shards has space for the large records, and for those of the crowds.
     record_memories_mib = [40, 48, 64]
@@ -411,7 +449,9 @@ class ScarceBattle(Battle):
                 self.step(number, choice)
         self.close()
         # The owner's connection stays, and one asks.
-        until(lambda: scarcity.metric(self.node, "connections_open") <= 2, "connections outlive their clients", pause=0.01)
+        until(
+            lambda: scarcity.metric(self.node, "connections_open") <= 2, "connections outlive their clients", pause=0.01
+        )
         self.refusals = scarcity.metric(self.node, "pool_refusals_total")
         with self.bystander() as bystander:
             bystander.check()

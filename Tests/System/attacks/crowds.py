@@ -3,6 +3,7 @@
 A crowd connects first. Then it returns its talks, which the caller runs beside its own. The node may refuse or
 disconnect any of these clients. But one that stays connected gets every reply, and every message that was accepted.
 """
+
 import json
 import re
 import struct
@@ -36,7 +37,8 @@ SUBSCRIPTIONS = [
     ([("PSUBSCRIBE", "__key*__:*")], None),
     ([("HELLO", 3), ("CLIENT", "TRACKING", "ON", "BCAST")], None),
     ([("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("EXISTS", *KEYS)], None),
-    ([("MONITOR",)], None)]
+    ([("MONITOR",)], None),
+]
 ENDINGS = ["append", "logout", "revocation", "expiry", "timeout"]
 #: The node answers an idle long poll after this time.
 POLL_S = 20
@@ -76,8 +78,15 @@ class Crowds:
         secrets = [] if role == "admin" else self.secrets
         # Handshakes would take most of the time, so only some clients of a node with TLS use it.
         is_plain = len(self.peers) % 7 != 0
-        peer = Peer(self.node.port, f"{role} ({purpose})", secrets, ADDRESSES[role], is_plain=is_plain,
-                    may_lose_handshake=role == "hoarder", **more)
+        peer = Peer(
+            self.node.port,
+            f"{role} ({purpose})",
+            secrets,
+            ADDRESSES[role],
+            is_plain=is_plain,
+            may_lose_handshake=role == "hoarder",
+            **more,
+        )
         self.peers.append(peer)
         return peer
 
@@ -90,6 +99,7 @@ class Crowds:
             replies = yield from exchange(redis, [login, ("SELECT", DATABASE), *commands])
             if any(isinstance(reply, Error) for reply in replies):
                 redis.peer.close()
+
         self.run([enter()])
         return redis
 
@@ -181,8 +191,11 @@ class Broadcast:
             redis = crowds.redis(role, " ".join(commands[-1]), commands, is_slow=not reads)
             if reads:
                 self.readers.append((redis, channel))
-        self.writers = [self.write_http(crowds.connect("writer", "http")), self.write_socket(crowds.connect("writer", "ws")),
-                        self.write_redis(crowds.redis("writer", "redis"))]
+        self.writers = [
+            self.write_http(crowds.connect("writer", "http")),
+            self.write_socket(crowds.connect("writer", "ws")),
+            self.write_redis(crowds.redis("writer", "redis")),
+        ]
         random.shuffle(self.writers)
 
     def talks(self):
@@ -260,13 +273,29 @@ class Broadcast:
             self.accepted[TOPIC].add(name)
 
     def write_redis(self, redis):
-        plan = self.plan([
-            ("PUBLISH", CHANNEL), ("PUBLISH", CHANNEL), ("PUBLISH", TOPIC), ("SPUBLISH", CHANNEL), ("SET", "a"),
-            ("MSET", "b", 1, "c", 2, "d"), ("EVAL", "return redis.call('PUBLISH', ARGV[1], ARGV[2])", 0, CHANNEL)])
+        plan = self.plan(
+            [
+                ("PUBLISH", CHANNEL),
+                ("PUBLISH", CHANNEL),
+                ("PUBLISH", TOPIC),
+                ("SPUBLISH", CHANNEL),
+                ("SET", "a"),
+                ("MSET", "b", 1, "c", 2, "d"),
+                ("EVAL", "return redis.call('PUBLISH', ARGV[1], ARGV[2])", 0, CHANNEL),
+            ]
+        )
         commands = [(*verb, value) for verb, _, value in plan]
         # These wake blocked hoarders, make a key expire, and publish from a transaction.
-        commands += [("RPUSH", "queue-a", *range(10)), ("DEL", "queue-a"), ("SET", "e", 1, "PX", 1),
-                     ("MULTI",), ("SET", "f", 1), ("PUBLISH", CHANNEL, self.crowds.new_name()), ("DEL", "b"), ("EXEC",)]
+        commands += [
+            ("RPUSH", "queue-a", *range(10)),
+            ("DEL", "queue-a"),
+            ("SET", "e", 1, "PX", 1),
+            ("MULTI",),
+            ("SET", "f", 1),
+            ("PUBLISH", CHANNEL, self.crowds.new_name()),
+            ("DEL", "b"),
+            ("EXEC",),
+        ]
         replies = yield from exchange(redis, commands)
         for (verb, name, _), reply in zip(plan, replies):
             if verb[0] == "PUBLISH" and not isinstance(reply, Error):
@@ -284,7 +313,9 @@ class LongPolls:
         offset = crowds.require("GET", self.log_path).headers["stream-next-offset"]
         self.path = f"{self.log_path}?offset={offset}&live=long-poll"
         lifetime_s = POLL_S // 2 if ending == "expiry" else 3600
-        self.token = crowds.log_in("reader") if ending == "logout" else granted(self.name, crowds.node.ahead_s + lifetime_s)
+        self.token = (
+            crowds.log_in("reader") if ending == "logout" else granted(self.name, crowds.node.ahead_s + lifetime_s)
+        )
         self.readers = []
         #: The statuses of the polls over HTTP/1.1, and the number of HTTP/2 streams that ended without an answer.
         self.statuses, self.resets = [], 0
@@ -321,6 +352,7 @@ class LongPolls:
         def finish():
             while pending:
                 yield from self.read_frame(peer, pending)
+
         self.crowds.run([begin()])
         self.readers.append(finish())
 

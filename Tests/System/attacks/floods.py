@@ -3,6 +3,7 @@
 A wait is the time that a shard has computed between a question and its reply. So a busy machine does not lengthen it.
 A step of the bystander is a generator. It yields the link on which it waits, and returns its wait.
 """
+
 import itertools
 import math
 import operator
@@ -198,6 +199,7 @@ class Flood:
 
     def finish(self, shards, end_s=math.inf):
         """Sends and reads until the node has nothing more to do, or until its processor time has reached `end_s`."""
+
         def is_finished():
             if shards.total_s() >= end_s:
                 return True
@@ -207,12 +209,13 @@ class Flood:
             if not was_idle:
                 select.select([], [], [], 0.0002)
             return was_idle
+
         until(is_finished, "the attacker's requests have no end", seconds=PATIENCE_S, pause=0)
 
     def send(self, number):
         unsent = self.unsent[number]
         try:
-            unsent = unsent[self.sockets[number].send(unsent):]
+            unsent = unsent[self.sockets[number].send(unsent) :]
         except BlockingIOError:
             pass
         except ConnectionError:
@@ -283,7 +286,13 @@ class HTTP2Session:
 
     def burst(self, count, method, path, fields=(), body=None):
         """The frames of many equal requests. All but the first name each field by its index (RFC 7541 6.1), in one byte."""
-        fields = [(b":method", method.encode()), (b":scheme", b"http"), (b":authority", b"node"), (b":path", path.encode()), *fields]
+        fields = [
+            (b":method", method.encode()),
+            (b":scheme", b"http"),
+            (b":authority", b"node"),
+            (b":path", path.encode()),
+            *fields,
+        ]
         spelled = b"".join(bytes([ADD_TO_TABLE]) + literal(name) + literal(value) for name, value in fields)
         indexed = bytes(NEWEST_IN_TABLE + age for age in reversed(range(len(fields))))
         frames = []
@@ -320,7 +329,9 @@ class Bystander:
         self.shards = shards
         self.user, backend = Origin(node, "127.9.0.2"), Origin(node, "127.9.0.1")
         self.token = granted("bystander", TOKEN_S, read=["default/*"])
-        self.backend_token = granted("bystander-backend", TOKEN_S, needletail="backend", read=["default/*"], write=["default/*"])
+        self.backend_token = granted(
+            "bystander-backend", TOKEN_S, needletail="backend", read=["default/*"], write=["default/*"]
+        )
         #: For the connections of each shard, a record and a log of the other one.
         self.paths = [f"/default/key/{key_on(1 - shard, 'bystander')}" for shard in SHARDS]
         self.logs = [key_on(1 - shard, "bystander-log") for shard in SHARDS]
@@ -334,7 +345,9 @@ class Bystander:
 
     def reads(self):
         """Functions that each begin a step, by their names."""
-        return {f"read on shard {shard}": partial(self.read, self.readers[shard], shard, self.token) for shard in SHARDS}
+        return {
+            f"read on shard {shard}": partial(self.read, self.readers[shard], shard, self.token) for shard in SHARDS
+        }
 
     def steps(self):
         return self.reads() | {f"append on shard {shard}": partial(self.append, shard) for shard in SHARDS}
@@ -357,6 +370,7 @@ class Bystander:
             if reply and not reply.startswith(b"HTTP/1.1 201"):
                 raise Failure(f"it got {writer.read()}")
             return reply and text.encode() in received(listener)
+
         wait = yield from self.shards.wait_for(writer, has_arrived)
         writer.read()
         listener.unread.clear()
@@ -380,6 +394,7 @@ class Bystander:
             more = yield from self.shards.wait_for(link, lambda: received(link))
             incoming.write(link.take(len(link.unread)))
             return wait.plus(more)
+
         with closing(Connection(Origin(self.user.node, "127.9.0.3"))) as link:
             while not has_shaken_hands(session):
                 wait = yield from exchange()

@@ -2,6 +2,7 @@
 
 The rows come from the node's own tables, COMMAND DOCS and /openapi.json. So a new row is tested from its first day.
 """
+
 import itertools
 import re
 import tempfile
@@ -21,29 +22,59 @@ KEY, TARGET = "large", "target"
 WORDS = {
     **dict.fromkeys(["key", "key1", "key2", "source", "sourcekey", "src"], [KEY]),
     **dict.fromkeys(["destination", "destkey", "dst", "newkey", "STORE", "STOREDIST"], [TARGET]),
-    "start": [0], "stop": [-1], "end": [-1], "cursor": [0], "offset": [0], "index": [MEMBERS // 2],
-    "count": [1_000_000, -1_000_000], "min": ["-inf", "-"], "max": ["+inf", "+"], "pattern": ["*x*"],
-    "seconds": [100_000], "milliseconds": [100_000_000], "unix-time-seconds": [4_000_000_000],
-    "unix-time-milliseconds": [4_000_000_000_000], "radius": [20_000], "width": [40_000], "height": [40_000],
-    "pivot": ["absent"], "command-name": ["set"], "encoding": ["u8"], "type": ["string"], "protover": [3],
-    "group": ["g"], "consumer": ["c"], "last-id": [MEMBERS],
+    "start": [0],
+    "stop": [-1],
+    "end": [-1],
+    "cursor": [0],
+    "offset": [0],
+    "index": [MEMBERS // 2],
+    "count": [1_000_000, -1_000_000],
+    "min": ["-inf", "-"],
+    "max": ["+inf", "+"],
+    "pattern": ["*x*"],
+    "seconds": [100_000],
+    "milliseconds": [100_000_000],
+    "unix-time-seconds": [4_000_000_000],
+    "unix-time-milliseconds": [4_000_000_000_000],
+    "radius": [20_000],
+    "width": [40_000],
+    "height": [40_000],
+    "pivot": ["absent"],
+    "command-name": ["set"],
+    "encoding": ["u8"],
+    "type": ["string"],
+    "protover": [3],
+    "group": ["g"],
+    "consumer": ["c"],
+    "last-id": [MEMBERS],
 }
 #: For commands whose documented arguments do not make a valid command, or only a cheap one.
 #: `…` repeats the two words before it.
 EXAMPLES = {
-    "replicaof": ["no one"], "slaveof": ["no one"],
+    "replicaof": ["no one"],
+    "slaveof": ["no one"],
     "xadd": [f"{KEY} * f v …", f"{KEY} MAXLEN 0 * f v", f"{KEY} MINID ~ 49000 LIMIT 0 * f v"],
     "xtrim": [f"{KEY} MAXLEN 0", f"{KEY} MINID ~ 49000 LIMIT 0"],
-    "xrange": [f"{KEY} - +"], "xrevrange": [f"{KEY} + -"], "xdel": [f"{KEY} 20000 40000 …"],
+    "xrange": [f"{KEY} - +"],
+    "xrevrange": [f"{KEY} + -"],
+    "xdel": [f"{KEY} 20000 40000 …"],
     "xread": [f"STREAMS {KEY} 0", f"STREAMS {f'{KEY} ' * 1000}{'0 ' * 1000}"],
-    "xreadgroup": [f"GROUP g c STREAMS {KEY} >", f"GROUP g c STREAMS {KEY} 0", f"GROUP g {'c' * 512} STREAMS {KEY} >",
-                   f"GROUP g c STREAMS {f'{KEY} ' * 1000}{'0 ' * 1000}"],
+    "xreadgroup": [
+        f"GROUP g c STREAMS {KEY} >",
+        f"GROUP g c STREAMS {KEY} 0",
+        f"GROUP g {'c' * 512} STREAMS {KEY} >",
+        f"GROUP g c STREAMS {f'{KEY} ' * 1000}{'0 ' * 1000}",
+    ],
     "xpending": [f"{KEY} g", f"{KEY} g - + 1000000", f"{KEY} g - + 1000000 c", f"{KEY} g IDLE 999999999 - + 1"],
-    "xclaim": [f"{KEY} g d 0 100 200 …"], "xautoclaim": [f"{KEY} g d 0 0 COUNT 1000000"],
+    "xclaim": [f"{KEY} g d 0 100 200 …"],
+    "xautoclaim": [f"{KEY} g d 0 0 COUNT 1000000"],
     "xinfo|stream": [KEY, f"{KEY} FULL COUNT 0"],
 }
-QUERIES = {("GET", "/subscribe"): f"?topic=default/{KEY}", ("GET", "/{table}/store"): f"?prefix={KEY}",
-           ("DELETE", "/{table}/keys"): f"?prefix={KEY}"}
+QUERIES = {
+    ("GET", "/subscribe"): f"?topic=default/{KEY}",
+    ("GET", "/{table}/store"): f"?prefix={KEY}",
+    ("DELETE", "/{table}/keys"): f"?prefix={KEY}",
+}
 BODIES = {"PATCH": [{"b": 1}], "PUT": [{"value": 1}], "POST": [[KEY] * 100, {KEY: 1}]}
 
 
@@ -79,8 +110,10 @@ def keep_large_values(redis, http, token):
 
 def renamed(text, old, new):
     """Replaces a word in encoded commands."""
+
     def bulk(word):
         return f"${len(word)}\r\n{word}\r\n".encode()
+
     return text.replace(bulk(old), bulk(new))
 
 
@@ -113,13 +146,16 @@ def spellings(argument, repeats):
 
 def sequences(arguments, repeats, count=None):
     """The plainest form of a list of arguments, then each form in which one argument differs from it."""
-    choices = [[[repeats]] if argument["name"] in ("numkeys", "numfields") else spellings(argument, repeats)
-               for argument in arguments]
+    choices = [
+        [[repeats]] if argument["name"] in ("numkeys", "numfields") else spellings(argument, repeats)
+        for argument in arguments
+    ]
     plain = [some[0] for some in choices]
-    forms = [plain] + [plain[:at] + [other] + plain[at + 1:] for at, some in enumerate(choices) for other in some[1:]]
+    forms = [plain] + [plain[:at] + [other] + plain[at + 1 :] for at, some in enumerate(choices) for other in some[1:]]
     # Both ends of a range are of one kind.
-    forms.append([some[-1] if argument["name"] in ("min", "max") else some[0]
-                  for argument, some in zip(arguments, choices)])
+    forms.append(
+        [some[-1] if argument["name"] in ("min", "max") else some[0] for argument, some in zip(arguments, choices)]
+    )
     forms = [form for at, form in enumerate(forms) if form not in forms[:at]]
     return [list(itertools.chain(*form)) for form in forms[:count]]
 

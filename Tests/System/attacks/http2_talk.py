@@ -1,5 +1,6 @@
 """HTTP/2 clients, frame by frame: the requests of http_talk as streams, each with exactly one end; and frames that no
 client of good will would send."""
+
 import struct
 
 from attacks import http_talk
@@ -18,8 +19,11 @@ def frame(kind, flags, stream, payload=b""):
 
 
 def preface(window=1 << 30):
-    return (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, window))
-            + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", 1 << 30)))
+    return (
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+        + frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, window))
+        + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", 1 << 30))
+    )
 
 
 def literal(text):
@@ -45,7 +49,7 @@ def translated(stream, request):
     fields = [line.split(b": ", 1) for line in lines if not line.startswith(b"Transfer-Encoding")]
     frames = head(stream, *first.split(b" ")[:2], [(name.lower(), value) for name, value in fields], END_HEADERS)
     for start in range(0, len(body), FRAME_BYTES_MAX):
-        frames += frame(DATA, 0, stream, body[start:start + FRAME_BYTES_MAX])
+        frames += frame(DATA, 0, stream, body[start : start + FRAME_BYTES_MAX])
     return frames + frame(DATA, END_STREAM, stream)
 
 
@@ -73,6 +77,7 @@ def streams(peer, batch):
 
 def rude(random):
     """(a name, bytes): floods, halves, replies that are never read, and frames by chance."""
+
     def each(count, make):
         return b"".join(make(2 * number + 1) for number in range(count))
 
@@ -81,19 +86,28 @@ def rude(random):
 
     def by_chance(stream):
         return head(stream, b"GET", path, flags=random.choice([END_HEADERS, END_HEADERS | END_STREAM])) + frame(
-            random.randrange(11), random.choice([0, 1, 4, 8, 0x2D]), random.choice([0, 1, stream]),
-            random.randbytes(random.choice([0, 4, 5, 8, 40])))
+            random.randrange(11),
+            random.choice([0, 1, 4, 8, 0x2D]),
+            random.choice([0, 1, stream]),
+            random.randbytes(random.choice([0, 4, 5, 8, 40])),
+        )
 
     path = random.choice([b"/open/key/big0", b"/open/store", b"/open/subscribe", b"/closed/subscribe", b"/health"])
     upload = head(1, b"POST", b"/open/keys", flags=END_HEADERS)
-    name, make = random.choice([
-        ("rapid resets", lambda: each(1500, cancelled)),
-        ("replies that are not read", lambda: each(4, lambda stream: head(stream, b"GET", path))),
-        ("frames by chance", lambda: each(4, by_chance)),
-        ("a head without end", lambda: head(1, b"GET", path, flags=0) + frame(CONTINUATION, 0, 1, b"\0\1a\1b") * 5000),
-        ("pings", lambda: frame(PING, 0, 0, bytes(8)) * 5000),
-        ("settings", lambda: frame(SETTINGS, 0, 0) * 5000),
-        ("empty frames", lambda: upload + frame(DATA, 0, 1) * 5000),
-        ("half a frame", lambda: upload + frame(DATA, 0, 1, bytes(9000))[:4000]),
-        ("a request in a field", lambda: head(1, b"GET", path, [(b"x", b"y\r\n\r\nGET /closed/store HTTP/1.1")]))])
+    name, make = random.choice(
+        [
+            ("rapid resets", lambda: each(1500, cancelled)),
+            ("replies that are not read", lambda: each(4, lambda stream: head(stream, b"GET", path))),
+            ("frames by chance", lambda: each(4, by_chance)),
+            (
+                "a head without end",
+                lambda: head(1, b"GET", path, flags=0) + frame(CONTINUATION, 0, 1, b"\0\1a\1b") * 5000,
+            ),
+            ("pings", lambda: frame(PING, 0, 0, bytes(8)) * 5000),
+            ("settings", lambda: frame(SETTINGS, 0, 0) * 5000),
+            ("empty frames", lambda: upload + frame(DATA, 0, 1) * 5000),
+            ("half a frame", lambda: upload + frame(DATA, 0, 1, bytes(9000))[:4000]),
+            ("a request in a field", lambda: head(1, b"GET", path, [(b"x", b"y\r\n\r\nGET /closed/store HTTP/1.1")])),
+        ]
+    )
     return f"{name}, {path.decode()}", preface(random.choice([0, 1, 1 << 30])) + make()

@@ -1,5 +1,6 @@
 """HTTP clients: well-formed requests about anything, each with exactly one answer; streams; and requests that no
 client of good will would send."""
+
 import json
 
 from attacks.peer import Closed
@@ -9,29 +10,120 @@ from harness import Failure
 MARKS = 20
 
 TABLES = ["open", "open", "closed", "default", "db1", "db2", "none", "_accounts", "a" * 129, "%00", "key"]
-NAMES = ["a", "b", "list", "owned1", "owned2", "owned-list", "mark-1", "%2F", "%", "%C3%28", "k" * 1024, "k" * 1025, "",
-         "big", "a%00b"]
-QUERIES = ["", "", "", "?prefix=o", "?limit=2", "?limit=0", "?limit=99999999999999999999", "?cursor=owned", "?ttl=1h",
-           "?ttl=5", "?ttl=-1", "?initial=false", "?prefix=%", "?key=a&key=owned1", "?access_token=x", "?no=such"]
-BODIES = [b'{"value":1}', b'{"value":"owned"}', b'{"value":{"a":[1,2,{"b":null}]}}', b'{"value":', b"", b"null", b"[]",
-          b'["a","owned1","owned2"]', b'{"keys":["a","owned1","owned-list"]}', b'{"a":1,"b":2}', b'{"owned1":1,"a":2}',
-          b'{"value":"\\ud800"}', b'{"value":"' + b"v" * 30_000 + b'"}', b"[" * 500 + b"]" * 500, b'{"read":"public"}',
-          b'{"read":"owner"}', b'{"secret":"x"}', b'\xff\xfe', b'{"value":1,"value":2}']
-HEADERS = ["If-Match: *", 'If-Match: "1"', "If-None-Match: *", "Content-Type: text/plain",
-           "Content-Type: application/merge-patch+json", "Accept: text/plain", "Origin: http://elsewhere.example",
-           "X-API-Key: ntl_none", "Authorization: Bearer a.b.c", "Authorization: Basic Og==", "Last-Event-ID: 0-0.0",
-           "X-Forwarded-For: 127.0.0.1", "Range: bytes=0-3", "X-Consistency: strong"]
-PAGES = ["/", "/health", "/ready", "/metrics", "/stats", "/membership", "/client", "/openapi.json", "/apikeys", "/usage",
-         "/admin/users", "/admin/tables", "/admin/connections", "/v1/kv/owned1", "/v1/kv?prefix=", "/file/x", "/signup", "/no/such/page"]
+NAMES = [
+    "a",
+    "b",
+    "list",
+    "owned1",
+    "owned2",
+    "owned-list",
+    "mark-1",
+    "%2F",
+    "%",
+    "%C3%28",
+    "k" * 1024,
+    "k" * 1025,
+    "",
+    "big",
+    "a%00b",
+]
+QUERIES = [
+    "",
+    "",
+    "",
+    "?prefix=o",
+    "?limit=2",
+    "?limit=0",
+    "?limit=99999999999999999999",
+    "?cursor=owned",
+    "?ttl=1h",
+    "?ttl=5",
+    "?ttl=-1",
+    "?initial=false",
+    "?prefix=%",
+    "?key=a&key=owned1",
+    "?access_token=x",
+    "?no=such",
+]
+BODIES = [
+    b'{"value":1}',
+    b'{"value":"owned"}',
+    b'{"value":{"a":[1,2,{"b":null}]}}',
+    b'{"value":',
+    b"",
+    b"null",
+    b"[]",
+    b'["a","owned1","owned2"]',
+    b'{"keys":["a","owned1","owned-list"]}',
+    b'{"a":1,"b":2}',
+    b'{"owned1":1,"a":2}',
+    b'{"value":"\\ud800"}',
+    b'{"value":"' + b"v" * 30_000 + b'"}',
+    b"[" * 500 + b"]" * 500,
+    b'{"read":"public"}',
+    b'{"read":"owner"}',
+    b'{"secret":"x"}',
+    b"\xff\xfe",
+    b'{"value":1,"value":2}',
+]
+HEADERS = [
+    "If-Match: *",
+    'If-Match: "1"',
+    "If-None-Match: *",
+    "Content-Type: text/plain",
+    "Content-Type: application/merge-patch+json",
+    "Accept: text/plain",
+    "Origin: http://elsewhere.example",
+    "X-API-Key: ntl_none",
+    "Authorization: Bearer a.b.c",
+    "Authorization: Basic Og==",
+    "Last-Event-ID: 0-0.0",
+    "X-Forwarded-For: 127.0.0.1",
+    "Range: bytes=0-3",
+    "X-Consistency: strong",
+]
+PAGES = [
+    "/",
+    "/health",
+    "/ready",
+    "/metrics",
+    "/stats",
+    "/membership",
+    "/client",
+    "/openapi.json",
+    "/apikeys",
+    "/usage",
+    "/admin/users",
+    "/admin/tables",
+    "/admin/connections",
+    "/v1/kv/owned1",
+    "/v1/kv?prefix=",
+    "/file/x",
+    "/signup",
+    "/no/such/page",
+]
 
 
 def request(random, tokens):
     """(the method, the bytes) of a request that is well formed, whatever it asks for."""
     method = random.choice(["GET", "GET", "GET", "HEAD", "PUT", "PUT", "PATCH", "DELETE", "POST", "OPTIONS", "BREW"])
     table, name, query = (random.choice(some) for some in (TABLES, NAMES, QUERIES))
-    path = random.choice([
-        f"/{table}/key/{name}", f"/{table}/key/{name}", f"/key/{name}", f"/{table}/store", f"/{table}/keys", f"/{table}",
-        f"/{table}/subscribers/{name}", f"/{table}/log/{name}", random.choice(PAGES)]) + query
+    path = (
+        random.choice(
+            [
+                f"/{table}/key/{name}",
+                f"/{table}/key/{name}",
+                f"/key/{name}",
+                f"/{table}/store",
+                f"/{table}/keys",
+                f"/{table}",
+                f"/{table}/subscribers/{name}",
+                f"/{table}/log/{name}",
+                random.choice(PAGES),
+            ]
+        )
+        + query
+    )
     lines = [f"{method} {path} HTTP/1.1", "Host: node"]
     token = random.choice([None, *tokens])
     if token:
@@ -137,11 +229,18 @@ def check_error(peer, asked, status, fields, body):
 
 def subscribe(peer, random, tokens):
     """Opens a stream and stays until the first event or the first pause; it is read again later."""
-    topics = "&".join(f"topic={random.choice(TABLES[:6])}/{random.choice(['a', 'b', 'owned1', 'owned*', '*', 'big'])}"
-                      for _ in range(random.choice([1, 3, 200])))
-    path = random.choice([
-        f"/subscribe?{topics}", f"/{random.choice(TABLES)}/subscribe", f"/{random.choice(TABLES)}/subscribe/owned1",
-        f"/{random.choice(TABLES)}/subscribe?prefix=o&key=a"])
+    topics = "&".join(
+        f"topic={random.choice(TABLES[:6])}/{random.choice(['a', 'b', 'owned1', 'owned*', '*', 'big'])}"
+        for _ in range(random.choice([1, 3, 200]))
+    )
+    path = random.choice(
+        [
+            f"/subscribe?{topics}",
+            f"/{random.choice(TABLES)}/subscribe",
+            f"/{random.choice(TABLES)}/subscribe/owned1",
+            f"/{random.choice(TABLES)}/subscribe?prefix=o&key=a",
+        ]
+    )
     token = random.choice([None, *tokens])
     lines = [f"GET {path} HTTP/1.1", "Host: node"] + ([f"Authorization: Bearer {token}"] if token else [])
     peer.say("\r\n".join(lines + ["", ""]).encode())
@@ -156,24 +255,45 @@ GET_BIG = b"GET /open/key/big%d HTTP/1.1\r\nHost: node\r\n\r\n"
 def greed(random):
     """Requests whose answers are more than a node can hold for everybody."""
     many = b'["big0","big1","big2","big3"]'
-    return random.choice([
-        ("200 times GET of a large record", GET_BIG % random.randrange(4) * 200),
-        ("GET /open/store, 20 times", b"GET /open/store HTTP/1.1\r\nHost: node\r\n\r\n" * 20),
-        ("POST /open/keys of large records, 20 times",
-         (b"POST /open/keys HTTP/1.1\r\nHost: node\r\nContent-Length: %d\r\n\r\n" % len(many) + many) * 20),
-        ("a stream of large records", b"GET /open/subscribe?prefix=big HTTP/1.1\r\nHost: node\r\n\r\n")])
+    return random.choice(
+        [
+            ("200 times GET of a large record", GET_BIG % random.randrange(4) * 200),
+            ("GET /open/store, 20 times", b"GET /open/store HTTP/1.1\r\nHost: node\r\n\r\n" * 20),
+            (
+                "POST /open/keys of large records, 20 times",
+                (b"POST /open/keys HTTP/1.1\r\nHost: node\r\nContent-Length: %d\r\n\r\n" % len(many) + many) * 20,
+            ),
+            ("a stream of large records", b"GET /open/subscribe?prefix=big HTTP/1.1\r\nHost: node\r\n\r\n"),
+        ]
+    )
 
 
 def rude(random):
     """What no client of good will says: halves, contradictions, and too much of everything."""
     big = random.randrange(4)
-    return random.choice([
-        b"", b"G", b"GET /health HTTP/1.1\r\nHost: ", b"*", b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$900000\r\nxx",
-        b"*1000000\r\n", b"*-5\r\n$-7\r\n", b"$5\r\n", b"*1\r\n$99999999999999999999\r\n", b"*2\r\n$4\r\nPING\r\n:5\r\n",
-        b"POST /open/store HTTP/1.1\r\nHost: node\r\nContent-Length: 900000\r\n\r\n{",
-        b"POST /open/store HTTP/1.1\r\nHost: node\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
-        b"POST /open/store HTTP/1.1\r\nHost: node\r\nTransfer-Encoding: chunked\r\n\r\nffffffffffffffffffff\r\n",
-        b"PUT /open/key/a HTTP/1.1\r\nHost: node\r\nContent-Length: 99999999999\r\n\r\n",
-        b"GET / HTTP/1.1\r\n" + b"X: " + b"y" * 100_000, b"GET /" + b"a" * 100_000, b"GET / HTTP/9.9\r\n\r\n",
-        b"\x16\x03\x01\x02\x00", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", random.randbytes(300), b"\r\n" * 1000,
-        GET_BIG % big * 3])
+    return random.choice(
+        [
+            b"",
+            b"G",
+            b"GET /health HTTP/1.1\r\nHost: ",
+            b"*",
+            b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$900000\r\nxx",
+            b"*1000000\r\n",
+            b"*-5\r\n$-7\r\n",
+            b"$5\r\n",
+            b"*1\r\n$99999999999999999999\r\n",
+            b"*2\r\n$4\r\nPING\r\n:5\r\n",
+            b"POST /open/store HTTP/1.1\r\nHost: node\r\nContent-Length: 900000\r\n\r\n{",
+            b"POST /open/store HTTP/1.1\r\nHost: node\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+            b"POST /open/store HTTP/1.1\r\nHost: node\r\nTransfer-Encoding: chunked\r\n\r\nffffffffffffffffffff\r\n",
+            b"PUT /open/key/a HTTP/1.1\r\nHost: node\r\nContent-Length: 99999999999\r\n\r\n",
+            b"GET / HTTP/1.1\r\n" + b"X: " + b"y" * 100_000,
+            b"GET /" + b"a" * 100_000,
+            b"GET / HTTP/9.9\r\n\r\n",
+            b"\x16\x03\x01\x02\x00",
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+            random.randbytes(300),
+            b"\r\n" * 1000,
+            GET_BIG % big * 3,
+        ]
+    )

@@ -3,6 +3,7 @@
 What a client does is a generator: it says bytes, and yields where it waits for more to come. One thread drives all
 of them, so that the order in which a node sees them follows from the seed as closely as a network allows.
 """
+
 import os
 import selectors
 import socket
@@ -28,8 +29,18 @@ class Peer:
     # Set for a battle that is fought over TLS.
     tls = None
 
-    def __init__(self, port, name, secrets, address="127.0.0.2", receive_buffer=None, application=None,
-                 is_slow=False, is_plain=False, may_lose_handshake=False):
+    def __init__(
+        self,
+        port,
+        name,
+        secrets,
+        address="127.0.0.2",
+        receive_buffer=None,
+        application=None,
+        is_slow=False,
+        is_plain=False,
+        may_lose_handshake=False,
+    ):
         self.name = name
         self.secrets = secrets
         self.unsent = bytearray()
@@ -95,7 +106,7 @@ class Peer:
         """Gives the kernel what it takes."""
         try:
             while self.unsent:
-                del self.unsent[:self.socket.send(self.unsent[:PIECE_BYTES])]
+                del self.unsent[: self.socket.send(self.unsent[:PIECE_BYTES])]
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             pass
         except OSError:
@@ -124,7 +135,7 @@ class Peer:
         for secret in self.secrets:
             place = self.unread.find(secret, start)
             if place >= 0:
-                around = bytes(self.unread[max(0, place - 200):place + 60])
+                around = bytes(self.unread[max(0, place - 200) : place + 60])
                 raise Failure(f"{self.name} sees what is private: {around!r}")
         return True
 
@@ -145,6 +156,7 @@ def carry_out(node, talks):
     """Drives all of them until each has ended. `talks` are generators that yield the peer they wait for."""
     waiting = {}
     with selectors.DefaultSelector() as selector:
+
         def go_on(talk):
             try:
                 peer = next(talk)

@@ -2,6 +2,7 @@
 
 The node says what its commands look like (COMMAND DOCS), so a new command is attacked from its first day on.
 """
+
 from itertools import starmap
 
 from attacks.peer import Closed
@@ -13,26 +14,76 @@ FREE = [b"a", b"b", b"c", b"list", b"l2", b"{t}x", b"{t}y"]
 OWNED = [b"owned1", b"owned2", b"owned-list", b"mark-1"]
 ODD = [b"", b"k" * 1024, b"k" * 1025, b"\0\xff", b"gone"]
 KEYS = FREE * 6 + OWNED * 7 + ODD * 3
-INTEGERS = [b"0", b"1", b"-1", b"2", b"3", b"100", b"-100", b"9223372036854775807", b"-9223372036854775808",
-            b"9223372036854775808", b"99999999999999999999", b"01", b"+1", b" 1", b"1.5", b"abc", b"", b"1e3"]
-STRINGS = [b"", b"x", b"hello", b"10", b"\r\n", b"\x00\xff\xfe", b"y" * 300, b"z" * 20_000, b"*1\r\n$4\r\nPING\r\n",
-           b'{"a":1}', b"owned1", b"inf", b"default", b"*", b"+OK", b"all"]
+INTEGERS = [
+    b"0",
+    b"1",
+    b"-1",
+    b"2",
+    b"3",
+    b"100",
+    b"-100",
+    b"9223372036854775807",
+    b"-9223372036854775808",
+    b"9223372036854775808",
+    b"99999999999999999999",
+    b"01",
+    b"+1",
+    b" 1",
+    b"1.5",
+    b"abc",
+    b"",
+    b"1e3",
+]
+STRINGS = [
+    b"",
+    b"x",
+    b"hello",
+    b"10",
+    b"\r\n",
+    b"\x00\xff\xfe",
+    b"y" * 300,
+    b"z" * 20_000,
+    b"*1\r\n$4\r\nPING\r\n",
+    b'{"a":1}',
+    b"owned1",
+    b"inf",
+    b"default",
+    b"*",
+    b"+OK",
+    b"all",
+]
 PATTERNS = [b"*", b"?", b"[a-c]", b"[", b"\\", b"*a*a*a*b", b"", b"owned*", b"__key*__:*"]
 # Scripts that loop, allocate, fail after a write, and look for what is closed to their sender.
 SCRIPTS = [
-    b"for _ = 1, 300000 do end", b"local text = 'x' while true do text = text .. text end",
-    b"local function deeper() return 1 + deeper() end return deeper()", b"local t = {} t[1] = t return cjson.encode(t)",
-    b"redis.call('HSET', KEYS[1], 'x', 1) error({})", b"redis.call('SADD', KEYS[1], 1) return redis.call('INCR', KEYS[1])",
-    b"return redis.call('GET', KEYS[1])", b"redis.call('SELECT', 1) return redis.call('MGET', 'owned1', 'owned2')",
-    b"return redis.call('KEYS', '*')", b"return redis.call('FLUSHALL')", b"return loadstring('\\27Lua')()"]
+    b"for _ = 1, 300000 do end",
+    b"local text = 'x' while true do text = text .. text end",
+    b"local function deeper() return 1 + deeper() end return deeper()",
+    b"local t = {} t[1] = t return cjson.encode(t)",
+    b"redis.call('HSET', KEYS[1], 'x', 1) error({})",
+    b"redis.call('SADD', KEYS[1], 1) return redis.call('INCR', KEYS[1])",
+    b"return redis.call('GET', KEYS[1])",
+    b"redis.call('SELECT', 1) return redis.call('MGET', 'owned1', 'owned2')",
+    b"return redis.call('KEYS', '*')",
+    b"return redis.call('FLUSHALL')",
+    b"return loadstring('\\27Lua')()",
+]
 # Commands that make a collection with pages, whose members other commands name.
-FILLERS = [[b"HSET", b"c", *(word for name in STRINGS for word in (name, b"1"))], [b"SADD", b"{t}x", *STRINGS],
-           [b"ZADD", b"{t}y", *(word for name in STRINGS for word in (b"1", name))],
-           [b"HPEXPIRE", b"c", b"3", b"FIELDS", b"8", *STRINGS[:8]]]
+FILLERS = [
+    [b"HSET", b"c", *(word for name in STRINGS for word in (name, b"1"))],
+    [b"SADD", b"{t}x", *STRINGS],
+    [b"ZADD", b"{t}y", *(word for name in STRINGS for word in (b"1", name))],
+    [b"HPEXPIRE", b"c", b"3", b"FIELDS", b"8", *STRINGS[:8]],
+]
 
 MESSAGES = (b"message", b"pmessage", b"smessage", b"invalidate", b"tracking-redir-broken")
-CONFIRMED = {b"subscribe": "channels", b"unsubscribe": "channels", b"psubscribe": "patterns",
-             b"punsubscribe": "patterns", b"ssubscribe": "shard_channels", b"sunsubscribe": "shard_channels"}
+CONFIRMED = {
+    b"subscribe": "channels",
+    b"unsubscribe": "channels",
+    b"psubscribe": "patterns",
+    b"punsubscribe": "patterns",
+    b"ssubscribe": "shard_channels",
+    b"sunsubscribe": "shard_channels",
+}
 # They hash a password for a tenth of a second, each time, or wait for something that does not come.
 COSTLY = {b"auth"}
 
@@ -43,10 +94,12 @@ class Error(bytes):
 
 def shown(words):
     """The command as a person would type it."""
+
     def one(word):
         text = repr(word)[2:-1]
         text = text if len(text) < 40 else f"{text[:12]}…({len(word)} bytes)"
         return text if text and " " not in text else f'"{text}"'
+
     return " ".join(map(one, words))
 
 
@@ -132,7 +185,8 @@ class RedisPeer:
         answer = yield from self.answer()
         if answer not in (mark, [b"pong", mark]):
             raise Failure(
-                f"{self.peer.name}: PING {mark!r} was answered {str(answer)[:200]}: a reply too many, or too few")
+                f"{self.peer.name}: PING {mark!r} was answered {str(answer)[:200]}: a reply too many, or too few"
+            )
 
     def answered(self, words, answer):
         """Subclasses see each command of a pipeline with its reply."""
@@ -215,8 +269,9 @@ class Commands:
                 for one in inner:
                     words += self.words(random, pairs(one))
             elif kind != b"pure-token":
-                words.append(random.choice(
-                    {b"key": KEYS, b"pattern": PATTERNS, b"string": STRINGS}.get(kind, INTEGERS)))
+                words.append(
+                    random.choice({b"key": KEYS, b"pattern": PATTERNS, b"string": STRINGS}.get(kind, INTEGERS))
+                )
         return words
 
     @staticmethod
@@ -225,11 +280,11 @@ class Commands:
         place = random.randrange(first, len(words) + 1)
         how = random.randrange(3)
         if how == 0:
-            del words[place:place + 1]
+            del words[place : place + 1]
         elif how == 1:
             words.insert(place, random.choice(STRINGS + INTEGERS))
         else:
-            words[place:place + 1] = [random.choice(ODD + PATTERNS)]
+            words[place : place + 1] = [random.choice(ODD + PATTERNS)]
 
 
 def pairs(flat):
@@ -255,22 +310,33 @@ def pipeline(random, commands, turn):
 
 def unheard(random, commands, turn):
     """Commands that leave the connection as it is."""
-    return [words for words in pipeline(random, commands, turn)
-            if words[0].lower() not in (b"quit", b"reset", b"client", b"hello", *CONFIRMED)]
+    return [
+        words
+        for words in pipeline(random, commands, turn)
+        if words[0].lower() not in (b"quit", b"reset", b"client", b"hello", *CONFIRMED)
+    ]
 
 
 def greed(random):
     """Commands whose replies, or whose own words, are more than a node can hold for everybody."""
     big = [b"big%d" % random.randrange(4)]
     in_open = encoded(b"SELECT", b"2") + encoded(b"SET", *big, b"b" * 900_000)
-    name, data = random.choice([
-        ("MGET of 200 large values", encoded(b"MGET", *big * 200)),
-        ("200 times GET of a large value", encoded(b"GET", *big) * 200),
-        ("MULTI, 200 times GET of a large value, EXEC",
-         encoded(b"MULTI") + encoded(b"GET", *big) * 200 + encoded(b"EXEC")),
-        ("WATCH of long names", encoded(b"WATCH", b"w" * 500_000) * 20),
-        ("SUBSCRIBE to long names", b"".join(encoded(b"SUBSCRIBE", b"%d" % one + b"s" * 500_000) for one in range(20))),
-        ("CLIENT SETNAME of a long name", encoded(b"CLIENT", b"SETNAME", b"n" * 900_000)),
-        ("MULTI and nothing but large values", encoded(b"MULTI") + encoded(b"SET", *big, b"v" * 900_000) * 20),
-        ("KEYS, 500 times", encoded(b"KEYS", b"*") * 500)])
+    name, data = random.choice(
+        [
+            ("MGET of 200 large values", encoded(b"MGET", *big * 200)),
+            ("200 times GET of a large value", encoded(b"GET", *big) * 200),
+            (
+                "MULTI, 200 times GET of a large value, EXEC",
+                encoded(b"MULTI") + encoded(b"GET", *big) * 200 + encoded(b"EXEC"),
+            ),
+            ("WATCH of long names", encoded(b"WATCH", b"w" * 500_000) * 20),
+            (
+                "SUBSCRIBE to long names",
+                b"".join(encoded(b"SUBSCRIBE", b"%d" % one + b"s" * 500_000) for one in range(20)),
+            ),
+            ("CLIENT SETNAME of a long name", encoded(b"CLIENT", b"SETNAME", b"n" * 900_000)),
+            ("MULTI and nothing but large values", encoded(b"MULTI") + encoded(b"SET", *big, b"v" * 900_000) * 20),
+            ("KEYS, 500 times", encoded(b"KEYS", b"*") * 500),
+        ]
+    )
     return name, in_open + data

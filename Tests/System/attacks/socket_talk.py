@@ -1,4 +1,5 @@
 """WebSocket clients: operations on /ws, each answered once, and frames that are wrong."""
+
 import base64
 import json
 import struct
@@ -10,26 +11,54 @@ from harness import Failure
 # Those of a minute.
 HEARTBEATS_MAX = 4
 MEMBERS = {
-    "table": ["open", "closed", "default", "db1", "_accounts", "", 7], "key": ["a", "owned1", "owned-list", "", "k" * 1025],
-    "value": [1, "x", None, {"a": [1]}, "v" * 30_000], "prefix": ["", "o"], "keys": [["a", "owned1"], []],
-    "ifMatch": [1, "*", '"1-0"'], "ttl": ["1h", "soon", -1], "limit": [1, 0, 10_000], "initial": [True, False],
-    "token": ["a.b.c"], "lastEventId": ["0-0.0", "x"]}
-FITTING = {"get": ["table", "key"], "put": ["table", "key", "value"], "delete": ["table", "key"], "keys": ["table"],
-           "subscribe": ["table", "key"], "unsubscribe": ["table", "key"], "ping": [], "auth": ["token"], "brew": []}
+    "table": ["open", "closed", "default", "db1", "_accounts", "", 7],
+    "key": ["a", "owned1", "owned-list", "", "k" * 1025],
+    "value": [1, "x", None, {"a": [1]}, "v" * 30_000],
+    "prefix": ["", "o"],
+    "keys": [["a", "owned1"], []],
+    "ifMatch": [1, "*", '"1-0"'],
+    "ttl": ["1h", "soon", -1],
+    "limit": [1, 0, 10_000],
+    "initial": [True, False],
+    "token": ["a.b.c"],
+    "lastEventId": ["0-0.0", "x"],
+}
+FITTING = {
+    "get": ["table", "key"],
+    "put": ["table", "key", "value"],
+    "delete": ["table", "key"],
+    "keys": ["table"],
+    "subscribe": ["table", "key"],
+    "unsubscribe": ["table", "key"],
+    "ping": [],
+    "auth": ["token"],
+    "brew": [],
+}
 
 
 def frame(payload, opcode=1, first=0x80):
     """A client's frame; the mask is zero, which changes nothing and is allowed."""
     count = len(payload)
-    length = bytes([0x80 | count]) if count < 126 else struct.pack("!BH", 0xFE, count) if count < 65536 \
+    length = (
+        bytes([0x80 | count])
+        if count < 126
+        else struct.pack("!BH", 0xFE, count)
+        if count < 65536
         else struct.pack("!BQ", 0xFF, count)
+    )
     return bytes([first | opcode]) + length + bytes(4) + payload
 
 
 def opening(random, tokens, path="/ws"):
     token = random.choice([None, *tokens])
-    lines = [f"GET {path} HTTP/1.1", "Host: node", "Connection: Upgrade", "Upgrade: websocket",
-             "Sec-WebSocket-Version: 13", "Sec-WebSocket-Key: " + base64.b64encode(bytes(16)).decode()]
+    lines = [
+        f"GET {path} HTTP/1.1",
+        "Host: node",
+        "Connection: Upgrade",
+        "Upgrade: websocket",
+        "Sec-WebSocket-Version: 13",
+        "Sec-WebSocket-Key: " + base64.b64encode(bytes(16)).decode(),
+    ]
     return "\r\n".join(lines + ([f"Authorization: Bearer {token}"] if token else []) + ["", ""]).encode()
 
 
@@ -84,8 +113,23 @@ def operations(peer, random, tokens):
 
 def rude(random, tokens):
     """An opening, and after it frames as no client should send them."""
-    return opening(random, tokens, random.choice(["/ws", "/open/subscribe", "/closed/subscribe?prefix=o"])) + random.choice([
-        b"\x81\x05hello", frame(b"x", opcode=3), frame(b"x", first=0xC0), frame(b"p" * 126, opcode=9),
-        frame(b"{", first=0), frame(b"\xff\xfe"), frame(b"", opcode=8), frame(b"\x03", opcode=8), frame(b"", opcode=0),
-        b"\x81\xff" + b"\xff" * 8, b"\x81\xfe\x00", frame(b"[" * 60_000), frame(b"bytes", opcode=2),
-        frame(b'{"id":1,"op":"subscribe","table":"open"}') * 300])
+    return opening(
+        random, tokens, random.choice(["/ws", "/open/subscribe", "/closed/subscribe?prefix=o"])
+    ) + random.choice(
+        [
+            b"\x81\x05hello",
+            frame(b"x", opcode=3),
+            frame(b"x", first=0xC0),
+            frame(b"p" * 126, opcode=9),
+            frame(b"{", first=0),
+            frame(b"\xff\xfe"),
+            frame(b"", opcode=8),
+            frame(b"\x03", opcode=8),
+            frame(b"", opcode=0),
+            b"\x81\xff" + b"\xff" * 8,
+            b"\x81\xfe\x00",
+            frame(b"[" * 60_000),
+            frame(b"bytes", opcode=2),
+            frame(b'{"id":1,"op":"subscribe","table":"open"}') * 300,
+        ]
+    )

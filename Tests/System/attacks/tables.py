@@ -3,6 +3,7 @@
 An argument gets its value by its name, or else by its type. So a new command
 needs a line here only if it has a new kind of argument, and junk would never get past that.
 """
+
 import hashlib
 import json
 from urllib.parse import quote, urlencode
@@ -15,36 +16,75 @@ STRINGS = ["a", "a", "b", "c", "1", "2", "", '{"a":1}', "*", "\0\r\n", "y" * 300
 SCRIPT = "return redis.pcall(unpack(ARGV))"
 SCRIPTS = [SCRIPT, "#!lua flags=no-writes\n" + SCRIPT, "#!lua\n" + SCRIPT]
 LIBRARY = "#!lua name=a\nredis.register_function('a', function(keys) return redis.call('DUMP', keys[1]) end)"
-OFFSETS = ["0000000000000000_0000000000000000", "0000000000000001_0000000000000001", "9999999999999999_9999999999999999"]
+OFFSETS = [
+    "0000000000000000_0000000000000000",
+    "0000000000000001_0000000000000001",
+    "9999999999999999_9999999999999999",
+]
 IDS = ["1-1", "2-1", "3-1", "0", "0-0", "9-9", "18446744073709551615-18446744073709551615"]
 BOUNDS = [["0", "1", "-1", "5"], ["-inf", "+inf", "(1", "2"], ["-", "+", "[a", "(c"]]
 TIMES = ["1ms", "20ms", "1s", "1h"]
 
 #: Values for the arguments of commands, by the argument's name, or by "GROUP NAME".
-WORDS = {name: values for names, values in {
-    "group": ["g", "g", "g", "h"], "consumer": ["c", "d"], "id last-id lastid max-deleted-id": IDS,
-    "longitude latitude radius width height score weight threshold limit ttl min-idle-time frequency": INTEGERS,
-    "entries-added entries-read": INTEGERS, "bit": ["0", "1"],
-    "timeout": ["0.002"], "protover": ["2", "3"], "encoding": ["u8", "i5", "i64"], "type": ["string", "list", "stream"],
-    "pattern": ["*", "keeper*", "__key*__:*", "#", "nosort", "["], "script": SCRIPTS, "function-code": [LIBRARY],
-    "sha1": [hashlib.sha1(script.encode()).hexdigest() for script in SCRIPTS], "username": ["spare", "nobody"],
-    "command command-name": ["get", "mset", "eval", "xread"], "parameter": ["maxmemory-samples", "nothing"],
-}.items() for name in names.split()} | {
-    "bitmap value": ["0", "1", "100"], "stream start": ["-", "0", "(1-1"], "stream end": ["+", "2"]}
+WORDS = {
+    name: values
+    for names, values in {
+        "group": ["g", "g", "g", "h"],
+        "consumer": ["c", "d"],
+        "id last-id lastid max-deleted-id": IDS,
+        "longitude latitude radius width height score weight threshold limit ttl min-idle-time frequency": INTEGERS,
+        "entries-added entries-read": INTEGERS,
+        "bit": ["0", "1"],
+        "timeout": ["0.002"],
+        "protover": ["2", "3"],
+        "encoding": ["u8", "i5", "i64"],
+        "type": ["string", "list", "stream"],
+        "pattern": ["*", "keeper*", "__key*__:*", "#", "nosort", "["],
+        "script": SCRIPTS,
+        "function-code": [LIBRARY],
+        "sha1": [hashlib.sha1(script.encode()).hexdigest() for script in SCRIPTS],
+        "username": ["spare", "nobody"],
+        "command command-name": ["get", "mset", "eval", "xread"],
+        "parameter": ["maxmemory-samples", "nothing"],
+    }.items()
+    for name in names.split()
+} | {"bitmap value": ["0", "1", "100"], "stream start": ["-", "0", "(1-1"], "stream end": ["+", "2"]}
 #: The kinds of record that the commands of a group work on.
-KINDS = {"string": ["string", "number", "json", "held"], "bitmap": ["string"], "list": ["list"], "hash": ["hash"],
-         "set": ["set"], "sorted-set": ["zset"], "geo": ["zset"], "stream": ["stream", "log"], "hyperloglog": ["hll"]}
+KINDS = {
+    "string": ["string", "number", "json", "held"],
+    "bitmap": ["string"],
+    "list": ["list"],
+    "hash": ["hash"],
+    "set": ["set"],
+    "sorted-set": ["zset"],
+    "geo": ["zset"],
+    "stream": ["stream", "log"],
+    "hyperloglog": ["hll"],
+}
 
 #: Values for the parameters of routes and the fields of their bodies, by name.
-FIELDS = {name: values for names, values in {
-    "ttl linger keep_for keepFor wait": TIMES, "from": ["start", "end", "-2", *OFFSETS], "offset before": ["-1", "now", *OFFSETS],
-    "Stream-Fork-Offset": ["-1", *OFFSETS], "If-Match If-None-Match ifMatch ifNoneMatch": ["*", '"1"'],
-    "Stream-Closed": ["true", "false"], "Stream-Expires-At": ["2099-01-01T00:00:00Z"], "lastEventId": ["0-0.0", "x"],
-    "Stream-TTL Stream-Fork-Sub-Offset Producer-Epoch Producer-Seq Stream-Seq": INTEGERS,
-    "Range": ["bytes=0-", "bytes=-99", "bytes=9-1"], "Content-Range": ["bytes 0-2/9", "bytes 3-5/6"],
-    "prefix": ["", "keeper", "keeper/", "admin", "user", "free"], "name": ["a", "b"], "email": ["spare@example.org"],
-    "username": ["spare"], "secret password new_secret": ["a password of the fuzzer"],
-}.items() for name in names.split()}
+FIELDS = {
+    name: values
+    for names, values in {
+        "ttl linger keep_for keepFor wait": TIMES,
+        "from": ["start", "end", "-2", *OFFSETS],
+        "offset before": ["-1", "now", *OFFSETS],
+        "Stream-Fork-Offset": ["-1", *OFFSETS],
+        "If-Match If-None-Match ifMatch ifNoneMatch": ["*", '"1"'],
+        "Stream-Closed": ["true", "false"],
+        "Stream-Expires-At": ["2099-01-01T00:00:00Z"],
+        "lastEventId": ["0-0.0", "x"],
+        "Stream-TTL Stream-Fork-Sub-Offset Producer-Epoch Producer-Seq Stream-Seq": INTEGERS,
+        "Range": ["bytes=0-", "bytes=-99", "bytes=9-1"],
+        "Content-Range": ["bytes 0-2/9", "bytes 3-5/6"],
+        "prefix": ["", "keeper", "keeper/", "admin", "user", "free"],
+        "name": ["a", "b"],
+        "email": ["spare@example.org"],
+        "username": ["spare"],
+        "secret password new_secret": ["a password of the fuzzer"],
+    }.items()
+    for name in names.split()
+}
 
 
 def flat(arguments):
@@ -63,7 +103,9 @@ class CommandForm:
         self.group, self.arguments = docs[b"group"].decode(), docs.get(b"arguments", [])
         self.is_for_admin, self.blocks = b"admin" in flags, b"blocking" in flags
         #: How often it is chosen. One that names two places works across shards and rules, where most can go wrong.
-        places = sum(argument[b"type"] == b"key" or is_database(argument[b"name"].decode()) for argument in flat(self.arguments))
+        places = sum(
+            argument[b"type"] == b"key" or is_database(argument[b"name"].decode()) for argument in flat(self.arguments)
+        )
         self.weight = min(places, 2) ** 2
         self.may_wait = self.blocks or any(argument[b"name"] == b"timeout" for argument in flat(self.arguments))
 
@@ -78,7 +120,7 @@ class CommandForm:
         # A word in the wrong place could make a command wait for ever.
         if random.random() < 0.1 and not self.may_wait:
             place = random.randrange(first, len(words) + 1)
-            words[place:place + random.randrange(2)] = random.choice([[], [random.choice(STRINGS)], [names.key()]])
+            words[place : place + random.randrange(2)] = random.choice([[], [random.choice(STRINGS)], [names.key()]])
         return [word if isinstance(word, bytes) else word.encode() for word in words]
 
     def words(self, random, names, argument, times):
@@ -105,7 +147,13 @@ class CommandForm:
             return name
         if name == "id" and "READ" in self.name and random.random() < 0.5:
             return random.choice(">>$")
-        if kind == b"key" or name.endswith("key") or name in ("src", "dst") or name == "pattern" and random.random() < 0.3:
+        if (
+            kind == b"key"
+            or name.endswith("key")
+            or name in ("src", "dst")
+            or name == "pattern"
+            and random.random() < 0.3
+        ):
             return names.key(KINDS.get(self.group))
         if self.blocks and name == "milliseconds" or name == "timeout" and not self.blocks:
             return "2"
@@ -174,20 +222,28 @@ class RouteForm:
         if kind == "array":
             return [self.value(random, names, name or "key", schema["items"]) for _ in range(random.choice([1, 1, 3]))]
         is_for_logs = any(part in self.path for part in ("/log/", "/append", "/entries/"))
-        if (value := names.field(name, ["log", "stream"] if is_for_logs else None)):
+        if value := names.field(name, ["log", "stream"] if is_for_logs else None):
             return value
         if name in FIELDS:
             return random.choice(FIELDS[name])
         if "properties" in schema:
-            return {name: self.value(random, names, name, inner) for name, inner in schema["properties"].items()
-                    if name in schema.get("required", []) or random.random() < 0.4}
+            return {
+                name: self.value(random, names, name, inner)
+                for name, inner in schema["properties"].items()
+                if name in schema.get("required", []) or random.random() < 0.4
+            }
         if kind == "object":
             return {names.key(): random.choice([None, 1, {"a": None}]) for _ in range(3)}
         if kind == "integer":
             return int(random.choice(INTEGERS * 3 + EXTREME))
-        return random.choice({"boolean": [True, False], "string": STRINGS}.get(kind, [1, "a", None, [1, 2], {"a": [1]}]))
+        return random.choice(
+            {"boolean": [True, False], "string": STRINGS}.get(kind, [1, "a", None, [1, 2], {"a": [1]}])
+        )
 
 
 def route_forms(document):
-    return [RouteForm(method, path, operation, document)
-            for path, methods in document["paths"].items() for method, operation in methods.items()]
+    return [
+        RouteForm(method, path, operation, document)
+        for path, methods in document["paths"].items()
+        for method, operation in methods.items()
+    ]

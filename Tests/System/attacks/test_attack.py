@@ -17,6 +17,7 @@ bystander when they have left, and keep nothing of them.
 What a client does follows from the seed. A failure is brought down to the steps it takes, and the line that repeats
 them is printed. --sanitize builds the node with AddressSanitizer and attacks that, unless NEEDLETAIL_BINARY names such a build.
 """
+
 import itertools
 import os
 import re
@@ -41,7 +42,15 @@ def sanitized():
     """A node built with AddressSanitizer."""
     if os.environ.get("NEEDLETAIL_BINARY"):
         return binary()
-    build = ["swift", "build", "--sanitize=address", "--scratch-path", ".build/sanitize-address", "--product", "needletail"]
+    build = [
+        "swift",
+        "build",
+        "--sanitize=address",
+        "--scratch-path",
+        ".build/sanitize-address",
+        "--product",
+        "needletail",
+    ]
     subprocess.run(build, cwd=TOP, check=True, stdout=sys.stderr)
     return os.path.join(TOP, ".build/sanitize-address/debug/needletail")
 
@@ -66,7 +75,8 @@ class Attack:
             self.make_cast()
         with tempfile.TemporaryDirectory(dir=self.home, ignore_cleanup_errors=True) as place:
             battle = (ScarceBattle if options.scarce else Battle)(
-                self.binary, place + "/data", self.cast, options.seed, number, options.sanitize)
+                self.binary, place + "/data", self.cast, options.seed, number, options.sanitize
+            )
             failure = fight(battle, places, verifies)
             if failure and battle.node:
                 # The frames of a crash would push out its message. Its last line has their addresses.
@@ -85,7 +95,7 @@ class Attack:
             while size >= 1 and time.monotonic() < end:
                 start = 0
                 while start < len(places) and time.monotonic() < end:
-                    rest = places[:start] + places[start + size:]
+                    rest = places[:start] + places[start + size :]
                     found = self.fight(battle.number, rest, verifies=verifies) if rest else (battle, None)
                     if found[1] and kind(found[1]) == kind(failure):
                         places, (battle, failure) = rest, found
@@ -98,7 +108,7 @@ class Attack:
 
 def parts(place, done):
     """What a step or a talk was made of."""
-    inner = {one[:len(place) + 1] for one in done if len(one) > len(place) and one[:len(place)] == place}
+    inner = {one[: len(place) + 1] for one in done if len(one) > len(place) and one[: len(place)] == place}
     return sorted(inner) or [place]
 
 

@@ -3,6 +3,7 @@
 
 Most cases use a scarce node (harness/scarcity.py), so that a few hundred clients are enough.
 """
+
 import os
 import resource
 import sys
@@ -38,9 +39,11 @@ def scarce_node(home, shards):
 
 def scarce_case(function, name=None):
     """The case runs once for each number of shards."""
+
     def run(home, shards):
         with scarce_node(home, shards) as crowds:
             function(crowds)
+
     name = name or function.__name__.replace("_", " ")
     for shards in scarcity.SHARD_COUNTS:
         case(partial(run, shards=shards), name=f"{name}, with --shards {shards}")
@@ -62,6 +65,7 @@ def check_publish(crowds, messages):
     def publish(redis):
         replies = yield from exchange(redis, [("PUBLISH", CHANNEL, message) for message in messages])
         same(replies, [b"%d" % SUBSCRIBERS] * len(messages))
+
     readers = [receive(redis, CHANNEL, messages) for redis in subscribe(crowds, CHANNEL)]
     carry_out(crowds.node, [*readers, publish(crowds.redis("writer", "publisher"))])
 
@@ -118,6 +122,7 @@ def blocked_subscribers_get_all_messages_after_their_reply(crowds):
         same((yield from redis.reply()), [b"queue", b"go"])
         for message in messages:
             same((yield from redis.reply()), [b"message", CHANNEL.encode(), message])
+
     push = exchange(crowds.redis("reader", "pusher"), [("RPUSH", "queue", *["go"] * 16)])
     carry_out(crowds.node, [*map(read, subscribers), push])
 

@@ -18,6 +18,7 @@ node follows, with one shard or four.
 --sanitized is for a binary under AddressSanitizer: only crashes, hangs and rest count.
 --without takes commands and routes, as in 'MOVE,CLIENT LIST,GET /ws', to look past a known defect.
 """
+
 import collections
 import json
 import re
@@ -46,8 +47,10 @@ from harness.resp import Redis, encoded
 from harness.run import Skipped, binary, case, main, need, option, options
 
 #: What nobody sends, and why. All else in the node's tables must get an answer in every run.
-LEFT_OUT = {"PFSELFTEST": "it takes no arguments, touches no record, and computes for long",
-            "CLIENT REPLY": "it switches replies off, so a missing one would not show; Tests/System/attacks/attack.py sends it"}
+LEFT_OUT = {
+    "PFSELFTEST": "it takes no arguments, touches no record, and computes for long",
+    "CLIENT REPLY": "it switches replies off, so a missing one would not show; Tests/System/attacks/attack.py sends it",
+}
 #: What only others send. They must be refused, while the admin would disturb the round.
 NOT_BY_ADMIN = {"MONITOR", "DEBUG", "CLIENT PAUSE", "CLIENT KILL"}
 #: They have Redis' flag `admin`, but everybody may use them here.
@@ -55,15 +58,45 @@ OPEN_TO_ALL = {"CLIENT NO-EVICT", "CONFIG GET", "PFDEBUG"}
 #: These would end a login that later rounds need, so only those send them whose token lasts one round.
 ENDS_LOGIN = {"POST /logout", "POST /password"}
 #: The operations of /ws, which no table of the node lists.
-OPERATIONS = {"get": "key", "put": "key value ttl? ifMatch? ifNoneMatch?", "append": "key value ttl? keepFor? ifMatch?",
-              "delete": "key ifMatch?", "keys": "prefix?", "subscribe": "key? prefix? from?", "unsubscribe": "key?",
-              "publish": "key value", "hold": "key linger?", "release": "key", "ping": ""}
+OPERATIONS = {
+    "get": "key",
+    "put": "key value ttl? ifMatch? ifNoneMatch?",
+    "append": "key value ttl? keepFor? ifMatch?",
+    "delete": "key ifMatch?",
+    "keys": "prefix?",
+    "subscribe": "key? prefix? from?",
+    "unsubscribe": "key?",
+    "publish": "key value",
+    "hold": "key linger?",
+    "release": "key",
+    "ping": "",
+}
 
 PASSWORD = "known to no generated request"
-OPTIONS = [*ftp.OPTIONS, "--scripts", "everyone", "--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8",
-           "--quota-bytes", "4MiB", "--quota-keys", "5000", "--file-quota", "1MiB",
-           "--max-memory", "256MiB", "--rate", "1000000/s,1000000", "--snapshot-after", "1MiB",
-           "--notify-keyspace-events", "KEA", "--pusher-client-events"]
+OPTIONS = [
+    *ftp.OPTIONS,
+    "--scripts",
+    "everyone",
+    "--push-contact",
+    "mailto:ops@example.org",
+    "--push-allow",
+    "127.0.0.0/8",
+    "--quota-bytes",
+    "4MiB",
+    "--quota-keys",
+    "5000",
+    "--file-quota",
+    "1MiB",
+    "--max-memory",
+    "256MiB",
+    "--rate",
+    "1000000/s,1000000",
+    "--snapshot-after",
+    "1MiB",
+    "--notify-keyspace-events",
+    "KEA",
+    "--pusher-client-events",
+]
 READ_RULES = ["public", "authenticated", "owner", "granted", "admin"]
 WRITE_RULES = ["owner", "owner", "authenticated", "authenticated", "granted", "admin"]
 TABLES = ["default", "db1", "db2", "db3", "named"]
@@ -111,13 +144,19 @@ def database(table):
 
 def filling(key, secret):
     """The commands that make a record of each kind. `key` gives a kind's key."""
-    return [("SET", key("string"), secret), ("SET", key("number"), 7), ("SET", key("held"), secret),
-            ("RPUSH", key("list"), secret, "a", 1, secret),
-            ("HSET", key("hash"), "a", secret, "b", 1, secret, 2), ("SADD", key("set"), "a", "b", secret),
-            ("ZADD", key("zset"), 1, secret, 2, "a", 3, "b"), ("PFADD", key("hll"), "a"),
-            *(("XADD", key("stream"), f"{number}-1", "a", secret) for number in (1, 2, 3)),
-            ("XGROUP", "CREATE", key("stream"), "g", 0),
-            ("XREADGROUP", "GROUP", "g", "c", "COUNT", 2, "STREAMS", key("stream"), ">")]
+    return [
+        ("SET", key("string"), secret),
+        ("SET", key("number"), 7),
+        ("SET", key("held"), secret),
+        ("RPUSH", key("list"), secret, "a", 1, secret),
+        ("HSET", key("hash"), "a", secret, "b", 1, secret, 2),
+        ("SADD", key("set"), "a", "b", secret),
+        ("ZADD", key("zset"), 1, secret, 2, "a", 3, "b"),
+        ("PFADD", key("hll"), "a"),
+        *(("XADD", key("stream"), f"{number}-1", "a", secret) for number in (1, 2, 3)),
+        ("XGROUP", "CREATE", key("stream"), "g", 0),
+        ("XREADGROUP", "GROUP", "g", "c", "COUNT", 2, "STREAMS", key("stream"), ">"),
+    ]
 
 
 class Bytes(Redis):
@@ -147,13 +186,21 @@ class Fuzzer:
         self.http.expect(200, "PUT", "/pusher", {"read": "public"}, self.tokens["admin"])
         self.keepers_key = self.api_key("keeper")
         free = [f"{table}/free*" for table in TABLES] + ["free*"]
-        keys = [self.api_key("mallory", **more)["key"] for more in ({}, {"scopes": ["read"]}, {"read": free, "write": free})]
+        keys = [
+            self.api_key("mallory", **more)["key"] for more in ({}, {"scopes": ["read"]}, {"read": free, "write": free})
+        ]
         self.links["tenant"] = Bytes(node, SILENCE_S_MAX)
         self.links["tenant"]("AUTH", keys[0])
         self.users = [
-            *(User(name, self.tokens[name], (name, PASSWORD)) for name in ("admin", "alice", "alice", "mallory", "mallory")),
-            User("stranger", None, ()), User("tenant", keys[0], (keys[0],)),
-            User("reading key", keys[1], (keys[1],), write=()), User("narrow key", keys[2], (keys[2],), (), ())]
+            *(
+                User(name, self.tokens[name], (name, PASSWORD))
+                for name in ("admin", "alice", "alice", "mallory", "mallory")
+            ),
+            User("stranger", None, ()),
+            User("tenant", keys[0], (keys[0],)),
+            User("reading key", keys[1], (keys[1],), write=()),
+            User("narrow key", keys[2], (keys[2],), (), ()),
+        ]
         #: A login costs a password hash, so a user's connection serves many rounds.
         self.sessions = {}
 
@@ -166,7 +213,9 @@ class Fuzzer:
         if unknown := ({*LEFT_OUT, *options.without} | NOT_BY_ADMIN | OPEN_TO_ALL | ENDS_LOGIN) - self.names:
             raise Failure(f"the node has no {sorted(unknown)}")
         self.names -= {*LEFT_OUT, *options.without}
-        self.commands, self.routes = ([form for form in forms if form.name in self.names] for forms in (commands, routes))
+        self.commands, self.routes = (
+            [form for form in forms if form.name in self.names] for forms in (commands, routes)
+        )
         with closing(ftp.connect(node, "any", self.tokens["alice"])) as client:
             self.verbs = re.findall(r"\b[A-Z]{3,4}\b", " ".join(client.sendcmd("HELP").splitlines()[1:-1]))
         if "RETR" not in self.verbs:
@@ -223,6 +272,7 @@ class Fuzzer:
         def ends():
             answer = self.http.ask("POST", "/admin/snapshot", token=self.tokens["admin"])
             return answer.status == 200
+
         until(ends, "no snapshot ends", seconds=SILENCE_S_MAX, pause=0.1)
 
     def leave(self):
@@ -274,20 +324,33 @@ class Round:
     def __init__(self, fuzzer):
         self.fuzzer, self.number = fuzzer, fuzzer.number
         self.random = random = Random(f"{options.seed} {self.number}")
-        self.rules = {table: {"read": random.choice(READ_RULES), "write": random.choice(WRITE_RULES)}
-                      for table in random.sample(TABLES, 3)}
+        self.rules = {
+            table: {"read": random.choice(READ_RULES), "write": random.choice(WRITE_RULES)}
+            for table in random.sample(TABLES, 3)
+        }
         read, write = (tuple(random.sample(list(self.rules), random.randrange(3))) for _ in range(2))
-        lists = {action: [f"{table}/*" for table in tables] + [f"{table}/free*" for table in self.rules]
-                 for action, tables in (("read", read), ("write", write))}
-        tokens = [User("token", granted(f"u{self.number}", DAY_S)),
-                  User("narrow token", granted(f"n{self.number}", DAY_S, **lists), None, read, write)]
-        self.users = list({user.name: user for user in random.sample(fuzzer.users + tokens, random.choice([1, 2, 3, 3]))}.values())
+        lists = {
+            action: [f"{table}/*" for table in tables] + [f"{table}/free*" for table in self.rules]
+            for action, tables in (("read", read), ("write", write))
+        }
+        tokens = [
+            User("token", granted(f"u{self.number}", DAY_S)),
+            User("narrow token", granted(f"n{self.number}", DAY_S, **lists), None, read, write),
+        ]
+        self.users = list(
+            {user.name: user for user in random.sample(fuzzer.users + tokens, random.choice([1, 2, 3, 3]))}.values()
+        )
         self.has_admin = any(user.name == "admin" for user in self.users)
         #: The owner of the records named `user-…`, which have no secrets.
         self.account = "mallory" if any(user.name == "mallory" for user in self.users) else "alice"
-        self.secrets = {table: f"secret-{table}-{random.getrandbits(48):x}" for table in (*self.rules, "files", "space", "pusher")}
-        self.hidden = [] if self.has_admin or options.sanitized else [
-            secret.encode() for table, secret in self.secrets.items() if not self.anybody_may("read", table)]
+        self.secrets = {
+            table: f"secret-{table}-{random.getrandbits(48):x}" for table in (*self.rules, "files", "space", "pusher")
+        }
+        self.hidden = (
+            []
+            if self.has_admin or options.sanitized
+            else [secret.encode() for table, secret in self.secrets.items() if not self.anybody_may("read", table)]
+        )
         self.peers = []
 
     def anybody_may(self, action, table):
@@ -316,8 +379,11 @@ class Round:
         for table in self.rules:
             # Who may write may have made the old keys their own.
             owner = "late" if self.anybody_may("write", table) else "keeper"
-            fuzzer.links["admin"].pipeline(("SELECT", database(table)), ("SET", self.key(owner, "string"), self.secrets[table]),
-                                           ("XADD", self.key(owner, "stream"), "*", "a", self.secrets[table]))
+            fuzzer.links["admin"].pipeline(
+                ("SELECT", database(table)),
+                ("SET", self.key(owner, "string"), self.secrets[table]),
+                ("XADD", self.key(owner, "stream"), "*", "a", self.secrets[table]),
+            )
         # The bystander's file goes too.
         with fuzzer.bystander.pause:
             for table in (*self.rules, "files"):
@@ -340,22 +406,30 @@ class Round:
         fuzzer, http, tokens = self.fuzzer, self.fuzzer.http, self.fuzzer.tokens
         for table, rules in self.rules.items():
             # The admin of an earlier round may have set a retention, which would trim the keeper's logs.
-            http.expect(200, "PUT", f"/{table}", {"read": "owner", "write": "owner", "keep": 0, "keep_for": 0}, tokens["admin"])
+            http.expect(
+                200, "PUT", f"/{table}", {"read": "owner", "write": "owner", "keep": 0, "keep_for": 0}, tokens["admin"]
+            )
             for owner, account in (*zip(OWNERS, OWNERS), ("user", self.account)):
                 secret = self.secrets[table] if owner in OWNERS else "c"
                 replies = fuzzer.links[account].pipeline(
-                    ("SELECT", database(table)), *filling(lambda kind: self.key(owner, kind), secret))
+                    ("SELECT", database(table)), *filling(lambda kind: self.key(owner, kind), secret)
+                )
                 # A user may have filled their quota.
                 if owner in OWNERS and any(isinstance(reply, Error) for reply in replies):
                     raise Failure(f"{owner} can't write: {replies}")
                 for route, kind in (("PUT /%s/key/%s", "json"), ("POST /%s/append/%s", "log")):
-                    http.ask(*(route % (table, self.key(owner, kind))).split(), {"value": {"a": secret}}, tokens[account])
+                    http.ask(
+                        *(route % (table, self.key(owner, kind))).split(), {"value": {"a": secret}}, tokens[account]
+                    )
             http.expect(200, "PUT", f"/{table}", rules, tokens["admin"])
             # Some rules refuse this, and the record is then an ordinary one.
             holder("hold", table=table, key=self.key("keeper", "held"))
         http.expect(201, "PUT", f"/file/{self.path('keeper')}", self.secrets["files"], tokens["keeper"])
         http.ask("PUT", f"/file/{self.path('alice')}", "abcdef", tokens["alice"])
-        hook = {"topics": [f"{next(iter(self.rules))}/*"], "push": {"endpoint": fuzzer.receiver.url + "/alice", "keys": PUSH_KEYS}}
+        hook = {
+            "topics": [f"{next(iter(self.rules))}/*"],
+            "push": {"endpoint": fuzzer.receiver.url + "/alice", "keys": PUSH_KEYS},
+        }
         http.ask("PUT", "/hooks/a", hook, tokens["alice"])
         http.ask("PUT", "/v1/kv/keeper", self.secrets["space"], tokens["keeper"])
 
@@ -367,6 +441,7 @@ class Round:
 
         def look(token, method, path, body=None):
             return fuzzer.http.expect(200, method, path, body, token).body
+
         admin = fuzzer.tokens["admin"]
         for table in self.rules:
             states[f"the rules of {table}"] = look(admin, "GET", f"/{table}")
@@ -376,7 +451,8 @@ class Round:
             # A dump has the whole value. HTTP adds the owner and the version.
             records = json.loads(look(admin, "POST", f"/{table}/keys", keys))
             _, *replies = fuzzer.links["admin"].pipeline(
-                ("SELECT", database(table)), *((name, key) for key in keys for name in ("DUMP", "PEXPIRETIME")))
+                ("SELECT", database(table)), *((name, key) for key in keys for name in ("DUMP", "PEXPIRETIME"))
+            )
             for key, dump, expiry in zip(keys, replies[::2], replies[1::2]):
                 states[f"{table}/{key}"] = (records.get(key), dump, expiry)
         states["the keeper's file"] = look(admin, "GET", f"/file/{self.path('keeper')}")
@@ -387,6 +463,7 @@ class Round:
 
 class Session(RedisPeer):
     """A user's connection in Redis' protocol."""
+
     visit = None
 
     def answered(self, words, answer):
@@ -405,7 +482,11 @@ class Visit:
         self.owners = ["keeper", "keeper", "admin", "user", "user", "free"]
 
     def talks(self):
-        protocols = ["redis", "deserter"] * (self.user.login is not None) + ["http", "websocket", "pusher"] + ["ftp"] * bool(self.user.token)
+        protocols = (
+            ["redis", "deserter"] * (self.user.login is not None)
+            + ["http", "websocket", "pusher"]
+            + ["ftp"] * bool(self.user.token)
+        )
         return [getattr(Visit(self.round, self.user, protocol), protocol)() for protocol in protocols]
 
     # The names.
@@ -413,7 +494,9 @@ class Visit:
     def key(self, kinds=None):
         random = self.random
         if random.random() < 0.04:
-            return random.choice([self.path(), "keeper", "", "k" * 1025, CLOSED_CHANNELS[0], f"cache/{{{CLOSED_CHANNELS[0]}}}"])
+            return random.choice(
+                [self.path(), "keeper", "", "k" * 1025, CLOSED_CHANNELS[0], f"cache/{{{CLOSED_CHANNELS[0]}}}"]
+            )
         kind = random.choice(kinds if kinds and random.random() < 0.8 else RECORD_KINDS)
         return self.round.key(random.choice(self.owners), kind)
 
@@ -434,12 +517,18 @@ class Visit:
         if name in ("topic", "topics", "hold", "unless", "seen", "read", "write"):
             return f"{self.table()}/{self.random.choice([self.key(), self.key(), '*'])}"
         url = f"{self.fuzzer.receiver.url}/{self.user.name.replace(' ', '-')}"
-        return {"table": self.table, "key": lambda: self.key(kinds), "keys": lambda: self.key(kinds),
-                "path": self.path, "url": lambda: url,
-                "push": lambda: {"endpoint": url, "keys": PUSH_KEYS}, "access_token": lambda: self.user.token,
-                "Stream-Forked-From": lambda: f"/{self.table()}/log/{self.key(['log', 'stream'])}",
-                "user": lambda: "spare" if self.is_admin else self.random.choice(["spare", "keeper"]),
-                "id": lambda: None if self.is_admin else str(self.fuzzer.keepers_key["id"])}.get(name, lambda: None)()
+        return {
+            "table": self.table,
+            "key": lambda: self.key(kinds),
+            "keys": lambda: self.key(kinds),
+            "path": self.path,
+            "url": lambda: url,
+            "push": lambda: {"endpoint": url, "keys": PUSH_KEYS},
+            "access_token": lambda: self.user.token,
+            "Stream-Forked-From": lambda: f"/{self.table()}/log/{self.key(['log', 'stream'])}",
+            "user": lambda: "spare" if self.is_admin else self.random.choice(["spare", "keeper"]),
+            "id": lambda: None if self.is_admin else str(self.fuzzer.keepers_key["id"]),
+        }.get(name, lambda: None)()
 
     def choose(self, forms, in_turn, others):
         """Some forms in turn, so that each is sent, and others that name records."""
@@ -447,13 +536,19 @@ class Visit:
         chosen += self.random.choices(forms, [form.weight for form in forms], k=others)
         self.random.shuffle(chosen)
         banned = NOT_BY_ADMIN if self.is_admin else set()
-        return [form for form in chosen if form.name not in banned and not (form.name in ENDS_LOGIN and self.user.login)]
+        return [
+            form for form in chosen if form.name not in banned and not (form.name in ENDS_LOGIN and self.user.login)
+        ]
 
     def connect(self, port=None):
         # Failed logins slow an address down, so each round has its own.
         number = self.round.number
-        return Peer(port or self.fuzzer.node.port, f"{self.user.name} ({self.protocol})", self.round.hidden,
-                    f"127.1.{number // 250 % 250}.{number % 250 + 1}")
+        return Peer(
+            port or self.fuzzer.node.port,
+            f"{self.user.name} ({self.protocol})",
+            self.round.hidden,
+            f"127.1.{number // 250 % 250}.{number % 250 + 1}",
+        )
 
     def log(self, text):
         self.fuzzer.recent[f"{self.user.name} ({self.protocol})"].append(text[:3000])
@@ -489,19 +584,30 @@ class Visit:
                 self.owners = random.choice([["user", "user", "user", "free"], [*OWNERS, "user", "free"], OWNERS])
                 words = form.make(random, self)
                 if form.weight and "EVAL" in self.fuzzer.names and random.random() < 0.12:
-                    keys = random.choice([[], [self.key().encode()], [word for word in words if re.fullmatch(rb"\w+-\w+-\d+", word)]])
+                    keys = random.choice(
+                        [[], [self.key().encode()], [word for word in words if re.fullmatch(rb"\w+-\w+-\d+", word)]]
+                    )
                     words = [b"EVAL", random.choice(SCRIPTS).encode(), b"%d" % len(keys), *keys, *words]
                 else:
                     self.forms[id(words)] = form
                 batch.append(words)
             if is_transaction:
-                batch[1:] = [[b"WATCH", self.key().encode()]] * random.randrange(2) + [[b"MULTI"], *batch[1:], [b"EXEC"]]
+                batch[1:] = [[b"WATCH", self.key().encode()]] * random.randrange(2) + [
+                    [b"MULTI"],
+                    *batch[1:],
+                    [b"EXEC"],
+                ]
             self.log(" | ".join(map(shown, batch)))
             session = yield from self.session()
             yield from session.pipeline(batch)
             self.forms.clear()
             # The next batch needs a connection that is logged in and takes all commands.
-            if session.channels or session.patterns or session.shard_channels or any(form.name == "RESET" for form in chosen):
+            if (
+                session.channels
+                or session.patterns
+                or session.shard_channels
+                or any(form.name == "RESET" for form in chosen)
+            ):
                 self.round.peers.append(self.fuzzer.sessions.pop(self.user.name).peer)
 
     def deserter(self):
@@ -512,7 +618,12 @@ class Visit:
         self.round.peers.append(peer)
         words = self.random.choice([form for form in self.fuzzer.commands if form.blocks]).make(self.random, self)
         words = [b"0" if word == b"0.002" else word for word in words]
-        batch = [[b"SELECT", self.database().encode()], [b"WATCH", self.key().encode()], *[[b"MULTI"]] * self.random.randrange(2), words]
+        batch = [
+            [b"SELECT", self.database().encode()],
+            [b"WATCH", self.key().encode()],
+            *[[b"MULTI"]] * self.random.randrange(2),
+            words,
+        ]
         self.log("leaves after " + " | ".join(map(shown, batch)))
         if self.user.login:
             peer.say(encoded("AUTH", *self.user.login))
@@ -523,7 +634,12 @@ class Visit:
     def request(self, method, target, headers, body=b""):
         lines = [f"{method} {target} HTTP/1.1", "Host: node", f"Content-Length: {len(body)}", *headers]
         self.log(f"{method} {target} {headers} {body.decode()}")
-        return "\r\n".join(lines + [f"Authorization: Bearer {self.user.token}"] * bool(self.user.token) + ["", ""]).encode() + body
+        return (
+            "\r\n".join(
+                lines + [f"Authorization: Bearer {self.user.token}"] * bool(self.user.token) + ["", ""]
+            ).encode()
+            + body
+        )
 
     def http(self):
         peer = None
@@ -532,7 +648,9 @@ class Visit:
             method = "HEAD" if form.method == "GET" and self.random.random() < 0.05 else form.method
             if not peer:
                 self.round.peers.append(peer := self.connect())
-            data = self.request(method, target, headers + UPGRADE * (method == "GET" and self.random.random() < 0.1), body)
+            data = self.request(
+                method, target, headers + UPGRADE * (method == "GET" and self.random.random() < 0.1), body
+            )
             # A long poll rightly gets no answer, and nor does half of a body.
             if "live=long-poll" in target or body and self.random.random() < 0.03:
                 peer.say(data[:-1] if body else data)
@@ -562,8 +680,10 @@ class Visit:
         for number in sorted(waiting):
             op = random.choice(list(OPERATIONS))
             names = [name.rstrip("?") for name in OPERATIONS[op].split() if name[-1] != "?" or random.random() < 0.3]
-            text = json.dumps({"id": number, "op": op, "table": self.table()} | {
-                name: self.field(name) or random.choice(FIELDS.get(name, STRINGS)) for name in names})
+            text = json.dumps(
+                {"id": number, "op": op, "table": self.table()}
+                | {name: self.field(name) or random.choice(FIELDS.get(name, STRINGS)) for name in names}
+            )
             self.log(text)
             peer.say(socket_talk.frame(text.encode()))
         while waiting:
@@ -590,7 +710,9 @@ class Visit:
             channel = random.choice(own if is_own else [*CLOSED_CHANNELS, self.key(), self.field("topic"), "*"])
             signed_for, user = (socket_id, self.user.name) if is_own else ("1.1", "keeper")
             data = channels.subscription(signed_for, channel, random.choice([user, user, None]), random.choice(STRINGS))
-            event = random.choice(["pusher:subscribe"] * 3 + ["pusher:unsubscribe", "pusher:signin", "client-a", "pusher:a"])
+            event = random.choice(
+                ["pusher:subscribe"] * 3 + ["pusher:unsubscribe", "pusher:signin", "client-a", "pusher:a"]
+            )
             data = channels.signin(signed_for, user) if event == "pusher:signin" else data
             if random.random() < 0.1:
                 data[random.choice(list(data))] = random.choice([None, 1, [], {"a": {}}, *STRINGS])
@@ -619,6 +741,7 @@ class Visit:
         def ask(line):
             peer.say(line.encode() + b"\r\n")
             return (yield from reply())
+
         with suppress(EOFError):
             yield from reply()
             yield from ask("USER any")
@@ -642,7 +765,10 @@ class Visit:
 @contextmanager
 def fuzzing(home, kind=Fuzzer, limits=("--max-value", "256KiB"), shards=2):
     environment = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": SIGNING_KEY, "JWT_EXPIRATION": f"{DAY_S}s", **channels.APP}
-    with Receiver() as receiver, Node(binary(), home + "/data", *OPTIONS, *limits, env=environment, shards=shards) as node:
+    with (
+        Receiver() as receiver,
+        Node(binary(), home + "/data", *OPTIONS, *limits, env=environment, shards=shards) as node,
+    ):
         yield kind(node.wait_ready(), receiver)
 
 
@@ -656,7 +782,11 @@ def explaining(fuzzer):
         if isinstance(error, (Closed, OSError)) or "was closed" in str(error):
             with suppress(subprocess.TimeoutExpired):
                 print(f"the node ended with {fuzzer.node.process.wait(5)}")
-        print("the last requests:", *(f"{who}: {text}" for who, texts in fuzzer.recent.items() for text in texts), sep="\n  ")
+        print(
+            "the last requests:",
+            *(f"{who}: {text}" for who, texts in fuzzer.recent.items() for text in texts),
+            sep="\n  ",
+        )
         print("the end of the log:", *fuzzer.node.log().splitlines()[-40:], sep="\n  ")
         raise
 

@@ -9,6 +9,7 @@ processor time for which others wait, and the bytes journaled.
 A word chooses commands or routes, such as `expire` or `patch`. The bound on time is for a release build, and it is tight
 only with NEEDLETAIL_MEASURE=1. Each group of commands has a node of its own.
 """
+
 import itertools
 import pathlib
 import re
@@ -21,8 +22,23 @@ from contextlib import contextmanager
 from functools import partial
 
 sys.path[0] += "/.."
-from attacks.forms import (BODIES, KEY, MB, MEMBERS, TARGET, TYPES, VALUE_BYTES, encoded, fill_stream, keep_large_values, long_forms,
-                           names_records, read_tables, route_target, short_forms)
+from attacks.forms import (
+    BODIES,
+    KEY,
+    MB,
+    MEMBERS,
+    TARGET,
+    TYPES,
+    VALUE_BYTES,
+    encoded,
+    fill_stream,
+    keep_large_values,
+    long_forms,
+    names_records,
+    read_tables,
+    route_target,
+    short_forms,
+)
 from attacks.socket_talk import frame
 from harness import MEASURING, Failure, channels, until
 from harness.http1 import Connection, request
@@ -32,7 +48,16 @@ from harness.resp import Redis, Refusal
 from harness.run import Case, binary, main
 
 SNAPSHOT_AFTER_BYTES = 128 * MB
-OPTIONS = ["--max-memory", "96MiB", "--client-memory", "64MiB", "--quota-bytes", "64MiB", "--snapshot-after", str(SNAPSHOT_AFTER_BYTES)]
+OPTIONS = [
+    "--max-memory",
+    "96MiB",
+    "--client-memory",
+    "64MiB",
+    "--quota-bytes",
+    "64MiB",
+    "--snapshot-after",
+    str(SNAPSHOT_AFTER_BYTES),
+]
 
 #: The two limits, and room for the code, the journal's buffers and the allocator.
 RESIDENT_BYTES_MAX = (96 + 64 + 64) * MB
@@ -54,9 +79,15 @@ REPEATS = [1000, 30_000, 300_000]
 #: The worst logs, each with the requests that it makes costly. They are the row `logs`.
 WORST_LOGS = {
     "stream of deleted entries": [
-        f"XCLAIM {KEY} g c 0 {'9 8 7 6 5 4 3 2 ' * 125}", f"XREAD STREAMS {f'{KEY} ' * 1000}{'1 ' * 1000}", f"XRANGE {KEY} - +",
-        f"XREADGROUP GROUP g c STREAMS {KEY} 0", f"XINFO STREAM {KEY}", f"XSETID {KEY} {3 * MEMBERS}",
-        f"GET /default/key/{KEY}?from=-2", f"GET /default/log/{KEY}"],
+        f"XCLAIM {KEY} g c 0 {'9 8 7 6 5 4 3 2 ' * 125}",
+        f"XREAD STREAMS {f'{KEY} ' * 1000}{'1 ' * 1000}",
+        f"XRANGE {KEY} - +",
+        f"XREADGROUP GROUP g c STREAMS {KEY} 0",
+        f"XINFO STREAM {KEY}",
+        f"XSETID {KEY} {3 * MEMBERS}",
+        f"GET /default/key/{KEY}?from=-2",
+        f"GET /default/log/{KEY}",
+    ],
     "stream of many groups": [f"XINFO STREAM {KEY} FULL", f"XINFO GROUPS {KEY}", f"DUMP {KEY}"],
     "stream with an entry of zeros": [f"GET /default/log/{KEY}", f"GET /default/log/{KEY} If-None-Match:*"],
     "stream of line ends": [f"GET /default/log/{KEY}?offset=-1&live=sse"],
@@ -67,8 +98,13 @@ class Arena:
     """A node with a large value of each type, and the instruments that watch it."""
 
     def __init__(self, home):
-        self.node = Node(binary(), tempfile.mkdtemp(dir=home) + "/data", *OPTIONS, shards=2,
-                         env={"ADMIN_PASSWORD": "a secret of the tests", **channels.APP}).wait_ready()
+        self.node = Node(
+            binary(),
+            tempfile.mkdtemp(dir=home) + "/data",
+            *OPTIONS,
+            shards=2,
+            env={"ADMIN_PASSWORD": "a secret of the tests", **channels.APP},
+        ).wait_ready()
         self.proc = pathlib.Path(f"/proc/{self.node.process.pid}")
         self.shards = [task for task in self.proc.glob("task/*") if (task / "comm").read_text().startswith("shard")]
         # A connection that has carried a request of the user is the user's, and a full pool may close it.
@@ -118,8 +154,10 @@ class Arena:
     def fill_worst_log(self, kind):
         self.operator("DEL", KEY)
         if kind == "stream of line ends":
-            head = f"PUT /default/log/{KEY} HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {self.token}\r\n" \
-                   f"Content-Type: text/plain\r\nStream-Closed: true\r\nContent-Length: {VALUE_BYTES}\r\n\r\n"
+            head = (
+                f"PUT /default/log/{KEY} HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {self.token}\r\n"
+                f"Content-Type: text/plain\r\nStream-Closed: true\r\nContent-Length: {VALUE_BYTES}\r\n\r\n"
+            )
             self.http.send(head.encode() + b"\n" * VALUE_BYTES)
             if self.http.read().status != 201:
                 raise Failure("the log of text was refused")
@@ -147,7 +185,13 @@ class Arena:
 
     def await_snapshot(self):
         """On a slow disk, the writes of earlier cases would hold the user back."""
-        until(lambda: self.metric("log_uncovered_bytes") < SNAPSHOT_AFTER_BYTES, "no snapshot ends", self.node, PATIENCE_S, pause=0.02)
+        until(
+            lambda: self.metric("log_uncovered_bytes") < SNAPSHOT_AFTER_BYTES,
+            "no snapshot ends",
+            self.node,
+            PATIENCE_S,
+            pause=0.02,
+        )
 
     def processor_s(self):
         return [int((shard / "schedstat").read_text().split()[0]) / 1e9 for shard in self.shards]
@@ -181,7 +225,7 @@ class Arena:
                 else:
                     longest = max(longest, *(b - a for a, b in zip(then, now)))
             try:
-                text = text[link.send(text):] if text else text
+                text = text[link.send(text) :] if text else text
             except BlockingIOError:
                 pass
             except OSError:
@@ -189,7 +233,7 @@ class Arena:
             try:
                 for _ in range(64):
                     piece = link.recv(1 << 18)
-                    reply += piece[:300 - len(reply)]
+                    reply += piece[: 300 - len(reply)]
                     is_open = is_open and bool(piece)
                     if not piece:
                         break
@@ -201,7 +245,9 @@ class Arena:
 
     def run(self, kind, text, is_resp, is_over):
         """One case. Returns the start of the reply, and the bounds that it broke."""
-        link = until(lambda: self.prepare(kind, is_resp), "the user is still held back", self.node, PATIENCE_S, pause=0.1)
+        link = until(
+            lambda: self.prepare(kind, is_resp), "the user is still held back", self.node, PATIENCE_S, pause=0.1
+        )
         # A listener that reads no event is the costliest.
         listener = Connection(self.node)
         listener.send(request("GET", f"/default/subscribe?key={KEY}&key={TARGET}&initial=false"))
@@ -230,8 +276,12 @@ class Arena:
             broken["disk"] = f"the journal is {length // MB} MB long"
         most = JOURNAL_BYTES_MAX + text.count(b"PATCH /") * VALUE_BYTES
         if journaled > most + len(text) or (
-                journaled > JOURNAL_BYTES_MAX_UNCHANGED + len(text) and is_resp and TARGET.encode() not in text and "stream" not in kind
-                and self.operator("DUMP", KEY) == self.operator("DUMP", f"kept:{kind}")):
+            journaled > JOURNAL_BYTES_MAX_UNCHANGED + len(text)
+            and is_resp
+            and TARGET.encode() not in text
+            and "stream" not in kind
+            and self.operator("DUMP", KEY) == self.operator("DUMP", f"kept:{kind}")
+        ):
             broken["journal"] = f"{journaled // 1024} KB journaled"
         return reply, broken
 
@@ -248,7 +298,10 @@ class Walk:
                 if list(broken) != ["time"]:
                     break
         except (Failure, OSError):
-            reply, broken = b"", {"error": f"{traceback.format_exc()}The node's log ends:\n{self.arena.node.log()[-2500:]}"}
+            reply, broken = (
+                b"",
+                {"error": f"{traceback.format_exc()}The node's log ends:\n{self.arena.node.log()[-2500:]}"},
+            )
         if broken:
             self.faults.append(f"{what[:100]} on a {kind}: {'; '.join(broken.values())}")
         if set(broken) & {"error", "memory"}:
@@ -291,21 +344,31 @@ class Walk:
                 text, end = encoded(*words), encoded("QUIT")
                 count = 1000 if kind == "stream of many groups" else 20
                 self.case(f"20 × {row}", kind, lambda: text * 20 + end)
-                self.case(f"MULTI of {count} {row}", kind, lambda: encoded("MULTI") + text * count + encoded("EXEC") + end)
+                self.case(
+                    f"MULTI of {count} {row}", kind, lambda: encoded("MULTI") + text * count + encoded("EXEC") + end
+                )
 
     def pusher(self):
         """A stranger's costliest messages, without waiting for the answers."""
+
         def subscribe(channel, **more):
             return channels.message("pusher:subscribe", {"channel": channel, **more})
+
         leave = channels.message("pusher:unsubscribe", {"channel": "cache-a"})
-        floods = {"pings": channels.message("pusher:ping") * 50_000, "one channel": (subscribe("cache-a") + leave) * 10_000,
-                  "channels": b"".join(subscribe(f"cache-{number:0150}") for number in range(10_000)),
-                  "signatures": subscribe("presence-a", auth=channels.KEY + ":", channel_data="\0" * 10_000) * 200,
-                  "fields": frame(b'{"event":"pusher:subscribe","data":{' + b'"a":1,' * 10_000 + b'"channel":"a"}}') * 200,
-                  "brackets": frame(b'{"data":' + b"[" * 60_000) * 200, "one long message": frame(b" " * VALUE_BYTES)}
+        floods = {
+            "pings": channels.message("pusher:ping") * 50_000,
+            "one channel": (subscribe("cache-a") + leave) * 10_000,
+            "channels": b"".join(subscribe(f"cache-{number:0150}") for number in range(10_000)),
+            "signatures": subscribe("presence-a", auth=channels.KEY + ":", channel_data="\0" * 10_000) * 200,
+            "fields": frame(b'{"event":"pusher:subscribe","data":{' + b'"a":1,' * 10_000 + b'"channel":"a"}}') * 200,
+            "brackets": frame(b'{"data":' + b"[" * 60_000) * 200,
+            "one long message": frame(b" " * VALUE_BYTES),
+        }
         for what, text in floods.items():
             opening = request("GET", channels.PATH, headers=UPGRADE)
-            if not self.case(f"Pusher's {what}", TYPES[0], lambda: opening + text + frame(b"", 8), False).startswith(b"HTTP/1.1 101"):
+            if not self.case(f"Pusher's {what}", TYPES[0], lambda: opening + text + frame(b"", 8), False).startswith(
+                b"HTTP/1.1 101"
+            ):
                 self.faults.append(f"Pusher's {what}: no WebSocket was opened")
 
     def route(self, method, path):
@@ -313,9 +376,11 @@ class Walk:
         is_over = lambda reply, seconds: seconds > (0.2 if b"event-stream" in reply else 2)
         kinds = TYPES if names_records(path) else TYPES[:1]
         for kind, body, count in itertools.product(kinds, BODIES.get(method, [None]), (1, 100)):
+
             def text():
                 one = lambda *fields: request(method, target, body, self.arena.token, fields)
                 return one() * (count - 1) + one("Connection: close")
+
             self.case(f"{count} × {method} {target}", kind, text, False, is_over)
             if self.arena.node.ask("GET", "/apikeys", token=self.arena.token).status == 401:
                 self.arena.log_in()
@@ -352,7 +417,10 @@ def commands_and_routes():
     for rows in groups.values():
         # The runner starts a node for each new value of `shared`.
         own_node = partial(walking)
-        cases += [Case(partial(play, step, arguments), name, shared=own_node, measures="too") for name, step, arguments in rows]
+        cases += [
+            Case(partial(play, step, arguments), name, shared=own_node, measures="too")
+            for name, step, arguments in rows
+        ]
     return cases
 
 

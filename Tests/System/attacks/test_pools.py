@@ -6,6 +6,7 @@ pool, the bystander (harness/bystander.py) must have been served all the time, a
 
 The node lists its pools in /metrics, and a pool without a case fails. To add one, mark a function with `@fills`.
 """
+
 import ftplib
 import itertools
 import os
@@ -91,7 +92,10 @@ class Scene(ExitStack):
     def refusals(self):
         """The count of each pool."""
         text = self.admin.expect(200, "GET", "/metrics", token=ADMIN, headers=["Accept: text/plain"]).body.decode()
-        return {pool: int(count) for pool, count in re.findall(r'^needletail_pool_refusals_total\{pool="(\w+)"\} (\d+)', text, re.M)}
+        return {
+            pool: int(count)
+            for pool, count in re.findall(r'^needletail_pool_refusals_total\{pool="(\w+)"\} (\d+)', text, re.M)
+        }
 
     def problems(self):
         problems = self.admin.expect(200, "GET", "/admin/problems", token=ADMIN).json["problems"]
@@ -104,6 +108,7 @@ class Scene(ExitStack):
         def is_full():
             self.bystander.raise_failure()
             return self.refusals()[self.pool] > before
+
         for number in range(most):
             last = refusal_of(step) or last
             if number % batch == 0 and is_full():
@@ -153,12 +158,15 @@ def watched(*arguments, **more):
 
 def fills(pool, *options, mounts=None, **more):
     """Makes a case of a function that gets a scene. `mounts` is a shell command that changes what the node sees of the machine."""
+
     def register(function):
         def run(home):
             with watched(home, pool, *options, launcher=mounting(home, mounts), **more) as scene:
                 function(scene)
+
         POOLS_WITH_A_CASE.add(pool)
         case(run, name=f"{pool}: {function.__name__.replace('_', ' ')}")
+
     return register
 
 
@@ -177,10 +185,13 @@ def every_pool_has_a_case(home):
     with start(home, None) as s:
         pools = set(s.refusals())
     if pools != POOLS_WITH_A_CASE:
-        raise Failure(f"pools without a case: {sorted(pools - POOLS_WITH_A_CASE)}; unknown pools: {sorted(POOLS_WITH_A_CASE - pools)}")
+        raise Failure(
+            f"pools without a case: {sorted(pools - POOLS_WITH_A_CASE)}; unknown pools: {sorted(POOLS_WITH_A_CASE - pools)}"
+        )
 
 
 # Connections, streams and sessions.
+
 
 def listen(client, token=None):
     stream = client.keep(Stream(client, "/t/subscribe/k", token))
@@ -231,7 +242,9 @@ def a_hundred_listeners_come_at_once_after_one_address(s):
         s.node.process.send_signal(signal.SIGSTOP)
         links = [Client(s).say(request("GET", "/t/subscribe/k")) for _ in range(100)]
         s.node.process.send_signal(signal.SIGCONT)
-    same({(answer.status, answer.headers.get("connection")) for answer in (link.head() for link in links)}, {(200, None)})
+    same(
+        {(answer.status, answer.headers.get("connection")) for answer in (link.head() for link in links)}, {(200, None)}
+    )
 
 
 @fills("connections", *FEW_CONNECTIONS)
@@ -279,6 +292,7 @@ def unfinished_handshakes(s):
 
 # Memory.
 
+
 def subscribe_to_long_keys(client, token=None):
     same(client.keep(Socket(client, token))("subscribe", table="t", keys=new_names(16, 1000)), 200)
 
@@ -323,6 +337,7 @@ def trickling():
                 with suppress(OSError):
                     link.socket.setblocking(False)
                     link.socket.recv(4096)
+
     thread = threading.Thread(target=read)
     thread.start()
     try:
@@ -360,6 +375,7 @@ def five_addresses_that_sign_in_after_they_have_subscribed(s):
         socket = s.keep(Socket(client))
         same(socket("subscribe", table="t", keys=new_names(16, 1000)), 200)
         same(socket("auth", token=s.mallory.token), 200)
+
     for _ in range(5):
         client = Client(s)
         s.fill(lambda: subscribe(client), 300)
@@ -457,6 +473,7 @@ def unread_replies_from_another_shard(s):
 
 # Topics and work.
 
+
 @fills("subscriptions", "--client-memory", "2GiB", shards=1)
 def many_keys_on_each_stream(s):
     path = "/t/subscribe?initial=false&" + "&".join(f"key={n}" for n in range(256))
@@ -470,6 +487,7 @@ def tables_that_do_not_exist(s):
     def await_tables(client, count):
         topics = "&".join(f"topic={table}/k" for table in new_names(count))
         s.keep(Stream(client, "/subscribe?" + topics))
+
     s.fill(lambda: await_tables(s.mallory, 250), 70)
     await_tables(s.alice, 10)
 
@@ -478,6 +496,7 @@ def tables_that_do_not_exist(s):
 def patterns_that_are_compared(s):
     def subscribe(client, count):
         client.redis().pipeline(*[("PSUBSCRIBE", "*" + name) for name in new_names(count)])
+
     s.fill(lambda: subscribe(s.mallory, 100), 50)
     subscribe(s.alice, 10)
 
@@ -512,6 +531,7 @@ def short_steps_on_many_connections(s):
             compute_at_once(s, links)
         s.keep(Connection(s.alice)).expect(200, "GET", "/t/key/k")
         same({link.read().status for link in links}, {200})
+
     s.fill(compute, 3, further=0)
 
 
@@ -522,11 +542,13 @@ PASSIVE_PORTS = free_ports(16)
 def ports_that_nobody_connects_to(s):
     def log_in(client):
         return s.keep(ftp.connect(s.node, client.name, client.token))
+
     s.fill(lambda: log_in(s.mallory).sendcmd("EPSV"), 20)
     ftp.store(log_in(s.alice), f"/{s.alice.name}/file", b"content")
 
 
 # Queues and the disk.
+
 
 @fills("waiting_messages", "--client-memory", "32MiB", shards=1)
 def a_flood_to_many_listeners(s):
@@ -542,6 +564,7 @@ def a_flood_to_many_listeners(s):
             s.node.process.send_signal(signal.SIGCONT)
         for publisher in publishers * 3:
             refusal_of(publisher.read)
+
     s.mallory.say(preface(0) + b"".join(head(2 * n + 1, b"GET", b"/busy/subscribe/k") for n in range(500)))
     s.fill(flood, 10, further=0)
     same(s.alice.ask("POST", "/quiet/publish/k", {"value": "m"}, s.alice.token).status, 202)
@@ -562,9 +585,11 @@ def downloads_on_many_connections(s):
 @contextmanager
 def slow_receiver():
     """It takes a moment for each post, so a backlog lasts for minutes."""
+
     def answer(_):
         receiver.ended.wait(0.5)
         return 204, {}
+
     with Receiver() as receiver:
         receiver.answers["/"] = answer
         yield receiver
@@ -588,6 +613,7 @@ def invented_channels(s):
         with closing(channels.Client(s.mallory)) as socket:
             for name in new_names(50, 150):
                 socket.join(name)
+
     s.fill(occupy, 300)
     s.keep(channels.Client(s.alice)).join("presence-room", "member-alice")
     wait_for_post(s.receiver, "member-alice")
@@ -601,11 +627,13 @@ SMALL_DISK = "mkdir data && mount -t tmpfs -o size=96m,mode=700 tmpfs data"
 def uploads_within_the_quota(s):
     def upload(client):
         same(client.ask("PUT", f"/file/{client.name}/{new_names(1)[0]}", bytes(1 << 20), client.token).status, 201)
+
     s.fill(lambda: upload(s.mallory), 100)
     upload(s.alice)
 
 
 # Many honest clients: nobody holds too much, so the node is too small, and must say so.
+
 
 def overrun(s, step, problem):
     """Each step is that of a new client."""
@@ -614,8 +642,12 @@ def overrun(s, step, problem):
 
 
 def wait_for_problem(s, problem):
-    until(lambda: any(name == problem and s.pool in message for name, message in s.problems()),
-          f"no problem {problem} names {s.pool}", s.node, pause=0.05)
+    until(
+        lambda: any(name == problem and s.pool in message for name, message in s.problems()),
+        f"no problem {problem} names {s.pool}",
+        s.node,
+        pause=0.05,
+    )
 
 
 @case
@@ -634,6 +666,7 @@ def a_crowd_that_fills_the_client_memory_is_a_problem(home):
 def a_crowd_that_fills_another_pool_is_a_problem(home):
     def subscribe(client):
         client.redis().pipeline(*[("PSUBSCRIBE", "*" + name) for name in new_names(100)])
+
     with start(home, "patterns", shards=1) as s:
         overrun(s, subscribe, "pool_full")
 
@@ -657,16 +690,35 @@ def a_crowd_that_fills_the_processor_is_a_problem(home):
 
 
 #: The settings of docs/guides/production.md.
-PRODUCTION = ("--table-read", "granted", "--table-write", "granted", "--quota-bytes", "16MiB", "--rate", "100/s,200",
-              "--max-memory", "300MiB", "--cors-origin", "https://app.example.com", "--push-contact", "mailto:ops@example.com",
-              "--bandwidth", "100Mbit", "--tls-only")
+PRODUCTION = (
+    "--table-read",
+    "granted",
+    "--table-write",
+    "granted",
+    "--quota-bytes",
+    "16MiB",
+    "--rate",
+    "100/s,200",
+    "--max-memory",
+    "300MiB",
+    "--cors-origin",
+    "https://app.example.com",
+    "--push-contact",
+    "mailto:ops@example.com",
+    "--bandwidth",
+    "100Mbit",
+    "--tls-only",
+)
 
 
 @case(measures="only")
 def in_512_mib_a_thousand_users_listen_after_one_address_has_taken_all_it_can(home):
     need(os.geteuid() == 0, "root, for a control group")
     need(resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= 16_000, "16,000 open files")
-    with limited("pools", 2) as (launcher, _), watched(home, "sessions", *PRODUCTION, has_tls=True, launcher=launcher) as s:
+    with (
+        limited("pools", 2) as (launcher, _),
+        watched(home, "sessions", *PRODUCTION, has_tls=True, launcher=launcher) as s,
+    ):
         count = next(count for count in itertools.count() if refusal_of(lambda: greet_in_http2(s.mallory)))
         print(f"one address has opened {count} sockets")
         same(s.refusals()["sessions"] > 0, True)

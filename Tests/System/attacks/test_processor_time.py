@@ -8,6 +8,7 @@ anonymous address sends it. Meanwhile another user reads, and a backend's append
 The gate judges a wait by the processor time of the shards. NEEDLETAIL_MEASURE=1 also judges it by the clock.
 A word chooses cases, such as `sort` or `patch`. The bound is for a release build.
 """
+
 import itertools
 import json
 import math
@@ -23,10 +24,38 @@ from socket import SHUT_WR
 from typing import Callable, NamedTuple
 
 sys.path[0] += "/.."
-from attacks.floods import (SHARDS, WAIT_S_MAX, Bystander, Flood, HTTP2Session, ReplayedHellos, SharedSessions, Shards, Watch,
-                            connect_to, has_shaken_hands, key_on)
-from attacks.forms import (BODIES, KEY, MB, MEMBERS, TARGET, TYPES, VALUE_BYTES, encoded, fill_stream, keep_large_values, long_forms,
-                           names_records, read_tables, renamed, route_target, short_forms)
+from attacks.floods import (
+    SHARDS,
+    WAIT_S_MAX,
+    Bystander,
+    Flood,
+    HTTP2Session,
+    ReplayedHellos,
+    SharedSessions,
+    Shards,
+    Watch,
+    connect_to,
+    has_shaken_hands,
+    key_on,
+)
+from attacks.forms import (
+    BODIES,
+    KEY,
+    MB,
+    MEMBERS,
+    TARGET,
+    TYPES,
+    VALUE_BYTES,
+    encoded,
+    fill_stream,
+    keep_large_values,
+    long_forms,
+    names_records,
+    read_tables,
+    renamed,
+    route_target,
+    short_forms,
+)
 from attacks.socket_talk import frame
 from harness import MEASURING, Failure, channels, until
 from harness.bystander import SETTINGS
@@ -63,17 +92,56 @@ SECRET = "a secret of the tests"
 ATTACKER_ADDRESS, PROXY_ADDRESS = "127.2.0.1", "127.8.0.1"
 FORWARDED_ATTACKER, FORWARDED_BYSTANDER = "203.0.113.66", "198.51.100.7"
 #: No request is refused for its rate, which /v1 has by default, and no timeout ends a connection on a slow machine.
-OPTIONS = ["--test-routes", "--max-memory", "512MiB", "--client-memory", "256MiB", "--quota-bytes", "256MiB", "--fsync", "no",
-           "--snapshot-after", "512MiB", "--cors-origin", "https://app.example", "--trusted-proxy", PROXY_ADDRESS,
-           "--rate", "1000000/s", "--idle-timeout", "1h", "--header-timeout", "1h", "--body-timeout", "1h"]
+OPTIONS = [
+    "--test-routes",
+    "--max-memory",
+    "512MiB",
+    "--client-memory",
+    "256MiB",
+    "--quota-bytes",
+    "256MiB",
+    "--fsync",
+    "no",
+    "--snapshot-after",
+    "512MiB",
+    "--cors-origin",
+    "https://app.example",
+    "--trusted-proxy",
+    PROXY_ADDRESS,
+    "--rate",
+    "1000000/s",
+    "--idle-timeout",
+    "1h",
+    "--header-timeout",
+    "1h",
+    "--body-timeout",
+    "1h",
+]
 
 #: The kinds of value for the commands of a group. Beside TYPES, `keys` are many small records with one prefix,
 #: `fields` is JSON of tiny fields, `empty` is JSON without any, `private` is a value below /v1, and `file` is a file.
-KINDS = {"string": ["string"], "bitmap": ["string"], "hyperloglog": ["string"], "list": ["list"], "hash": ["hash"], "set": ["set"],
-         "sorted-set": ["zset"], "geo": ["zset"], "stream": ["stream"], "generic": TYPES[:-1]}
+KINDS = {
+    "string": ["string"],
+    "bitmap": ["string"],
+    "hyperloglog": ["string"],
+    "list": ["list"],
+    "hash": ["hash"],
+    "set": ["set"],
+    "sorted-set": ["zset"],
+    "geo": ["zset"],
+    "stream": ["stream"],
+    "generic": TYPES[:-1],
+}
 #: The command that measures a value, and its reply for a whole one.
-SIZES = {"string": ("STRLEN", VALUE_BYTES), "json": ("STRLEN", VALUE_BYTES), "list": ("LLEN", MEMBERS), "hash": ("HLEN", MEMBERS),
-         "set": ("SCARD", MEMBERS), "zset": ("ZCARD", MEMBERS), "stream": ("XLEN", MEMBERS)}
+SIZES = {
+    "string": ("STRLEN", VALUE_BYTES),
+    "json": ("STRLEN", VALUE_BYTES),
+    "list": ("LLEN", MEMBERS),
+    "hash": ("HLEN", MEMBERS),
+    "set": ("SCARD", MEMBERS),
+    "zset": ("ZCARD", MEMBERS),
+    "stream": ("XLEN", MEMBERS),
+}
 PATHS = {"private": "/v1/kv/", "file": "/file/mallory/"}
 
 
@@ -91,8 +159,11 @@ def as_value(text):
 
 #: These fill 256 KiB, and 8 MiB.
 SOME_FIELDS, MOST_FIELDS = 32_000, 950_000
-LARGE_BODIES = {"PATCH": [tiny_fields(SOME_FIELDS)], "PUT": [as_value(tiny_fields(SOME_FIELDS))],
-                "POST": [as_value(tiny_fields(SOME_FIELDS)), tiny_fields(SMALL_KEYS // 2), ["absent"] * SOME_FIELDS]}
+LARGE_BODIES = {
+    "PATCH": [tiny_fields(SOME_FIELDS)],
+    "PUT": [as_value(tiny_fields(SOME_FIELDS))],
+    "POST": [as_value(tiny_fields(SOME_FIELDS)), tiny_fields(SMALL_KEYS // 2), ["absent"] * SOME_FIELDS],
+}
 
 
 @cache
@@ -102,6 +173,7 @@ def key_of(kind, shard):
 
 class Form(NamedTuple):
     """One request. `text` makes its bytes for the large value of a shard, and `connect` opens some connections for it."""
+
     name: str
     kind: str
     text: Callable
@@ -124,7 +196,7 @@ class Arena:
     def log_in(self):
         self.http = Connection(self.attacker)
         self.token = self.http.token("mallory", SECRET)
-        self.redis, = self.redis_links(1)
+        (self.redis,) = self.redis_links(1)
 
     # The attacker's connections.
 
@@ -154,6 +226,7 @@ class Arena:
 
         def for_shard(shard):
             return renamed(renamed(text, KEY, key_of(kind, shard)), TARGET, key_of("target", 1 - shard))
+
         name = " ".join(map(str, words[:12])) + (f" … ({len(words)} words)" if len(words) > 12 else "")
         return Form(name, kind, for_shard, connect or self.redis_links)
 
@@ -165,6 +238,7 @@ class Arena:
             key = key_of(kind, shard)
             content = body and body.replace(f'"{KEY}"'.encode(), f'"{key}"'.encode())
             return request(method, target.replace(KEY, key), content, None if is_anonymous else self.token, headers)
+
         name = f"{method} {target[:60]}" + (f" with {len(body)} bytes of {body[:14].decode()}" if body else "")
         return Form(name, kind, for_shard, self.http_links)
 
@@ -172,12 +246,14 @@ class Arena:
         def for_shard(shard):
             text = json.dumps({"id": 1, "op": op, **members}, separators=(",", ":"))
             return frame(text.replace(f'"{KEY}"', f'"{key_of(kind, shard)}"').encode())
+
         return Form(f"{op} with {', '.join(members) or 'nothing'}", kind, for_shard, self.websockets)
 
     # Its values.
 
     def restore(self, kind, shards=SHARDS):
         """Stores the values again if an earlier request has changed them much."""
+
         def is_restored():
             try:
                 self.redis("UNLINK", *(key_of("target", shard) for shard in SHARDS))
@@ -192,6 +268,7 @@ class Arena:
                 if not str(refusal).startswith("TRYAGAIN writes arrive faster"):
                     raise
             return False
+
         until(is_restored, "the attacker can't store its values", pause=0.02)
 
     def is_whole(self, kind, key):
@@ -252,7 +329,7 @@ class Arena:
     def cost_s(self, form):
         """The processor time of one request alone."""
         self.restore(form.kind, SHARDS[:1])
-        link, = form.connect(1)
+        (link,) = form.connect(1)
         text = form.text(0)
         self.shards.await_idle()
         before = self.shards.total_s()
@@ -290,7 +367,10 @@ class Arena:
                     # New connections alternate between the shards, so half of the requests cross to the other one.
                     flood.add(link, *parts[(number + 1) // 2 % 2])
                 return Watch(self.shards, flood, steps or self.bystander.steps()).run(min(cost_s, ALONE_S_MAX))
-        what = f"{connections} connections with {pipeline} × {form.name} on `{form.kind}` ({cost_s * 1000:.1f} ms alone)"
+
+        what = (
+            f"{connections} connections with {pipeline} × {form.name} on `{form.kind}` ({cost_s * 1000:.1f} ms alone)"
+        )
         if not (MEASURING or size or is_cheap(cost_s)):
             count = max(math.ceil(connections * TRIAL_PART), len(SHARDS))
             waits = self.waits_beside(what, partial(play, count))
@@ -351,7 +431,9 @@ def fault_of(waits, wall_s_max):
 def arena_with(options, home):
     options = [*OPTIONS, *options, *make_certificate(binary(), home)]
     tls = ssl.create_default_context(cafile=home + "/ca.pem")
-    with Node(binary(), home + "/data", *options, shards=len(SHARDS), env={"ADMIN_PASSWORD": SECRET, **SETTINGS}) as node:
+    with Node(
+        binary(), home + "/data", *options, shards=len(SHARDS), env={"ADMIN_PASSWORD": SECRET, **SETTINGS}
+    ) as node:
         yield Arena(node.wait_ready(), tls)
 
 
@@ -359,6 +441,7 @@ attack_case = partial(case, measures="too")
 
 
 # The rows of the tables.
+
 
 def attack_command(group, name, docs, arena):
     short = short_forms(name, docs)
@@ -368,6 +451,7 @@ def attack_command(group, name, docs, arena):
             yield arena.command(kind, [*name.split("|"), *words])
         for words in long_forms(name, docs, REPEATS):
             yield arena.command(kind, [*name.split("|"), *words])
+
     has_key = any(KEY in words for words in short)
     arena.attack_with_dearest(forms_for, KINDS.get(group, ["string"]) if has_key else ["keys"])
 
@@ -398,6 +482,7 @@ def attack_route(method, path, operation, arena):
 
     def forms_for(kind):
         return (arena.route(kind, method, target, body, is_anonymous) for body in bodies)
+
     try:
         arena.attack_with_dearest(forms_for, kinds_of_route(method, path))
     finally:
@@ -408,12 +493,14 @@ def attack_route(method, path, operation, arena):
 
 # Requests that need no login.
 
+
 def attack_in_http2(arena, method, path, fields=()):
     def play():
         session = HTTP2Session(arena.attacker)
         with Flood() as flood:
             flood.add(session.link, b"", session.burst(3000, method, path, fields))
             return Watch(arena.shards, flood, arena.bystander.steps()).run(0.02)
+
     arena.judge(f"3000 streams of {method} {path}", play)
 
 
@@ -443,13 +530,15 @@ def preflights_from_a_foreign_origin(arena):
 def refused_requests(arena):
     forged = "Authorization: Bearer " + arena.token[:-4] + "A" * 4
     topics = "&".join(f"topic=_accounts/{number}" for number in range(248))
-    forms = [arena.route("keys", "GET", "/apikeys", is_anonymous=True, headers=[forged]),
-             arena.route("keys", "GET", "/subscribe?" + topics, is_anonymous=True),
-             arena.route("keys", "GET", "/no/such/" + "%C3%A9" * 300, is_anonymous=True),
-             arena.route("keys", "PUT", "/key/absent", {"value": 1}, is_anonymous=True),
-             arena.route("keys", "GET", "/admin/users"),
-             arena.command("keys", ["NO-SUCH-COMMAND"]),
-             arena.command("keys", ["FLUSHALL"])]
+    forms = [
+        arena.route("keys", "GET", "/apikeys", is_anonymous=True, headers=[forged]),
+        arena.route("keys", "GET", "/subscribe?" + topics, is_anonymous=True),
+        arena.route("keys", "GET", "/no/such/" + "%C3%A9" * 300, is_anonymous=True),
+        arena.route("keys", "PUT", "/key/absent", {"value": 1}, is_anonymous=True),
+        arena.route("keys", "GET", "/admin/users"),
+        arena.command("keys", ["NO-SUCH-COMMAND"]),
+        arena.command("keys", ["FLUSHALL"]),
+    ]
     for form in forms:
         arena.attack(form, size=(CONNECTIONS_MAX, 16))
 
@@ -463,11 +552,15 @@ def replayed_hellos_keep_no_tls_client_out(arena):
         steps = {step: partial(arena.bystander.connect_and_read, arena.tls), **arena.bystander.steps()}
         with ReplayedHellos(arena.attacker, arena.tls, 1000) as flood:
             return Watch(arena.shards, flood, steps).run(0.1)
+
     wait = arena.judge("1000 sockets that replay a ClientHello", play, CONNECT_S_MAX)[step]
-    print(f"a TLS client has connected and read in {wait.wall_s * 1000:.0f} ms, behind {wait.processor_s * 1000:.0f} ms of a shard")
+    print(
+        f"a TLS client has connected and read in {wait.wall_s * 1000:.0f} ms, behind {wait.processor_s * 1000:.0f} ms of a shard"
+    )
 
 
 # Large JSON values.
+
 
 @attack_case
 def a_hundred_patches_of_tiny_fields_complete_together(arena):
@@ -497,15 +590,22 @@ def patches_of_8_mib_of_tiny_fields(arena):
 
 # Other protocols and senders.
 
+
 def attack_operation(kind, op, members, arena):
     arena.attack(arena.operation(kind, op, **members))
 
 
 FIELDS = json.loads(tiny_fields(SOME_FIELDS))
 #: The dearest form of each operation of /ws that can be dear.
-OPERATIONS = [("hash", "get", {"key": KEY}), ("keys", "put", {"key": KEY, "value": FIELDS}),
-              ("keys", "publish", {"key": KEY, "value": FIELDS}), ("stream", "append", {"key": KEY, "value": FIELDS}),
-              ("keys", "keys", {"limit": 10_000}), ("keys", "subscribe", {"prefix": KEY}), ("keys", "ping", {"unknown": FIELDS})]
+OPERATIONS = [
+    ("hash", "get", {"key": KEY}),
+    ("keys", "put", {"key": KEY, "value": FIELDS}),
+    ("keys", "publish", {"key": KEY, "value": FIELDS}),
+    ("stream", "append", {"key": KEY, "value": FIELDS}),
+    ("keys", "keys", {"limit": 10_000}),
+    ("keys", "subscribe", {"prefix": KEY}),
+    ("keys", "ping", {"unknown": FIELDS}),
+]
 
 
 @attack_case
@@ -520,6 +620,7 @@ def transactions_of_dear_commands(arena):
 
     def text(shard):
         return encoded("MULTI") + single.text(shard) * 20 + encoded("GET", key_of("keys", 1 - shard)) + encoded("EXEC")
+
     arena.attack(single._replace(name="MULTI of 20 BITCOUNT", text=text))
 
 
@@ -541,6 +642,7 @@ def a_transaction_holds_no_lock_while_it_waits_behind_its_users_flood(arena):
                 flood.add(link, b"", encoded("MGET", *keys) * 200)
             patches_on_shard_1(arena, flood, 32)
             return Watch(arena.shards, flood, arena.bystander.reads()).run(0.3)
+
     arena.judge("PATCHes, and MGETs of the bystander's keys", play)
 
 
@@ -559,8 +661,13 @@ def one_write_wakes_many_blocked_clients(arena):
             flood.finish(arena.shards)
             same("blocked_clients:0\r" in arena.redis("INFO", "clients"), True)
             return waits
-    arena.judge("400 XREADs", partial(play, ["XREAD", "BLOCK", 0, "STREAMS", key, "$"], ["XADD", key, "*", *"fv" * 15_000], 400))
-    arena.judge("100 BLMOVEs", partial(play, ["BLMOVE", key, key, "LEFT", "RIGHT", 0], ["RPUSH", key, "x" * 2 * MB], 100))
+
+    arena.judge(
+        "400 XREADs", partial(play, ["XREAD", "BLOCK", 0, "STREAMS", key, "$"], ["XADD", key, "*", *"fv" * 15_000], 400)
+    )
+    arena.judge(
+        "100 BLMOVEs", partial(play, ["BLMOVE", key, key, "LEFT", "RIGHT", 0], ["RPUSH", key, "x" * 2 * MB], 100)
+    )
     arena.redis("UNLINK", key)
 
 
@@ -572,6 +679,7 @@ def the_dear_commands_of_a_backend_delay_no_user(arena):
         for link in links:
             same(link("EXISTS", "absent"), 0)
         return links
+
     for kind, words in ("string", ["BITCOUNT", KEY]), ("set", ["SINTERCARD", 2, KEY, KEY]), ("keys", ["KEYS", "*x*"]):
         arena.attack(arena.command(kind, words, local_links), steps=arena.bystander.reads())
 
@@ -583,6 +691,7 @@ def forwarded_for(address):
 @attack_case
 def an_attacker_shares_the_keep_alive_connections_of_a_proxy(arena):
     """Each connection has carried a request of the other side just before."""
+
     def proxy_links(count):
         links = [Connection(arena.proxy) for _ in range(count)]
         for link in links:
@@ -590,8 +699,10 @@ def an_attacker_shares_the_keep_alive_connections_of_a_proxy(arena):
         return links
 
     headers = [forwarded_for(FORWARDED_ATTACKER)]
-    forms = [arena.route("keys", "POST", "/default/keys", ["absent"] * 8000, is_anonymous=True, headers=headers),
-             arena.route("keys", "PUT", f"/key/{KEY}", as_value(tiny_fields(SOME_FIELDS)), headers=headers)]
+    forms = [
+        arena.route("keys", "POST", "/default/keys", ["absent"] * 8000, is_anonymous=True, headers=headers),
+        arena.route("keys", "PUT", f"/key/{KEY}", as_value(tiny_fields(SOME_FIELDS)), headers=headers),
+    ]
     for form, (who, token) in zip(forms, [("anonymous", None), ("user's", arena.bystander.token)]):
         with ExitStack() as stack:
             steps = {}
@@ -607,7 +718,9 @@ def an_attacker_shares_the_keep_alive_connections_of_a_proxy(arena):
 @attack_case
 def an_attacker_shares_the_http2_connections_of_a_proxy(arena):
     def fields(address, token):
-        return [(b"x-forwarded-for", address.encode())] + ([(b"authorization", b"Bearer " + token.encode())] if token else [])
+        return [(b"x-forwarded-for", address.encode())] + (
+            [(b"authorization", b"Bearer " + token.encode())] if token else []
+        )
 
     def play(method, path, body, attacker_token, bystander_token):
         arena.restore("keys")
@@ -616,17 +729,25 @@ def an_attacker_shares_the_http2_connections_of_a_proxy(arena):
             for shard in SHARDS:
                 session = HTTP2Session(arena.proxy)
                 target = path.replace(KEY, key_of("keys", shard))
-                flood.bursts[session] = session.burst(200, method, target, fields(FORWARDED_ATTACKER, attacker_token), body)
-                read = partial(arena.bystander.read_in_http2, session, shard, fields(FORWARDED_BYSTANDER, bystander_token))
+                flood.bursts[session] = session.burst(
+                    200, method, target, fields(FORWARDED_ATTACKER, attacker_token), body
+                )
+                read = partial(
+                    arena.bystander.read_in_http2, session, shard, fields(FORWARDED_BYSTANDER, bystander_token)
+                )
                 steps[f"read on the proxy's connection {shard}"] = read
             return Watch(arena.shards, flood, steps).run(0.02)
+
     for shard in SHARDS:
         arena.attacker.ask("PUT", f"/key/{key_of('keys', shard)}", as_value(tiny_fields(SOME_FIELDS)), arena.token)
     arena.judge("a stranger's 400 listings", partial(play, "GET", "/default/store?limit=10000", None, None, None))
-    arena.judge("a user's 400 patches", partial(play, "PATCH", f"/key/{KEY}", b'{"a":1}', arena.token, arena.bystander.token))
+    arena.judge(
+        "a user's 400 patches", partial(play, "PATCH", f"/key/{KEY}", b'{"a":1}', arena.token, arena.bystander.token)
+    )
 
 
 # The order of one user's requests.
+
 
 @contextmanager
 def kept_busy(arena):
@@ -641,6 +762,7 @@ def kept_busy(arena):
             for link, command in zip(links, commands):
                 link.reply()
                 link.send(command)
+
     for link, command in zip(links, commands):
         link.send(command * 8)
     with ThreadPoolExecutor(1) as pool:
@@ -660,6 +782,7 @@ ORDERED_KEYS = [f"key{number}" for number in range(8)]
 
 def http_script(table, token, other_token):
     """Yields each request with its status, and the fields that its reply must have."""
+
     def put(key, value, token, status=201):
         return request("PUT", f"/{table}/key/{key}", {"value": value}, token), status, {}
 
@@ -668,6 +791,7 @@ def http_script(table, token, other_token):
 
     def count(number):
         return request("GET", f"/{table}/count", token=token), 200, {"count": number}
+
     for number, key in enumerate(ORDERED_KEYS):
         yield put(key, {"a": 1}, token)
         yield get(key, {"a": 1}, token)
@@ -718,7 +842,10 @@ def reply_or_error(redis):
 @case
 def the_pipelines_of_a_busy_user_keep_their_order(arena):
     other_token = arena.attacker.ask("POST", "/auth/trudy", {"secret": SECRET}).json["token"]
-    http_scripts = {connect_to(shard, arena.attacker): list(http_script(f"order{shard}", arena.token, other_token)) for shard in SHARDS}
+    http_scripts = {
+        connect_to(shard, arena.attacker): list(http_script(f"order{shard}", arena.token, other_token))
+        for shard in SHARDS
+    }
     redis_scripts = {link: list(redis_script(10 + number)) for number, link in enumerate(arena.redis_links(4))}
     with kept_busy(arena):
         for link, script in http_scripts.items():
@@ -742,8 +869,11 @@ def the_operations_of_a_socket_keep_their_order_when_its_user_changes(arena):
     with closing(Socket(arena.attacker, arena.token)) as socket, Flood() as flood:
         patches_on_shard_1(arena, flood, 2)
         flood.release()
-        operations = [*({"op": "put", "key": key, "value": 1} for key in keys), {"op": "auth", "token": other_token},
-                      *({"op": "get", "key": key} for key in keys)]
+        operations = [
+            *({"op": "put", "key": key, "value": 1} for key in keys),
+            {"op": "auth", "token": other_token},
+            *({"op": "get", "key": key} for key in keys),
+        ]
         socket.send(b"".join(frame(json.dumps({"id": 1, **operation}).encode()) for operation in operations))
         same({socket.receive()["status"] // 100 for _ in operations}, {2})
 

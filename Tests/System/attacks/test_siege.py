@@ -9,6 +9,7 @@ run on other machines.
 The attackers are one address and one user, and the bystander (harness/bystander.py) must be served beside them. Only
 the last case has no bystander: its Redis clients are local and don't log in, so they rank with the backend.
 """
+
 import contextlib
 import multiprocessing
 import os
@@ -117,7 +118,7 @@ def attack(node, names, logs_in, stack):
             peer, unsent, reads = state
             if unsent:
                 with contextlib.suppress(OSError):
-                    state[1] = unsent[peer.socket.send(unsent[:MIB]):]
+                    state[1] = unsent[peer.socket.send(unsent[:MIB]) :]
             if reads:
                 with contextlib.suppress(OSError):
                     peer.socket.recv(MIB)
@@ -144,14 +145,18 @@ def full_node(home):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with memory_group() as group:
         launcher = ["nice", "-n", "-10", "sh", "-c", f'echo $$ >{group}/cgroup.procs && exec "$@"', "sh"]
-        with Node(binary(), home + "/data", "--max-memory", "300MiB", env=SETTINGS, shards=2, launcher=launcher) as node:
+        with Node(
+            binary(), home + "/data", "--max-memory", "300MiB", env=SETTINGS, shards=2, launcher=launcher
+        ) as node:
             fill(node.wait_ready())
             yield node
 
 
 def withstand(names, node, logs_in=True):
     result, most = besiege(node, names, logs_in)
-    print(f"at most {most // MIB} MiB,", f"GET p99 {result:.2f} ms" if isinstance(result, float) else result, flush=True)
+    print(
+        f"at most {most // MIB} MiB,", f"GET p99 {result:.2f} ms" if isinstance(result, float) else result, flush=True
+    )
     same((node.process.poll(), isinstance(result, float) and result < P99_MS_MAX), (None, True))
 
 

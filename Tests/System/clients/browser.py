@@ -1,4 +1,5 @@
 """Headless Chromium, driven by its DevTools protocol, a WebSocket of its own."""
+
 import asyncio
 import base64
 import contextlib
@@ -27,10 +28,22 @@ class Browser:
     async def start(self, *flags):
         self.directory = tempfile.mkdtemp(prefix="needletail-chromium-")
         self.process = subprocess.Popen(
-            ["chromium", "--headless=new", "--no-sandbox", "--disable-gpu",
-             "--disable-dev-shm-usage", "--no-first-run", "--window-size=900,700",
-             "--remote-debugging-port=0", f"--user-data-dir={self.directory}", *flags, "about:blank"],
-            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            [
+                "chromium",
+                "--headless=new",
+                "--no-sandbox",
+                "--disable-gpu",
+                "--disable-dev-shm-usage",
+                "--no-first-run",
+                "--window-size=900,700",
+                "--remote-debugging-port=0",
+                f"--user-data-dir={self.directory}",
+                *flags,
+                "about:blank",
+            ],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
         place = pathlib.Path(self.directory) / "DevToolsActivePort"
         for _ in range(600):
             if place.exists() and len(place.read_text().split()) == 2:
@@ -72,8 +85,7 @@ class Browser:
         """
         context = await self.call("Target.createBrowserContext") if is_private else {}
         target = (await self.call("Target.createTarget", url="about:blank", **context))["targetId"]
-        session = (await self.call(
-            "Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
+        session = (await self.call("Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
         page = Page(self, session, target)
         await self.call("Runtime.enable", session)
         await self.call("Log.enable", session)
@@ -126,8 +138,8 @@ class Page:
 
     async def run(self, script):
         result = await self.browser.call(
-            "Runtime.evaluate", self.session, expression=script, awaitPromise=True,
-            returnByValue=True)
+            "Runtime.evaluate", self.session, expression=script, awaitPromise=True, returnByValue=True
+        )
         assert "exceptionDetails" not in result, result["exceptionDetails"]
         return result["result"].get("value")
 

@@ -1,4 +1,5 @@
 """A node that keeps its port over restarts."""
+
 import os
 import shutil
 import signal
@@ -19,9 +20,15 @@ class Node(harness.node.Node):
         environment = {**os.environ, "ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_SIGNUP": "open", **environment}
         io, directory = os.environ.get("NEEDLETAIL_IO"), tempfile.mkdtemp(prefix="needletail-clients-")
         super().__init__(
-            binary(), directory, *(["--io", io] if io else []), *options, log=directory + "/log",
+            binary(),
+            directory,
+            *(["--io", io] if io else []),
+            *options,
+            log=directory + "/log",
             env={name: value for name, value in environment.items() if value is not None},
-            port=free_port(), launcher=launcher)
+            port=free_port(),
+            launcher=launcher,
+        )
         self.address = f"{self.host}:{self.port}"
         self.wait_ready()
 

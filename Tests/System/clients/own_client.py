@@ -1,4 +1,5 @@
 """The Python client against a node that restarts, drops and goes silent; `own_clients.py` starts it."""
+
 import asyncio
 import inspect
 import pathlib
@@ -32,6 +33,7 @@ class Awaited:
         def call(*words, **more):
             result = getattr(self.client, name)(*words, **more)
             return iter(lambda: wait(next_of(result)), None) if inspect.isasyncgen(result) else wait(result)
+
         return call
 
 
@@ -113,8 +115,7 @@ def tests(kind, node, trouble):
             everything.until("r3 Deleted")
             client.put(table, "r3", number)
             everything.until(f"r3={number}")
-            assert sorted(everything.events) == [f"r1={number}", "r3 Deleted", f"r3={number}"], \
-                everything.events
+            assert sorted(everything.events) == [f"r1={number}", "r3 Deleted", f"r3={number}"], everything.events
 
     def notices_a_network_that_is_gone_without_a_word():
         client.put(table, "w", 1)
@@ -149,7 +150,10 @@ def tests(kind, node, trouble):
         client.append(table, "log", 4, keep=2)
         client.close_log(table, "log")
         assert [entry["value"] for entry in entries] == [4]
-        assert [entry["value"] for entry in anybody.follow(table, "log", first, on_reset=lambda: resets.append(1))] == [3, 4]
+        assert [entry["value"] for entry in anybody.follow(table, "log", first, on_reset=lambda: resets.append(1))] == [
+            3,
+            4,
+        ]
         assert resets == [1]
 
     def gets_the_bytes_of_a_file():
@@ -157,8 +161,11 @@ def tests(kind, node, trouble):
         assert client.request("GET", f"/file/{table}/a.jpg") == b"\xff\xd8"
 
     return [
-        follows_a_log_through_a_kill_until_it_is_closed, gets_the_bytes_of_a_file,
-        writes_reads_changes_and_deletes_a_record, reaches_the_present_state_after_drains_kills_and_cuts,
+        follows_a_log_through_a_kill_until_it_is_closed,
+        gets_the_bytes_of_a_file,
+        writes_reads_changes_and_deletes_a_record,
+        reaches_the_present_state_after_drains_kills_and_cuts,
         stores_for_a_while_counts_and_deletes_by_prefix_and_watches_a_key_with_slashes,
         notices_a_network_that_is_gone_without_a_word,
-        a_closed_table_needs_a_token_and_a_function_has_the_next]
+        a_closed_table_needs_a_token_and_a_function_has_the_next,
+    ]

@@ -1,4 +1,5 @@
 """A network between a node and its clients that can be cut, silenced and counted."""
+
 import socket
 import struct
 import threading

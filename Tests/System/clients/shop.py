@@ -1,4 +1,5 @@
 """Examples/orders with all that it needs: PostgreSQL, a node with the settings of the production guide, and its backend."""
+
 import os
 import pathlib
 import subprocess
@@ -52,9 +53,22 @@ class Shop(ExitStack):
 
         port = free_port()
         self.url = f"http://127.0.0.1:{port}"
-        self.node = self.enter_context(Node(
-            "--table-read", "granted", "--table-write", "granted", "--rate", "100/s,200", "--cors-origin", self.url,
-            *options, OUTBOX_URL=database, JWT_SECRET=SECRET, NEEDLETAIL_SIGNUP="closed"))
+        self.node = self.enter_context(
+            Node(
+                "--table-read",
+                "granted",
+                "--table-write",
+                "granted",
+                "--rate",
+                "100/s,200",
+                "--cors-origin",
+                self.url,
+                *options,
+                OUTBOX_URL=database,
+                JWT_SECRET=SECRET,
+                NEEDLETAIL_SIGNUP="closed",
+            )
+        )
         self.relay = Relay(self.node.port)
 
         command = [sys.executable, EXAMPLE / "backend.py", str(port), f"http://{self.node.address}"]

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """The two pages of the guide for AI answers, in Chromium behind Caddy while the node is down."""
+
 import asyncio
 import contextlib
 import json
@@ -32,6 +33,7 @@ FOLLOW_PAGE, EVENT_SOURCE_PAGE = guide_blocks("ai-answer.md", "html")
 
 class Caddy(Server):
     """It serves `site` before the node, and `html` from another origin."""
+
     listening = "serving initial configuration"
 
     def __init__(self, home, node, site, html):
@@ -40,7 +42,9 @@ class Caddy(Server):
         site = site.replace("live.example", f"http://127.0.0.1:{port}").replace("127.0.0.1:6660", node.address)
         (home / "index.html").write_text(html.replace("127.0.0.1:6660", f"127.0.0.1:{port}"))
         (home / "Caddyfile").write_text(GLOBAL_OPTIONS + site + self.page_url + " {\n  file_server\n}\n")
-        super().__init__([need(shutil.which("caddy"), "caddy"), "run"], home / "caddy.log", port, env={"HOME": home}, cwd=home)
+        super().__init__(
+            [need(shutil.which("caddy"), "caddy"), "run"], home / "caddy.log", port, env={"HOME": home}, cwd=home
+        )
 
 
 @contextlib.contextmanager
@@ -60,7 +64,9 @@ async def gets_all_words_through_an_outage(browser, node, caddy):
     await page.until(f"answer.textContent === {json.dumps(''.join(WORDS[:30]))}")
     node.drain()
     await asyncio.sleep(OUTAGE_S)
-    await asyncio.to_thread(until, lambda: "connection refused" in caddy.log(), "the page does not reconnect", caddy, pause=0.05)
+    await asyncio.to_thread(
+        until, lambda: "connection refused" in caddy.log(), "the page does not reconnect", caddy, pause=0.05
+    )
     node.start()
     node.wait_ready()
     append(WORDS[30:])

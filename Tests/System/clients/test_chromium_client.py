@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Headless Chromium against a node: what pages do with EventSource and WebSocket, unchanged."""
+
 import asyncio
 import signal
 import statistics
@@ -134,7 +135,9 @@ async def chromium_plays_the_demo_of_the_landing_page(browser):
             (place) => place.textContent === 'C16')""")
         status, record = local.ask("GET", "/demo/key/LH454")
         assert status == 200 and record["value"]["gate"] == "C16" and "expires_at" in record, record
-        admin = await page.run("import('/assets/console/session.js').then(async ({ whoAmI }) => (await whoAmI()).token)")
+        admin = await page.run(
+            "import('/assets/console/session.js').then(async ({ whoAmI }) => (await whoAmI()).token)"
+        )
         assert local.ask("GET", "/admin/users", None, admin)[1]["users"] == []
         await page.shoot("landing")
         await page.close()
@@ -191,8 +194,9 @@ async def chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
         new MutationObserver(() => shown[list.firstChild?.textContent] = performance.timeOrigin + performance.now())
             .observe(list, { childList: true });""")
     took = []
-    with subprocess.Popen(["redis-cli", "-p", str(node.port)], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL,
-                          bufsize=0) as cli:
+    with subprocess.Popen(
+        ["redis-cli", "-p", str(node.port)], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0
+    ) as cli:
         cli.stdin.write(b"AUTH game 'open sesame'\n")
         for score in range(51):
             began = time.time()
@@ -203,7 +207,9 @@ async def chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
             await page.until(seen)
             took.append(await page.run(seen) - began * 1000)
     # The first change waits for the login.
-    print(f"leaderboard: from redis-cli into the page in {statistics.median(took[1:]):.1f} ms, at most {max(took[1:]):.1f}")
+    print(
+        f"leaderboard: from redis-cli into the page in {statistics.median(took[1:]):.1f} ms, at most {max(took[1:]):.1f}"
+    )
 
 
 with node:

@@ -3,6 +3,7 @@
 
 --long-tasks runs the two measurements instead, which need a quiet machine.
 """
+
 import asyncio
 import contextlib
 import hmac
@@ -35,10 +36,18 @@ from harness.run import binary, case, engine, main, need, same
 TASK_MS_MAX = 100
 PASSWORD = "correct horse"
 ATTACKS = [
-    "<script>window.owned=1</script>", "<img src=x onerror=window.owned=1>", "\"><svg onload=window.owned=1>",
-    "'><iframe srcdoc='<script>top.owned=1</script>'>", "</textarea></pre><marquee>", "javascript:window.owned=1",
-    "<a href=//evil.test>x</a>", "<style>@import'//evil.test'</style>", "&lt;b&gt;%3Cb%3E#?", "${window.owned=1}",
-    "__proto__", "constructor",
+    "<script>window.owned=1</script>",
+    "<img src=x onerror=window.owned=1>",
+    '"><svg onload=window.owned=1>',
+    "'><iframe srcdoc='<script>top.owned=1</script>'>",
+    "</textarea></pre><marquee>",
+    "javascript:window.owned=1",
+    "<a href=//evil.test>x</a>",
+    "<style>@import'//evil.test'</style>",
+    "&lt;b&gt;%3Cb%3E#?",
+    "${window.owned=1}",
+    "__proto__",
+    "constructor",
 ]
 SEARCH = "[type=search]"
 CONNECTIONS = "[aria-label=Connections]"
@@ -99,7 +108,9 @@ class Console:
         await self.click("Create account")
 
     async def look(self, width, scheme="light"):
-        await self.call("Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=False)
+        await self.call(
+            "Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=False
+        )
         await self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
         await self.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
@@ -107,11 +118,16 @@ class Console:
         """At each size the page fits its window, and each control has a name for screen readers."""
         for width, scheme in [(390, "light"), (1280, "dark"), (1280, "light")]:
             await self.look(width, scheme)
-            assert await self.run("document.documentElement.scrollWidth <= innerWidth"), f"{name} is wider than {width} px"
+            assert await self.run("document.documentElement.scrollWidth <= innerWidth"), (
+                f"{name} is wider than {width} px"
+            )
             await self.page.shoot(f"console-{name}-{width}-{scheme}")
         controls = {"button", "link", "textbox", "searchbox", "combobox", "listbox", "image"}
-        unnamed = [part["role"] for part in (await self.call("Accessibility.getFullAXTree"))["nodes"]
-                   if not part["ignored"] and part["role"]["value"] in controls and not part["name"]["value"]]
+        unnamed = [
+            part["role"]
+            for part in (await self.call("Accessibility.getFullAXTree"))["nodes"]
+            if not part["ignored"] and part["role"]["value"] in controls and not part["name"]["value"]
+        ]
         assert not unnamed, (name, unnamed)
 
 
@@ -123,11 +139,15 @@ async def visit(browser, node, path, refusals=()):
         console = Console(page)
         await console.look(1280)
         yield console
-        errors = [error for error in browser.errors(page) if not any(f"status of {status} " in error for status in refusals)]
+        errors = [
+            error for error in browser.errors(page) if not any(f"status of {status} " in error for status in refusals)
+        ]
         assert not errors, errors
-        asked = {urllib.parse.urlsplit(event["params"]["request"]["url"]).netloc
-                 for event in browser.events
-                 if event["method"] == "Network.requestWillBeSent" and event["sessionId"] == page.session}
+        asked = {
+            urllib.parse.urlsplit(event["params"]["request"]["url"]).netloc
+            for event in browser.events
+            if event["method"] == "Network.requestWillBeSent" and event["sessionId"] == page.session
+        }
         # The browser draws some controls with pictures that have no host.
         assert asked - {""} == {node.address}, asked
     except AssertionError as failure:
@@ -151,14 +171,34 @@ def admin_token(node):
 
 
 def redis_cli(node, *words):
-    return subprocess.run(["redis-cli", "-p", str(node.port), *words], env={**os.environ, "REDISCLI_AUTH": ADMIN},
-                          check=True, capture_output=True, text=True).stdout.strip()
+    return subprocess.run(
+        ["redis-cli", "-p", str(node.port), *words],
+        env={**os.environ, "REDISCLI_AUTH": ADMIN},
+        check=True,
+        capture_output=True,
+        text=True,
+    ).stdout.strip()
 
 
 def curl(node, key, path, *words):
     """The status."""
-    return int(subprocess.run(["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "-H", f"X-API-Key: {key}", *words,
-                               f"http://{node.address}{path}"], capture_output=True).stdout)
+    return int(
+        subprocess.run(
+            [
+                "curl",
+                "-s",
+                "-o",
+                "/dev/null",
+                "-w",
+                "%{http_code}",
+                "-H",
+                f"X-API-Key: {key}",
+                *words,
+                f"http://{node.address}{path}",
+            ],
+            capture_output=True,
+        ).stdout
+    )
 
 
 def listen(node, path):
@@ -177,7 +217,9 @@ def wait_for_end(link):
 def fill_table(node, table, count):
     token = admin_token(node)
     for start in range(0, count, 1000):
-        batch = {f"key-{n:06}": {"to": "Lisbon", "gate": "B42", "bags": n} for n in range(start, min(count, start + 1000))}
+        batch = {
+            f"key-{n:06}": {"to": "Lisbon", "gate": "B42", "bags": n} for n in range(start, min(count, start + 1000))
+        }
         assert node.ask("POST", f"/{table}/store", batch, token)[0] == 200
 
 
@@ -267,7 +309,7 @@ async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
             redis("HSET", "long", "count", "one", "padding", "x" * 5000)
             await console.sees('"one"', ".grid")
             redis("HSET", "long", "count", "two")
-        for text in ['{name:"ada"}', '["first"]', '["member"]', 'score:7', '2 B in base64', '"two"']:
+        for text in ['{name:"ada"}', '["first"]', '["member"]', "score:7", "2 B in base64", '"two"']:
             await console.sees(text, ".grid")
         await console.shoot("keys")
 
@@ -285,7 +327,9 @@ async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
         await console.click("Save")
         await console.sees("written again", ".events")
         after = node.ask("GET", "/default/key/orders%2F7", None, token)[1]
-        assert after["value"] == {"id": 12345678901234567891} and abs(after["expires_at"] - before["expires_at"]) < 10_000, after
+        assert (
+            after["value"] == {"id": 12345678901234567891} and abs(after["expires_at"] - before["expires_at"]) < 10_000
+        ), after
 
         await console.click("Edit")
         await console.fill("textarea", '"mine"')
@@ -338,7 +382,9 @@ async def a_log_is_shown_by_pages_and_stays_live(browser, node):
 
     async def shows(newest, oldest):
         expected = ",".join(map(str, range(newest, oldest - 1, -1)))
-        await console.until(f"[...document.querySelectorAll('.entries .json')].map((e) => e.textContent).join() === {js(expected)}")
+        await console.until(
+            f"[...document.querySelectorAll('.entries .json')].map((e) => e.textContent).join() === {js(expected)}"
+        )
 
     token = admin_token(node)
     assert node.ask("PUT", "/inbox/log/alice", list(range(1, 21)), token)[0] == 201
@@ -349,7 +395,9 @@ async def a_log_is_shown_by_pages_and_stays_live(browser, node):
         await shows(45, 26)
         await console.click("Show older")
         await shows(45, 6)
-        assert await console.run("{ const e = document.querySelector('.one pre'); e.scrollHeight <= e.clientHeight }"), "the summary is cut"
+        assert await console.run(
+            "{ const e = document.querySelector('.one pre'); e.scrollHeight <= e.clientHeight }"
+        ), "the summary is cut"
         await console.shoot("log-pages")
         append(46)
         await shows(46, 6)
@@ -403,8 +451,13 @@ async def the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(brow
 @case
 async def the_admin_sees_channels_their_members_and_events(browser, plain):
     def join(channel, user):
-        socket, member = Socket(node, path="/app/my-key?protocol=7"), js({"user_id": user, "user_info": {"name": ATTACKS[1]}})
-        code = hmac.digest(b"my-secret", f"{json.loads(socket.receive()['data'])['socket_id']}:{channel}:{member}".encode(), "sha256")
+        socket, member = (
+            Socket(node, path="/app/my-key?protocol=7"),
+            js({"user_id": user, "user_info": {"name": ATTACKS[1]}}),
+        )
+        code = hmac.digest(
+            b"my-secret", f"{json.loads(socket.receive()['data'])['socket_id']}:{channel}:{member}".encode(), "sha256"
+        )
         data = {"channel": channel, "auth": f"my-key:{code.hex()}", "channel_data": member}
         socket.send(frame(js({"event": "pusher:subscribe", "data": data}).encode()))
         assert socket.receive()["event"] == "pusher_internal:subscription_succeeded"
@@ -413,7 +466,10 @@ async def the_admin_sees_channels_their_members_and_events(browser, plain):
     async def publish(name, data):
         """The page may not listen yet, and a message is not kept."""
         while data not in await console.run("document.querySelector('[aria-label=Events]').innerText"):
-            assert node.ask("POST", "/pusher/publish/presence-room.1", {"value": {"event": name, "data": data}}, token)[0] == 202
+            assert (
+                node.ask("POST", "/pusher/publish/presence-room.1", {"value": {"event": name, "data": data}}, token)[0]
+                == 202
+            )
             await asyncio.sleep(0.3)
 
     async with as_admin(browser, plain, "channels") as console:
@@ -447,20 +503,29 @@ async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(
         return harness.node.Node.ask(node, "GET", "/file/admin/" + urllib.parse.quote(name), None, token).body
 
     async with as_admin(browser, node, "files", refusals=[409, 412]) as console:
+
         async def drop(*names):
             data = {"items": [], "files": [str(home / name) for name in names], "dragOperationsMask": 1}
             for kind in ["dragEnter", "dragOver", "drop"]:
                 await console.call("Input.dispatchDragEvent", type=kind, x=700, y=300, data=data)
 
         def upload_at(rate):
-            return console.call("Network.emulateNetworkConditions", offline=False, latency=0, downloadThroughput=-1, uploadThroughput=rate)
+            return console.call(
+                "Network.emulateNetworkConditions",
+                offline=False,
+                latency=0,
+                downloadThroughput=-1,
+                uploadThroughput=rate,
+            )
 
         await console.sees("No files yet")
         await console.shoot("files-empty")
         await upload_at(200_000)
         await drop(attack, "holiday", "video.mp4")
         await console.sees("of 6 MB", ".uploads")
-        await console.until("document.querySelector('progress').value > 0.1 && document.querySelector('progress').value < 1")
+        await console.until(
+            "document.querySelector('progress').value > 0.1 && document.querySelector('progress').value < 1"
+        )
         await console.shoot("files-upload")
         await upload_at(-1)
         await console.sees("1 folder and 2 files of 6 MB.")
@@ -503,6 +568,7 @@ async def the_address_of_a_download_opens_no_more_than_its_file(browser, node):
 
     def ask(*request):
         return harness.node.Node.ask(node, *request)
+
     for name, content in files.items():
         assert ask("PUT", "/file/admin/" + urllib.parse.quote(name), content, token).status == 201
     for _ in range(10):
@@ -520,7 +586,12 @@ async def the_address_of_a_download_opens_no_more_than_its_file(browser, node):
         small, large = map(urllib.parse.urlsplit, await console.run("addresses"))
     assert (small.scheme, small.query) == ("blob", "")
     key = large.query.removeprefix("access_token=")
-    for method, path in [("GET", "/admin/users"), ("GET", "/apikeys"), ("GET", "/file/admin/small.html"), ("DELETE", large.path)]:
+    for method, path in [
+        ("GET", "/admin/users"),
+        ("GET", "/apikeys"),
+        ("GET", "/file/admin/small.html"),
+        ("DELETE", large.path),
+    ]:
         assert ask(method, path, None, key).status == 403, path
     keys = ask("GET", "/apikeys", None, token).json["api_keys"]
     assert len(keys) == 10 and keys[-1]["expires_at"], keys
@@ -634,8 +705,11 @@ async def the_admin_finds_why_each_user_was_refused_while_another_floods(browser
         client = Connection(node)
         client.expect(403, "GET", "/subscribe?topic=orders/51/*", token=granted("51", read=["order/51/*"]))
         client.expect(401, "GET", "/subscribe?topic=orders/52/*", token=granted("52", -600, read=["orders/52/*"]))
-        client.ask("OPTIONS", "/subscribe?topic=orders/53/*",
-                   headers=["Origin: https://www.shop.example", "Access-Control-Request-Method: GET"])
+        client.ask(
+            "OPTIONS",
+            "/subscribe?topic=orders/53/*",
+            headers=["Origin: https://www.shop.example", "Access-Control-Request-Method: GET"],
+        )
         flooder = granted("66", read=["orders/66/*"])
         for number in range(1500):
             client.ask("GET", f"/subscribe?topic=orders/x{number}", token=flooder)
@@ -722,6 +796,7 @@ async def the_overview_opens_with_earlier_deliveries_and_mentions_refused_writes
         def is_kept(name):
             points = node.ask("GET", "/metrics?history=1", None, token)[1]["points"]
             return any(point[name] for point in points[:-1])
+
         until(lambda: is_kept("listeners"), "the history lacks the listener", node, pause=0.1)
         node.put("/orders/key/51%2F7", "paid", token)
         stream.event()
@@ -821,10 +896,21 @@ async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
 
     # The node refuses most markup as a name or an address. What it takes is shown as it is.
     for text in ATTACKS:
-        assert node.ask("POST", "/signup", {"email": "a@example.org", "username": f"{text}<", "password": PASSWORD})[0] == 400
-    emails = [email for number, text in enumerate([*ATTACKS, "&lt'onload='window.owned=1'"]) if node.ask(
-        "POST", "/signup", {"email": (email := f"{text}@example.org"), "username": f"user{number}", "password": PASSWORD},
-        token)[0] == 201]
+        assert (
+            node.ask("POST", "/signup", {"email": "a@example.org", "username": f"{text}<", "password": PASSWORD})[0]
+            == 400
+        )
+    emails = [
+        email
+        for number, text in enumerate([*ATTACKS, "&lt'onload='window.owned=1'"])
+        if node.ask(
+            "POST",
+            "/signup",
+            {"email": (email := f"{text}@example.org"), "username": f"user{number}", "password": PASSWORD},
+            token,
+        )[0]
+        == 201
+    ]
     assert emails
     # A sign-out may overtake the requests of the overview.
     async with visit(browser, node, "/login", refusals=[401]) as console:
@@ -867,8 +953,15 @@ async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart
 async def with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one(browser, _):
     operations = types.SimpleNamespace(address=f"127.0.0.1:{free_port()}")
     folder = tempfile.mkdtemp(prefix="needletail-console-")
-    node = harness.node.Node(binary(), folder, "--operations", operations.address,
-                             env={"ADMIN_PASSWORD": ADMIN}, log=folder + "/log", port=free_port())
+    node = harness.node.Node(
+        binary(),
+        folder,
+        "--operations",
+        operations.address,
+        env={"ADMIN_PASSWORD": ADMIN},
+        log=folder + "/log",
+        port=free_port(),
+    )
     node.address = f"{node.host}:{node.port}"
     try:
         node.wait_listening()
@@ -963,8 +1056,10 @@ async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(
 
 @case
 async def the_admin_sees_each_nodes_groups_and_those_that_move(browser, _):
-    with tempfile.TemporaryDirectory() as folder, await asyncio.to_thread(
-            spread.Spread, binary(), folder, 4) as members:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        await asyncio.to_thread(spread.Spread, binary(), folder, 4) as members,
+    ):
         async with as_admin(browser, members.nodes[0], "cluster", spread.ADMIN, refusals=[503]) as console:
             await console.sees("2 of them hold each record of a spread table.")
             await console.sees("No group is moving.")
@@ -1001,10 +1096,15 @@ async def the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_comman
 @case
 async def the_search_answers_an_operator_within_three_hits(browser, node):
     answers = {
-        "sign out": "/docs/your-own-tokens#sign-a-user-out", "backup": "/docs/(durability#backup|production#back-up)",
-        "node dies": "/docs/cluster", "restore": "/docs/(production|durability|cluster)#.*restore", "upgrade": "/docs/production#upgrade",
-        "https": "/docs/(production#https|tls)", "disk full": "/docs/(troubleshooting|alerts|durability)#.*disk",
-        "add a node": "/docs/cluster#.*add", "prometheus": "/docs/(alerts|operations|production#monitor)",
+        "sign out": "/docs/your-own-tokens#sign-a-user-out",
+        "backup": "/docs/(durability#backup|production#back-up)",
+        "node dies": "/docs/cluster",
+        "restore": "/docs/(production|durability|cluster)#.*restore",
+        "upgrade": "/docs/production#upgrade",
+        "https": "/docs/(production#https|tls)",
+        "disk full": "/docs/(troubleshooting|alerts|durability)#.*disk",
+        "add a node": "/docs/cluster#.*add",
+        "prometheus": "/docs/(alerts|operations|production#monitor)",
         "out of memory": "/docs/(troubleshooting|alerts|capacity|vps|operations#out-of-memory)",
     }
     async with visit(browser, node, "/docs") as console:
@@ -1015,7 +1115,9 @@ async def the_search_answers_an_operator_within_three_hits(browser, node):
                 document.querySelector('#search').value = '{question}'
                 document.querySelector('#search').dispatchEvent(new Event('input'))""")
             await console.until("document.querySelector('#found').firstElementChild.textContent")
-            hits = await console.run("[...document.querySelectorAll('#found li a')].slice(0, 3).map((a) => a.pathname + a.hash)")
+            hits = await console.run(
+                "[...document.querySelectorAll('#found li a')].slice(0, 3).map((a) => a.pathname + a.hash)"
+            )
             if not any(re.match(answer, hit) for hit in hits):
                 missed[question] = hits
         assert not missed, missed
@@ -1029,7 +1131,10 @@ async def longest_task(console, work):
     await console.until("tasks.splice(0).length")
     what = await work()
     tasks = await console.run("new Promise((done) => setTimeout(() => done(tasks), 500))")
-    print(f"{what}: " + (f"{len(tasks)} tasks of 50 ms or more, the longest {max(tasks):.0f} ms" if tasks else "no task took 50 ms"))
+    print(
+        f"{what}: "
+        + (f"{len(tasks)} tasks of 50 ms or more, the longest {max(tasks):.0f} ms" if tasks else "no task took 50 ms")
+    )
     assert max(tasks, default=0) <= TASK_MS_MAX
 
 
@@ -1037,6 +1142,7 @@ async def longest_task(console, work):
 async def scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, node):
     fill_table(node, "flights", 100_000)
     async with as_admin(browser, node, "keys/flights") as console:
+
         async def scroll():
             for _ in range(3000):
                 if await console.run("""new Promise((done) => requestAnimationFrame(() => {
@@ -1045,6 +1151,7 @@ async def scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, n
                         done(grid.textContent.includes('bags:99999')) }))"""):
                     return "scrolling through 100,000 keys"
             raise AssertionError("the last key never came")
+
         await console.sees("of 100,000 keys")
         await longest_task(console, scroll)
 
@@ -1061,17 +1168,23 @@ async def watching_5000_changes_a_second_blocks_the_page_for_no_100_ms(browser, 
             start = time.monotonic()
             for done in range(0, rate * seconds, batch):
                 time.sleep(max(0, start + done / rate - time.monotonic()))
-                redis.pipeline(*[("SET", [f"key-{n % 20:06}", f"key-{n:06}", f"key-{100 + n % 4000:06}-{n}"][n % 3], n)
-                                 for n in range(done, done + batch)])
+                redis.pipeline(
+                    *[
+                        ("SET", [f"key-{n % 20:06}", f"key-{n:06}", f"key-{100 + n % 4000:06}-{n}"][n % 3], n)
+                        for n in range(done, done + batch)
+                    ]
+                )
             redis("SET", "key-000000", "the last")
             return rate * seconds / (time.monotonic() - start)
 
     async with as_admin(browser, node, "keys/default") as console:
+
         async def watch():
             reached = await asyncio.to_thread(write)
             await console.sees("the last", ".grid")
             assert reached > rate * 0.98, f"the writer reached only {reached:.0f} changes a second"
             return f"watching {reached:,.0f} changes a second"
+
         await console.sees("of 100,000 keys")
         await longest_task(console, watch)
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """The Durable Streams protocol's own Python client, `durable-streams` from PyPI."""
+
 import asyncio
 import itertools
 
@@ -86,6 +87,7 @@ def it_batches_appends_with_asyncio():
         await asyncio.gather(*(log.append(number) for number in range(100)))
         async with ds.astream(url("batch"), live=False) as reply:
             assert sorted(await reply.read_json()) == list(range(100))
+
     asyncio.run(play())
 
 

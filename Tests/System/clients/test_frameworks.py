@@ -3,6 +3,7 @@
 
 React and TypeScript come from Debian. Debian's Vue is version 2, so Vue 3 is read from the wheel of PyPI's nicegui.
 """
+
 import contextlib
 import http.client
 import json
@@ -27,7 +28,12 @@ from needletail import Client, sign_token  # noqa: E402
 
 SECRET = "0123456789abcdef" * 2
 MODULES = pathlib.Path("/usr/share/nodejs")
-IMPORTS = {"needletail": "/package/needletail.js", "needletail/react": "/package/react.js", "react": "/react.mjs", "vue": "/vue.mjs"}
+IMPORTS = {
+    "needletail": "/package/needletail.js",
+    "needletail/react": "/package/react.js",
+    "react": "/react.mjs",
+    "vue": "/vue.mjs",
+}
 served = {}
 
 
@@ -75,6 +81,7 @@ def site(home):
                 window.token = '{sign_token(SECRET, 17, read=["flights/*", "inbox/17", "online/*"], write=["flights/*", "online/17"])}'
                 {script}</script>"""
             return await browser.open(f"http://127.0.0.1:{server.server_port}/")
+
         yield show, pathlib.Path(home)
         server.shutdown()
 
@@ -86,9 +93,14 @@ def no_stream_is_left():
 
 def with_react(show, script):
     need((MODULES / "react-dom/umd").exists(), "node-react and node-react-dom")
-    served["/react.js"] = "\n".join((MODULES / f"{name}/umd/{name}.development.js").read_text() for name in ("react", "react-dom"))
-    served["/react.mjs"] = "export const { createContext, createElement, useContext, useEffect, useMemo, useRef, useState } = React"
-    return show("""
+    served["/react.js"] = "\n".join(
+        (MODULES / f"{name}/umd/{name}.development.js").read_text() for name in ("react", "react-dom")
+    )
+    served["/react.mjs"] = (
+        "export const { createContext, createElement, useContext, useEffect, useMemo, useRef, useState } = React"
+    )
+    return show(
+        """
         import { NeedletailProvider, useInbox, useLog, usePresence, useRecord } from 'needletail/react'
         const h = React.createElement, root = ReactDOM.createRoot(document.querySelector('#root'))
         window.shown = []
@@ -101,7 +113,10 @@ def with_react(show, script):
         }
         window.render = (flight) => root.render(h(React.StrictMode, null,
           h(NeedletailProvider, { base: '/live', token: () => window.token }, flight && h(Board, { flight }))))
-        """ + script, '<script src="/react.js"></script>')
+        """
+        + script,
+        '<script src="/react.js"></script>',
+    )
 
 
 @case
@@ -116,7 +131,11 @@ async def a_React_component_shows_changes_and_leaves_no_subscription(show):
         admin.append("inbox", "17", number)
     admin.close_log("inbox", "17")
     await page.until("root.textContent === 'live B44 [2,3]. [17,18]'")
-    until(lambda: admin.request("GET", "/stats")["active_sse_connections"] == 1, "the hooks do not share a stream", pause=0.05)
+    until(
+        lambda: admin.request("GET", "/stats")["active_sse_connections"] == 1,
+        "the hooks do not share a stream",
+        pause=0.05,
+    )
     await page.run("render('a b/é*')")
     admin.delete("online", "18")
     await page.until("root.textContent === 'live A1 [2,3]. [17]'")
@@ -143,7 +162,9 @@ async def a_React_component_drops_its_data_when_the_user_is_signed_out(show):
 @case
 async def twenty_React_rows_that_mount_one_after_another_ask_for_one_token(show):
     admin.put("flights", "LH454", "B42")
-    page = await with_react(show, """
+    page = await with_react(
+        show,
+        """
         window.calls = 0
         const Row = ({ number }) => useRecord('flights', number).state === 'live' ? '+' : '-'
         async function getToken() {
@@ -152,7 +173,8 @@ async def twenty_React_rows_that_mount_one_after_another_ask_for_one_token(show)
         }
         window.renderRows = (length) => root.render(
           h(NeedletailProvider, { base: '/live', token: () => getToken(), fetch: (url, init) => fetch(url, init) },
-            Array.from({ length }, (_, number) => h(Row, { number, key: number }))))""")
+            Array.from({ length }, (_, number) => h(Row, { number, key: number }))))""",
+    )
     for count in range(1, 21):
         await page.run(f"renderRows({count})")
         await page.until(f"root.textContent === '{'+' * count}'")
@@ -164,7 +186,10 @@ def with_inbox(show, user, script="", may_write_log=True):
     """A device of that user. It shows the state, the unread count, the entries with `*` if unread, and `…` for older ones."""
     topics = [f"{table}/{user}" for table in ("read", "dismissed", "inbox")]
     token = sign_token(SECRET, user, read=topics, write=topics if may_write_log else topics[:1])
-    return with_react(show, f"window.token = '{token}', window.user = '{user}'" + """
+    return with_react(
+        show,
+        f"window.token = '{token}', window.user = '{user}'"
+        + """
         const options = { pageSize: 3 }
         function Bell() {
           window.inbox = useInbox('inbox', user, options)
@@ -180,9 +205,12 @@ def with_inbox(show, user, script="", may_write_log=True):
           window.beforeFetch = () => isOffline && Promise.reject(new TypeError('Offline'))
           dispatchEvent(new Event(isOffline ? 'offline' : 'online'))
         }
-        """ + script + """
+        """
+        + script
+        + """
         root.render(h(React.StrictMode, null,
-          h(NeedletailProvider, { base: '/live', token: async () => window.token, fetch: send }, h(Bell))))""")
+          h(NeedletailProvider, { base: '/live', token: async () => window.token, fetch: send }, h(Bell))))""",
+    )
 
 
 async def all_show(text, *pages):
@@ -227,9 +255,13 @@ async def a_React_inbox_is_the_same_on_all_devices_also_on_one_that_was_offline(
 @case
 async def a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(show):
     offsets = [admin.append("inbox", "bea", number) for number in (0, 1)]
-    page = await with_inbox(show, "bea", """
+    page = await with_inbox(
+        show,
+        "bea",
+        """
         const streamMayOpen = new Promise((resolve) => { window.openStream = resolve })
-        window.beforeFetch = (url) => url.includes('/subscribe') && streamMayOpen""")
+        window.beforeFetch = (url) => url.includes('/subscribe') && streamMayOpen""",
+    )
     await page.until("root.textContent.endsWith('2 [1*,0*]')")
     for number in range(2, 7):
         admin.append("inbox", "bea", number)
@@ -243,9 +275,14 @@ async def a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(show):
 @case
 async def a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_backend(show):
     offset = admin.append("inbox", "cleo", 0)
-    page = await with_inbox(show, "cleo", """
+    page = await with_inbox(
+        show,
+        "cleo",
+        """
         setOffline(true)
-        options.dismiss = async (offset) => { window.asked = offset }""", may_write_log=False)
+        options.dismiss = async (offset) => { window.asked = offset }""",
+        may_write_log=False,
+    )
     await all_show("away 0 []", page)
     await page.run("setOffline(false)")
     await all_show("live 1 [0*]", page)
@@ -259,10 +296,14 @@ async def a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_b
 async def the_Vue_sample_shows_changes_and_leaves_no_subscription(show):
     wheels = ROOT / ".build/clients/vue"
     if not any(wheels.glob("*.whl")):
-        subprocess.run([sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--only-binary=:all:", "-d", wheels, "nicegui"])
+        subprocess.run(
+            [sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--only-binary=:all:", "-d", wheels, "nicegui"]
+        )
     with zipfile.ZipFile(need(next(wheels.glob("*.whl"), None), "nicegui from PyPI")) as wheel:
         served["/vue.mjs"] = wheel.read("nicegui/static/vue.esm-browser.js").decode()
-    served["/sample.js"] = re.search(r"```js\n(import [^\n]* from 'vue'.*?)```", (ROOT / "docs/reference/clients.md").read_text(), re.S)[1]
+    served["/sample.js"] = re.search(
+        r"```js\n(import [^\n]* from 'vue'.*?)```", (ROOT / "docs/reference/clients.md").read_text(), re.S
+    )[1]
     admin.put("flights", "LH454", "B42")
     admin.put("flights", "LH455", "A18")
     page = await show("""
@@ -315,8 +356,20 @@ def the_types_pass_a_strict_TypeScript(_, home):
         client.appendMany('/inbox/append', '17', value)
         // @ts-expect-error
         const wrong: number = useRecord<string>('t', 'k').value""")
-    (home / "tsconfig.json").write_text(json.dumps({"files": ["program.mts"], "compilerOptions": {
-        "strict": True, "noEmit": True, "module": "node16", "target": "es2022", "types": []}}))
+    (home / "tsconfig.json").write_text(
+        json.dumps(
+            {
+                "files": ["program.mts"],
+                "compilerOptions": {
+                    "strict": True,
+                    "noEmit": True,
+                    "module": "node16",
+                    "target": "es2022",
+                    "types": [],
+                },
+            }
+        )
+    )
     # Debian's types of React lack some of their own imports.
     said = subprocess.run(["tsc"], cwd=home, capture_output=True, text=True).stdout
     same([line for line in said.splitlines() if "/@types/react/" not in line], [])

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """lftp and rclone, unchanged, against a node's FTP, plain and with TLS."""
+
 import os
 import pathlib
 import shutil
@@ -18,8 +19,15 @@ CONTENT = os.urandom(3_000_017)
 
 
 def make_tree(top):
-    files = {"empty": b"", " odd name ": b"1", "größe/猫 1.jpg": CONTENT, "a/b/c/d/deep.txt": b"one\r\ntwo\n", "-l": b"2", ".hidden": b"3",
-             **{f"many/{number}": b"%d" % number for number in range(50)}}
+    files = {
+        "empty": b"",
+        " odd name ": b"1",
+        "größe/猫 1.jpg": CONTENT,
+        "a/b/c/d/deep.txt": b"one\r\ntwo\n",
+        "-l": b"2",
+        ".hidden": b"3",
+        **{f"many/{number}": b"%d" % number for number in range(50)},
+    }
     for number, (name, content) in enumerate(files.items()):
         (top / name).parent.mkdir(parents=True, exist_ok=True)
         (top / name).write_bytes(content)
@@ -28,25 +36,44 @@ def make_tree(top):
 
 
 def tree(top):
-    return {str(path.relative_to(top)): path.is_file() and (path.read_bytes(), int(path.stat().st_mtime)) for path in top.rglob("*")}
+    return {
+        str(path.relative_to(top)): path.is_file() and (path.read_bytes(), int(path.stat().st_mtime))
+        for path in top.rglob("*")
+    }
 
 
 def run(work, *words):
     environment = {**os.environ, "HOME": str(work), "LC_ALL": "C.UTF-8", "SSL_CERT_FILE": keys + "/ca.pem"}
-    return subprocess.run(words, cwd=work, env=environment, check=True, timeout=LIMIT, stdout=subprocess.PIPE, text=True).stdout
+    return subprocess.run(
+        words, cwd=work, env=environment, check=True, timeout=LIMIT, stdout=subprocess.PIPE, text=True
+    ).stdout
 
 
 def lftp(work, is_secure, commands):
-    settings = ["cmd:fail-exit yes", "net:max-retries 1", f"ssl:ca-file {keys}/ca.pem",
-                "ftp:ssl-force yes" if is_secure else "ftp:ssl-allow no"]
+    settings = [
+        "cmd:fail-exit yes",
+        "net:max-retries 1",
+        f"ssl:ca-file {keys}/ca.pem",
+        "ftp:ssl-force yes" if is_secure else "ftp:ssl-allow no",
+    ]
     opening = f'open -u "alice,{SECRET}" -p {port_of(node)} localhost'
     return run(work, "lftp", "-c", "; ".join([*(f"set {setting}" for setting in settings), opening, commands]))
 
 
 def rclone(work, is_secure, *words):
-    return run(work, "rclone", "--config=", "--retries=1", "--low-level-retries=1", "--ftp-host=localhost",
-               f"--ftp-port={port_of(node)}", "--ftp-user=alice", "--ftp-pass=" + run(work, "rclone", "obscure", SECRET).strip(),
-               f"--ftp-explicit-tls={is_secure}", *words)
+    return run(
+        work,
+        "rclone",
+        "--config=",
+        "--retries=1",
+        "--low-level-retries=1",
+        "--ftp-host=localhost",
+        f"--ftp-port={port_of(node)}",
+        "--ftp-user=alice",
+        "--ftp-pass=" + run(work, "rclone", "obscure", SECRET).strip(),
+        f"--ftp-explicit-tls={is_secure}",
+        *words,
+    )
 
 
 def lftp_uploads_lists_resumes_renames_and_deletes(work, is_secure):
@@ -55,7 +82,10 @@ def lftp_uploads_lists_resumes_renames_and_deletes(work, is_secure):
     # Only a client that resumes leaves the first bytes as they were.
     (work / "a").write_bytes(bytes(1_000_000) + CONTENT[1_000_000:])
     (work / "b").write_bytes(bytes(500))
-    assert lftp(work, is_secure, "put -c a; mv a b; get -c b; pget -n 4 b -o c; cls -1 -s --block-size=1").split() == ["3000017", "b"]
+    assert lftp(work, is_secure, "put -c a; mv a b; get -c b; pget -n 4 b -o c; cls -1 -s --block-size=1").split() == [
+        "3000017",
+        "b",
+    ]
     assert (work / "b").read_bytes() == bytes(500) + CONTENT[500:] and (work / "c").read_bytes() == CONTENT
     assert lftp(work, is_secure, "rm b; ls") == ""
 
@@ -90,8 +120,11 @@ def play(test, is_secure, work):
         test(pathlib.Path(work), is_secure)
 
 
-for test in [lftp_uploads_lists_resumes_renames_and_deletes, lftp_mirror_there_and_back_gives_an_equal_tree,
-             rclone_uploads_lists_reads_from_an_offset_renames_and_deletes]:
+for test in [
+    lftp_uploads_lists_resumes_renames_and_deletes,
+    lftp_mirror_there_and_back_gives_an_equal_tree,
+    rclone_uploads_lists_reads_from_an_offset_renames_and_deletes,
+]:
     for is_secure in False, True:
         case(partial(play, test, is_secure), name=test.__name__.replace("_", " ") + ", with TLS" * is_secure)
 with tempfile.TemporaryDirectory() as keys:

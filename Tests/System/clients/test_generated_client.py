@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """A client that openapi-python-client has just generated from a node's /openapi.json."""
+
 import compileall
 import contextlib
 import importlib
@@ -26,9 +27,22 @@ def generated(home):
     sys.path[:0] = [GENERATOR, home]
     with Node("--shards", "1") as node:
         subprocess.run(
-            ["openapi-python-client", "generate", "--url", f"http://{node.address}/openapi.json", "--meta", "none",
-             "--output-path", "needletail_api", "--fail-on-warning"],
-            cwd=home, env={"PYTHONPATH": GENERATOR, "PATH": GENERATOR + "/bin"}, check=True, stdout=subprocess.DEVNULL)
+            [
+                "openapi-python-client",
+                "generate",
+                "--url",
+                f"http://{node.address}/openapi.json",
+                "--meta",
+                "none",
+                "--output-path",
+                "needletail_api",
+                "--fail-on-warning",
+            ],
+            cwd=home,
+            env={"PYTHONPATH": GENERATOR, "PATH": GENERATOR + "/bin"},
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
         package = importlib.import_module("needletail_api")
         with package.AuthenticatedClient(f"http://{node.address}", node.token("alice")) as client:
             yield client, node, pathlib.Path(home, "needletail_api")

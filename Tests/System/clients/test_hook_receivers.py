@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Hooks as the usual libraries receive them: `standardwebhooks` verifies webhooks, `http-ece` decrypts pushes,
 and `py-vapid` verifies their token. The receiver speaks TLS."""
+
 import base64
 import json
 import os
@@ -30,7 +31,9 @@ def encoded(data):
 class Browser:
     def __init__(self, name, topics):
         self.key, self.auth, self.path = ec.generate_private_key(ec.SECP256R1()), os.urandom(16), "/" + name
-        point = self.key.public_key().public_bytes(serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint)
+        point = self.key.public_key().public_bytes(
+            serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint
+        )
         push = {"endpoint": receiver.url + self.path, "keys": {"p256dh": encoded(point), "auth": encoded(self.auth)}}
         status, answer = there.ask("PUT", "/hooks/" + name, {"topics": topics, "push": push}, admin)
         assert status == 201, answer
@@ -40,7 +43,9 @@ class Browser:
         self.count += 1
         self.post = receiver.wait(self.path, self.count)[self.count - 1]
         assert self.post.headers["content-encoding"] == "aes128gcm" and len(self.post.body) <= 4096
-        return http_ece.decrypt(self.post.body, private_key=self.key, auth_secret=self.auth, version="aes128gcm").decode()
+        return http_ece.decrypt(
+            self.post.body, private_key=self.key, auth_secret=self.auth, version="aes128gcm"
+        ).decode()
 
 
 @case
@@ -103,8 +108,28 @@ def a_certificate_for_another_name_is_refused():
 
 
 with tempfile.TemporaryDirectory() as home:
-    subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=receiver",
-                    "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", home + "/key", "-out", home + "/cert"], check=True, capture_output=True)
+    subprocess.run(
+        [
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-subj",
+            "/CN=receiver",
+            "-addext",
+            "subjectAltName=IP:127.0.0.1",
+            "-keyout",
+            home + "/key",
+            "-out",
+            home + "/cert",
+        ],
+        check=True,
+        capture_output=True,
+    )
     with Receiver(home + "/cert", home + "/key") as receiver:
         with Node("--push-contact", CONTACT, "--push-allow", "127.0.0.1", SSL_CERT_FILE=home + "/cert") as there:
             admin = there.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]

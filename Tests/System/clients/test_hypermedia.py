@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """The pages of the guides for htmx and presence, in Chromium, served from another origin than the node's."""
+
 import http.server
 import importlib.util
 import json
@@ -43,7 +44,9 @@ def serve_page(guide, word, **scripts):
             raise Skipped(f"{name}.js is not here: see README.md")
         served[f"/{name}.js"] = pathlib.Path(path).read_text()
     pages = re.findall(r"```html\n(.*?)```", (ROOT / "docs/guides" / guide).read_text(), re.S)
-    served["/"] = "<!doctype html><body>" + next(page for page in pages if word in page).replace("127.0.0.1:6660", node.address)
+    served["/"] = "<!doctype html><body>" + next(page for page in pages if word in page).replace(
+        "127.0.0.1:6660", node.address
+    )
 
 
 async def shows_each_value(browser, key, value):
@@ -72,7 +75,9 @@ async def htmx_swaps_a_raw_event_from_another_origin(browser):
 @case
 async def Turbo_applies_a_raw_event(browser):
     serve_page("htmx.md", "turbo-stream-source", turbo=os.environ.get("TURBO_JS"))
-    await shows_each_value(browser, "turbo", '<turbo-stream action="update" target="gate"><template>{}</template></turbo-stream>')
+    await shows_each_value(
+        browser, "turbo", '<turbo-stream action="update" target="gate"><template>{}</template></turbo-stream>'
+    )
 
 
 @case
@@ -88,8 +93,20 @@ async def EventSource_shows_who_is_online_and_a_reload_makes_no_event(browser):
     pages = {}
     for name in "alice", "bob":
         token = subprocess.check_output(
-            [binary(), "token", "--dir", node.directory, "--sub", name, "--read", "online/*",
-             "--write", f"online/{name}"], text=True).strip()
+            [
+                binary(),
+                "token",
+                "--dir",
+                node.directory,
+                "--sub",
+                name,
+                "--read",
+                "online/*",
+                "--write",
+                f"online/{name}",
+            ],
+            text=True,
+        ).strip()
         served["/me"] = json.dumps({"id": name, "token": token})
         pages[name] = await browser.open(origin)
         await pages[name].until(f"people.textContent === '{''.join(pages)}'")

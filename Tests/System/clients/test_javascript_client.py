@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """The logic of needletail.js, in Node.js with a fake page, network and clock. The cases are in javascript_client.mjs."""
+
 import shutil
 import sys
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """The guides for notifications and AI answers, and Examples/notifications, in Chromium. The example also runs in WebKitGTK."""
+
 import asyncio
 import contextlib
 import json
@@ -37,6 +38,7 @@ js = json.dumps
 @contextlib.contextmanager
 def serving(page):
     """Another origin than the node's. It answers each GET with `page`."""
+
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(200)
@@ -46,6 +48,7 @@ def serving(page):
 
         def log_message(self, *_):
             pass
+
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
@@ -73,7 +76,10 @@ async def each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_an
             member = members[repeated % 3]
             fields = ["Producer-Id: backend", "Producer-Epoch: 0", f"Producer-Seq: {sent // 10}"]
             with contextlib.suppress(OSError):
-                if member.ask("POST", "/inbox/log/alice", list(range(sent, sent + 10)), token, fields).status in (200, 204):
+                if member.ask("POST", "/inbox/log/alice", list(range(sent, sent + 10)), token, fields).status in (
+                    200,
+                    204,
+                ):
                     sent += 10
                     while sent >= allowed and sent < 5000 and not is_over:
                         time.sleep(0.01)
@@ -96,7 +102,9 @@ async def each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_an
         for member in members:
             await asyncio.to_thread(member.start(None if member is members[0] else members[0]).wait_ready)
         token = members[0].expect(200, "POST", "/auth/admin", {"secret": spread.ADMIN}).json["token"]
-        eventually(lambda: members[0].ask("PUT", "/inbox", {"consistency": "strong"}, token).status == 200, "no strong table")
+        eventually(
+            lambda: members[0].ask("PUT", "/inbox", {"consistency": "strong"}, token).status == 200, "no strong table"
+        )
         members[0].expect(201, "PUT", "/inbox/log/alice", [], token)
         allowed = 2000
         threading.Thread(target=produce, daemon=True).start()
@@ -129,7 +137,10 @@ async def each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_an
 async def stream_1500_tokens_with_two_reloads(browser, page_index):
     """Plays one of the guide's two pages, and returns the bytes that it got."""
     dice = random.Random(1)
-    tokens = [dice.choice([" the", " swift", "ly", ".\n\n", " flies", "\n", " ünder", " ", ' "it"', "1234567"]) for _ in range(1500)]
+    tokens = [
+        dice.choice([" the", " swift", "ly", ".\n\n", " flies", "\n", " ünder", " ", ' "it"', "1234567"])
+        for _ in range(1500)
+    ]
     guide = re.findall(r"```html\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[page_index]
     with Node() as node:
         relay, token = Relay(node.port), node.token("assistant")
@@ -170,8 +181,12 @@ def the_guide_closes_an_answer_whose_model_fails(_):
     guide = re.search(r"```python\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[1]
     with Node(JWT_SECRET=SECRET) as node:
         program = guide.replace("127.0.0.1:6660", node.address).replace('yield word + " "', "yield word; 1 / 0")
-        ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True,
-                               env={"JWT_SECRET": SECRET, "PYTHONPATH": ROOT / "clients/python"})
+        ended = subprocess.run(
+            [sys.executable, "-c", program],
+            capture_output=True,
+            text=True,
+            env={"JWT_SECRET": SECRET, "PYTHONPATH": ROOT / "clients/python"},
+        )
         assert "ZeroDivisionError" in ended.stderr, ended.stderr
         same(node.ask("GET", "/answers/log/42")[1], [{"text": "A"}, {"error": "The answer broke off."}])
         same(node.ask("GET", "/answers/key/42")[1]["value"]["closed"], True)
@@ -181,8 +196,11 @@ def the_guide_closes_an_answer_whose_model_fails(_):
 async def the_WebSocket_of_the_guide_gets_each_entry_once_through_a_kill_and_a_new_token(browser):
     samples = re.findall(r"```js\n(.*?)```", (ROOT / "docs/guides/notifications.md").read_text(), re.S)
     [sample] = [sample for sample in samples if "new WebSocket(" in sample]
-    with Node("--table-read", "granted", JWT_SECRET=SECRET) as node, \
-            Client(f"http://{node.address}", sign_token(SECRET, "test", role="admin")) as admin:
+    with (
+        Node("--table-read", "granted", JWT_SECRET=SECRET) as node,
+        Client(f"http://{node.address}", sign_token(SECRET, "test", role="admin")) as admin,
+    ):
+
         def new_token(sid):
             return f"window.token = '{sign_token(SECRET, 17, sid=sid, read=['inbox/17'])}'"
 
@@ -211,7 +229,9 @@ PASSWORDS = {"alice": "wonderland", "bob": "builder"}
 async def sign_in(page, name):
     await page.until("!login.hidden || !document.querySelector('main').hidden")
     if not await page.run("login.hidden"):
-        await page.run(f"login.user.value = {js(name)}; login.password.value = {js(PASSWORDS[name])}; login.requestSubmit()")
+        await page.run(
+            f"login.user.value = {js(name)}; login.password.value = {js(PASSWORDS[name])}; login.requestSubmit()"
+        )
     await page.until(f"who.textContent === 'Inbox of {name}' && online.textContent.includes({js(name)})")
 
 
@@ -220,8 +240,11 @@ def example_backend(node):
     """Yields its address."""
     port = free_port()
     with subprocess.Popen(
-            [sys.executable, ROOT / "Examples/notifications/backend.py", str(port), f"http://{node.address}"],
-            env={**os.environ, "JWT_SECRET": SECRET}, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as backend:
+        [sys.executable, ROOT / "Examples/notifications/backend.py", str(port), f"http://{node.address}"],
+        env={**os.environ, "JWT_SECRET": SECRET},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+    ) as backend:
         try:
             assert backend.stdout.readline().startswith(b"Open ")
             yield f"http://127.0.0.1:{port}"
@@ -236,19 +259,36 @@ async def example(browser, node=None, expected="404.*/(inbox|read)/"):
     Tabs of the device "shared" are in one browser, and any other device is a browser of its own. Its pushes go to /DEVICE.
     A new user has no inbox, and has read nothing: those errors are `expected`.
     """
-    with contextlib.nullcontext(node) if node else Node(*PUSH_OPTIONS, "--quota-bytes", "64KiB", JWT_SECRET=SECRET) as node, \
-            Receiver() as pushes, example_backend(node) as address:
+    with (
+        contextlib.nullcontext(node)
+        if node
+        else Node(*PUSH_OPTIONS, "--quota-bytes", "64KiB", JWT_SECRET=SECRET) as node,
+        Receiver() as pushes,
+        example_backend(node) as address,
+    ):
         pages = []
 
         async def tab(name="alice", device="shared"):
             subscription = js({"endpoint": f"{pushes.url}/{device}", "keys": PUSH_KEYS})
-            page = await browser.open(address, is_private=device != "shared", first=[
-                ("Page.enable", {}), ("Page.addScriptToEvaluateOnNewDocument", {"source": f"""
+            page = await browser.open(
+                address,
+                is_private=device != "shared",
+                first=[
+                    ("Page.enable", {}),
+                    (
+                        "Page.addScriptToEvaluateOnNewDocument",
+                        {
+                            "source": f"""
                     PushManager.prototype.subscribe = async () => ({subscription})
-                    Notification.requestPermission = async () => 'granted'"""})])
+                    Notification.requestPermission = async () => 'granted'"""
+                        },
+                    ),
+                ],
+            )
             pages.append(page)
             await sign_in(page, name)
             return page
+
         try:
             await browser.call("Browser.grantPermissions", origin=address, permissions=["notifications"])
             yield node, tab, pushes
@@ -291,7 +331,9 @@ async def ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_presenc
         admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
         bob, tabs = await tab("bob", "desk"), [await tab()]
         presence = Link(node)
-        presence.socket.sendall(f"GET /online/subscribe?initial=false HTTP/1.1\r\nHost: t\r\nAuthorization: Bearer {admin}\r\n\r\n".encode())
+        presence.socket.sendall(
+            f"GET /online/subscribe?initial=false HTTP/1.1\r\nHost: t\r\nAuthorization: Bearer {admin}\r\n\r\n".encode()
+        )
         for _ in range(9):
             tabs.append(await tab())
         await say(bob, "one")
@@ -299,8 +341,11 @@ async def ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_presenc
             await page.show()
             await page.until("inbox.children.length === 1")
         # Alice's, Bob's and this test's.
-        await asyncio.to_thread(eventually, lambda: node.ask("GET", "/stats", None, admin)[1]["active_sse_connections"] == 3,
-                                "hidden tabs keep their connections")
+        await asyncio.to_thread(
+            eventually,
+            lambda: node.ask("GET", "/stats", None, admin)[1]["active_sse_connections"] == 3,
+            "hidden tabs keep their connections",
+        )
         await reload(tabs[-1])
         await tabs.pop(0).close()
         await say(bob, "two")
@@ -410,8 +455,13 @@ async def the_example_is_a_whole_inbox_in_Chromium(browser):
 
 @case
 async def the_example_is_a_whole_inbox_in_WebKitGTK(_):
-    with Node(JWT_SECRET=SECRET) as node, example_backend(node) as address, \
-            webkit(address) as bob, webkit(address) as desk, webkit(address) as phone:
+    with (
+        Node(JWT_SECRET=SECRET) as node,
+        example_backend(node) as address,
+        webkit(address) as bob,
+        webkit(address) as desk,
+        webkit(address) as phone,
+    ):
         await use_the_inbox(node, bob, desk, phone)
         await phone.shoot("example-webkit")
 
@@ -425,7 +475,12 @@ async def a_user_of_the_example_cannot_forge_an_entry_fill_the_node_or_notify_ev
             same(node.ask(method, path, {"value": 1}, token)[0], 403)
         same(node.ask("PUT", "/read/key/1", {"value": "x" * 100_000}, token)[0], 507)
         for path, body in ("/send", {"to": "everybody", "text": "hi"}), ("/dismiss", {"offset": "no offset"}):
-            same(await alice.run(f"fetch('{path}', {{ method: 'POST', body: {js(js(body))} }}).then((reply) => reply.status)"), 403)
+            same(
+                await alice.run(
+                    f"fetch('{path}', {{ method: 'POST', body: {js(js(body))} }}).then((reply) => reply.status)"
+                ),
+                403,
+            )
 
 
 @case
@@ -448,7 +503,9 @@ def three_nodes():
                 member.environment["JWT_SECRET"] = SECRET
                 member.start(None if member is members[0] else members[0]).wait_ready()
             token = members[0].expect(200, "POST", "/auth/admin", {"secret": spread.ADMIN}).json["token"]
-            eventually(lambda: members[0].ask("PUT", "/inbox", {"read": "granted"}, token).status == 200, "no rule can be set")
+            eventually(
+                lambda: members[0].ask("PUT", "/inbox", {"read": "granted"}, token).status == 200, "no rule can be set"
+            )
             yield members
         finally:
             for member in members:
@@ -472,12 +529,14 @@ def time_of_end(member, token):
         with contextlib.closing(link):
             assert b"event: expired" in list(link.lines(head))
         return time.time()
+
     return asyncio.get_running_loop().run_in_executor(None, wait)
 
 
 @case
 async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
     """It prints the times. A busy machine can't promise them."""
+
     def statuses(token):
         return [member.ask("GET", "/inbox/key/1", None, token).status for member in members]
 
@@ -485,7 +544,11 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
         return page.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
 
     with three_nodes() as members:
-        async with example(browser, members[0], expected="40[14].*/(subscribe|inbox/|read/|hooks/)|ERR_") as (_, tab, pushes):
+        async with example(browser, members[0], expected="40[14].*/(subscribe|inbox/|read/|hooks/)|ERR_") as (
+            _,
+            tab,
+            pushes,
+        ):
             bob, phone = await tab("bob", "desk"), await tab("alice", "phone")
             await phone.run("push.click()")
             await phone.until("push.hidden")
@@ -512,7 +575,9 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
             await shared.until("!login.hidden")
             await other_tab.until("!login.hidden")
             ends = [float(await other_tab.run("sessionStorage.ended")), *await asyncio.gather(*ends)]
-            print("  the browser's stream, and one on each node, ended after", *(f"{end - began:.2f} s" for end in ends))
+            print(
+                "  the browser's stream, and one on each node, ended after", *(f"{end - began:.2f} s" for end in ends)
+            )
             same(statuses(old), [401] * 3)
             await shared.show()
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Examples/orders in Chromium: each customer gets their own rows, and nobody else's."""
+
 from contextlib import closing, contextmanager
 
 from browser import chromium
@@ -86,7 +87,9 @@ async def a_sign_out_does_not_wait_for_the_node(browser, shop):
     await page.until("!document.querySelector('#login').hidden")
     shop.node.start()
     shop.node.wait_ready()
-    until(lambda: shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0] == 401, "the token is not revoked", pause=0.05)
+    until(
+        lambda: shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0] == 401, "the token is not revoked", pause=0.05
+    )
 
 
 main(scene, shared=chromium)

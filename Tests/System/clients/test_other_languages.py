@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Real clients against a real node; see README.md. NEEDLETAIL_IO chooses the I/O backend."""
+
 import os
 import shutil
 import subprocess
@@ -23,17 +24,36 @@ PACKAGES = {
     "durable_streams": ["durable-streams"],
     "standardwebhooks, http_ece, py_vapid": ["standardwebhooks", "http-ece", "py-vapid"],
     "django, flask_caching, django_htmx": ["django", "flask-caching", "django-htmx>=1.29"],
-    "bullmq, celery, faststream, huey, arq, taskiq_redis, redis_lock, limits, flask_limiter": ["-r", HERE + "/jobs.txt"],
+    "bullmq, celery, faststream, huey, arq, taskiq_redis, redis_lock, limits, flask_limiter": [
+        "-r",
+        HERE + "/jobs.txt",
+    ],
 }
-DEBIAN_PACKAGES = {NODE_MODULES + "/redis": "node-redis", "/usr/include/hiredis/hiredis.h": "libhiredis-dev", "lftp": "lftp", "rclone": "rclone",
-                   NODE_MODULES + "/react-dom": "node-react-dom", "tsc": "node-typescript",
-                   "WebKitWebDriver": "webkit2gtk-driver", "xvfb-run": "xvfb", "xauth": "xauth"}
+DEBIAN_PACKAGES = {
+    NODE_MODULES + "/redis": "node-redis",
+    "/usr/include/hiredis/hiredis.h": "libhiredis-dev",
+    "lftp": "lftp",
+    "rclone": "rclone",
+    NODE_MODULES + "/react-dom": "node-react-dom",
+    "tsc": "node-typescript",
+    "WebKitWebDriver": "webkit2gtk-driver",
+    "xvfb-run": "xvfb",
+    "xauth": "xauth",
+}
 #: The programs in Python, and the modules without which they cannot start.
 PROGRAMS = {
-    "python_clients": "websockets, httpx, httpx_sse", "durable_client": "durable_streams", "tls_clients": "os", "ftp_clients": "os",
-    "token_client": "jwt, cryptography", "hook_receivers": "standardwebhooks, http_ece, py_vapid", "redis_client": "redis, hiredis",
-    "web_caches": "redis, django, flask_caching", "redis_jobs": "redis", "script_clients": "redis, redis_lock, limits, flask_limiter",
-    "own_clients": "httpx, websockets", "python_client": "httpx, mypy",
+    "python_clients": "websockets, httpx, httpx_sse",
+    "durable_client": "durable_streams",
+    "tls_clients": "os",
+    "ftp_clients": "os",
+    "token_client": "jwt, cryptography",
+    "hook_receivers": "standardwebhooks, http_ece, py_vapid",
+    "redis_client": "redis, hiredis",
+    "web_caches": "redis, django, flask_caching",
+    "redis_jobs": "redis",
+    "script_clients": "redis, redis_lock, limits, flask_limiter",
+    "own_clients": "httpx, websockets",
+    "python_client": "httpx, mypy",
 }
 IN_CHROMIUM = ["chromium_client", "hypermedia", "console", "notifications", "orders", "frameworks", "behind_caddy"]
 
@@ -52,8 +72,18 @@ def install():
             succeeds("timeout", "300", python, "-m", "pip", "install", "-q", *words)
     for file, package in DEBIAN_PACKAGES.items():
         if os.geteuid() == 0 and not (os.path.exists(file) or shutil.which(file)):
-            succeeds("timeout", "120", "env", "DEBIAN_FRONTEND=noninteractive",
-                     "apt-get", "install", "-y", "-qq", "--no-install-recommends", package)
+            succeeds(
+                "timeout",
+                "120",
+                "env",
+                "DEBIAN_FRONTEND=noninteractive",
+                "apt-get",
+                "install",
+                "-y",
+                "-qq",
+                "--no-install-recommends",
+                package,
+            )
     return python
 
 

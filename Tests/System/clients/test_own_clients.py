@@ -4,6 +4,7 @@ against a node that restarts, drops its connections and goes silent.
 
 The page and node's script run the same tests, `own_client.mjs`, and ask this program for the trouble.
 """
+
 import contextlib
 import json
 import os
@@ -52,8 +53,12 @@ def trouble(words):
         admin = node.ask("POST", "/auth/admin", {"secret": "the operator's"})[1]["token"]
         assert node.ask("PUT", f"/{words[1]}/key/{words[2]}", {"value": int(words[3])}, admin)[0] < 300
     else:
-        {"drain": node.restart, "kill": lambda: node.restart(signal.SIGKILL), "cut": relay.cut,
-         "silence": relay.silence}[words[0]]()
+        {
+            "drain": node.restart,
+            "kill": lambda: node.restart(signal.SIGKILL),
+            "cut": relay.cut,
+            "silence": relay.silence,
+        }[words[0]]()
 
 
 class Control(BaseHTTPRequestHandler):
@@ -79,8 +84,11 @@ class Control(BaseHTTPRequestHandler):
 
     def answer(self, status, kind, body):
         self.send_response(status)
-        for name, value in [("Content-Type", kind), ("Content-Length", len(body)),
-                            ("Access-Control-Allow-Origin", "*")]:
+        for name, value in [
+            ("Content-Type", kind),
+            ("Content-Length", len(body)),
+            ("Access-Control-Allow-Origin", "*"),
+        ]:
             self.send_header(name, str(value))
         self.end_headers()
         self.wfile.write(body)
@@ -113,7 +121,11 @@ def started(command, **more):
     directory = tempfile.mkdtemp(prefix="needletail-own-")
     process = subprocess.Popen(
         [word.replace("DIRECTORY", directory) for word in command],
-        stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True, **more)
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+        **more,
+    )
     try:
         yield process
     finally:
@@ -141,17 +153,30 @@ def in_node():
 
 @case
 def in_react_native():
-    return play_in_node("an imitation of React Native", f"""
+    return play_in_node(
+        "an imitation of React Native",
+        f"""
         import {{ readFileSync }} from 'node:fs'
         import {{ loadInReactNative }} from '{(HERE / "react_native.mjs").as_uri()}'
         const app = loadInReactNative(readFileSync('needletail.mjs', 'utf8'))
-        const client = app.client.createClient('{through}', {{ fetch: app.streamingFetch }})""")
+        const client = app.client.createClient('{through}', {{ fetch: app.streamingFetch }})""",
+    )
 
 
 @case
 def in_chromium():
-    with started(["chromium", "--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run",
-                  "--disable-dev-shm-usage", "--user-data-dir=DIRECTORY", control]):
+    with started(
+        [
+            "chromium",
+            "--headless=new",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--no-first-run",
+            "--disable-dev-shm-usage",
+            "--user-data-dir=DIRECTORY",
+            control,
+        ]
+    ):
         yield from collect("Chromium")
 
 
@@ -185,6 +210,7 @@ for name, kind in own_client.KINDS.items():
 
 def unsteady_node():
     """A stand-in that fails the first attempts of appends. Its offsets describe the attempts."""
+
     def accept(_):
         posts = stand_in.at("/t/append/k")
         ports = {post.port for post in posts}
@@ -202,6 +228,7 @@ def unsteady_node():
 
     def refuse(_):
         return 503, {}
+
     stand_in = Receiver()
     answers = iter([refuse, stand_in.hang_up, stand_in.never, accept])
     stand_in.answers["/t/append/k"] = lambda post: next(answers, refuse)(post)
@@ -218,8 +245,11 @@ def in_swift():
     with unsteady_node() as unsteady:
         done = subprocess.run(
             ["swift", "test", "--package-path", top / "clients/swift", "--scratch-path", top / ".build/swift-client"],
-            env={**os.environ, "NODE": through, "CONTROL": control, "UNSTEADY": unsteady.url, "NO_COLOR": "1"}, text=True,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+            env={**os.environ, "NODE": through, "CONTROL": control, "UNSTEADY": unsteady.url, "NO_COLOR": "1"},
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
     passed = re.findall(r'Test "(.*)" passed', done.stdout)
     for name in passed:
         yield f"the Swift client {name}", None

@@ -4,6 +4,7 @@
 --packages adds mypy --strict and the wheel. --time only prints the processor time of an append over HTTPS.
 `own_clients.py` has the cases with restarts and a broken network.
 """
+
 import asyncio
 import contextlib
 import json
@@ -89,7 +90,10 @@ def moves_files_and_follows_a_log(kind, home):
         client.close_log("t", "log")
         same(refusal(client.append, "t", "log", "more").status, 409)
         same([entry["value"] for entry in client.follow("t", "log", "start")], values)
-        same([client.count_after("t", *place) for place in [("log", None), ("log", offsets[0]), ("absent", None)]], [3, 2, 0])
+        same(
+            [client.count_after("t", *place) for place in [("log", None), ("log", offsets[0]), ("absent", None)]],
+            [3, 2, 0],
+        )
 
 
 @with_both
@@ -126,7 +130,9 @@ def repeats_an_append_with_the_same_key_on_new_connections(kind):
         return 201, {"Content-Type": "application/json"}, b'{"offset":"7"}'
 
     with Receiver() as node:
-        answers = iter([lambda _: (503, {}, b'{"error":"No majority"}'), lambda _: (502, {}), node.hang_up, lambda _: (504, {})])
+        answers = iter(
+            [lambda _: (503, {}, b'{"error":"No majority"}'), lambda _: (502, {}), node.hang_up, lambda _: (504, {})]
+        )
         node.answers["/t/append/k"] = lambda post: next(answers, accept)(post)
         client = kind(node.url)
         same(client.append("t", "k", 1), "7")
@@ -146,7 +152,10 @@ def pages_through_a_log_and_deletes_an_entry(kind):
         same(client.entries("t", "a/é?"), {"entries": entries[:20], "more": True})
         same(client.delete_entry("t", "a/é?", entries[21]["offset"]), True)
         same(client.delete_entry("t", "a/é?", entries[21]["offset"]), False)
-        same(client.entries("t", "a/é?", before=entries[19]["offset"], limit=2), {"entries": [entries[20], entries[22]], "more": False})
+        same(
+            client.entries("t", "a/é?", before=entries[19]["offset"], limit=2),
+            {"entries": [entries[20], entries[22]], "more": False},
+        )
         same(refusal(kind(address(node)).delete_entry, "t", "a/é?", entries[0]["offset"]).status, 401)
 
 
@@ -199,7 +208,15 @@ def keeps_each_request_of_a_batch_within_the_limits(kind):
 @with_both
 def repeats_a_batch_after_a_lost_reply_and_then_only_its_keys_with_503(kind):
     with Receiver() as node:
-        answers = iter([node.hang_up, partial(batch_reply, b=503, c=503, d=507), partial(batch_reply, c=503), node.hang_up, batch_reply])
+        answers = iter(
+            [
+                node.hang_up,
+                partial(batch_reply, b=503, c=503, d=507),
+                partial(batch_reply, c=503),
+                node.hang_up,
+                batch_reply,
+            ]
+        )
         node.answers["/t/append"] = lambda post: next(answers)(post)
         result = kind(node.url).append_many("t", ["a", "b", "c", "d"], 1)
         same(result, {"offsets": {"a": "7", "b": "7", "c": "7"}, "errors": {"d": {"status": 507, "error": "No"}}})
@@ -213,7 +230,10 @@ def reports_a_batch_whose_retry_time_has_ended(kind):
     with Receiver() as node:
         client = kind(node.url, retry_for=0)
         node.answers["/t/append"] = partial(batch_reply, b=503)
-        same(client.append_many("t", ["a", "b"], 1), {"offsets": {"a": "7"}, "errors": {"b": {"status": 503, "error": "No"}}})
+        same(
+            client.append_many("t", ["a", "b"], 1),
+            {"offsets": {"a": "7"}, "errors": {"b": {"status": 503, "error": "No"}}},
+        )
         node.answers["/t/append"] = 503
         same(refusal(client.append_many, "t", ["a", "b"], 1).status, 503)
 
@@ -252,7 +272,11 @@ def a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
 @case
 async def gathered_requests_share_8_connections_beside_any_number_of_streams():
     # On a busy machine, a request would otherwise count as slow.
-    with mock.patch.object(needletail, "_SLOT_SECONDS_MAX", 3600), Node("--shards", "1", JWT_SECRET=SECRET) as node, Receiver() as stand_in:
+    with (
+        mock.patch.object(needletail, "_SLOT_SECONDS_MAX", 3600),
+        Node("--shards", "1", JWT_SECRET=SECRET) as node,
+        Receiver() as stand_in,
+    ):
         async with needletail.AsyncClient(stand_in.url) as client:
             await asyncio.gather(*(client.publish("t", "k", number) for number in range(100)))
         same((len(stand_in.posts), len({post.port for post in stand_in.posts}) <= 8), (100, True))
@@ -291,7 +315,10 @@ def an_append_leaves_a_frozen_node_after_5_s_and_gives_up_after_a_minute():
             raise httpx.ReadTimeout("frozen")
 
         timeouts = []
-        with mock.patch.object(needletail, "time") as clock, mock.patch.object(httpx.Client, "send", side_effect=time_out):
+        with (
+            mock.patch.object(needletail, "time") as clock,
+            mock.patch.object(httpx.Client, "send", side_effect=time_out),
+        ):
             clock.monotonic.return_value = 0
             clock.sleep.side_effect = wait
             with Client(**settings) as client, contextlib.suppress(httpx.ReadTimeout):
@@ -313,7 +340,10 @@ def a_follower_goes_on_at_its_offset_and_returns_within_a_second_of_a_crash():
 
     bodies = [crash(), b"retry: 300\nevent: bye\ndata: {}\n\n", b'data: {"event":"Closed"}\n\n']
     replies = [httpx.Response(200, content=body) for body in bodies]
-    with mock.patch.object(needletail, "time", wraps=time) as clock, mock.patch.object(httpx.Client, "send", side_effect=replies) as send:
+    with (
+        mock.patch.object(needletail, "time", wraps=time) as clock,
+        mock.patch.object(httpx.Client, "send", side_effect=replies) as send,
+    ):
         clock.sleep.return_value = None
         same(list(Client().follow("t", "k", "05")), [])
     after_crash, after_bye = [call.args[0] for call in clock.sleep.call_args_list]
@@ -324,6 +354,7 @@ def a_follower_goes_on_at_its_offset_and_returns_within_a_second_of_a_crash():
 @with_both
 def repeats_a_message_only_if_it_was_not_sent(kind):
     """A stand-in for the node, below a path prefix."""
+
     def posts(call, path, first):
         answers = iter([first, lambda _: (204, {})])
         with Receiver() as node:
@@ -339,12 +370,26 @@ def repeats_a_message_only_if_it_was_not_sent(kind):
     assert accepted.at - refused.at >= 1
     same(len(publish(lambda _: (503, {"Retry-After": "0"}))), 2)
     unconfirmed = b'{"error":"The node that holds this key did not confirm the change: it may still take effect"}'
-    for unknown in [Receiver.hang_up, lambda _: (502, {}), lambda _: (503, {}), lambda _: (504, {}),
-                    lambda _: (503, {"Retry-After": "0"}, unconfirmed)]:
+    for unknown in [
+        Receiver.hang_up,
+        lambda _: (502, {}),
+        lambda _: (503, {}),
+        lambda _: (504, {}),
+        lambda _: (503, {"Retry-After": "0"}, unconfirmed),
+    ]:
         same(len(publish(unknown)), 1)
         same(len(posts(lambda client: client.revoke(17), "/token/revoke", unknown)), 2)
     same(len(publish(lambda _: (429, {"Retry-After": "3600"}))), 1)
-    same(len(posts(lambda client: client.request("POST", "/t/log/k", [1]), "/t/log/k", lambda _: (503, {"Retry-After": "0"}))), 1)
+    same(
+        len(
+            posts(
+                lambda client: client.request("POST", "/t/log/k", [1]),
+                "/t/log/k",
+                lambda _: (503, {"Retry-After": "0"}),
+            )
+        ),
+        1,
+    )
 
 
 @case
@@ -359,8 +404,11 @@ def no_token_is_signed_for_a_user_whose_topics_would_open_others():
 def secure_node(home):
     subprocess.run([binary(), "cert", "--out", home], check=True, stdout=subprocess.DEVNULL)
     node = Node("--shards", "1", "--tls-cert", home + "/cert.pem", "--tls-key", home + "/key.pem", JWT_SECRET=SECRET)
-    return node, {"url": f"https://{node.address}", "token": lambda: sign("backend", role="backend", write=["answers/*"]),
-                  "verify": ssl.create_default_context(cafile=home + "/ca.pem")}
+    return node, {
+        "url": f"https://{node.address}",
+        "token": lambda: sign("backend", role="backend", write=["answers/*"]),
+        "verify": ssl.create_default_context(cafile=home + "/ca.pem"),
+    }
 
 
 @with_both
@@ -369,7 +417,11 @@ def keeps_its_connection_over_HTTPS(kind, home):
     with node:
         handshakes, context = [], settings["verify"]
         for name in "wrap_socket", "wrap_bio":
-            setattr(context, name, lambda *words, wrap=getattr(context, name), **more: handshakes.append(1) or wrap(*words, **more))
+            setattr(
+                context,
+                name,
+                lambda *words, wrap=getattr(context, name), **more: handshakes.append(1) or wrap(*words, **more),
+            )
         client = kind(**settings)
         for number in range(20):
             client.append("answers", "42", number)
@@ -393,7 +445,9 @@ with needletail.Client(sys.argv[1]) as client:
     with Node("--shards", "1") as node:
         same(subprocess.check_output([python, "-I", "program.py", address(node), ADMIN], cwd=home), b"1 True\n")
     for target in "program.py", needletail.__file__:
-        subprocess.run([sys.executable, "-m", "mypy", "--strict", "--python-executable", python, target], cwd=home, check=True)
+        subprocess.run(
+            [sys.executable, "-m", "mypy", "--strict", "--python-executable", python, target], cwd=home, check=True
+        )
 
 
 @case(mode="time")

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Python's `websockets` and `httpx-sse` against a node."""
+
 import asyncio
 import json
 import struct
@@ -25,6 +26,7 @@ async def hear(socket):
 
 # --- websockets -------------------------------------------------------------------------------
 
+
 @case
 async def websockets_echoes_text_and_bytes_of_every_length():
     async with WS("/_test/ws") as socket:
@@ -39,10 +41,12 @@ async def websockets_echoes_text_and_bytes_of_every_length():
 @case
 async def websockets_sends_fragments_and_pings_between():
     async with WS("/_test/ws") as socket:
+
         async def pieces():
             for part in ["κό", "σμε ", "😀"] * 100:
                 yield part
                 await (await socket.ping())
+
         await socket.send(pieces())
         assert await socket.recv() == "κόσμε 😀" * 100
 
@@ -60,11 +64,12 @@ async def websockets_is_pinged_and_stays():
 async def websockets_hears_the_right_close_code():
     # Under a mask of zeros; the library itself would send none of them.
     for frame, code in [
-            (b"\x81\x81\0\0\0\0\xff", 1007),
-            (b"\xc1\x81\0\0\0\0a", 1002),
-            (b"\x80\x81\0\0\0\0a", 1002),
-            (b"\x88\x82\0\0\0\0" + struct.pack("!H", 1005), 1002),
-            (b"\x82\xff" + struct.pack("!Q", 9 << 20), 1009)]:
+        (b"\x81\x81\0\0\0\0\xff", 1007),
+        (b"\xc1\x81\0\0\0\0a", 1002),
+        (b"\x80\x81\0\0\0\0a", 1002),
+        (b"\x88\x82\0\0\0\0" + struct.pack("!H", 1005), 1002),
+        (b"\x82\xff" + struct.pack("!Q", 9 << 20), 1009),
+    ]:
         socket = await WS("/_test/ws")
         try:
             socket.transport.write(frame)
@@ -85,11 +90,13 @@ async def websockets_offers_deflate_and_is_declined():
 @case
 async def websockets_carries_out_operations():
     async with WS(f"/ws?access_token={alice}") as socket:
+
         async def ask(op, **members):
             await socket.send(json.dumps({"id": op, "op": op, **members}))
             answer = await hear(socket)
             assert answer["id"] == op
             return answer
+
         assert (await ask("put", table="ops", key="k", value=[1]))["record"]["version"] == 1
         assert (await ask("put", table="ops", key="k", value=2, ifMatch=7))["status"] == 412
         assert (await ask("get", table="ops", key="k"))["record"]["value"] == [1]
@@ -98,8 +105,7 @@ async def websockets_carries_out_operations():
         assert (await ask("get", table="ops", key="k"))["status"] == 404
     async with WS(f"/ws?access_token={bob}") as socket:
         node.put("/ops/key/hers", 1, alice)
-        await socket.send(json.dumps(
-            {"id": 1, "op": "put", "table": "ops", "key": "hers", "value": 2}))
+        await socket.send(json.dumps({"id": 1, "op": "put", "table": "ops", "key": "hers", "value": 2}))
         assert (await hear(socket))["status"] == 401
 
 
@@ -121,11 +127,11 @@ async def websockets_subscribes_by_url_and_resumes():
 async def websockets_subscribes_to_many_on_one_connection():
     async with WS(f"/ws?access_token={alice}") as socket:
         for count in range(100):
-            await socket.send(json.dumps(
-                {"id": count, "op": "subscribe", "table": "many", "key": f"k{count}"}))
+            await socket.send(json.dumps({"id": count, "op": "subscribe", "table": "many", "key": f"k{count}"}))
         for count in range(100):
-            await socket.send(json.dumps(
-                {"id": 1000 + count, "op": "put", "table": "many", "key": f"k{count}", "value": 1}))
+            await socket.send(
+                json.dumps({"id": 1000 + count, "op": "put", "table": "many", "key": f"k{count}", "value": 1})
+            )
         answers, events = set(), set()
         while len(answers) < 200 or len(events) < 100:
             message = await hear(socket)
@@ -151,9 +157,11 @@ async def websockets_sees_many_listeners_hear_the_same():
 
 # --- httpx-sse --------------------------------------------------------------------------------
 
+
 @case
 async def httpx_sse_reads_a_stream_and_resumes():
     async with httpx.AsyncClient(timeout=LIMIT) as client:
+
         async def listen(path, count, headers={}):
             url = f"http://{node.address}{path}"
             async with httpx_sse.aconnect_sse(client, "GET", url, headers=headers) as source:
@@ -165,6 +173,7 @@ async def httpx_sse_reads_a_stream_and_resumes():
                     heard.append(event)
                     if len(heard) == count:
                         return heard
+
         node.put("/sse/key/k", "first", alice)
         [first] = await listen("/sse/subscribe/k", 1)
         assert first.event == "message" and first.json()["initial"] is True
@@ -173,6 +182,7 @@ async def httpx_sse_reads_a_stream_and_resumes():
         async def until_listeners(count):
             while node.ask("GET", "/sse/subscribers/k")[1]["count"] != count:
                 await asyncio.sleep(0.02)
+
         await until_listeners(0)
         reader = asyncio.create_task(listen("/sse/subscribe/k?initial=false", 3))
         await until_listeners(1)

@@ -3,6 +3,7 @@
 
 It asserts the promised times, so `./dev check all` runs it alone.
 """
+
 import asyncio
 import contextlib
 import subprocess
@@ -37,8 +38,14 @@ class Window:
 
     async def set_offline(self, is_offline):
         await self.call(self.first, "Network.enable")
-        await self.call(self.first, "Network.emulateNetworkConditions",
-                        offline=is_offline, latency=0, downloadThroughput=-1, uploadThroughput=-1)
+        await self.call(
+            self.first,
+            "Network.emulateNetworkConditions",
+            offline=is_offline,
+            latency=0,
+            downloadThroughput=-1,
+            uploadThroughput=-1,
+        )
 
     def change(self):
         self.changes += 1
@@ -61,8 +68,12 @@ class Window:
     async def node_reports(self, path, field, value):
         node = self.shop.node
         admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
-        await asyncio.to_thread(until, lambda: node.ask("GET", path, None, admin)[1][field] == value,
-                                f"{field} of {path} is not {value}", pause=0.05)
+        await asyncio.to_thread(
+            until,
+            lambda: node.ask("GET", path, None, admin)[1][field] == value,
+            f"{field} of {path} is not {value}",
+            pause=0.05,
+        )
 
 
 def over_http1(_):
@@ -215,7 +226,9 @@ async def eight_tabs(window):
 async def a_hidden_tab_keeps_its_stream(window):
     tab = window.first
     await window.open_tab()
-    await tab.until("document.hidden && performance.getEntriesByType('resource').some((one) => one.nextHopProtocol === 'h2')")
+    await tab.until(
+        "document.hidden && performance.getEntriesByType('resource').some((one) => one.nextHopProtocol === 'h2')"
+    )
     # The client's timer for an unknown HTTP version fires before this one.
     await tab.run("new Promise((resolve) => setTimeout(resolve, 1500))")
     window.change()
@@ -223,9 +236,15 @@ async def a_hidden_tab_keeps_its_stream(window):
     await window.has_streams(2)
 
 
-OVER_BOTH = [a_link_is_followed_in_another_tab, back_and_forward, a_frozen_tab_resumes, offline_and_online,
-             the_network_changes_and_the_browser_closes_its_sockets, the_node_restarts,
-             the_last_order_is_deleted_while_the_page_is_away]
+OVER_BOTH = [
+    a_link_is_followed_in_another_tab,
+    back_and_forward,
+    a_frozen_tab_resumes,
+    offline_and_online,
+    the_network_changes_and_the_browser_closes_its_sockets,
+    the_node_restarts,
+    the_last_order_is_deleted_while_the_page_is_away,
+]
 for test in *OVER_BOTH, the_network_changes_and_six_sockets_die_silently, eight_tabs:
     case(test, name=test.__name__.replace("_", " ") + " over HTTP/1.1", shared=over_http1)
 for test in *OVER_BOTH, a_hidden_tab_keeps_its_stream:

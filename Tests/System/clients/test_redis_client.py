@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """redis-py with the hiredis parser against a node, unchanged."""
+
 import threading
 import time
 from functools import partial
@@ -98,8 +99,8 @@ def pipelines_transactions_and_watch(r):
     def bump():
         mine = client()
         for _ in range(100):
-            mine.transaction(lambda p: (n := int(p.get("bumped") or 0), p.multi(), p.set("bumped", n + 1)),
-                             "bumped")
+            mine.transaction(lambda p: (n := int(p.get("bumped") or 0), p.multi(), p.set("bumped", n + 1)), "bumped")
+
     threads = [threading.Thread(target=bump) for _ in range(3)]
     for thread in threads:
         thread.start()
@@ -174,12 +175,21 @@ def a_dump_by_the_admin(r):
 
 
 TESTS = [
-    strings_numbers_and_many_keys, keys_that_expire, lists, pipelines_transactions_and_watch,
-    scans_see_every_key, channels_and_keyspace_events, what_the_server_tells_of_itself,
-    a_dump_by_the_admin]
+    strings_numbers_and_many_keys,
+    keys_that_expire,
+    lists,
+    pipelines_transactions_and_watch,
+    scans_see_every_key,
+    channels_and_keyspace_events,
+    what_the_server_tells_of_itself,
+    a_dump_by_the_admin,
+]
 
 for protocol in 2, 3:
     for test in TESTS:
-        case(partial(test, client(protocol=protocol)), name=f"redis-py with RESP{protocol}: {test.__name__.replace('_', ' ')}")
+        case(
+            partial(test, client(protocol=protocol)),
+            name=f"redis-py with RESP{protocol}: {test.__name__.replace('_', ' ')}",
+        )
 with node:
     main()

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Job queues, locks, limiters and schedulers that people use with Redis: each does a real job."""
+
 import asyncio
 import importlib.metadata
 import operator
@@ -36,6 +37,7 @@ def redis_py_locks():
 
 def redis_py_caches_on_the_client():
     from redis.cache import CacheConfig
+
     cached, other = client(protocol=3, cache_config=CacheConfig()), client()
     other.set("cached", "1")
     assert cached.get("cached") == b"1" and cached.get("cached") == b"1"
@@ -48,6 +50,7 @@ def redis_py_caches_on_the_client():
 def celery_runs_a_task():
     from celery import Celery
     from celery.contrib.testing.worker import start_worker
+
     app = Celery("jobs", broker=URL + "/1", backend=URL + "/1")
     task = app.task(name="add")(add)
     with start_worker(app, perform_ping_check=False, pool="solo"):
@@ -57,6 +60,7 @@ def celery_runs_a_task():
 
 def rq_runs_a_job():
     from rq import Queue, SimpleWorker
+
     # A worker sends CLIENT LIST, which is the admin's.
     admin = client(password="the operator's")
     queue = Queue("rq", connection=admin)
@@ -82,6 +86,7 @@ def taskiq_runs_tasks_from_a_stream():
                 await asyncio.sleep(0.01)
         worker.cancel()
         await broker.shutdown()
+
     asyncio.run(run())
 
 
@@ -105,6 +110,7 @@ def faststream_reads_a_stream_alone_and_in_a_group():
             await broker.publish(number, stream="orders")
         assert [await asyncio.wait_for(heard.get(), LIMIT) for _ in range(20)] == list(range(0, 40, 2))
         await broker.stop()
+
     asyncio.run(run())
 
 
@@ -126,6 +132,7 @@ def bullmq_runs_jobs():
         assert sorted([await asyncio.wait_for(results.get(), LIMIT) for _ in range(3)]) == [2, 4, 6]
         await worker.close()
         await queue.close()
+
     asyncio.run(run())
     events = [fields[b"event"] for _, fields in client(db=13).xrange("bull:bull:events")]
     assert events.count(b"completed") == 3, events
@@ -133,6 +140,7 @@ def bullmq_runs_jobs():
 
 def huey_runs_a_task():
     from huey import RedisHuey
+
     huey = RedisHuey("huey", url=URL + "/2")
     result = huey.task()(add)(2, 3)
     later = huey.task(name="later")(add).schedule((1, 1), delay=60)
@@ -148,23 +156,27 @@ def arq_runs_a_job():
     from arq import create_pool
     from arq.connections import RedisSettings
     from arq.worker import Worker, func
+
     settings = RedisSettings(port=node.port, database=3)
 
     async def run():
         pool = await create_pool(settings)
         job = await pool.enqueue_job("arq_sum", 2, 3)
-        worker = Worker([func(arq_sum, name="arq_sum")], redis_settings=settings, burst=True, poll_delay=0.05,
-                        handle_signals=False)
+        worker = Worker(
+            [func(arq_sum, name="arq_sum")], redis_settings=settings, burst=True, poll_delay=0.05, handle_signals=False
+        )
         await worker.main()
         assert await job.result(timeout=LIMIT) == 5
         await worker.close()
         await pool.aclose()
+
     asyncio.run(run())
 
 
 def dramatiq_runs_an_actor():
     import dramatiq
     from dramatiq.brokers.redis import RedisBroker
+
     broker = RedisBroker(url=URL + "/4")
     done = threading.Event()
     actor = dramatiq.actor(lambda: done.set(), actor_name="done", broker=broker)
@@ -193,12 +205,14 @@ def saq_runs_a_job():
         await worker.stop()
         task.cancel()
         await queue.disconnect()
+
     asyncio.run(run())
 
 
 def apscheduler_keeps_jobs():
     from apscheduler.jobstores.redis import RedisJobStore
     from apscheduler.schedulers.background import BackgroundScheduler
+
     scheduler = BackgroundScheduler(jobstores={"default": RedisJobStore(db=6, port=node.port)})
     scheduler.start()
     scheduler.add_job(print, "interval", seconds=1000, id="one")
@@ -220,6 +234,7 @@ def channels_reach_a_group():
         message = await asyncio.wait_for(layer.receive(mine), LIMIT)
         assert message["text"] == "hello"
         await layer.close_pools()
+
     asyncio.run(run())
 
 
@@ -234,11 +249,13 @@ def channels_publish_to_a_group():
         message = await asyncio.wait_for(layer.receive(mine), LIMIT)
         assert message["text"] == "hello"
         await layer.flush()
+
     asyncio.run(run())
 
 
 def limits_count_requests():
     from limits import parse, storage, strategies
+
     for kind in strategies.FixedWindowRateLimiter, strategies.MovingWindowRateLimiter:
         limiter = kind(storage.storage_from_string(URL + "/8"))
         rule = parse("3/hour")
@@ -248,6 +265,7 @@ def limits_count_requests():
 def flask_limiter_refuses():
     from flask import Flask
     from flask_limiter import Limiter
+
     app = Flask("limited")
     limiter = Limiter(lambda: "me", app=app, storage_uri=URL + "/9", default_limits=["2/hour"])
     app.route("/")(lambda: "hello")
@@ -257,6 +275,7 @@ def flask_limiter_refuses():
 
 def python_redis_lock_locks():
     import redis_lock
+
     with redis_lock.Lock(client(), "mine", expire=20) as lock:
         assert lock.locked() and not redis_lock.Lock(client(), "mine").acquire(blocking=False)
     assert not redis_lock.Lock(client(), "mine").locked()
@@ -265,9 +284,11 @@ def python_redis_lock_locks():
 def django_redis_caches():
     import django
     from django.conf import settings
+
     settings.configure(CACHES={"default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URL + "/10"}})
     django.setup()
     from django.core.cache import cache
+
     cache.set("a", {"x": 1}, 30)
     assert cache.get("a") == {"x": 1} and cache.ttl("a") > 20
     cache.set("n", 1)
@@ -276,13 +297,24 @@ def django_redis_caches():
 
 
 JOBS = {
-    redis_py_locks: "redis", redis_py_caches_on_the_client: "redis", celery_runs_a_task: "celery",
-    rq_runs_a_job: "rq", huey_runs_a_task: "huey", arq_runs_a_job: "arq", dramatiq_runs_an_actor: "dramatiq",
-    saq_runs_a_job: "saq", apscheduler_keeps_jobs: "APScheduler", channels_reach_a_group: "channels_redis",
-    channels_publish_to_a_group: "channels_redis", limits_count_requests: "limits",
-    flask_limiter_refuses: "Flask-Limiter", python_redis_lock_locks: "python-redis-lock",
-    django_redis_caches: "django-redis", taskiq_runs_tasks_from_a_stream: "taskiq-redis",
-    faststream_reads_a_stream_alone_and_in_a_group: "faststream", bullmq_runs_jobs: "bullmq",
+    redis_py_locks: "redis",
+    redis_py_caches_on_the_client: "redis",
+    celery_runs_a_task: "celery",
+    rq_runs_a_job: "rq",
+    huey_runs_a_task: "huey",
+    arq_runs_a_job: "arq",
+    dramatiq_runs_an_actor: "dramatiq",
+    saq_runs_a_job: "saq",
+    apscheduler_keeps_jobs: "APScheduler",
+    channels_reach_a_group: "channels_redis",
+    channels_publish_to_a_group: "channels_redis",
+    limits_count_requests: "limits",
+    flask_limiter_refuses: "Flask-Limiter",
+    python_redis_lock_locks: "python-redis-lock",
+    django_redis_caches: "django-redis",
+    taskiq_runs_tasks_from_a_stream: "taskiq-redis",
+    faststream_reads_a_stream_alone_and_in_a_group: "faststream",
+    bullmq_runs_jobs: "bullmq",
 }
 
 

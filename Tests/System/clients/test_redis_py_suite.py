@@ -4,6 +4,7 @@
 SOURCES is redis-py's unpacked source package (`pip download --no-deps --no-binary redis redis`); it needs pytest,
 pytest-asyncio and pytest-timeout. Tests of streams, of ACL users and of other servers are left out.
 """
+
 import subprocess
 import sys
 
@@ -12,7 +13,22 @@ from node import Node
 FILES = ["commands", "pipeline", "scripting", "function", "lock", "encoding", "monitor"]
 
 with Node("--shards", "2", ADMIN_PASSWORD="") as node:
-    sys.exit(subprocess.call(
-        [sys.executable, "-m", "pytest", "-q", "--tb=line", "--timeout=10", f"--redis-url=redis://{node.address}/0",
-         "-m", "not onlycluster and not redismod and not replica", "-k", "not test_x and not test_acl",
-         *(f"tests/test_{name}.py" for name in FILES)], cwd=sys.argv[1]))
+    sys.exit(
+        subprocess.call(
+            [
+                sys.executable,
+                "-m",
+                "pytest",
+                "-q",
+                "--tb=line",
+                "--timeout=10",
+                f"--redis-url=redis://{node.address}/0",
+                "-m",
+                "not onlycluster and not redismod and not replica",
+                "-k",
+                "not test_x and not test_acl",
+                *(f"tests/test_{name}.py" for name in FILES),
+            ],
+            cwd=sys.argv[1],
+        )
+    )

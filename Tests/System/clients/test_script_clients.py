@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Libraries that work with Lua scripts, unchanged: locks and rate limiters."""
+
 import threading
 import time
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Clients that speak TLS and HTTP/2, unchanged, against a node with a certificate of `needletail cert`."""
+
 import asyncio
 import json
 import shutil
@@ -30,8 +31,9 @@ node.put("/t/key/a", {"n": 1}, token)
 
 
 def curl(*arguments):
-    return subprocess.run(["curl", "-sS", "--cacert", authority, *arguments], check=True, timeout=LIMIT,
-                          capture_output=True, text=True).stdout
+    return subprocess.run(
+        ["curl", "-sS", "--cacert", authority, *arguments], check=True, timeout=LIMIT, capture_output=True, text=True
+    ).stdout
 
 
 @case
@@ -50,10 +52,31 @@ def curl_sends_a_long_body_over_http2():
     need(shutil.which("curl"), "curl")
     value = json.dumps({"value": "x" * 3_000_000})
     text = subprocess.run(
-        ["curl", "-sS", "--cacert", authority, "-X", "PUT", "-H", f"Authorization: Bearer {token}",
-         "-H", "Content-Type: application/json", "--data-binary", "@-", "-o", "/dev/null", "-w", "%{http_code}",
-         f"https://localhost:{node.port}/t/key/long"],
-        input=value, check=True, timeout=LIMIT, capture_output=True, text=True).stdout
+        [
+            "curl",
+            "-sS",
+            "--cacert",
+            authority,
+            "-X",
+            "PUT",
+            "-H",
+            f"Authorization: Bearer {token}",
+            "-H",
+            "Content-Type: application/json",
+            "--data-binary",
+            "@-",
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{http_code}",
+            f"https://localhost:{node.port}/t/key/long",
+        ],
+        input=value,
+        check=True,
+        timeout=LIMIT,
+        capture_output=True,
+        text=True,
+    ).stdout
     assert text == "201", text
     assert len(curl(f"https://localhost:{node.port}/t/key/long")) > 3_000_000
 
@@ -63,7 +86,11 @@ def redis_cli_over_tls():
     need(shutil.which("redis-cli"), "redis-cli")
     text = subprocess.run(
         ["redis-cli", "--tls", "--cacert", authority, "-h", "localhost", "-p", str(node.port), "SET", "k", "v"],
-        check=True, timeout=LIMIT, capture_output=True, text=True).stdout
+        check=True,
+        timeout=LIMIT,
+        capture_output=True,
+        text=True,
+    ).stdout
     assert text == "OK\n", text
 
 
@@ -71,6 +98,7 @@ def redis_cli_over_tls():
 def redis_py_over_tls():
     need(find_spec("redis"), "redis")
     import redis
+
     client = redis.Redis("localhost", node.port, ssl=True, ssl_ca_certs=authority, socket_timeout=LIMIT)
     assert client.set("a", "1") and client.incr("a") == 2
     with client.pipeline() as pipeline:
@@ -84,6 +112,7 @@ def httpx_with_pythons_h2():
     need(find_spec("httpx"), "httpx")
     need(find_spec("h2"), "h2")
     import httpx
+
     context = ssl.create_default_context(cafile=authority)
     with httpx.Client(http2=True, http1=False, verify=context, timeout=LIMIT) as client:
         for _ in range(20):
@@ -110,14 +139,18 @@ def forty_tabs_of_one_host_are_all_live():
                 await tab.until("window.last?.includes('to all tabs')")
         finally:
             browser.stop()
+
     asyncio.run(play())
 
 
 @case
 def no_request_is_lost_while_the_certificate_is_renewed():
     need(shutil.which("h2load"), "h2load")
-    with subprocess.Popen(["h2load", "-D", "2", "-c", "8", "-m", "4", f"https://localhost:{node.port}/t/key/a"],
-                          stdout=subprocess.PIPE, text=True) as load:
+    with subprocess.Popen(
+        ["h2load", "-D", "2", "-c", "8", "-m", "4", f"https://localhost:{node.port}/t/key/a"],
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as load:
         while load.poll() is None:
             make_certificate()
             node.process.send_signal(signal.SIGHUP)

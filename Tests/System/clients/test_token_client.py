@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Tokens that an application brings along: made by PyJWT with each algorithm, with the claims that
 Keycloak, Auth0 and Supabase put into theirs, and forged in twenty ways."""
+
 import base64
 import http.server
 import json
@@ -27,8 +28,7 @@ keys = {
 
 
 def public(key):
-    return key.public_key().public_bytes(
-        serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
 def key_set(names):
@@ -82,15 +82,40 @@ def tokens_of_each_algorithm_work():
 def claims_of_login_services_work():
     now = int(time.time())
     keycloak = claims(
-        "f2b0b9c3-4d5b-4c7e", iss="https://id.example/realms/app", aud=["account", "app"], typ="Bearer",
-        azp="web", session_state="x", acr="1", realm_access={"roles": ["user"] * 60}, iat=now,
-        scope="openid profile", email_verified=True, name="Alice", preferred_username="alice")
+        "f2b0b9c3-4d5b-4c7e",
+        iss="https://id.example/realms/app",
+        aud=["account", "app"],
+        typ="Bearer",
+        azp="web",
+        session_state="x",
+        acr="1",
+        realm_access={"roles": ["user"] * 60},
+        iat=now,
+        scope="openid profile",
+        email_verified=True,
+        name="Alice",
+        preferred_username="alice",
+    )
     auth0 = claims(
-        "auth0|65f1c2", iss="https://app.eu.auth0.com/", aud=["app", "https://app/userinfo"], iat=now,
-        azp="abc", scope="openid", permissions=[])
+        "auth0|65f1c2",
+        iss="https://app.eu.auth0.com/",
+        aud=["app", "https://app/userinfo"],
+        iat=now,
+        azp="abc",
+        scope="openid",
+        permissions=[],
+    )
     supabase = claims(
-        "7c9e6679-7425", iss="https://x.supabase.co/auth/v1", aud="app", role="authenticated", iat=now,
-        app_metadata={"provider": "email"}, user_metadata={}, is_anonymous=False, aal="aal1")
+        "7c9e6679-7425",
+        iss="https://x.supabase.co/auth/v1",
+        aud="app",
+        role="authenticated",
+        iat=now,
+        app_metadata={"provider": "email"},
+        user_metadata={},
+        is_anonymous=False,
+        aal="aal1",
+    )
     file = with_file(key_set({"r1": ("RS256", keys["RS256"]), "e1": ("ES256", keys["ES256"])}))
     there = Node("--token-keys", file, "--token-audience", "app", JWT_SECRET=SECRET)
     try:
@@ -122,6 +147,7 @@ def forgeries_do_not():
     def hs256(secret, header={"alg": "HS256"}):
         import hashlib
         import hmac
+
         text = f"{part(header)}.{body}"
         return f"{text}.{part(hmac.new(secret, text.encode(), hashlib.sha256).digest())}"
 
@@ -137,22 +163,26 @@ def forgeries_do_not():
         "another secret": signed("HS256", key="another secret that is just as long"),
         "another key": signed("RS256", key=other),
         "a key of its own": jwt.encode(
-            claims(), other, "RS256", headers={"jwk": json.loads(
-                jwt.get_algorithm_by_name("RS256").to_jwk(other.public_key()))}),
+            claims(),
+            other,
+            "RS256",
+            headers={"jwk": json.loads(jwt.get_algorithm_by_name("RS256").to_jwk(other.public_key()))},
+        ),
         "a key's address of its own": jwt.encode(
-            claims(), other, "RS256", headers={"jku": "https://evil.example/keys"}),
+            claims(), other, "RS256", headers={"jku": "https://evil.example/keys"}
+        ),
         "another algorithm's signature": f"{part({'alg': 'RS256'})}.{es[1]}.{es[2]}",
         "a signature of zeros": f"{es[0]}.{es[1]}.{part(bytes(64))}",
         "HS512": jwt.encode(claims(), SECRET * 2, "HS512"),
         "PS256": jwt.encode(claims(), keys["RS256"], "PS256"),
-        "an extension that has to be understood": hs256(
-            SECRET.encode(), {"alg": "HS256", "crit": ["exp"], "exp": 1}),
+        "an extension that has to be understood": hs256(SECRET.encode(), {"alg": "HS256", "crit": ["exp"], "exp": 1}),
         "expired": signed("HS256", claims() | {"exp": int(time.time()) - 1}),
         "not yet in force": signed("HS256", claims(nbf=int(time.time()) + 600)),
         "without an end": signed("HS256", {"sub": "alice"}),
         "nobody's": signed("HS256", {"exp": int(time.time()) + 600}),
-        "one of the node's own": signed("HS256", claims(
-            "00000000000000000000000001", iss="needletail", name="admin", typ="access")),
+        "one of the node's own": signed(
+            "HS256", claims("00000000000000000000000001", iss="needletail", name="admin", typ="access")
+        ),
         "an admin by a public key": signed("RS256", claims(needletail="admin")),
     }
     try:
@@ -161,10 +191,12 @@ def forgeries_do_not():
                 assert owner(there, token) is None, name
             status, _ = there.ask("PUT", "/t", {"read": "admin"}, token)
             assert status in (401, 403), name
-        assert there.ask("POST", "/token/revoke", {"sub": "alice"}, signed("RS256", claims(needletail="backend")))[0] == 403
+        assert (
+            there.ask("POST", "/token/revoke", {"sub": "alice"}, signed("RS256", claims(needletail="backend")))[0]
+            == 403
+        )
         assert owner(there, ".".join(good)) == "app:alice"
-        status, _ = there.ask(
-            "PUT", "/t", {"read": "public"}, signed("HS256", claims(needletail="admin")))
+        status, _ = there.ask("PUT", "/t", {"read": "public"}, signed("HS256", claims(needletail="admin")))
         assert status == 200
     finally:
         there.remove()
@@ -175,9 +207,27 @@ def keys_from_an_address_are_read_and_kept():
     folder = tempfile.mkdtemp()
     certificate, key = folder + "/c.pem", folder + "/k.pem"
     subprocess.run(
-        ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", certificate,
-         "-days", "2", "-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost"],
-        check=True, capture_output=True)
+        [
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "rsa:2048",
+            "-nodes",
+            "-keyout",
+            key,
+            "-out",
+            certificate,
+            "-days",
+            "2",
+            "-subj",
+            "/CN=localhost",
+            "-addext",
+            "subjectAltName=DNS:localhost",
+        ],
+        check=True,
+        capture_output=True,
+    )
     served = {"document": key_set({"r1": ("RS256", keys["RS256"])}), "count": 0}
 
     class Answer(http.server.BaseHTTPRequestHandler):
@@ -197,8 +247,13 @@ def keys_from_an_address_are_read_and_kept():
     server.socket = context.wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     there = Node(
-        "--token-keys", f"https://localhost:{server.server_port}/jwks", "--token-audience", "app",
-        JWT_SECRET=SECRET, SSL_CERT_FILE=certificate)
+        "--token-keys",
+        f"https://localhost:{server.server_port}/jwks",
+        "--token-audience",
+        "app",
+        JWT_SECRET=SECRET,
+        SSL_CERT_FILE=certificate,
+    )
     try:
         assert owner(there, signed("RS256", claims(aud="app"), kid="r1")) == "app:alice"
         served["document"] = b""

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Caches and sessions of Python's web frameworks, with nothing changed but the port."""
+
 from flask import Flask
 from flask_caching import Cache
 
@@ -11,15 +12,19 @@ from harness.run import case, main
 
 node = Node("--shards", "2")
 settings.configure(
-    CACHES={"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache",
-                        "LOCATION": f"redis://{node.address}"}},
+    CACHES={
+        "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": f"redis://{node.address}"}
+    },
     SESSION_ENGINE="django.contrib.sessions.backends.cache",
-    INSTALLED_APPS=["django.contrib.sessions"], SECRET_KEY="of no worth")
+    INSTALLED_APPS=["django.contrib.sessions"],
+    SECRET_KEY="of no worth",
+)
 
 
 @case
 def django_caches():
     from django.core.cache import cache
+
     cache.set("a", {"x": 1}, 30)
     assert cache.get("a") == {"x": 1} and "a" in cache
     assert not cache.add("a", 2) and cache.add("b", 2) and cache.incr("b") == 3
@@ -35,6 +40,7 @@ def django_caches():
 @case
 def django_keeps_sessions_over_a_restart():
     from django.contrib.sessions.backends.cache import SessionStore
+
     session = SessionStore()
     session["user"] = 7
     session.save()

@@ -1,4 +1,5 @@
 """WebKitGTK on a virtual screen, driven by WebDriver. It has Safari's engine, but another network stack."""
+
 import asyncio
 import base64
 import contextlib
@@ -27,7 +28,9 @@ class WebKitPage(Page):
         self.driver, self.session = driver, session
 
     async def call(self, method, path, **body):
-        reply = await asyncio.to_thread(self.driver.request, method, f"/session/{self.session}{path}", json=body or None)
+        reply = await asyncio.to_thread(
+            self.driver.request, method, f"/session/{self.session}{path}", json=body or None
+        )
         assert reply.is_success, reply.text
         return reply.json()["value"]
 
@@ -47,15 +50,22 @@ def webkit(url):
     """A new browser that shows this address."""
     need(all(map(shutil.which, ["WebKitWebDriver", "xvfb-run", "xauth"])), "webkit2gtk-driver, xvfb and xauth")
     port = free_port()
-    with tempfile.TemporaryDirectory(prefix="needletail-webkit-", ignore_cleanup_errors=True) as home, \
-            httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=3 * LIMIT) as driver:
+    with (
+        tempfile.TemporaryDirectory(prefix="needletail-webkit-", ignore_cleanup_errors=True) as home,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=3 * LIMIT) as driver,
+    ):
         process = subprocess.Popen(
-            ["xvfb-run", "--auto-servernum", "WebKitWebDriver", f"--port={port}"], env={**os.environ, "HOME": home, "TMPDIR": home},
-            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
+            ["xvfb-run", "--auto-servernum", "WebKitWebDriver", f"--port={port}"],
+            env={**os.environ, "HOME": home, "TMPDIR": home},
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
 
         def is_listening():
             with contextlib.suppress(httpx.TransportError):
                 return driver.get("/status").is_success
+
         try:
             until(is_listening, "WebKitWebDriver does not listen", pause=0.05)
             reply = driver.post("/session", json={"capabilities": {}})

@@ -1,4 +1,5 @@
 """Prefixes and the admin's list of connections, across nodes."""
+
 import signal
 from contextlib import closing
 
@@ -34,10 +35,11 @@ def the_admin_sees_and_closes_connections_of_other_nodes_and_learns_which_are_si
 
     def watchers(answer):
         return [row for row in answer["connections"] if row["topics"] == ["far/away/*"]]
+
     with closing(Connection(there)) as stream:
         stream.send(request("GET", "/far/subscribe?prefix=away/"))
         head = stream.head()
-        row, = eventually(lambda: watchers(listed()), "the stream of another node is not listed")
+        (row,) = eventually(lambda: watchers(listed()), "the stream of another node is not listed")
         same([row["node"], watchers(listed(""))], [there.address, []])
         here.expect(404, "DELETE", f"/admin/connections/127.0.0.1:1?node={there.address}", token=admin)
         here.expect(200, "DELETE", f"/admin/connections/{row['address']}?node={there.address}", token=admin)

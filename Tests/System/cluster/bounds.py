@@ -1,4 +1,5 @@
 """What one client of a cluster must not do to the data, to the memory and to other clients."""
+
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -28,16 +29,22 @@ def a_hash_cannot_outgrow_a_message_in_one_command(nodes, spare):
 @BRIEF.append
 def a_long_field_that_expires_at_once_is_gone_on_all_nodes(nodes, spare):
     with closing(Redis(nodes[0])) as redis:
-        redis.pipeline(("HSET", "brief", "secret", "s" * 100_000), ("WAIT", 2, 0),
-                       ("HPEXPIRE", "brief", 1, "FIELDS", 1, "secret"))
+        redis.pipeline(
+            ("HSET", "brief", "secret", "s" * 100_000), ("WAIT", 2, 0), ("HPEXPIRE", "brief", 1, "FIELDS", 1, "secret")
+        )
     eventually(lambda: not any(node.redis("EXISTS", "brief") for node in nodes), "a node keeps the field")
 
 
 @BRIEF.append
 def changes_of_a_long_value_that_expires_soon_share_one_copy(nodes, spare):
     before = peak_mib(nodes[0])
-    Redis(nodes[0]).pipeline(("HSET", "soon", "long", "v" * (1 << 20)), ("MULTI",), ("PEXPIRE", "soon", 900),
-                             *[("HINCRBY", "soon", "n", 1)] * 400, ("EXEC",))
+    Redis(nodes[0]).pipeline(
+        ("HSET", "soon", "long", "v" * (1 << 20)),
+        ("MULTI",),
+        ("PEXPIRE", "soon", 900),
+        *[("HINCRBY", "soon", "n", 1)] * 400,
+        ("EXEC",),
+    )
     same(peak_mib(nodes[0]) - before < 100, True)
 
 
@@ -106,13 +113,19 @@ def changes_behind_an_open_transaction_do_not_pile_up(nodes, spare):
             slow, count = pool.submit(one.redis, "EVAL", script, 1, "held", int(time.time()) + 5), 0
             while not slow.done():
                 count += 1
-                redis.pipeline(("HSET", "long", "c", count), ("SET", "gone", 1), ("DEL", "gone"),
-                               *[("SET", "short", f"{count:4000}")] * 100)
+                redis.pipeline(
+                    ("HSET", "long", "c", count),
+                    ("SET", "gone", 1),
+                    ("DEL", "gone"),
+                    *[("SET", "short", f"{count:4000}")] * 100,
+                )
             slow.result()
         same(peak_mib(one) - before < 150, True)
         same(redis("WAIT", 1, 0), 1)
-        same(Redis(two).pipeline(("HGET", "long", "c"), ("GET", "short"), ("EXISTS", "gone")),
-             [str(count), f"{count:4000}", 0])
+        same(
+            Redis(two).pipeline(("HGET", "long", "c"), ("GET", "short"), ("EXISTS", "gone")),
+            [str(count), f"{count:4000}", 0],
+        )
 
 
 @LONG.append

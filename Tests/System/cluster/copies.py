@@ -1,4 +1,5 @@
 """Files and records whose copies are counted on the nodes' disks, and compared with what the status says."""
+
 import ctypes
 import random
 import re
@@ -29,7 +30,7 @@ def unpacked_blocks(snapshot):
     for block in re.finditer(rb"(?s)nblk(.{8}).{12}(?=\x28\xb5\x2f\xfd)", snapshot):
         size, unpacked_size = struct.unpack("<II", block[1])
         unpacked = ctypes.create_string_buffer(unpacked_size)
-        frame = snapshot[block.end():block.end() + size]
+        frame = snapshot[block.end() : block.end() + size]
         frame_size = ZSTD.ZSTD_findFrameCompressedSize(frame, ctypes.c_size_t(len(frame)))
         ZSTD.ZSTD_decompress(unpacked, ctypes.c_size_t(unpacked_size), frame, ctypes.c_size_t(frame_size))
         yield unpacked.raw
@@ -96,6 +97,7 @@ class Copies:
                     return path.exists() and read(path) == content
                 # A journal also has the records that its node has given away since.
                 return name in keys[node] and node.address in groups[group_of(name, "counted")]
+
             if not (short := [name for name in short if sum(has(node, name) for node in self.nodes) < COPIES]):
                 break
         return short
@@ -110,8 +112,11 @@ class Copies:
     def is_well(self):
         def says_so(node):
             with suppress(subprocess.TimeoutExpired):
-                done = subprocess.run([self.binary, "status", f"http://{node.address}"], capture_output=True, text=True, timeout=10)
+                done = subprocess.run(
+                    [self.binary, "status", f"http://{node.address}"], capture_output=True, text=True, timeout=10
+                )
                 return done.stdout.startswith("All is well.")
+
         return all(together(says_so, self.nodes))
 
     def compare(self):
@@ -121,11 +126,15 @@ class Copies:
             return False
         short = self.short(began - GRACE_S)
         # A fault may have struck while the disks were read.
-        if short and not (self.is_well() and (short := set(short) & set(self.short(began - GRACE_S))) and self.is_well()):
+        if short and not (
+            self.is_well() and (short := set(short) & set(self.short(began - GRACE_S))) and self.is_well()
+        ):
             return False
         if short:
-            raise Failure(f"all nodes say 'All is well.', but {len(short)} records and files have fewer than {COPIES} copies:"
-                          f" {sorted(short)[:10]}")
+            raise Failure(
+                f"all nodes say 'All is well.', but {len(short)} records and files have fewer than {COPIES} copies:"
+                f" {sorted(short)[:10]}"
+            )
         self.well_count += 1
         return True
 
@@ -140,6 +149,7 @@ class Copies:
                     pass
                 except Exception as failure:
                     self.failure = self.failure or failure
+
         self.watcher = threading.Thread(target=watch, daemon=True)
         self.watcher.start()
 

@@ -1,4 +1,5 @@
 """The application of notifications.py: a backend numbers the entries of each inbox from 0, and a device follows each inbox."""
+
 import asyncio
 import functools
 import importlib.util
@@ -62,17 +63,24 @@ class Inbox:
 
     def follow(self, url):
         """The device runs until the log is closed."""
+
         def on_reset():
-            self.report(f"the device of inbox {self.name} got a reset after {self.got[-1].offset if self.got else 'nothing'}")
+            self.report(
+                f"the device of inbox {self.name} got a reset after {self.got[-1].offset if self.got else 'nothing'}"
+            )
 
         async def run():
-            async with connect(url, sign_token(SIGNING_KEY, self.name, read=[f"inbox/{self.name}"], seconds=TOKEN_S)) as client:
+            async with connect(
+                url, sign_token(SIGNING_KEY, self.name, read=[f"inbox/{self.name}"], seconds=TOKEN_S)
+            ) as client:
                 async for entry in client.follow("inbox", self.name, "start", on_reset=on_reset):
                     self.got.append(Got(entry["value"]["number"], entry["offset"], now()))
+
         self.device = self._start(run, "the device")
 
     def send(self, append, first_at, every_s, ends):
         """Each append waits for the one before it, so the order is defined. After a delay they catch up at twice the rate."""
+
         async def run():
             await asyncio.sleep(first_at - now())
             while not ends.is_set():
@@ -81,6 +89,7 @@ class Inbox:
                 offset = await append("inbox", self.name, {"number": len(self.sent), "title": "Your order has shipped"})
                 self.sent.append(Sent(offset, began, now()))
                 await asyncio.sleep(max(first_at + len(self.sent) * every_s, began + every_s / 2) - now())
+
         self.sender = self._start(run, "the backend")
 
     def has_got(self, count):
@@ -95,21 +104,29 @@ class Inbox:
     def delays_s(self, since, until):
         """From each append that began in this period to its arrival."""
         arrivals = {got.number: got.at for got in reversed(self.got)}
-        return [arrivals[number] - sent.began for number, sent in enumerate(self.sent)
-                if since <= sent.began < until and number in arrivals]
+        return [
+            arrivals[number] - sent.began
+            for number, sent in enumerate(self.sent)
+            if since <= sent.began < until and number in arrivals
+        ]
 
     def flaws(self, numbers):
         """Compares what a device or a node has with what was acknowledged."""
         counts = Counter(numbers)
         firsts = list(counts)
-        return {"lost": [number for number in range(len(self.sent)) if number not in counts],
-                "repeated": list((counts - Counter(firsts)).elements()),
-                "out of order": [later for earlier, later in zip(firsts, firsts[1:]) if later < earlier]}
+        return {
+            "lost": [number for number in range(len(self.sent)) if number not in counts],
+            "repeated": list((counts - Counter(firsts)).elements()),
+            "out of order": [later for earlier, later in zip(firsts, firsts[1:]) if later < earlier],
+        }
 
     def moved(self):
         """The entries that reached the device with another offset than their acknowledgement had."""
-        return [got.number for got in self.got
-                if got.number < len(self.sent) and self.sent[got.number].offset not in (None, got.offset)]
+        return [
+            got.number
+            for got in self.got
+            if got.number < len(self.sent) and self.sent[got.number].offset not in (None, got.offset)
+        ]
 
     def story(self, number, zero):
         """What happened to one entry, with times since `zero`."""
@@ -126,6 +143,7 @@ class Inbox:
                 await work()
             except Exception as error:
                 self.report(f"{who} of inbox {self.name} gave up after {len(self.sent)} appends: {error!r}")
+
         return spawn(run())
 
 

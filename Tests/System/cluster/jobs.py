@@ -1,4 +1,5 @@
 """A queue and a counter that clients of all nodes change, and what WAIT has confirmed of them."""
+
 import random
 import time
 from contextlib import closing, contextmanager, suppress
@@ -84,9 +85,13 @@ class Jobs:
                 raise Failure(f"{node.name} has the count {last}, but WAIT confirmed {counts[-1][0]}")
             lost = {*self.former, *self.pushed} - {*self.popped, *node.redis("LRANGE", "queue", 0, -1)}
             if len(lost) > len(self.open_pops):
-                raise Failure(f"{node.name} lacks {len(lost)} confirmed jobs, and {len(self.open_pops)} pops"
-                              f" have an open outcome: {sorted(lost)[:10]}")
+                raise Failure(
+                    f"{node.name} lacks {len(lost)} confirmed jobs, and {len(self.open_pops)} pops"
+                    f" have an open outcome: {sorted(lost)[:10]}"
+                )
 
     def __str__(self):
-        return (f"{len(self.pushed)} jobs and {len(self.counts)} counts confirmed,"
-                f" {len(self.popped)} pops and {len(self.open_pops)} with an open outcome")
+        return (
+            f"{len(self.pushed)} jobs and {len(self.counts)} counts confirmed,"
+            f" {len(self.popped)} pops and {len(self.open_pops)} with an open outcome"
+        )

@@ -1,4 +1,5 @@
 """Checks that the history of one key is linearizable, by the search of Wing and Gong."""
+
 import heapq
 import itertools
 from collections import namedtuple
@@ -39,6 +40,7 @@ def unexplained(history):
         if all(other & ~used for other in others):
             others.append(used)
             heapq.heappush(states, (guesses * GUESS_COST - done.bit_count(), next(order), done, used, guesses, value))
+
     while states:
         *_, done, used, guesses, value = heapq.heappop(states)
         first = (~done & done + 1).bit_length() - 1
@@ -58,4 +60,4 @@ def unexplained(history):
         for place, one in enumerate(unsure):
             if not used >> place & 1 and one.began <= first_end:
                 add(done, used | 1 << place, guesses + 1, apply(value, one.verb, one.argument)[0])
-    return answered[max(0, furthest - 5):furthest + 5]
+    return answered[max(0, furthest - 5) : furthest + 5]

@@ -1,4 +1,5 @@
 """Logs on three nodes: what they promise, and the producers that append while nodes fail."""
+
 import time
 from contextlib import closing
 
@@ -27,13 +28,17 @@ class Appends:
 
     def __init__(self, nodes, token):
         self.nodes, self.token, self.round = nodes, token, 0
-        eventually(lambda: nodes[0].ask("PUT", "/appends", {"logs": "eventual"}, token).status == 200, "the rule is refused")
+        eventually(
+            lambda: nodes[0].ask("PUT", "/appends", {"logs": "eventual"}, token).status == 200, "the rule is refused"
+        )
 
     def begin(self):
         self.round += 1
         self.strong = Log(f"/db9/log/round{self.round}", self.token)
         self.eventual = Log(f"/appends/log/round{self.round}", self.token, may_lose=True)
-        self.producers = {(log, node): Producer(log, node.name) for log in [self.strong, self.eventual] for node in self.nodes}
+        self.producers = {
+            (log, node): Producer(log, node.name) for log in [self.strong, self.eventual] for node in self.nodes
+        }
         with closing(Connection(self.nodes[0], PATIENCE_S)) as connection:
             for log in [self.strong, self.eventual]:
                 eventually(lambda: log.create(connection), f"{log.path} cannot be created")
@@ -110,7 +115,9 @@ def all_nodes_drop_entries_that_are_too_old(nodes, spare):
         for node in nodes:
             with closing(Redis(node)) as redis:
                 redis("SELECT", database)
-                eventually(lambda: redis("EXISTS", "aging") and not redis("XLEN", "aging"), f"{node.name} keeps old entries")
+                eventually(
+                    lambda: redis("EXISTS", "aging") and not redis("XLEN", "aging"), f"{node.name} keeps old entries"
+                )
 
 
 @LONG.append
@@ -129,6 +136,7 @@ def a_new_member_gets_the_pages_of_a_log(nodes, spare):
 def the_pages_of_a_deleted_log_go_on_all_nodes(nodes, spare):
     def memory():
         return [node.ask("GET", "/metrics").json["keyspace_bytes"] for node in nodes]
+
     make_strong(nodes[0])
     for database in [0, 9]:
         with closing(Redis(nodes[1])) as redis:
@@ -182,12 +190,15 @@ def an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes, spare)
         nodes[2].kill()
         eventually(lambda: nodes[0].hears() == 2 == nodes[1].hears(), "a dead node still counts as alive")
         eventually(lambda: redis("SET", "warm", 1) and redis("WAIT", 1, 1000), "two nodes confirm no write")
-        eventually(lambda: nodes[0].ask("GET", "/metrics").json["queue_size"] == 0, "the engine does not store the changes")
+        eventually(
+            lambda: nodes[0].ask("GET", "/metrics").json["queue_size"] == 0, "the engine does not store the changes"
+        )
 
         def is_quiet():
             before = sent_bytes(nodes[0])
             time.sleep(2)
             return sent_bytes(nodes[0]) - before < 50_000
+
         eventually(is_quiet, "the node keeps sending although nobody writes")
         costs = []
         for _ in range(5):
@@ -203,5 +214,8 @@ def an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes, spare)
         nodes[2].start().wait_ready()
         settle(nodes)
         same(nodes[2].redis("XLEN", "long-log"), count + 5)
-        same(nodes[2].redis("XRANGE", "long-log", "-", "+", "COUNT", 9), redis("XRANGE", "long-log", "-", "+", "COUNT", 9))
+        same(
+            nodes[2].redis("XRANGE", "long-log", "-", "+", "COUNT", 9),
+            redis("XRANGE", "long-log", "-", "+", "COUNT", 9),
+        )
         redis("DEL", "long-log")

@@ -1,4 +1,5 @@
 """What docs/guides/cluster.md promises to operators: options, engines, and starts after an accident."""
+
 import glob
 import os
 import shutil
@@ -39,8 +40,10 @@ def shared_engine(program, payload):
     port = free_port()
     with tempfile.TemporaryDirectory(prefix="cluster-faults-") as folder:
         with open(folder + "/conf", "w") as file:
-            file.write(f'listen: "127.0.0.1:{port}"\nmax_payload: {payload}\njetstream {{ store_dir: "{folder}" }}\n'
-                       "accounts { OURS { jetstream: enabled, users: [{user: ann, password: unspoken}] } }\n")
+            file.write(
+                f'listen: "127.0.0.1:{port}"\nmax_payload: {payload}\njetstream {{ store_dir: "{folder}" }}\n'
+                "accounts { OURS { jetstream: enabled, users: [{user: ann, password: unspoken}] } }\n"
+            )
         with subprocess.Popen([program, "-c", file.name], stderr=subprocess.PIPE, text=True) as engine:
             try:
                 next(line for line in engine.stderr if "Server is ready" in line)
@@ -77,17 +80,28 @@ def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
         same(two.expect(200, "GET", "/new0").json["consistency"], "strong")
         same(Socket(two, admin, timeout=PATIENCE_S).reply("get", table="none", key="k")["status"], 404)
         one.expect(200, "PUT", "/loose", {"consistency": "eventual"}, admin)
-        eventually(lambda: two.ask("GET", "/membership?detail=1").json[f"{one.host}:{one.port}"]["leader"], "nobody leads")
+        eventually(
+            lambda: two.ask("GET", "/membership?detail=1").json[f"{one.host}:{one.port}"]["leader"], "nobody leads"
+        )
         same((os.path.exists(one.directory + "/engine"), "unspoken" in one.log() + two.log()), (False, False))
         two.kill()
         two.start(None, "--consistency", "eventual").ends_with("--consistency strong")
 
         # Without the engine, the node cannot know that a table is absent.
         engines.close()
-        same(together(lambda ask: ask(), [
-            lambda: one.ask("GET", "/none/keys").status, lambda: one.ask("POST", "/none/keys", ["k"]).status,
-            lambda: one.ask("GET", "/none/key/k").status, lambda: one.ask("GET", "/v1/kv/k", None, admin).status,
-            lambda: Socket(one, admin, timeout=PATIENCE_S).reply("keys", table="none")["status"]]), [503] * 5)
+        same(
+            together(
+                lambda ask: ask(),
+                [
+                    lambda: one.ask("GET", "/none/keys").status,
+                    lambda: one.ask("POST", "/none/keys", ["k"]).status,
+                    lambda: one.ask("GET", "/none/key/k").status,
+                    lambda: one.ask("GET", "/v1/kv/k", None, admin).status,
+                    lambda: Socket(one, admin, timeout=PATIENCE_S).reply("keys", table="none")["status"],
+                ],
+            ),
+            [503] * 5,
+        )
         one.expect(404, "GET", "/none/keys", headers=EVENTUAL)
         one.expect(201, "PUT", "/loose/key/k", {"value": 1}, admin)
 
@@ -127,8 +141,12 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
                 same(two.redis("CONFIG", "SET", *change.split()), "OK")
             # The anonymous stream ends.
             same(list(islice(stream.lines(head), 20, 21)), [])
-        for change, why in [("consistency strong", "PUT /TABLE"), ("token-issuer them", "at startup"),
-                            ("signup maybe", "open, closed"), ("signup open scripts admin", "of its own")]:
+        for change, why in [
+            ("consistency strong", "PUT /TABLE"),
+            ("token-issuer them", "at startup"),
+            ("signup maybe", "open, closed"),
+            ("signup open scripts admin", "of its own"),
+        ]:
             same(why in refused(one, "CONFIG", "SET", *change.split()), True)
 
         def check(node):
@@ -139,6 +157,7 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
             same(option(node, "token-issuer"), "us")
             with closing(Redis(node)) as redis:
                 same(redis.pipeline(("AUTH", "ann", "a secret"), ("EVAL", "return 1", 0)), ["OK", 1])
+
         together(check, [one, two])
         one.drain()
         one.start(None, "--table-read", "public").ends_with("leave out --table-read")
@@ -216,6 +235,7 @@ def config_set_turns_eviction_on_and_off_for_running_nodes(nodes, spare):
 def a_flush_that_its_node_does_not_finish_reaches_the_others(nodes, spare):
     def ask(node, *words):
         return Redis(node).pipeline(("SELECT", 5), words)[1]
+
     first, second, _ = nodes
     for stop in [first.kill, first.drain]:
         for part in range(30):
@@ -226,8 +246,10 @@ def a_flush_that_its_node_does_not_finish_reaches_the_others(nodes, spare):
         ask(second, "SET", "9-999", "later")
         first.start().wait_ready()
         for node in nodes:
-            eventually(lambda: ask(node, "DBSIZE") == 1 and ask(node, "GET", "9-999") == "later",
-                       f"{node.name} keeps flushed keys, or has lost a later write")
+            eventually(
+                lambda: ask(node, "DBSIZE") == 1 and ask(node, "GET", "9-999") == "later",
+                f"{node.name} keeps flushed keys, or has lost a later write",
+            )
 
 
 @LONG.append
@@ -243,6 +265,7 @@ def a_node_that_stalls_again_and_again_becomes_ready_beside_a_dead_member(nodes,
         slow.process.send_signal(signal.SIGCONT)
         time.sleep(0.5)
         return slow.ask("GET", "/ready").status == 200
+
     eventually(is_ready, "it waits for the dead member for ever")
     dead.start().wait_ready()
 
@@ -255,7 +278,9 @@ def a_node_catches_up_although_no_engine_has_what_it_missed(nodes, spare):
             node.start(None if node is writer else writer).wait_ready()
         late.drain()
         writer.redis("SET", "missed", 1)
-        eventually(lambda: gauge(writer, "sent_changes_total") and not gauge(writer, "pending_changes"), "nothing is stored")
+        eventually(
+            lambda: gauge(writer, "sent_changes_total") and not gauge(writer, "pending_changes"), "nothing is stored"
+        )
         # The node notes that with its next two syncs.
         time.sleep(3)
         for node in three:
@@ -277,8 +302,13 @@ def an_engine_with_damaged_files_is_replaced(nodes, spare):
     sick.start()
     eventually(lambda: "gets its data from the other nodes" in sick.log(), "the engine is not replaced")
     eventually(lambda: len(open(sick.directory + "/engine/names").readlines()) == 1, "its former name still counts")
-    eventually(lambda: len(glob.glob(sick.directory + "/engine/streams/*/*/streams/*/msgs/*.blk")) >= 2
-               and gauge(sick, "engine_healthy"), "it gets no streams")
+    eventually(
+        lambda: (
+            len(glob.glob(sick.directory + "/engine/streams/*/*/streams/*/msgs/*.blk")) >= 2
+            and gauge(sick, "engine_healthy")
+        ),
+        "it gets no streams",
+    )
     # Now a majority needs the new engine.
     first.drain()
     await_majority([second, sick])

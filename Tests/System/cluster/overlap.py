@@ -1,4 +1,5 @@
 """Faults that overlap: the schedule that a seed gives, the faults, the clients, and the checks of `faults.py --overlap`."""
+
 import itertools
 import os
 import random
@@ -57,9 +58,11 @@ now = time.monotonic
 
 # The schedule
 
+
 @dataclass
 class Fault:
     """`order` has the indexes of all nodes: first the victim, then those that the fault needs besides."""
+
     kind: str
     order: list
     delay_s: float = 0
@@ -137,10 +140,13 @@ class Schedule:
         fault.fraction = round(self.dice.uniform(0.05, 0.95), 2)
 
 
-BRIEF_SCHEDULE = [[Fault(LAG_AND_DAMAGE, [1, 2, 0], seconds=MEETING_S, damage="older", files="engine", lag="partition")]]
+BRIEF_SCHEDULE = [
+    [Fault(LAG_AND_DAMAGE, [1, 2, 0], seconds=MEETING_S, damage="older", files="engine", lag="partition")]
+]
 
 
 # What all threads share
+
 
 class Run:
     """The clock and the threads. The first failure in any thread ends the run."""
@@ -164,6 +170,7 @@ class Run:
             self.pause(0)
             with suppress(OSError, Refusal):
                 return condition()
+
         return until(holds, what, seconds=seconds, pause=pause_s)
 
     @contextmanager
@@ -177,6 +184,7 @@ class Run:
                     step()
             except Exception as error:
                 self.fail(error)
+
         threads = [threading.Thread(target=repeat, args=task, daemon=True) for task in tasks]
         for thread in threads:
             thread.start()
@@ -209,6 +217,7 @@ def has_whole_copies(status):
 
 
 # The machines and their operator
+
 
 class Machine:
     """Keeps a node running while no fault holds it down. It takes only the steps that the node names."""
@@ -282,7 +291,7 @@ class Machine:
 
     def handle_exit(self):
         name, code = self.node.name, self.node.process.returncode
-        last_lines = "\n".join(self.node.log()[self.node.run_start:].splitlines()[-5:])
+        last_lines = "\n".join(self.node.log()[self.node.run_start :].splitlines()[-5:])
         if code == 1 and self.has_damaged_own_files and "empty --dir" in last_lines:
             self.run.say(f"operator: {name} asks for an empty --dir, and gets one")
             self.node.wipe()
@@ -320,13 +329,16 @@ class Network:
 
 # The clients
 
+
 class Inboxes:
     """Strong logs, and what was acknowledged of each."""
 
     def __init__(self, nodes, token):
         self.token, self.logs, self.lock = token, {}, threading.Lock()
         self.count, self.acknowledged_at = 0, {node: now() for node in nodes}
-        eventually(lambda: nodes[0].ask("PUT", "/inbox", {"logs": "strong"}, token).status == 200, "the rule is refused")
+        eventually(
+            lambda: nodes[0].ask("PUT", "/inbox", {"logs": "strong"}, token).status == 200, "the rule is refused"
+        )
 
     def append(self, node, key, entry):
         """Returns whether the append was acknowledged."""
@@ -360,7 +372,9 @@ class Inboxes:
                     found[key] = log.check(connection)
                 except Failure as failure:
                     raise Failure(f"on {node.name}, {failure}") from None
-                if [name for name in found[key] if name in log.safe] != [name for _, name in sorted(log.offsets.items())]:
+                if [name for name in found[key] if name in log.safe] != [
+                    name for _, name in sorted(log.offsets.items())
+                ]:
                     raise Failure(f"on {node.name}, {log.path} is not in the order of its acknowledged offsets")
         return found
 
@@ -454,7 +468,9 @@ class Records:
         copies = {node.name: self.read_copy(node, [*self.paths, *more_paths]) for node in nodes}
         for name, copy in copies.items():
             if lost := [path for path, value in self.strong_values.items() if copy[path] != value]:
-                raise Failure(f"{name} lacks {len(lost)} of {len(self.strong_values)} acknowledged strong keys: {lost[:10]}")
+                raise Failure(
+                    f"{name} lacks {len(lost)} of {len(self.strong_values)} acknowledged strong keys: {lost[:10]}"
+                )
         values = {path: [copy[path] for copy in copies.values()] for path in copies[nodes[0].name]}
         if different := [f"{path} is {found}" for path, found in values.items() if len(set(found)) > 1]:
             raise Failure(f"the members differ in {len(different)} records: {different[:10]}")
@@ -479,12 +495,16 @@ class StatusWatcher:
     def step(self):
         asked_at = now()
         # The status costs a process, so only a node whose appends fail is asked.
-        if asked_at - self.inboxes.acknowledged_at[self.node] < 1 or not status_of(self.node).startswith("All is well."):
+        if asked_at - self.inboxes.acknowledged_at[self.node] < 1 or not status_of(self.node).startswith(
+            "All is well."
+        ):
             self.well_since = None
         elif not self.well_since or self.inboxes.acknowledged_at[self.node] > self.well_since:
             self.well_since = now()
         elif asked_at - self.well_since >= FALSE_HEALTH_S:
-            raise Failure(f"{self.node.name} has said 'All is well.' for {FALSE_HEALTH_S} s, and has acknowledged no append")
+            raise Failure(
+                f"{self.node.name} has said 'All is well.' for {FALSE_HEALTH_S} s, and has acknowledged no append"
+            )
 
 
 class Load:
@@ -522,6 +542,7 @@ class Load:
                 failures.append(failure)
                 return False
             return True
+
         try:
             until(are_copies_right, "", seconds=CONVERGENCE_S, pause=1)
         except Failure:
@@ -529,11 +550,14 @@ class Load:
         self.registers.check()
 
     def __str__(self):
-        return (f"{self.inboxes.count} appends, {len(self.records.strong_values)} strong keys, {self.registers.count} other"
-                f" strong requests and {self.records.eventual_count} eventual writes")
+        return (
+            f"{self.inboxes.count} appends, {len(self.records.strong_values)} strong keys, {self.registers.count} other"
+            f" strong requests and {self.records.eventual_count} eventual writes"
+        )
 
 
 # The faults
+
 
 class Cluster:
     """Applies the faults, and knows when the nodes have recovered."""
@@ -616,6 +640,7 @@ class Cluster:
             if listed.status == 200 and victim.address not in listed.json and member.ask("GET", "/ready").status == 200:
                 return True
             return member.redis("CLUSTER", "FORGET", victim.name)
+
         self.run.wait(is_forgotten, f"CLUSTER FORGET {victim.name} is refused", pause_s=0.3)
         self.run.say(f"{victim.name} is forgotten")
 
@@ -644,7 +669,9 @@ class Cluster:
             with self.machines[victim].down():
                 self.damage_files(fault, victim, backup)
                 for node in current:
-                    isolation.enter_context(self.outage("partition", node, [victim, *lagging], f"for {fault.seconds} s"))
+                    isolation.enter_context(
+                        self.outage("partition", node, [victim, *lagging], f"for {fault.seconds} s")
+                    )
                 lag.close()
             self.run.pause(fault.seconds)
 
@@ -677,7 +704,9 @@ class Cluster:
         else:
             path = self.find_file(fault, victim)
         if not path:
-            self.announce("kill", f"{victim.name} only, because no file of the kind {fault.files} was found for '{fault.damage}'")
+            self.announce(
+                "kill", f"{victim.name} only, because no file of the kind {fault.files} was found for '{fault.damage}'"
+            )
             return
         self.machines[victim].has_damaged_own_files = fault.files in OWN_FILES
         where = "" if backup else f" at {fault.fraction:.0%} of {file_damage.used_bytes(path)} bytes"
@@ -702,7 +731,10 @@ class Cluster:
 
         def serves(node):
             return acknowledged_at[node] > since and node.ask("GET", "/ready").status == 200
-        self.run.wait(lambda: all(map(serves, self.nodes)), f"not all nodes are ready and take appends after {seconds} s", seconds)
+
+        self.run.wait(
+            lambda: all(map(serves, self.nodes)), f"not all nodes are ready and take appends after {seconds} s", seconds
+        )
 
     def await_whole(self):
         began = now()
@@ -719,6 +751,7 @@ def are_whole(nodes):
 
 
 # The run
+
 
 def start(nodes):
     for node in nodes:
@@ -739,7 +772,9 @@ def keep_evidence(nodes, home):
         with suppress(OSError):
             shutil.copytree(node.directory, os.path.join(home, node.name))
         with suppress(OSError):
-            shutil.copy(os.path.join(node.directory, "engine/engine.log"), os.path.join(home, f"{node.name}-engine.log"))
+            shutil.copy(
+                os.path.join(node.directory, "engine/engine.log"), os.path.join(home, f"{node.name}-engine.log")
+            )
 
 
 @contextmanager
@@ -794,5 +829,7 @@ def strike_and_check(nodes):
         load.check()
     run.pause(0)
     steps = sum((machine.steps for machine in cluster.machines.values()), Counter())
-    print(f"seed {options.seed}; faults: {counted(Counter(cluster.struck))}; acknowledged: {load}; operator steps: {counted(steps)};"
-          f" all nodes served {serving_s:.1f} s after the last fault, and had whole copies after {whole_s:.1f} s")
+    print(
+        f"seed {options.seed}; faults: {counted(Counter(cluster.struck))}; acknowledged: {load}; operator steps: {counted(steps)};"
+        f" all nodes served {serving_s:.1f} s after the last fault, and had whole copies after {whole_s:.1f} s"
+    )

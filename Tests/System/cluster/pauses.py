@@ -1,4 +1,5 @@
 """Harms the leader of the strong log, and times how long writes pause. failover.py and bench-scripts/cluster.py use it."""
+
 import itertools
 import signal
 import threading
@@ -24,6 +25,7 @@ class Writers:
 
     `write` returns whether it was acknowledged.
     """
+
     serials = itertools.count()
 
     def __init__(self, servers, write, rest_s=0.01):
@@ -58,6 +60,7 @@ class Writers:
             if self.failure:
                 raise self.failure
             return all(len(self.pauses_s[server]) >= goal for server, goal in goals.items())
+
         eventually(is_reached, "a server acknowledges no writes")
 
     def longest_pause_s(self):
@@ -102,7 +105,12 @@ def kill_node(node):
 
 
 #: `Member.kill` kills the engine first, so that it cannot hand over.
-FAULTS = {"kill -9": Member.kill, "SIGSTOP": freeze, "kill -9 of the engine": kill_engine, "kill -9 of the node": kill_node}
+FAULTS = {
+    "kill -9": Member.kill,
+    "SIGSTOP": freeze,
+    "kill -9 of the engine": kill_engine,
+    "kill -9 of the node": kill_node,
+}
 
 
 class StrongCluster:
@@ -132,6 +140,7 @@ class StrongCluster:
         def listing(node):
             answer = node.ask("GET", f"/db9/keys?prefix={writers.prefix}")
             return answer if answer.status == 200 else None
+
         for node in self.nodes:
             answer = eventually(partial(listing, node), f"{node.name} lists no strong keys")
             writers.check_stored(answer.json, node.name)
@@ -184,4 +193,5 @@ class StrongCluster:
             if entry:
                 log.safe.add(entry)
             return bool(entry)
+
         return Writers([node], append)

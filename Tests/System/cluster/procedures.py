@@ -1,4 +1,5 @@
 """The procedures of docs/guides/cluster.md, step by step, and the accidents of docs/reference/cluster-guarantees.md."""
+
 import glob
 import os
 import shutil
@@ -28,7 +29,9 @@ class Data:
         make_strong(nodes[0])
         self.token, self.count = log_in(nodes[0], "ada"), 0
         self.files = {f"/file/ada/{number}": os.urandom(300_000) for number in range(8)}
-        self.versions = [nodes[0].expect(201, "PUT", path, body, self.token).json["id"] for path, body in self.files.items()]
+        self.versions = [
+            nodes[0].expect(201, "PUT", path, body, self.token).json["id"] for path, body in self.files.items()
+        ]
         self.entries = [nodes[0].redis("XADD", "story", "*", "text", "x" * 3000) for _ in range(30)]
         self.check(nodes)
 
@@ -46,14 +49,23 @@ class Data:
         """These nodes are the whole cluster. Each of them counts on from where the last one stopped."""
         together(Member.wait_ready, nodes)
         for node in nodes if nodes[1:] else []:
-            eventually(lambda: sorted(node.ask("GET", "/membership").json) == sorted(one.address for one in nodes),
-                       f"{node.name} lists other members")
+            eventually(
+                lambda: sorted(node.ask("GET", "/membership").json) == sorted(one.address for one in nodes),
+                f"{node.name} lists other members",
+            )
         if nodes[1:]:
             settle(nodes)
         await_majority(nodes)
         self.await_copies(nodes)
         for node in nodes:
-            same([path for path, body in self.files.items() if node.expect(200, "GET", path, None, self.token).body != body], [])
+            same(
+                [
+                    path
+                    for path, body in self.files.items()
+                    if node.expect(200, "GET", path, None, self.token).body != body
+                ],
+                [],
+            )
             same([entry[0] for entry in node.redis("XRANGE", "story", "-", "+")], self.entries)
             self.count += 1
             same((node.redis("INCR", "kept"), Strong(node)("INCR", "kept")), (self.count, self.count))
@@ -64,9 +76,11 @@ class Data:
 
 def done(node, *words):
     """Repeats a command until the node takes it."""
+
     def reply():
         with suppress(Refusal):
             return node.redis(*words)
+
     return eventually(reply, f"{node.name} refuses {words}")
 
 
@@ -192,7 +206,9 @@ def procedure_go_back_to_one_node_and_grow_again(nodes, spare):
         same(one.redis("CONFIG", "SET", "table-write", "admin"), "OK")
         together(Member.drain, [one, two])
         await_minority(three)
-        eventually(lambda: "needs a majority" in refused(three, "CLUSTER", "FORGET", one.name), "a last copy would be lost")
+        eventually(
+            lambda: "needs a majority" in refused(three, "CLUSTER", "FORGET", one.name), "a last copy would be lost"
+        )
         done(three, "CLUSTER", "FORGET", one.name, "FORCE")
         data.check([three])
         two.start().ends_with("empty --dir")
@@ -225,8 +241,10 @@ def a_first_join_through_a_firewall_names_the_port_and_leaves_the_node_as_it_was
         raise Skipped("no network namespaces, or no nft")
     with members(2, spare.command[:3]) as (one, two):
         data = Data([one.start().wait_ready()])
-        run("nft 'table ip wall { chain in { type filter hook input priority 0;"
-            f" tcp dport {{ {one.port + 10000}, {two.port + 10000} }} drop; }}; }}'")
+        run(
+            "nft 'table ip wall { chain in { type filter hook input priority 0;"
+            f" tcp dport {{ {one.port + 10000}, {two.port + 10000} }} drop; }}; }}'"
+        )
         two.start(one).ends_with(str(one.port + 10000))
         data.check([one])
         same(one.ask("GET", "/membership").json, [one.address])
@@ -245,13 +263,18 @@ def a_node_whose_engine_port_is_busy_does_not_become_a_member(nodes, spare):
 def nodes_that_answer_only_over_tls_form_a_cluster(nodes, spare):
     with members(2, spare.command[:3]) as (one, two):
         key, certificate = one.directory + ".key", one.directory + ".pem"
-        run(f"openssl req -x509 -newkey ed25519 -nodes -keyout {key} -out {certificate} -subj /CN=node"
-            " -addext subjectAltName=IP:127.0.0.1 2>/dev/null")
+        run(
+            f"openssl req -x509 -newkey ed25519 -nodes -keyout {key} -out {certificate} -subj /CN=node"
+            " -addext subjectAltName=IP:127.0.0.1 2>/dev/null"
+        )
 
         def ask(node, *request):
             with closing(Connection(node, PATIENCE_S)) as http:
-                http.socket = ssl.create_default_context(cafile=certificate).wrap_socket(http.socket, server_hostname=node.host)
+                http.socket = ssl.create_default_context(cafile=certificate).wrap_socket(
+                    http.socket, server_hostname=node.host
+                )
                 return http.ask(*request)
+
         for node, member in [(one, None), (two, one)]:
             node.start(member, "--tls-cert", certificate, "--tls-key", key, "--tls-only")
             eventually(lambda: ask(node, "GET", "/ready").status == 200, f"{node.name} does not become ready")
@@ -267,7 +290,9 @@ def a_redis_write_sees_every_write_that_another_node_has_acknowledged(nodes, spa
     for turn in range(15):
         here, there, key = clients[turn % 3], clients[turn % 3 - 1], f"seen{turn}"
         same([here("RPUSH", key, "old"), there("DEL", key), here("RPUSH", key, "new")], [1, 1, 1])
-        same([there("SET", key, 10), here("INCR", key), there("MSET", key, 20), here("INCR", key)], ["OK", 11, "OK", 21])
+        same(
+            [there("SET", key, 10), here("INCR", key), there("MSET", key, 20), here("INCR", key)], ["OK", 11, "OK", 21]
+        )
         same([there("UNLINK", key), here("SET", key, 1, "NX"), there("DEL", key)], [1, "OK", 1])
 
 
@@ -288,21 +313,31 @@ def a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes, sp
     lost = sum(gauge(node, "lost_writes_total") for node in nodes)
     with cut_off(nodes) as (alone, other, _):
         same(Redis(other).pipeline(("RPUSH", "orders", "new"), ("WAIT", 1, 0)), [2, 1])
-        for words in [("LPOP", "orders"), ("DEL", "orders"), ("UNLINK", "orders"), ("INCR", "few"),
-                      ("SET", "few", 1, "NX"), ("EVAL", "return redis.call('DEL', 'orders')", 0)]:
+        for words in [
+            ("LPOP", "orders"),
+            ("DEL", "orders"),
+            ("UNLINK", "orders"),
+            ("INCR", "few"),
+            ("SET", "few", 1, "NX"),
+            ("EVAL", "return redis.call('DEL', 'orders')", 0),
+        ]:
             same((words, is_down(alone, *words)), (words, True))
         alone.expect(503, "PUT", "/sides/key/k", {"value": 1}, admin, ["If-None-Match: *"])
         alone.expect(201, "PUT", "/sides/key/k", {"value": 1}, admin)
-        same([alone.redis("LLEN", "orders"), alone.redis("SET", "side", "few"), other.redis("SET", "side", "many")],
-             [1, "OK", "OK"])
+        same(
+            [alone.redis("LLEN", "orders"), alone.redis("SET", "side", "few"), other.redis("SET", "side", "many")],
+            [1, "OK", "OK"],
+        )
         await_warning(alone, "no majority", since[0])
         await_warning(other, "member dead", since[1])
         same([gauge(node, "has_majority") for node in nodes], [0, 1, 1])
     for node in nodes:
         same((node.redis("LRANGE", "orders", 0, -1), node.redis("GET", "side")), (["old", "new"], "many"))
     eventually(lambda: sum(gauge(node, "lost_writes_total") for node in nodes) > lost, "no lost write is counted")
-    eventually(lambda: any(" warn writes lost to later writes" in node.log()[at:] for node, at in zip(nodes, since)),
-               "no lost write is logged")
+    eventually(
+        lambda: any(" warn writes lost to later writes" in node.log()[at:] for node, at in zip(nodes, since)),
+        "no lost write is logged",
+    )
 
 
 @LONG.append
@@ -359,6 +394,7 @@ def a_flush_also_deletes_the_older_keys_of_a_member_that_is_cut_off(nodes, spare
 
     def ask(node, *words):
         return Redis(node).pipeline(("SELECT", 6), words)[1]
+
     with cut_off(nodes) as (alone, other, _):
         ask(alone, "MSET", *range(100))
         ask(other, "FLUSHDB")
@@ -427,9 +463,15 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
         def takes(redis, lock):
             with suppress(Refusal):
                 return redis("SET", lock, 1, "NX", "EX", 1800)
+
         set_clock(0)
-        wrong.environment = {"LD_PRELOAD": libraries[0], "FAKETIME_TIMESTAMP_FILE": path, "FAKETIME_NO_CACHE": "1",
-                             "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
+        wrong.environment = {
+            "LD_PRELOAD": libraries[0],
+            "FAKETIME_TIMESTAMP_FILE": path,
+            "FAKETIME_NO_CACHE": "1",
+            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+            "NO_FAKE_STAT": "1",
+        }
         data = Data([one.start().wait_ready(), two.start(one).wait_ready(), wrong.start(one)])
         same(takes(Strong(one), "strong"), "OK")
         for seconds in [-10, 3600]:

@@ -1,4 +1,5 @@
 """What docs/reference/cluster-guarantees.md promises, tried on three nodes. Each test leaves all of them running."""
+
 import os
 import re
 import signal
@@ -49,8 +50,10 @@ def make_key(node, token):
 def settle(nodes):
     """Waits until every node hears all others and has applied their changes."""
     for node in nodes:
-        eventually(lambda: node.hears() == len(nodes) == node.redis("WAIT", len(nodes) - 1, 1000) + 1,
-                   f"the changes of {node.name} do not reach all others")
+        eventually(
+            lambda: node.hears() == len(nodes) == node.redis("WAIT", len(nodes) - 1, 1000) + 1,
+            f"the changes of {node.name} do not reach all others",
+        )
 
 
 @BRIEF.append
@@ -69,6 +72,7 @@ def no_increment_is_lost(nodes, spare):
                 done = redis.pipeline(["MULTI"], ("SET", "n", value), ["EXEC"])[-1]
             seen.append(value)
         return seen
+
     same(sorted(sum(together(count, nodes * 2), [])), list(range(1, 541)))
 
 
@@ -80,8 +84,9 @@ def a_connection_keeps_its_order_on_every_node(nodes, spare):
     admin = log_in(nodes[0], "admin", ADMIN)
     for node in nodes:
         http, path = Connection(node), f"/order/key/{node.name}"
-        http.send(request("PUT", path, {"value": {}}, admin) + request("PATCH", path, {"a": 1}, admin)
-                  + request("GET", path))
+        http.send(
+            request("PUT", path, {"value": {}}, admin) + request("PATCH", path, {"a": 1}, admin) + request("GET", path)
+        )
         same([http.read().json["value"] for _ in range(3)], [{}, {"a": 1}, {"a": 1}])
     for count, node in enumerate(nodes, 1):
         redis = Redis(node)
@@ -97,7 +102,8 @@ def one_client_gets_the_lock_and_one_condition_holds(nodes, spare):
         same(together(lambda node: node.redis("SET", f"lock{lock}", 1, "NX"), nodes).count("OK"), 1)
         for condition in ["If-None-Match: *", 'If-Match: "1"']:
             answers = together(
-                lambda node: node.ask("PUT", f"/locks/key/{lock}", {"value": 1}, admin, [condition]), nodes)
+                lambda node: node.ask("PUT", f"/locks/key/{lock}", {"value": 1}, admin, [condition]), nodes
+            )
             same(sorted(answer.status for answer in answers), [201, 412, 412])
 
 
@@ -110,6 +116,7 @@ def each_job_of_a_queue_goes_to_one_worker(nodes, spare):
         for job in range(20):
             redis("RPUSH", "jobs", f"{task[0].name}-{job}")
         return []
+
     tasks = [(node, keys) for keys in [["jobs"], ["p", "q", "r", "jobs"], None] for node in nodes]
     same(len(set(sum(together(work, tasks), []))), 60)
 
@@ -118,8 +125,12 @@ def each_job_of_a_queue_goes_to_one_worker(nodes, spare):
 def a_name_and_an_address_are_given_once(nodes, spare):
     answers = together(lambda node: node.ask("POST", "/auth/ada", {"secret": node.name}), nodes)
     same(sorted(answer.status for answer in answers), [200, 401, 401])
-    answers = together(lambda node: node.ask("POST", "/signup", {
-        "email": "one@example.org", "username": node.name, "password": "a long secret"}), nodes)
+    answers = together(
+        lambda node: node.ask(
+            "POST", "/signup", {"email": "one@example.org", "username": node.name, "password": "a long secret"}
+        ),
+        nodes,
+    )
     same(sorted(answer.status for answer in answers), [201, 409, 409])
 
 
@@ -142,9 +153,10 @@ def rights_hold_on_all_nodes_with_their_reply(nodes, spare):
     _, key_of_eve = make_key(three, eve)
     one.expect(200, "GET", "/v1/kv", headers=key_of_eve)
     for revocation, credential in [
-            ((204, "DELETE", place, None, bob), {"headers": key}),
-            ((200, "POST", "/logout", {}, bob), {"token": bob}),
-            ((200, "PATCH", "/admin/users/eve", {"is_active": False}, admin), {"headers": key_of_eve})]:
+        ((204, "DELETE", place, None, bob), {"headers": key}),
+        ((200, "POST", "/logout", {}, bob), {"token": bob}),
+        ((200, "PATCH", "/admin/users/eve", {"is_active": False}, admin), {"headers": key_of_eve}),
+    ]:
         three.expect(*revocation)
         for node in nodes:
             node.expect(401, "GET", "/v1/kv/diary", **credential)
@@ -157,6 +169,7 @@ def a_refresh_token_works_once_on_all_nodes_together(nodes, spare):
 
     def renew(status, node, login):
         return node.expect(status, "POST", "/token/refresh", {"refresh_token": login["refresh_token"]}).json
+
     for node in nodes * 2:
         logins.append(renew(200, node, logins[-1]))
     renew(401, nodes[1], logins[2])
@@ -199,8 +212,11 @@ def a_read_with_the_token_of_a_write_sees_it(nodes, spare):
     admin = log_in(nodes[0], "admin", ADMIN)
     for turn in range(12):
         writer, value = nodes[turn // 4], f"{turn} " * 3000
-        write = [(201, "PUT", "/t/key/k", {"value": value}), (200, "POST", "/t/store", {"k": value}),
-                 (200, "DELETE", "/t/key/k", None)][turn % 3]
+        write = [
+            (201, "PUT", "/t/key/k", {"value": value}),
+            (200, "POST", "/t/store", {"k": value}),
+            (200, "DELETE", "/t/key/k", None),
+        ][turn % 3]
         token = "X-Needletail-Token: " + writer.expect(*write, admin).headers["x-needletail-token"]
         for node in nodes:
             same(node.ask("GET", "/t/key/k", headers=[token]).json.get("value"), write[3] and value)
@@ -254,8 +270,10 @@ def a_value_too_long_to_travel_is_refused(nodes, spare):
 
 @LONG.append
 def a_write_of_another_node_waits_for_a_running_script(nodes, spare):
-    script = ("local first = redis.call('GET', KEYS[1]) for i = 1, 3000 do"
-              " if redis.call('GET', KEYS[1]) ~= first then return 'changed' end end return 'same'")
+    script = (
+        "local first = redis.call('GET', KEYS[1]) for i = 1, 3000 do"
+        " if redis.call('GET', KEYS[1]) ~= first then return 'changed' end end return 'same'"
+    )
     reader, writer = Redis(nodes[0]), Redis(nodes[1])
     reader.post(*[("EVAL", script, 1, "steady")] * 5)
     for value in range(1000):
@@ -294,8 +312,10 @@ def a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes, spare):
     admin = log_in(alone, "admin", ADMIN)
     place, key = make_key(alone, admin)
     alone.cut(others)
-    eventually(lambda: others[0].ask("POST", "/auth/grace", {"secret": "a secret"}).status == 200,
-               "the majority makes no account")
+    eventually(
+        lambda: others[0].ask("POST", "/auth/grace", {"secret": "a secret"}).status == 200,
+        "the majority makes no account",
+    )
     others[0].expect(204, "DELETE", place, None, admin)
     alone.expect(200, "GET", "/v1/kv", headers=key)
     alone.expect(503, "POST", "/auth/grace", {"secret": "of a thief"})
@@ -350,6 +370,7 @@ def a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes, spare):
     # The figures of the cluster are renewed together with this time, so the next ones include the write.
     def renewed():
         return writer.ask("GET", "/membership?detail=1").json[f"{writer.host}:{writer.port}"]["last_heartbeat"]
+
     before = renewed()
     eventually(lambda: renewed() > before, "the figures stand still")
     eventually(lambda: writer.ask("GET", "/metrics").json["queue_size"] == 0, "the engine stores nothing")

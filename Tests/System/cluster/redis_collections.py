@@ -1,4 +1,5 @@
 """Long values travel between nodes as changes."""
+
 import random
 import time
 from contextlib import closing, suppress
@@ -20,37 +21,62 @@ class Collections:
         self.nodes, self.random = nodes, random.Random(seed)
         with closing(Redis(nodes[0])) as redis:
             redis.pipeline(
-                ("DEL", "hash", "set", "ranks", "list"), ("SET", "text", "".join(NAMES)), ("SADD", "set", *NAMES),
-                ("HSET", "hash", *[word for name in NAMES for word in (name, 0)]), ("RPUSH", "list", *NAMES),
-                ("ZADD", "ranks", *[word for name in NAMES for word in (0, name)]))
+                ("DEL", "hash", "set", "ranks", "list"),
+                ("SET", "text", "".join(NAMES)),
+                ("SADD", "set", *NAMES),
+                ("HSET", "hash", *[word for name in NAMES for word in (name, 0)]),
+                ("RPUSH", "list", *NAMES),
+                ("ZADD", "ranks", *[word for name in NAMES for word in (0, name)]),
+            )
         settle(nodes)
 
     def change(self, redis):
         name, number = self.random.choice(NAMES), self.random.randrange(1000)
-        redis(*self.random.choice([
-            ("HINCRBY", "hash", name, number), ("HDEL", "hash", name), ("SADD", "set", number), ("SREM", "set", name),
-            ("ZADD", "ranks", number, name), ("ZREM", "ranks", name), ("LPUSH", "list", name), ("RPOP", "list"),
-            ("LSET", "list", number, number), ("APPEND", "text", number), ("SETRANGE", "text", number, name)]))
+        redis(
+            *self.random.choice(
+                [
+                    ("HINCRBY", "hash", name, number),
+                    ("HDEL", "hash", name),
+                    ("SADD", "set", number),
+                    ("SREM", "set", name),
+                    ("ZADD", "ranks", number, name),
+                    ("ZREM", "ranks", name),
+                    ("LPUSH", "list", name),
+                    ("RPOP", "list"),
+                    ("LSET", "list", number, number),
+                    ("APPEND", "text", number),
+                    ("SETRANGE", "text", number, name),
+                ]
+            )
+        )
 
     @staticmethod
     def read(node):
         with closing(Redis(node)) as redis:
             fields, members, *rest = redis.pipeline(
-                ("HGETALL", "hash"), ("SMEMBERS", "set"), ("ZRANGE", "ranks", 0, -1, "WITHSCORES"),
-                ("LRANGE", "list", 0, -1), ("GET", "text"))
+                ("HGETALL", "hash"),
+                ("SMEMBERS", "set"),
+                ("ZRANGE", "ranks", 0, -1, "WITHSCORES"),
+                ("LRANGE", "list", 0, -1),
+                ("GET", "text"),
+            )
         return dict(zip(fields[::2], fields[1::2])), set(members), rest
 
     def check(self):
-        eventually(lambda: all(self.read(node) == self.read(self.nodes[0]) for node in self.nodes[1:]),
-                   "the nodes have different collections")
+        eventually(
+            lambda: all(self.read(node) == self.read(self.nodes[0]) for node in self.nodes[1:]),
+            "the nodes have different collections",
+        )
 
 
 def sent_bytes(nodes):
     """Waits until the figures of every node are newer than this call."""
     total = 0
     for node in nodes:
+
         def renewed():
             return node.ask("GET", "/membership?detail=1").json[f"{node.host}:{node.port}"]["last_heartbeat"]
+
         before = renewed()
         eventually(lambda: renewed() > before, "the figures stand still")
         total += gauge(node, "sent_bytes_total")

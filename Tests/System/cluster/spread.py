@@ -1,4 +1,5 @@
 """Six nodes with three copies of each key: the moves that go on during a round, and what the groups' homes promise."""
+
 import signal
 from contextlib import closing, suppress
 
@@ -22,10 +23,17 @@ def holders(nodes, key):
 
 def await_calm(nodes, without=None):
     """Waits until all nodes have one map, in which nothing moves and all but `without` have even shares."""
+
     def is_calm():
         first, *others = map(map_of, nodes)
         held = [sum(node.address in group for group in first["groups"]) for node in nodes if node is not without]
-        return others == [first] * len(others) and not first["moving"] and sum(held) == 3 * 128 and max(held) - min(held) <= 1
+        return (
+            others == [first] * len(others)
+            and not first["moving"]
+            and sum(held) == 3 * 128
+            and max(held) - min(held) <= 1
+        )
+
     eventually(is_calm, "the map does not settle")
 
 
@@ -63,6 +71,7 @@ class Mover:
             # A node that has just started may not hear the others yet.
             with suppress(Refusal):
                 return self.nodes[0].redis("CLUSTER", "RESHARD", node.name, weight)
+
         eventually(is_taken, "RESHARD is refused")
 
     def finish(self):
@@ -74,21 +83,36 @@ class Mover:
 
 @SPREAD.append
 def no_increment_of_a_spread_key_is_lost(nodes, spare):
-    script = "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1) return tonumber(redis.call('GET', KEYS[1]))"
+    script = (
+        "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1) return tonumber(redis.call('GET', KEYS[1]))"
+    )
     keys = [f"count{number}" for number in range(4)]
 
     def count(node):
         with closing(Redis(node)) as redis:
-            return [(key, value) for _ in range(5) for key in keys for value in [
-                redis("INCR", key), redis("EVAL", script, 1, key), redis.pipeline(("MULTI",), ("INCR", key), ("EXEC",))[2][0]]]
-    same(sorted(sum(together(count, nodes), [])), [(key, value + 1) for key in keys for value in range(15 * len(nodes))])
+            return [
+                (key, value)
+                for _ in range(5)
+                for key in keys
+                for value in [
+                    redis("INCR", key),
+                    redis("EVAL", script, 1, key),
+                    redis.pipeline(("MULTI",), ("INCR", key), ("EXEC",))[2][0],
+                ]
+            ]
+
+    same(
+        sorted(sum(together(count, nodes), [])), [(key, value + 1) for key in keys for value in range(15 * len(nodes))]
+    )
 
 
 @SPREAD.append
 def no_conditional_write_of_a_spread_key_is_lost(nodes, spare):
     admin = log_in(nodes[0], "admin", ADMIN)
     for key in range(10):
-        statuses = together(lambda node: node.ask("PUT", f"/once/key/{key}", {"value": 1}, admin, ["If-None-Match: *"]).status, nodes)
+        statuses = together(
+            lambda node: node.ask("PUT", f"/once/key/{key}", {"value": 1}, admin, ["If-None-Match: *"]).status, nodes
+        )
         same(sorted(statuses), [201] + [412] * (len(nodes) - 1))
 
 
@@ -110,7 +134,11 @@ def wait_counts_the_holders_and_a_group_needs_most_of_them(nodes, spare):
         with closing(Redis(node)) as redis:
             same(redis.pipeline(("INCR", "waited"), ("WAIT", 5, 30_000))[1], 2)
     others = [node for node in nodes if node not in [second, third]]
-    elsewhere = next(key for key in map(str, range(1000)) if {*holders(nodes, key)} <= {*others} | {second} and first in holders(nodes, key))
+    elsewhere = next(
+        key
+        for key in map(str, range(1000))
+        if {*holders(nodes, key)} <= {*others} | {second} and first in holders(nodes, key)
+    )
     try:
         third.signal(signal.SIGSTOP)
         eventually(lambda: first.hears() == 5, "a frozen node counts as alive")
@@ -119,7 +147,10 @@ def wait_counts_the_holders_and_a_group_needs_most_of_them(nodes, spare):
         second.signal(signal.SIGSTOP)
         eventually(lambda: first.hears() == 4, "a frozen node counts as alive")
         same(is_down(first, "INCR", "waited"), True)
-        same((first.redis("GET", "waited"), first.redis("SET", "waited", 0), first.redis("INCR", elsewhere)), (str(len(nodes) + 1), "OK", 1))
+        same(
+            (first.redis("GET", "waited"), first.redis("SET", "waited", 0), first.redis("INCR", elsewhere)),
+            (str(len(nodes) + 1), "OK", 1),
+        )
     finally:
         for node in [second, third]:
             node.signal(signal.SIGCONT)

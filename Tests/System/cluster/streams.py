@@ -1,4 +1,5 @@
 """Redis' streams across nodes."""
+
 from contextlib import closing
 
 from cluster.promises import BRIEF, settle
@@ -15,12 +16,19 @@ def connect(node, database):
 
 def share_entries(nodes, database):
     """All nodes add entries of several pages, and take them in one group."""
-    with connect(nodes[0], database) as first, connect(nodes[1], database) as second, connect(nodes[2], database) as third:
+    with (
+        connect(nodes[0], database) as first,
+        connect(nodes[1], database) as second,
+        connect(nodes[2], database) as third,
+    ):
         clients = [first, second, third]
         first("XGROUP", "CREATE", "orders", "g", "$", "MKSTREAM")
         added = [clients[n // 10 % 3]("XADD", "orders", "*", "n", f"{n:1000}") for n in range(60)]
-        taken = [entry[0] for n, redis in enumerate(clients * 2)
-                 for entry in redis("XREADGROUP", "GROUP", "g", n % 3, "COUNT", 10, "STREAMS", "orders", ">")[0][1]]
+        taken = [
+            entry[0]
+            for n, redis in enumerate(clients * 2)
+            for entry in redis("XREADGROUP", "GROUP", "g", n % 3, "COUNT", 10, "STREAMS", "orders", ">")[0][1]
+        ]
         same(taken, added)
         same(second("XACK", "orders", "g", *added[:45]), 45)
         same(third("XAUTOCLAIM", "orders", "g", 0, 0, 0, "COUNT", 2, "JUSTID")[1], added[45:47])

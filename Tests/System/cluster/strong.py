@@ -1,4 +1,5 @@
 """What docs/reference/cluster-guarantees.md promises of strong tables, and the clients that use one while nodes fail."""
+
 import os
 import pty
 import random
@@ -101,6 +102,7 @@ class Histories:
 def the_check_finds_a_stale_read_and_a_lost_or_doubled_write(nodes, spare):
     def holds(*history):
         return not unexplained([Operation(*one) for one in history])
+
     write, unsure = (0, 2, "INCRBY", "1", 1), (0, NEVER, "INCRBY", "1", None)
     same(holds(write, (1, 4, "GET", None, None)), True)
     same(holds(write, (3, 4, "GET", None, None)), False)
@@ -115,7 +117,7 @@ def every_node_reads_a_strong_write_at_once(nodes, spare):
     admin = make_strong(nodes[0])
     events = Stream(nodes[2], "/db9/subscribe/heard", timeout=PATIENCE_S).events()
     for turn, writer in enumerate(nodes):
-        reader, key, value = nodes[turn - 1], f"now{turn}", "x" * 300 ** turn
+        reader, key, value = nodes[turn - 1], f"now{turn}", "x" * 300**turn
         writer.expect(201, "PUT", f"/db9/key/{key}", {"value": {"a": value}}, admin)
         same(reader.expect(200, "GET", f"/db9/keys?prefix={key}").json, [key])
         same(reader.expect(200, "PATCH", f"/db9/key/{key}", {"b": 1}, admin).json["value"], {"a": value, "b": 1})
@@ -147,8 +149,11 @@ def a_request_can_ask_for_strong_consistency(nodes, spare):
     nodes[1].expect(400, "GET", "/raised/key/k", headers=["X-Consistency: some"])
     for node in nodes:
         http, path = Connection(node, PATIENCE_S), f"/raised/key/{node.name}"
-        http.send(request("PUT", path, {"value": {}}, admin) + request("PATCH", path, {"a": 1}, admin, STRONG)
-                  + request("GET", path))
+        http.send(
+            request("PUT", path, {"value": {}}, admin)
+            + request("PATCH", path, {"a": 1}, admin, STRONG)
+            + request("GET", path)
+        )
         same([http.read().json["value"] for _ in range(3)], [{}, {"a": 1}, {"a": 1}])
     nodes[2].expect(409, "PUT", "/raised", {"consistency": "strong"}, admin)
 
@@ -168,6 +173,7 @@ def transactions_on_a_strong_table_lose_no_update(nodes, spare):
                 done = redis.pipeline(["MULTI"], ("SET", "n", value), ["EXEC"])[-1]
             seen.append(value)
         return seen
+
     same(sorted(sum(together(count, nodes), [])), list(range(1, 76)))
     same(Strong(nodes[0])("LLEN", "{n}log"), 15)
 
@@ -176,14 +182,19 @@ def transactions_on_a_strong_table_lose_no_update(nodes, spare):
 def a_strong_table_answers_commands_as_an_eventual_one_does(nodes, spare):
     make_strong(nodes[0])
     members = " ".join(f"{number} m{number}" for number in range(600))
-    commands = [line.replace("@", "{same}").split() for line in f"""
+    commands = [
+        line.replace("@", "{same}").split()
+        for line in f"""
         MSET @a 1 @b 2; RENAME @a @c; COPY @c @d; MGET @a @b @c @d; SETRANGE @b 300000 x; APPEND @b y; GET @b
         EXPIREAT @b 9999999999; EXPIRETIME @b; PERSIST @b; DEL @b @d; SET @e 1 PXAT 1; GET @e; SETBIT @e 7 1
         RPUSH @l 3 1 2; LMOVE @l @m LEFT LEFT; SORT @l STORE @s; LRANGE @s 0 -1; LPOP @m; EXISTS @m
         ZADD @z {members}; ZINCRBY @z 5 m1; ZUNIONSTORE @y 1 @z; ZPOPMIN @y 3; ZRANGE @y 0 -1; SADD @t a b
         SMOVE @t @u a; HSET @h {members}; HEXPIREAT @h 9999999999 FIELDS 1 7; HEXPIRETIME @h FIELDS 1 7
         HDEL @h 8; HLEN @h; PFADD @p a b; PFCOUNT @p; SET @last 1; KEYS @last; DEL @c @e @l @s @z @y @t @u @h @p @last
-        """.strip().replace("\n", ";").split(";")]
+        """.strip()
+        .replace("\n", ";")
+        .split(";")
+    ]
     expected, clients = Redis(nodes[0]).pipeline(*commands), [Strong(node) for node in nodes]
     for turn, command in enumerate(commands):
         same((command[0], clients[turn % 3](*command)), (command[0], expected[turn]))
@@ -193,8 +204,10 @@ def a_strong_table_answers_commands_as_an_eventual_one_does(nodes, spare):
 @BRIEF.append
 def a_script_releases_a_lock_on_a_strong_table(nodes, spare):
     make_strong(nodes[0])
-    release = ("if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('DEL', KEYS[1]) redis.call('TIME')"
-               " local turn = redis.call('INCR', KEYS[2]) redis.call('PUBLISH', 'released', turn) return turn")
+    release = (
+        "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('DEL', KEYS[1]) redis.call('TIME')"
+        " local turn = redis.call('INCR', KEYS[2]) redis.call('PUBLISH', 'released', turn) return turn"
+    )
     listener = Redis(nodes[0])
     listener("SUBSCRIBE", "released")
 
@@ -207,14 +220,29 @@ def a_script_releases_a_lock_on_a_strong_table(nodes, spare):
             same(bool(turn), bool(has_lock))
             turns += [turn] * bool(turn)
         return turns
+
     same(sorted(sum(together(work, nodes), [])), list(range(1, 10)))
     same(sorted(int(listener.reply()[2]) for _ in range(9)), list(range(1, 10)))
     redis = Strong(nodes[1])
-    redis("FUNCTION", "LOAD", "#!lua name=strong\nredis.register_function('length', function(keys) return #redis.call('GET', keys[1]) end)")
-    same(redis.pipeline(["MULTI"], ("SETRANGE", "lock", 99_999, "x"), ("FCALL", "length", 1, "lock"), ["EXEC"])[-1], [100_000] * 2)
-    for script in ["redis.call('DEL', '{lock}turns')", "redis.call('SELECT', 0) redis.call('DEL', KEYS[1])", "redis.call('KEYS', '*')",
-                   "redis.call('MOVE', KEYS[1], 0)", "redis.call('SORT', KEYS[1], 'BY', '*')", "while true do end", "no Lua",
-                   "for i = 1, 20 do redis.call('PUBLISH', 'c', redis.call('GET', KEYS[1])) end"]:
+    redis(
+        "FUNCTION",
+        "LOAD",
+        "#!lua name=strong\nredis.register_function('length', function(keys) return #redis.call('GET', keys[1]) end)",
+    )
+    same(
+        redis.pipeline(["MULTI"], ("SETRANGE", "lock", 99_999, "x"), ("FCALL", "length", 1, "lock"), ["EXEC"])[-1],
+        [100_000] * 2,
+    )
+    for script in [
+        "redis.call('DEL', '{lock}turns')",
+        "redis.call('SELECT', 0) redis.call('DEL', KEYS[1])",
+        "redis.call('KEYS', '*')",
+        "redis.call('MOVE', KEYS[1], 0)",
+        "redis.call('SORT', KEYS[1], 'BY', '*')",
+        "while true do end",
+        "no Lua",
+        "for i = 1, 20 do redis.call('PUBLISH', 'c', redis.call('GET', KEYS[1])) end",
+    ]:
         same((script, redis.error(("EVAL", script, 1, "lock"))), (script, "ERR"))
     same(redis.error(("EVAL_RO", "redis.call('DEL', KEYS[1])", 1, "lock")), "ERR")
     same(redis.error(("EVALSHA", "0" * 40, 1, "lock")), "NOSCRIPT")
@@ -229,7 +257,11 @@ def no_command_changes_a_strong_table_without_agreement(nodes, spare):
     same(redis.error(("MSET", "a", 1, "b", 2)), "CROSSSLOT")
     for command in [["FLUSHDB"], ("BLPOP", "l", 1), ("MOVE", "n", 0), ("EVAL", "redis.call('DEL', 'n')", 0)]:
         same(redis.error(command), "ERR")
-    for command in [["FLUSHALL"], ("COPY", "n", "n", "DB", 9), ("EVAL", "redis.call('SELECT', 9) redis.call('DEL', 'n')", 0)]:
+    for command in [
+        ["FLUSHALL"],
+        ("COPY", "n", "n", "DB", 9),
+        ("EVAL", "redis.call('SELECT', 9) redis.call('DEL', 'n')", 0),
+    ]:
         same("strong tables" in refused(nodes[1], *command), True)
     same(redis.error(("SELECT", 0), ["MULTI"], ("SELECT", 9), ("DEL", "n"), ["EXEC"]), "EXECABORT")
     same(refused(nodes[1], "PUBLISH", "__cluster__:topology", "a false map").split()[0], "NOPERM")
@@ -243,12 +275,21 @@ def a_minority_refuses_strong_requests_and_shows_no_write_of_its_own(nodes, spar
     together(lambda node: node.kill(), others)
     error = redis.error(("SET", "unsure", 1))
     same(error in ["UNCONFIRMED", "CLUSTERDOWN"], True)
-    same(together(lambda ask: ask(), [
-        lambda: Strong(alone).error(("INCR", "few")), lambda: Strong(alone).error(["DBSIZE"]),
-        lambda: alone.ask("GET", "/db9/key/few").status, lambda: alone.ask("GET", "/db9/keys").status,
-        lambda: alone.ask("PUT", "/db9/key/few", {"value": 5}, admin, EVENTUAL).status,
-        lambda: alone.ask("POST", "/db9/store", {"few": 5}, admin).status,
-        lambda: alone.ask("PUT", "/v1/kv/few", b"5", admin, STRONG).status]), ["CLUSTERDOWN"] * 2 + [503] * 5)
+    same(
+        together(
+            lambda ask: ask(),
+            [
+                lambda: Strong(alone).error(("INCR", "few")),
+                lambda: Strong(alone).error(["DBSIZE"]),
+                lambda: alone.ask("GET", "/db9/key/few").status,
+                lambda: alone.ask("GET", "/db9/keys").status,
+                lambda: alone.ask("PUT", "/db9/key/few", {"value": 5}, admin, EVENTUAL).status,
+                lambda: alone.ask("POST", "/db9/store", {"few": 5}, admin).status,
+                lambda: alone.ask("PUT", "/v1/kv/few", b"5", admin, STRONG).status,
+            ],
+        ),
+        ["CLUSTERDOWN"] * 2 + [503] * 5,
+    )
     same(redis.pipeline(["READONLY"], ("MGET", "few", "unsure"), ["READWRITE"])[1], ["1", None])
     alone.expect(200, "GET", "/db9/key/few", headers=EVENTUAL)
     together(lambda node: node.start().wait_ready(), others)
@@ -260,7 +301,9 @@ def a_minority_refuses_strong_requests_and_shows_no_write_of_its_own(nodes, spar
 def a_node_that_missed_more_than_the_strong_log_keeps_takes_a_copy(nodes, spare):
     make_strong(nodes[0])
     redis, late = Strong(nodes[0]), nodes[2]
-    same(redis.error(["MULTI"], *[("SETRANGE", f"{{big}}{key}", 8_000_000, "x") for key in "ab"], ["EXEC"]), "EXECABORT")
+    same(
+        redis.error(["MULTI"], *[("SETRANGE", f"{{big}}{key}", 8_000_000, "x") for key in "ab"], ["EXEC"]), "EXECABORT"
+    )
     redis("SET", "deleted", 1)
     same(Strong(late).pipeline(("GET", "deleted"), ("EXISTS", "{big}a")), ["1", 0])
     late.drain()
@@ -286,13 +329,21 @@ def clients_hear_of_each_new_map_and_the_prompt_goes_to_another_member(nodes, sp
 
     def await_map(state):
         eventually(lambda: f"@{third.port} {state} " in redis.reply()[2], f"no map says {state}")
+
     third.drain()
     await_map("slave,fail")
     terminal, inner = pty.openpty()
-    prompt = subprocess.Popen([program, "-h", first.host, "-p", str(first.port), "-a", ADMIN], stdin=inner, stdout=inner,
-                              stderr=inner, env={"TERM": "xterm", "NEEDLETAILCLI_HISTFILE": os.devnull})
+    prompt = subprocess.Popen(
+        [program, "-h", first.host, "-p", str(first.port), "-a", ADMIN],
+        stdin=inner,
+        stdout=inner,
+        stderr=inner,
+        env={"TERM": "xterm", "NEEDLETAILCLI_HISTFILE": os.devnull},
+    )
     try:
-        eventually(lambda: first.redis("PUBSUB", "NUMSUB", "__cluster__:topology")[1] == 2, "the prompt does not subscribe")
+        eventually(
+            lambda: first.redis("PUBSUB", "NUMSUB", "__cluster__:topology")[1] == 2, "the prompt does not subscribe"
+        )
         third.start().wait_ready()
         await_map("slave")
         together(lambda node: node.drain(), [first, second])

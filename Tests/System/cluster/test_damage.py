@@ -3,6 +3,7 @@
 
 --long adds the cases that wait for NATS' timers, or watch for a while. FORMER_BINARY names a build to upgrade from.
 """
+
 import itertools
 import os
 import shutil
@@ -37,6 +38,7 @@ LONG_LOG = [f"{number:0200}" for number in range(300)]
 
 class Cluster(ExitStack):
     """Members with the strong table `safe`. The table `inbox` has the default rules, and so strong logs."""
+
     #: A number gives a member its address, and all cases share one network. 100 is this program's.
     numbers = filter(lambda number: number != 100, itertools.count(1))
     serials = itertools.count(1)
@@ -90,8 +92,10 @@ class Cluster(ExitStack):
         eventually(lambda: self.try_put(node, topic, value) == 201, f"{node.name} takes no write to {topic}")
 
     def delete(self, node, topic):
-        eventually(lambda: node.ask("DELETE", "/" + topic.replace("/", "/key/"), None, self.admin).status in (200, 404),
-                   f"{node.name} does not delete {topic}")
+        eventually(
+            lambda: node.ask("DELETE", "/" + topic.replace("/", "/key/"), None, self.admin).status in (200, 404),
+            f"{node.name} does not delete {topic}",
+        )
 
     def write(self, node, count):
         for _ in range(count):
@@ -110,12 +114,16 @@ class Cluster(ExitStack):
 
     def await_entries(self, topic, expected, nodes=None):
         for node in nodes or self.nodes:
-            eventually(lambda: self.entries(node, topic) == expected, f"{topic} on {node.name} is not {expected!r:.200}")
+            eventually(
+                lambda: self.entries(node, topic) == expected, f"{topic} on {node.name} is not {expected!r:.200}"
+            )
 
     def await_written(self, nodes=None):
         for node in nodes or self.nodes:
-            eventually(lambda: all(self.value(node, f"safe/{name}") for name in self.written),
-                       f"{node.name} lacks acknowledged strong writes")
+            eventually(
+                lambda: all(self.value(node, f"safe/{name}") for name in self.written),
+                f"{node.name} lacks acknowledged strong writes",
+            )
         self.await_entries("inbox/all", self.written, nodes)
 
     def has_all_members(self, node):
@@ -174,6 +182,7 @@ def repeat(work, seconds=WATCH_S):
     def goes_on():
         work()
         return True
+
     watch(goes_on, "", seconds)
 
 
@@ -196,6 +205,7 @@ def cut_links(node, others):
 
 
 # Two members
+
 
 @contextmanager
 def apart(one, two):
@@ -244,8 +254,10 @@ def a_cluster_that_shrinks_to_one_node_and_grows_to_two_has_eventual_logs(home):
         c.lose(two)
         since = len(one.log())
         done(one, "CLUSTER", "FORGET", two.name, "FORCE")
-        eventually(lambda: "single node" in one.log()[since:] and "All is well." in one.status(),
-                   "the last member does not go on alone")
+        eventually(
+            lambda: "single node" in one.log()[since:] and "All is well." in one.status(),
+            "the last member does not go on alone",
+        )
         c.add()
         check_is_an_ordinary_pair(c)
 
@@ -270,6 +282,7 @@ def force_beside_a_majority_also_makes_logs_eventual_and_says_so(home):
 
 
 # NATS loses the tail of the strong log
+
 
 def copy_engine(node):
     node.signal_engine(signal.SIGSTOP)
@@ -342,8 +355,11 @@ class LostTail:
             raise Failure(f"{node.name} answers {status} to a strong read of an acknowledged write")
 
     def check_refusals(self, node):
-        requests = [lambda: self.check_read(node), lambda: self.cluster.try_put(node, "safe/late", 1),
-                    lambda: self.cluster.try_append(node, "inbox/late")]
+        requests = [
+            lambda: self.check_read(node),
+            lambda: self.cluster.try_put(node, "safe/late", 1),
+            lambda: self.cluster.try_append(node, "inbox/late"),
+        ]
         same((node.name, together(lambda request: request(), requests)[1:]), (node.name, [503, 503]))
 
     def await_refusals(self):
@@ -355,6 +371,7 @@ class LostTail:
             eventually(lambda: names_the_damage(node), f"{node.name} does not list engine_damaged with engine/streams")
             eventually(lambda: node.ask("GET", "/ready").status == 503, f"{node.name} stays ready")
             self.check_refusals(node)
+
         together(await_refusal, self.pair)
 
     def bring_back_intact(self):
@@ -438,6 +455,7 @@ def a_recovery_keeps_logs_that_a_lagging_member_overwrites_and_revives_no_delete
             for topic, entries in logs.items():
                 for entry in entries:
                     c.append(node, topic, entry)
+
         tail = LostTail(c, missed=missed)
         tail.meet(kills_intact=False)
         tail.await_refusals()
@@ -470,6 +488,7 @@ def only_force_forgets_the_member_that_a_recovery_waits_for(home):
 
 # A NATS that stores nothing
 
+
 @case(added_by="long")
 def nats_gets_new_files_if_they_are_deleted_while_it_runs(home):
     with three_nodes(home) as c:
@@ -492,9 +511,11 @@ def has_left(group, node):
 @contextmanager
 def full_disks(c, group, nodes):
     """Their NATS servers have given up when the body begins."""
+
     def append(node, _):
         # It needs new pages of the disk.
         return c.try_append(node, "inbox/filler?keep=1", "x" * 10_000) == 201
+
     with ExitStack() as stack:
         for node in nodes:
             stack.enter_context(node.full_disk())
@@ -523,9 +544,12 @@ def check_nobody_is_well(nodes, stalled):
 
     def is_hidden():
         return any(map(sounds_well, nodes))
+
     await_problem(stalled, "engine_stalled")
     eventually(lambda: not is_hidden(), "a status hides that a NATS stores nothing")
-    watch(lambda: not is_hidden() or "engine_stalled" not in problems(stalled), "a status gets well too soon", seconds=2)
+    watch(
+        lambda: not is_hidden() or "engine_stalled" not in problems(stalled), "a status gets well too soon", seconds=2
+    )
 
 
 def check_can_lose(c, node):
@@ -584,6 +608,7 @@ def no_status_is_well_while_flipped_raft_snapshots_stall_one_nats(home):
 
 # The node's own files
 
+
 def flip_record(node, key):
     """A flip in the padding between the journal's writes would do no harm."""
     path = files_of(node.directory, "journal")[0]
@@ -594,8 +619,9 @@ def flip_record(node, key):
 
 def check_directory(directory):
     """What `needletail check` says of a directory that it must find damaged."""
-    result = subprocess.run([binary(), "check", directory], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                            timeout=PATIENCE_S)
+    result = subprocess.run(
+        [binary(), "check", directory], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=PATIENCE_S
+    )
     if result.returncode != 1:
         raise Failure(f"check ended with {result.returncode}, and said: {result.stdout}")
     return result.stdout
@@ -677,7 +703,7 @@ def damage_to_the_file_strong_position_loses_nothing(c):
     node = c.nodes[-1]
     for damage in lambda path: flip(path, 0.5), lambda path: cut(path, 0.5), os.remove:
         c.write(node, 3)
-        path, = eventually(lambda: files_of(node.directory, "position"), "there is no file strong-position")
+        (path,) = eventually(lambda: files_of(node.directory, "position"), "there is no file strong-position")
         node.kill()
         damage(path)
         c.write(c.nodes[0], 3)
@@ -704,6 +730,7 @@ def a_single_node_with_a_damaged_journal_is_told_to_restore_or_repair(home):
 
 # Eventual writes and agreed logs
 
+
 def overwrite_logs_on_a_cut_off_node(c):
     """Returns the entries of each log, after all members have them again."""
     one, two, alone = c.nodes
@@ -720,6 +747,7 @@ def overwrite_logs_on_a_cut_off_node(c):
         c.delete(one, topic)
         for entry in logs[topic]:
             c.append(one, topic, entry)
+
     together(fill, logs)
     for topic in replaced:
         c.put(alone, topic, "plain")
@@ -749,8 +777,10 @@ def a_put_or_a_delete_on_a_cut_off_node_replaces_no_agreed_log(home):
 def a_log_that_a_cut_off_node_has_overwritten_keeps_its_pages(home):
     with three_nodes(home) as c:
         logs = overwrite_logs_on_a_cut_off_node(c)
-        watch(lambda: all(c.entries(node, topic) == entries for node in c.nodes for topic, entries in logs.items()),
-              "a log has lost entries")
+        watch(
+            lambda: all(c.entries(node, topic) == entries for node in c.nodes for topic, entries in logs.items()),
+            "a log has lost entries",
+        )
         check_logs_go_on(c, logs)
 
 
@@ -770,13 +800,16 @@ def a_plain_value_follows_a_deleted_log_also_on_a_node_that_was_down(c):
 
 # The audit
 
+
 def check_audit_keeps_the_last_copy(c, has_it):
     """The route that drops a record knows only the table `audited`."""
+
     def is_mended():
         holder.redis("CLUSTER", "AUDIT")
         if not has_it(holder):
             raise Failure("the audit has deleted the only copy")
         return all(map(has_it, others))
+
     holder, *others = c.nodes
     for node in c.nodes:
         eventually(lambda: has_it(node), "the write does not arrive")
@@ -785,7 +818,9 @@ def check_audit_keeps_the_last_copy(c, has_it):
         eventually(lambda: not has_it(node), "the record is not dropped")
     # An audit compares only what all members have confirmed, which takes some seconds.
     until(is_mended, "the others do not get the record back", seconds=PATIENCE_S, pause=1)
-    eventually(lambda: any("agreed record kept" in node.log() for node in c.nodes), "no log says that the record was kept")
+    eventually(
+        lambda: any("agreed record kept" in node.log() for node in c.nodes), "no log says that the record was kept"
+    )
 
 
 @case(shared=three_nodes)
@@ -800,12 +835,15 @@ def the_audit_keeps_a_strong_log_that_only_one_member_has(c):
 def the_audit_keeps_a_strong_record_that_only_one_member_has(home):
     with three_nodes(home) as c:
         rules = {"consistency": "strong"}
-        eventually(lambda: c.nodes[0].ask("PUT", "/audited", rules, c.admin).status == 200, "the table does not become strong")
+        eventually(
+            lambda: c.nodes[0].ask("PUT", "/audited", rules, c.admin).status == 200, "the table does not become strong"
+        )
         c.put(c.nodes[0], "audited/1", "agreed")
         check_audit_keeps_the_last_copy(c, lambda node: c.value(node, "audited/1") == "agreed")
 
 
 # An upgrade
+
 
 @case(added_by="long")
 def members_start_together_on_the_files_of_a_former_build(home):

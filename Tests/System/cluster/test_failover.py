@@ -7,6 +7,7 @@ Each case has three new nodes. --long adds the cases that take minutes or need r
 
 `bench-scripts/cluster.py failover` measures the pauses.
 """
+
 import itertools
 import random
 import shutil
@@ -38,6 +39,7 @@ BEHIND_MS = 30_000
 
 class Scene(ExitStack):
     """Three members. A case can change them before `start`."""
+
     #: A number gives a member its address, and all cases share one network.
     numbers = itertools.count(1)
 
@@ -82,6 +84,7 @@ def await_not_ready(node, reason):
     def says_so():
         answer = node.ask("GET", "/ready")
         return answer.status == 503 and reason in answer.body.decode()
+
     eventually(says_so, f"/ready of {node.name} does not say 503 and '{reason}'")
 
 
@@ -98,12 +101,14 @@ def check_at_most(seconds, bound, what):
 
 # A dead leader
 
+
 @case(measures="too")
 def strong_writes_go_on_after_an_early_election(s):
     cluster = s.start()
 
     def logged():
         return sum(node.log().count("info early election term=") for node in s.nodes)
+
     before = logged()
     pause_s = median(cluster.fail_over(Member.kill).strong_s for _ in range(7 if MEASURING else 1))
     print(f"strong writes paused for {pause_s:.2f} s")
@@ -188,11 +193,15 @@ def random_vote_requests_among_kills_and_freezes_lose_nothing(s):
         cluster.settle()
         histories.check()
         cluster.check_nothing_lost(writers)
-        print(f"{name}, {victim.name}: {len(requests.acknowledged)} vote requests,"
-              f" {len(clients.acknowledged) + len(writers.acknowledged)} strong requests", flush=True)
+        print(
+            f"{name}, {victim.name}: {len(requests.acknowledged)} vote requests,"
+            f" {len(clients.acknowledged) + len(writers.acknowledged)} strong requests",
+            flush=True,
+        )
 
 
 # No majority
+
 
 @case(measures="too")
 def a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(s):
@@ -259,10 +268,12 @@ def a_stale_and_a_wiped_engine_take_no_write_until_the_leader_returns(s):
 
 # A slow leader
 
+
 @contextmanager
 def writes_without_election(cluster, rest_s):
     def counts():
         return {"term": cluster.raft.term(), "early elections": early_elections(cluster.nodes)}
+
     cluster.settle()
     before = counts()
     with cluster.writers(cluster.nodes, rest_s=rest_s) as writers:
@@ -312,6 +323,7 @@ def light_writes_in_a_quarter_of_a_processor_cause_no_election(s):
 
 
 # A stalled node
+
 
 @contextmanager
 def hanging_sync(s, call):
@@ -388,6 +400,7 @@ def only_the_stalled_node_is_blamed_as_behind(s):
     def blamed_by(witness):
         message = problems(witness).get("member_behind", "")
         return [node.name for node in s.nodes if node.address in message]
+
     with hanging_sync(s, "sync") as (stalled, *others):
         for witness, healthy in itertools.permutations(others):
             # A healthy node that the stall holds back would reach the limit a few syncs later.
@@ -406,7 +419,12 @@ def a_node_whose_cluster_thread_is_stopped_is_not_ready(s):
 
 
 option("--hf", help="the nodes' --hf, in place of its default")
-option("--rounds", type=int, default=8, help="how many faults strike among vote requests; a slow disk stalls three times as often")
+option(
+    "--rounds",
+    type=int,
+    default=8,
+    help="how many faults strike among vote requests; a slow disk stalls three times as often",
+)
 option("--seconds", type=int, default=60, help="how long the nodes in a quarter of a processor take writes")
 option("--seed", type=int, default=SEED)
 HAS_NETWORK = enter_own_network()

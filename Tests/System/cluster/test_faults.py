@@ -30,6 +30,7 @@ node names. No node may say "All is well." for 10 s in which it acknowledges not
     Tests/System/cluster/faults.py --overlap --seed 7 --seconds 120
     Tests/System/cluster/faults.py --overlap --faults flip,cut,partition --files journal,raft-log
 """
+
 import json
 import random
 import signal
@@ -60,7 +61,18 @@ from harness.resp import Refusal
 from harness.run import Case, binary, engine, main, option, options, same
 
 FAULTS = ["kill", "freeze", "partition", "half-cut", "wipe", "restart", "kill-all", "power", "power-all"]
-SPREAD_FAULTS = ["kill", "partition", "full-disk", "cut-link", "kill-two", "freeze", "half-cut", "restart", "wipe", "kill-all"]
+SPREAD_FAULTS = [
+    "kill",
+    "partition",
+    "full-disk",
+    "cut-link",
+    "kill-two",
+    "freeze",
+    "half-cut",
+    "restart",
+    "wipe",
+    "kill-all",
+]
 # What WAIT has confirmed survives these.
 MINORITY_FAULTS = ["kill", "partition", "half-cut", "wipe", "restart", "power"]
 SHARED = [f"shared{number}" for number in range(20)]
@@ -78,11 +90,19 @@ class Writer:
 
     def start(self):
         self.is_running = True
-        self.threads = [threading.Thread(target=self.repeat, args=task, daemon=True)
-                        for task in [(self.write, Redis), (self.contend, Redis), (self.collections.change, Redis),
-                                     (self.jobs.step, Redis), *[(self.agree, Strong)] * 2,
-                                     (self.appends.append_strong, Appender), (self.appends.append_eventual, Appender),
-                                     *([(self.copies.step, Appender)] if self.copies else [])]]
+        self.threads = [
+            threading.Thread(target=self.repeat, args=task, daemon=True)
+            for task in [
+                (self.write, Redis),
+                (self.contend, Redis),
+                (self.collections.change, Redis),
+                (self.jobs.step, Redis),
+                *[(self.agree, Strong)] * 2,
+                (self.appends.append_strong, Appender),
+                (self.appends.append_eventual, Appender),
+                *([(self.copies.step, Appender)] if self.copies else []),
+            ]
+        ]
         for thread in self.threads:
             thread.start()
 
@@ -127,9 +147,19 @@ class Writer:
 
     def contend(self, redis):
         key, other = self.random.sample(SHARED, 2)
-        redis(*self.random.choice([
-            ("SET", key, self.count), ("DEL", key), ("INCR", key), ("MGET", key, other),
-            ("MSET", key, 1, other, 2), ("SET", key, 7, "PX", 50), ("COPY", key, other, "REPLACE")]))
+        redis(
+            *self.random.choice(
+                [
+                    ("SET", key, self.count),
+                    ("DEL", key),
+                    ("INCR", key),
+                    ("MGET", key, other),
+                    ("MSET", key, 1, other, 2),
+                    ("SET", key, 7, "PX", 50),
+                    ("COPY", key, other, "REPLACE"),
+                ]
+            )
+        )
 
 
 class Subscriber:
@@ -142,8 +172,18 @@ class Subscriber:
 
     def run(self):
         while True:
-            with suppress(OSError, Failure), closing(Stream(
-                    self.node, "/default/subscribe?prefix=node&prefix=shared", self.token, last_id=self.id, timeout=PATIENCE_S)) as stream:
+            with (
+                suppress(OSError, Failure),
+                closing(
+                    Stream(
+                        self.node,
+                        "/default/subscribe?prefix=node&prefix=shared",
+                        self.token,
+                        last_id=self.id,
+                        timeout=PATIENCE_S,
+                    )
+                ) as stream,
+            ):
                 for fields in stream.blocks:
                     self.take(fields)
             time.sleep(0.2)
@@ -165,8 +205,12 @@ class Subscriber:
 
     def check(self, keys):
         def wrong():
-            return [(key, self.values.get(key), value) for key, value in zip(keys, self.node.redis("MGET", *keys))
-                    if self.values.get(key) != (value and int(value))]
+            return [
+                (key, self.values.get(key), value)
+                for key, value in zip(keys, self.node.redis("MGET", *keys))
+                if self.values.get(key) != (value and int(value))
+            ]
+
         with suppress(Failure):
             eventually(lambda: not wrong(), "")
         same((self.node.name, wrong(), self.repeated), (self.node.name, [], []))
@@ -202,6 +246,7 @@ def cut_link(nodes, seconds):
                 with suppress(Refusal):
                     redis("SET", f"turn{turn}", 1)
         return map_of(witness)["number"] == number
+
     first.cut([second])
     eventually(lambda: first.hears() < len(nodes) > second.hears(), "a node that is cut off counts as alive")
     eventually(rests, "the map keeps changing while one link is cut")
@@ -214,12 +259,15 @@ def fill_disk(victim, others, seconds, copies):
         with closing(Redis(others[0])) as redis, suppress(Refusal):
             redis.pipeline(("SELECT", 1), *[("SET", f"pad{number}", "x" * 100_000) for number in range(10)])
         return victim.ask("GET", "/ready").status == 503 or time.sleep(0.2)
+
     with victim.full_disk():
         eventually(is_full, f"{victim.name} stays ready with a full disk")
         keys = [eventually(lambda: copies.put(others[0]), "the other nodes take no writes") for _ in range(60)]
         for node in others:
-            eventually(lambda: all(node.ask("GET", f"/counted/key/{key}").status == 200 for key in keys),
-                       f"{node.name} does not find new records while the disk of {victim.name} is full")
+            eventually(
+                lambda: all(node.ask("GET", f"/counted/key/{key}").status == 200 for key in keys),
+                f"{node.name} does not find new records while the disk of {victim.name} is full",
+            )
         time.sleep(seconds)
 
 
@@ -272,6 +320,7 @@ def compare(nodes, writers, subscribers):
             if len(set(values)) > 1 or values[0] not in allowed.get(key, values):
                 wrong.append(" ".join(f"{key} is {values}, allowed {allowed.get(key)}".split()))
         return not wrong or time.sleep(0.3)
+
     try:
         eventually(agree, "")
     except Failure:
@@ -279,16 +328,24 @@ def compare(nodes, writers, subscribers):
     for subscriber in subscribers:
         subscriber.check(keys)
     for node in nodes:
-        eventually(lambda: node.ask("GET", "/metrics").json["queue_size"] == 0,
-                   f"the engine does not store the changes of {node.name}")
+        eventually(
+            lambda: node.ask("GET", "/metrics").json["queue_size"] == 0,
+            f"the engine does not store the changes of {node.name}",
+        )
     counts = sorted(together(lambda node: node.redis("INCR", "rounds"), nodes * 3))
     same(counts, list(range(counts[0], counts[0] + 3 * len(nodes))))
 
 
 def faults_strike_in_rounds(nodes):
     has_disks = all(node.disk for node in nodes)
-    allows = {"partition": HAS_NETWORK, "half-cut": HAS_NETWORK, "cut-link": HAS_NETWORK,
-              "power": has_disks, "power-all": has_disks, "full-disk": has_disks}
+    allows = {
+        "partition": HAS_NETWORK,
+        "half-cut": HAS_NETWORK,
+        "cut-link": HAS_NETWORK,
+        "power": has_disks,
+        "power-all": has_disks,
+        "full-disk": has_disks,
+    }
     faults = [fault for fault in options.faults if allows.get(fault, True)]
     rounds = options.rounds if options.rounds is not None else 1 if options.brief else len(faults)
     print("faults:", *faults[:rounds])
@@ -313,6 +370,7 @@ def faults_strike_in_rounds(nodes):
         for node, count in before.items():
             eventually(lambda: histories.answered[node] > count + 20, f"{node.name} answers no strong requests")
         jobs.confirm_some()
+
     for number in range(rounds):
         fault = faults[number] if number < len(faults) else dice.choice(faults)
         victim, seconds, began = dice.choice(writers), dice.choice(lengths), time.monotonic()
@@ -346,8 +404,12 @@ def faults_strike_in_rounds(nodes):
         if fault in MINORITY_FAULTS:
             jobs.check()
             notes += [jobs, appends]
-        print(*notes, f"so far {sum(w.count for w in writers)} writes, {sum(histories.answered.values())} strong requests"
-              f" and {histories.unanswered} with an open outcome, {sum(one.count for one in subscribers)} events", sep="; ")
+        print(
+            *notes,
+            f"so far {sum(w.count for w in writers)} writes, {sum(histories.answered.values())} strong requests"
+            f" and {histories.unanswered} with an open outcome, {sum(one.count for one in subscribers)} events",
+            sep="; ",
+        )
         yield f"{name} ({time.monotonic() - began:.0f} s)", None
 
 
@@ -361,9 +423,13 @@ def running(folder):
     if options.spread:
         command += ["--replicas", "3"]
     has_power_cuts = any("power" in fault for fault in options.faults)
-    disk_kind = None if options.brief else "ext4" if has_power_cuts else "tmpfs" if "full-disk" in options.faults else None
+    disk_kind = (
+        None if options.brief else "ext4" if has_power_cuts else "tmpfs" if "full-disk" in options.faults else None
+    )
     size = 6 if options.spread else 3
-    *nodes, spare = [Member(number, command, folder, HAS_NETWORK, number <= size and disk_kind) for number in range(1, size + 2)]
+    *nodes, spare = [
+        Member(number, command, folder, HAS_NETWORK, number <= size and disk_kind) for number in range(1, size + 2)
+    ]
     try:
         for node in nodes:
             node.start(None if node is nodes[0] else nodes[0]).wait_ready()
@@ -409,7 +475,10 @@ def promises_and_rounds():
     known = SPREAD_FAULTS if options.spread else FAULTS
     options.faults = chosen(options.faults, known, f"fault {'with' if options.spread else 'without'} --spread")
     promises = SPREAD if options.spread else BRIEF + ([] if options.brief else LONG)
-    return [Case(function, measures="too" if function in MEASURED else None) for function in [*promises, faults_strike_in_rounds]]
+    return [
+        Case(function, measures="too" if function in MEASURED else None)
+        for function in [*promises, faults_strike_in_rounds]
+    ]
 
 
 def cases():
@@ -419,8 +488,11 @@ def cases():
 option("--brief", action="store_true", help="the quick promises, and one round; with --overlap, one fixed burst")
 option("--spread", action="store_true", help="six nodes with three copies, and moves")
 option("--rounds", type=int)
-option("--faults", help=f"some of {','.join(FAULTS)}, or with --spread of {','.join(SPREAD_FAULTS)},"
-       f" or with --overlap of {','.join(overlap.FAULTS)}")
+option(
+    "--faults",
+    help=f"some of {','.join(FAULTS)}, or with --spread of {','.join(SPREAD_FAULTS)},"
+    f" or with --overlap of {','.join(overlap.FAULTS)}",
+)
 option("--overlap", action="store_true", help="bursts of up to three faults at once, also damaged files")
 option("--seconds", type=int, default=120, help="with --overlap: the length of the schedule; slow recoveries add to it")
 option("--files", help=f"with --overlap: damage only some of {','.join(overlap.FILES)}")

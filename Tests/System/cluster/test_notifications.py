@@ -11,6 +11,7 @@ every 2 s, so the median is 1 s even without a fault. With NEEDLETAIL_MEASURE=1 
 
 Each run has a network of its own, so several can run side by side. Without --brief, the disk needs root.
 """
+
 import asyncio
 import json
 import random
@@ -70,9 +71,13 @@ class Scene(ExitStack):
         self.fault_s = BRIEF_FAULT_S if options.brief else FAULT_S
         self.dice = random.Random(options.seed)
         command = [binary(), "--engine", engine()]
-        self.nodes = [Member(number + 1, command, home, True, shards=2 if number == 0 else 1)
-                      for number in range(5 if options.spread else 3)]
-        self.inboxes = [Inbox(str(number), self.report) for number in range(BRIEF_DEVICES if options.brief else DEVICES)]
+        self.nodes = [
+            Member(number + 1, command, home, True, shards=2 if number == 0 else 1)
+            for number in range(5 if options.spread else 3)
+        ]
+        self.inboxes = [
+            Inbox(str(number), self.report) for number in range(BRIEF_DEVICES if options.brief else DEVICES)
+        ]
         self.failures, self.ends = [], threading.Event()
         self.plan = []
         for fault in self.dice.sample(FAULTS, len(FAULTS)):
@@ -112,6 +117,7 @@ class Scene(ExitStack):
 
     def hanging_syncs(self, node):
         """It needs no root, but does not reach the engine."""
+
         def stall(seconds):
             for call in "sync", "cluster_sync":
                 faults.arm(call, HANG)
@@ -119,6 +125,7 @@ class Scene(ExitStack):
             sleep_until(now() + seconds)
             for call in "sync", "cluster_sync":
                 faults.disarm(call)
+
         faults = Faults(self.home)
         node.environment.update(faults.environment)
         return stall
@@ -149,7 +156,10 @@ class Scene(ExitStack):
 
     def outbox(self):
         async def append(table, key, value):
-            await asyncio.wrap_future(thread.submit(sql, f"SELECT needletail.append('{table}/{key}', '{json.dumps(value)}')"))
+            await asyncio.wrap_future(
+                thread.submit(sql, f"SELECT needletail.append('{table}/{key}', '{json.dumps(value)}')")
+            )
+
         sql = self.enter_context(closing(Session(self.database)))
         thread = self.enter_context(ThreadPoolExecutor(1))
         return append
@@ -159,6 +169,7 @@ class Scene(ExitStack):
     def await_inboxes(self, condition, what):
         def late():
             return (inbox for inbox in self.inboxes if not inbox.device.done() and not condition(inbox))
+
         try:
             eventually(lambda: not any(late()), what)
         except Failure:
@@ -179,8 +190,10 @@ class Scene(ExitStack):
         if len(self.followed_at([strike.victim])) < len(self.inboxes) / len(self.nodes) / 2:
             self.note("all clients reconnect")
             self.balancer.drop_connections()
-        eventually(lambda: len(self.followed_at(self.nodes)) >= sum(not inbox.device.done() for inbox in self.inboxes),
-                   "some devices do not connect")
+        eventually(
+            lambda: len(self.followed_at(self.nodes)) >= sum(not inbox.device.done() for inbox in self.inboxes),
+            "some devices do not connect",
+        )
 
     def await_cluster(self):
         """The promise holds for one fault at a time."""
@@ -192,8 +205,10 @@ class Scene(ExitStack):
 
     def await_delivery(self):
         """It also waits for the appends in flight, so that none spends its minute on several faults."""
+
         def is_current(inbox):
             return inbox.has_got(len(inbox.sent) if inbox.sender.done() else counts[inbox])
+
         counts = {inbox: inbox.begun_count for inbox in self.inboxes}
         self.await_inboxes(is_current, "less than was sent")
 
@@ -207,15 +222,18 @@ class Scene(ExitStack):
 
     def close_logs(self):
         """A reader that has seen the end of its log can't get a late repeat."""
+
         def close(inboxes):
             for inbox in inboxes:
                 spawn(self.client.close_log("inbox", inbox.name)).result()
+
         self.client.retry_for = 60
         together(close, [self.inboxes[first::8] for first in range(8)])
         self.await_inboxes(lambda _: False, "no end of their log")
 
 
 # The faults. Each returns when it is repaired.
+
 
 def rolling_restart(s, victim, others):
     for node in [victim, *others]:
@@ -300,13 +318,16 @@ def run_faults(s):
 
 # The verdict
 
+
 def count_flaws(s, where, flaws_of):
     counts, examples = Counter(), defaultdict(list)
     for inbox in s.inboxes:
         for flaw, numbers in flaws_of(inbox).items():
             counts[flaw] += len(numbers)
             if numbers and len(examples[flaw]) < EXAMPLES_MAX:
-                examples[flaw].append(f"  inbox {inbox.name}, {flaw} {numbers[:EXAMPLES_MAX]}: {inbox.story(numbers[0], s.zero)}")
+                examples[flaw].append(
+                    f"  inbox {inbox.name}, {flaw} {numbers[:EXAMPLES_MAX]}: {inbox.story(numbers[0], s.zero)}"
+                )
     summary = f"{where}: " + ", ".join(f"{count} {flaw}" for flaw, count in counts.items())
     print(summary, *chain(*examples.values()), sep="\n", flush=True)
     if examples:
@@ -316,6 +337,7 @@ def count_flaws(s, where, flaws_of):
 def check_devices(s):
     def flaws_of(inbox):
         return {**inbox.flaws(got.number for got in inbox.got), "under another offset": inbox.moved()}
+
     print(f"{sum(len(inbox.sent) for inbox in s.inboxes)} appends acknowledged in {now() - s.sends_from:.0f} s")
     count_flaws(s, "at the devices", flaws_of)
 
@@ -325,6 +347,7 @@ def check_logs(s):
         def flaws():
             numbers, is_whole = read_log(node, inbox.name)
             return is_whole and inbox.flaws(numbers)
+
         return eventually(flaws, f"{node.name} lacks the end of inbox {inbox.name}")
 
     found = together(lambda node: {inbox: log_flaws(node, inbox) for inbox in s.inboxes}, s.nodes)
@@ -341,7 +364,9 @@ def check_waits(s, periods):
         print(f"{name}: from an append to its device, median {median(delays):.2f} s, at most {max(delays):.2f} s")
     for who, waits in s.waits_s.items():
         if waits:
-            print(f"after the kill, the wait of {who} ({len(waits)}): median {median(waits):.2f} s, at most {max(waits):.2f} s")
+            print(
+                f"after the kill, the wait of {who} ({len(waits)}): median {median(waits):.2f} s, at most {max(waits):.2f} s"
+            )
     if MEASURING and median(s.waits_s["all devices"]) > MEDIAN_WAIT_S_MAX:
         s.report(f"after the kill, the median device waited for more than {MEDIAN_WAIT_S_MAX} s")
 

@@ -3,6 +3,7 @@
 
 --long has the settings of compose.yaml (as root), a restore, a move, and the backups of a spread cluster.
 """
+
 import itertools
 import os
 import re
@@ -38,7 +39,9 @@ class Scene(ExitStack):
 
     def member(self, has_network):
         # On a busy machine a slow node must not count as dead.
-        node = Member(next(self.numbers), [binary(), "--engine", engine(), "--ttl", "5s"], self.home, has_network, shards=2)
+        node = Member(
+            next(self.numbers), [binary(), "--engine", engine(), "--ttl", "5s"], self.home, has_network, shards=2
+        )
         self.callback(node.kill)
         return node
 
@@ -60,14 +63,16 @@ class Scene(ExitStack):
 
 def command(node, *words):
     settings = {"PATH": os.environ["PATH"], "NEEDLETAIL_LISTEN": node.address, "ADMIN_PASSWORD": ADMIN}
-    ran = subprocess.run([*node.inside.split(), binary(), *words], env=settings, capture_output=True, text=True, timeout=PATIENCE_S)
+    ran = subprocess.run(
+        [*node.inside.split(), binary(), *words], env=settings, capture_output=True, text=True, timeout=PATIENCE_S
+    )
     if ran.returncode:
         print(ran.stderr, end="")
     return ran
 
 
 def await_line(node, text):
-    eventually(lambda: text in node.log()[node.run_start:].replace('"', ""), f"{node.name} does not log: {text}")
+    eventually(lambda: text in node.log()[node.run_start :].replace('"', ""), f"{node.name} does not log: {text}")
 
 
 def await_waiting(node, *awaited):
@@ -78,7 +83,10 @@ def await_waiting(node, *awaited):
 def await_cluster(nodes, addresses=None):
     wanted = sorted(addresses or [node.address for node in nodes])
     for node in nodes:
-        eventually(lambda: sorted(node.wait_ready().ask("GET", "/membership").json) == wanted, f"{node.name} lists other members")
+        eventually(
+            lambda: sorted(node.wait_ready().ask("GET", "/membership").json) == wanted,
+            f"{node.name} lists other members",
+        )
     together(Member.wait_ready, nodes)
 
 
@@ -110,9 +118,15 @@ def transactions(writers):
                 if stops.is_set():
                     return
                 with suppress(Refusal):
-                    redis.pipeline(("MULTI",), ("SET", long, f"{number:{LONG_BYTES}}"), *[("SET", key, number) for key in short], ("EXEC",))
+                    redis.pipeline(
+                        ("MULTI",),
+                        ("SET", long, f"{number:{LONG_BYTES}}"),
+                        *[("SET", key, number) for key in short],
+                        ("EXEC",),
+                    )
                     begun.add(prefix)
                 stops.wait(0.01 * len(writers))
+
     with ThreadPoolExecutor(len(writers)) as pool:
         running = [pool.submit(write, *writer) for writer in writers]
         try:
@@ -175,7 +189,9 @@ def any_member_gives_whole_transactions_and_the_problems_of_all(s):
     Path(third.directory, "last-backup").touch()
     os.utime(third.directory + "/last-backup", (1, 1))
     third.start().wait_ready()
-    eventually(lambda: re.search(rf"On {third.address}: .*\(backup_overdue", first.status()), "the status lacks the problem")
+    eventually(
+        lambda: re.search(rf"On {third.address}: .*\(backup_overdue", first.status()), "the status lacks the problem"
+    )
     same(command(first, "status").returncode, 1)
     eventually(lambda: command(third, "backup", s.home + "/new.backup").returncode == 0, "no backup")
     eventually(lambda: "backup_overdue" not in first.status(), "the problem stays")
@@ -196,7 +212,10 @@ def a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_nodes(s):
         node.start().wait_ready()
         eventually(lambda: statuses(stolen) == [401, 401], "the old login goes on")
     for node in nodes:
-        eventually(lambda: statuses(log_in(node.wait_ready(), "admin", "another password")) == [200, 200], "the admin is locked out")
+        eventually(
+            lambda: statuses(log_in(node.wait_ready(), "admin", "another password")) == [200, 200],
+            "the admin is locked out",
+        )
 
 
 @case(mode="long")
@@ -250,7 +269,10 @@ def the_first_of_the_moved_nodes_learns_the_new_hosts_of_the_others(s):
 
 @case(mode="long")
 def the_settings_of_compose_form_a_cluster_while_names_appear(s):
-    need(HAS_NETWORK and os.readlink("/proc/self/ns/mnt") != os.readlink(f"/proc/{os.getppid()}/ns/mnt"), "root's namespaces")
+    need(
+        HAS_NETWORK and os.readlink("/proc/self/ns/mnt") != os.readlink(f"/proc/{os.getppid()}/ns/mnt"),
+        "root's namespaces",
+    )
     join = re.search(r"NEEDLETAIL_JOIN: (\S+)", Path(TOP, "compose.yaml").read_text())[1]
     hosts = Path(s.home, "hosts")
     hosts.touch()

@@ -3,6 +3,7 @@
 
 Each case has new nodes. --long adds the cases that watch for a while, or need more nodes.
 """
+
 import itertools
 import signal
 import sys
@@ -121,7 +122,9 @@ class Listeners:
 
 def http2_streams(node, count):
     link = Link(node, PATIENCE_S)
-    link.send(preface(1 << 30) + b"".join(head(id, b"GET", b"/chat/subscribe/many", ()) for id in range(1, 2 * count, 2)))
+    link.send(
+        preface(1 << 30) + b"".join(head(id, b"GET", b"/chat/subscribe/many", ()) for id in range(1, 2 * count, 2))
+    )
     return link
 
 
@@ -166,7 +169,7 @@ def a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(s):
 
 def await_choice(*ends):
     """Returns the end of a broken link that was chosen, and then the other one."""
-    chosen, = eventually(lambda: [node for node in ends if "link" in why_not_ready(node)], "both ends stay ready")
+    (chosen,) = eventually(lambda: [node for node in ends if "link" in why_not_ready(node)], "both ends stay ready")
     return chosen, next(node for node in ends if node is not chosen)
 
 
@@ -214,7 +217,9 @@ def the_fit_nodes_of_a_spread_cluster_publish_to_every_key_despite_a_broken_link
     check_turns_clients_away(chosen, "link")
     for node in nodes:
         wanted = {503 if node is chosen else 202}
-        eventually(lambda: {publish(node, key=key) for key in range(50)} == wanted, f"{node.name} does not answer {wanted}")
+        eventually(
+            lambda: {publish(node, key=key) for key in range(50)} == wanted, f"{node.name} does not answer {wanted}"
+        )
 
 
 def await_spread(nodes):
@@ -302,6 +307,7 @@ def a_node_with_minority_writes_keeps_its_listeners(s):
 
 
 # Gaps
+
 
 @case
 def listeners_hear_of_a_lost_last_message(s):

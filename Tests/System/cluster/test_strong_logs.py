@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """From three members on, only agreed writes change a log of an ordinary table, whichever way they come."""
+
 import itertools
 import sys
 from contextlib import ExitStack, closing, contextmanager
@@ -52,17 +53,24 @@ class Cluster(ExitStack):
     def append(self, node, topic, value, keys=itertools.count(1)):
         """Retries as a backend does, and returns the offset."""
         key = f"retry{next(keys)}"
-        return eventually(lambda: self.try_append(node, topic, value, key).json.get("offset"), f"{node.name} takes no append")
+        return eventually(
+            lambda: self.try_append(node, topic, value, key).json.get("offset"), f"{node.name} takes no append"
+        )
 
     def entries(self, node, topic):
         return read_entries(node, topic, self.admin)
 
     def await_entries(self, topic, expected):
         for node in self.nodes:
-            eventually(lambda: self.entries(node, topic) == expected, f"{topic} on {node.name} is not {expected!r:.200}")
+            eventually(
+                lambda: self.entries(node, topic) == expected, f"{topic} on {node.name} is not {expected!r:.200}"
+            )
 
     def set_rule(self, table, rule):
-        eventually(lambda: self.nodes[0].ask("PUT", "/" + table, {"logs": rule}, self.admin).status == 200, "the rule is refused")
+        eventually(
+            lambda: self.nodes[0].ask("PUT", "/" + table, {"logs": rule}, self.admin).status == 200,
+            "the rule is refused",
+        )
 
     def redis(self, node, table):
         redis = self.enter_context(closing(Redis(node)))
@@ -139,19 +147,42 @@ def a_retry_on_another_node_gets_the_first_answer(c):
 def pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
     node = c.nodes[2]
     redis = c.redis(node, "ordered")
-    steps = [("POST", "append", 201), ("POST", "append", 201), ("GET", "key", 200), ("DELETE", "key", 200), ("GET", "key", 404),
-             ("POST", "append", 201), ("PUT", "key", 201), ("POST", "append", 409), ("DELETE", "key", 200), ("GET", "key", 404)]
+    steps = [
+        ("POST", "append", 201),
+        ("POST", "append", 201),
+        ("GET", "key", 200),
+        ("DELETE", "key", 200),
+        ("GET", "key", 404),
+        ("POST", "append", 201),
+        ("PUT", "key", 201),
+        ("POST", "append", 409),
+        ("DELETE", "key", 200),
+        ("GET", "key", 404),
+    ]
     with closing(Connection(node, PATIENCE_S)) as http, closing(Socket(node, c.admin)) as socket:
         for key in KEYS:
-            http.send(b"".join(request(method, f"/ordered/{route}/{key}", {"value": 1} if method[0] == "P" else None, c.admin)
-                               for method, route, _ in steps))
+            http.send(
+                b"".join(
+                    request(method, f"/ordered/{route}/{key}", {"value": 1} if method[0] == "P" else None, c.admin)
+                    for method, route, _ in steps
+                )
+            )
             same([http.read().status for _ in steps], [status for *_, status in steps])
             operations = [{"op": "append", "value": 1}, {"op": "delete"}, {"op": "get"}]
             replies = socket.pipeline(*[{"table": "ordered", "key": key, **one} for one in operations])
             same([reply["status"] for reply in replies], [201, 200, 404])
             replies = redis.pipeline(
-                ("XADD", key, "1-1", "n", 1), ("XADD", key, "1-2", "n", 2), ("XLEN", key), ("EXPIREAT", key, 4_000_000_000),
-                ("EXPIRETIME", key), ("DEL", key), ("EXISTS", key), ("XADD", key, "1-1", "n", 1), ("SET", key, "plain"), ("GET", key))
+                ("XADD", key, "1-1", "n", 1),
+                ("XADD", key, "1-2", "n", 2),
+                ("XLEN", key),
+                ("EXPIREAT", key, 4_000_000_000),
+                ("EXPIRETIME", key),
+                ("DEL", key),
+                ("EXISTS", key),
+                ("XADD", key, "1-1", "n", 1),
+                ("SET", key, "plain"),
+                ("GET", key),
+            )
             same(replies, ["1-1", "1-2", 2, 1, 4_000_000_000, 1, 0, "1-1", "OK", "plain"])
 
 
@@ -160,6 +191,7 @@ def refused_appends_to_a_counter_lose_none_of_its_increments(c):
     def count(node):
         redis = c.redis(node, "counters")
         return [redis("INCR", "n") for _ in range(100)]
+
     c.redis(c.nodes[0], "counters")("SET", "n", 0)
     settle(c.nodes)
     with Writers(c.nodes, lambda node, _: c.try_append(node, "counters/n", 1).status == 409, rest_s=0):
@@ -174,11 +206,19 @@ def what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
     redis("XGROUP", "CREATE", "s", "group", 0)
     same(len(redis("XREADGROUP", "GROUP", "group", "me", "STREAMS", "s", ">")), 1)
     redis("SADD", "set", 1)
-    for words in [("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">"), ("FLUSHDB",), ("MOVE", "s", 1),
-                  ("RENAME", "s", "other"), ("RENAME", "set", "s"), ("SUNIONSTORE", "s", "set"),
-                  *[("DEL", key, "s") for key in KEYS], *[("MSET", key, 1, "s", 1) for key in KEYS],
-                  ("EVAL", "return redis.call('XADD', KEYS[1], '*', 'n', 1)", 1, "s"),
-                  ("EVAL", "return redis.call('DEL', KEYS[1])", 1, "s"), ("EVAL", "return redis.call('FLUSHDB')", 0)]:
+    for words in [
+        ("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">"),
+        ("FLUSHDB",),
+        ("MOVE", "s", 1),
+        ("RENAME", "s", "other"),
+        ("RENAME", "set", "s"),
+        ("SUNIONSTORE", "s", "set"),
+        *[("DEL", key, "s") for key in KEYS],
+        *[("MSET", key, 1, "s", 1) for key in KEYS],
+        ("EVAL", "return redis.call('XADD', KEYS[1], '*', 'n', 1)", 1, "s"),
+        ("EVAL", "return redis.call('DEL', KEYS[1])", 1, "s"),
+        ("EVAL", "return redis.call('FLUSHDB')", 0),
+    ]:
         names_the_rule(redis, *words)
     redis.pipeline(("MULTI",), ("XADD", "s", "*", "n", 1), ("INCR", "{s}count"))
     names_the_rule(redis, "EXEC")
@@ -237,6 +277,7 @@ def an_append_passes_the_backlog_of_another_user(c):
         mine = c.append(node, "inbox/bystander", 1)
         replies += [socket.receive() for _ in range(count - len(replies))]
         return any(reply.get("offset", "") > mine for reply in replies)
+
     node, count = c.nodes[1], 200
     with closing(Socket(node, log_in(node, "mallory"), timeout=PATIENCE_S)) as socket:
         eventually(is_passed, "the append waits for the whole backlog")
@@ -246,11 +287,14 @@ def an_append_passes_the_backlog_of_another_user(c):
 def an_append_sends_its_entry_and_not_the_head(c):
     def append_to_each(value):
         with closing(Connection(c.nodes[0], PATIENCE_S)) as http:
-            http.send(b"".join(request("POST", f"/sent/append/{log}", {"value": value}, c.admin) for log in range(count)))
+            http.send(
+                b"".join(request("POST", f"/sent/append/{log}", {"value": value}, c.admin) for log in range(count))
+            )
             same({http.read().status for _ in range(count)}, {201})
         last = c.append(c.nodes[0], "sent/last", 0)
         eventually(lambda: last in c.nodes[1].ask("GET", "/sent/key/last").body.decode(), "the appends do not arrive")
         return c.nodes[1].received()
+
     count = 300
     with_heads = append_to_each("x" * 3000)
     with_entries = append_to_each("x" * 10)
@@ -287,8 +331,16 @@ def a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
     c.append(alone, "inbox/renewed?ttl=1h", 1)
     with c.cut_off(alone):
         for key in KEYS:
-            for method, route in [("POST", "append"), ("POST", "log"), ("PUT", "key"), ("DELETE", "key"), ("DELETE", "log")]:
-                alone.expect(503, method, f"/inbox/{route}/{key}", None if method == "DELETE" else {"value": 2}, c.admin)
+            for method, route in [
+                ("POST", "append"),
+                ("POST", "log"),
+                ("PUT", "key"),
+                ("DELETE", "key"),
+                ("DELETE", "log"),
+            ]:
+                alone.expect(
+                    503, method, f"/inbox/{route}/{key}", None if method == "DELETE" else {"value": 2}, c.admin
+                )
             alone.expect(503, "POST", "/inbox/store", {key: 2}, c.admin)
             for words in [("XADD", key, "*", "n", 2), ("XTRIM", key, "MAXLEN", 0), ("SET", key, 2), ("DEL", key)]:
                 same(refusal(redis, *words).split()[0], "CLUSTERDOWN")
@@ -329,7 +381,10 @@ def a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
             redis("SET", number, "x" * 100_000)
         same(redis("EXISTS", "cached"), 0)
         c.await_entries("inbox/joined", entries)
-        stored = next(n for n in itertools.count(1) if c.try_append(nodes[0], "inbox/full", "x" * 200_000, n).status == 507) - 1
+        stored = (
+            next(n for n in itertools.count(1) if c.try_append(nodes[0], "inbox/full", "x" * 200_000, n).status == 507)
+            - 1
+        )
         same(c.try_append(nodes[0], "inbox/full", "x" * 200_000, stored).headers.get("idempotent-replayed"), "true")
 
 
@@ -348,11 +403,18 @@ def logs_and_their_idempotency_keys_move_with_their_groups(home):
             stack.enter_context(c.appending(f"inbox/{key}", c.nodes[:2]))
         c.add()
         c.add()
-        eventually(lambda: all("All is well" in node.status() and not node.metric("cluster_groups_moving") for node in c.nodes),
-                   "the groups do not come to rest")
+        eventually(
+            lambda: all(
+                "All is well" in node.status() and not node.metric("cluster_groups_moving") for node in c.nodes
+            ),
+            "the groups do not come to rest",
+        )
         for node in c.nodes:
             answers = [c.try_append(node, f"inbox/{log}", 1, "k") for log in range(40)]
-            same([(answer.json, answer.headers.get("idempotent-replayed")) for answer in answers], [(one, "true") for one in first])
+            same(
+                [(answer.json, answer.headers.get("idempotent-replayed")) for answer in answers],
+                [(one, "true") for one in first],
+            )
 
 
 HAS_NETWORK = enter_own_network()

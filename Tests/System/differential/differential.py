@@ -4,6 +4,7 @@ Prints each difference with the command that showed it and fails when there was 
 differ, and why, stands in docs/reference/differences-from-redis.md; `normal` below is the same list for a machine.
 Beside Redis 7.4 or later only what 7.0 lacks is compared. Beside 7.0 it fails if the node has a command that it never sends.
 """
+
 import random
 import time
 
@@ -20,21 +21,105 @@ HASHES, SETS, RANKINGS = [b"h1", b"h2"], [b"s1", b"s2", b"s3"], [b"z1", b"z2", b
 KEYS += HASHES + SETS + RANKINGS
 BITS, LOGS, PLACES = [b"bits1", b"bits2", b"bits3"], [b"log1", b"log2", b"log3"], [b"geo1", b"geo2"]
 TOWNS = [b"Palermo", b"Catania", b"Agrigento", b"Rome", b"Sydney", b"Lagos", b"Osaka", b"nowhere"]
-POINTS = [(b"13.361389", b"38.115556"), (b"15.087269", b"37.502669"), (b"13.583333", b"37.316667"),
-          (b"12.4964", b"41.9028"), (b"151.2093", b"-33.8688"), (b"3.3792", b"6.5244"), (b"135.5022", b"34.6937"),
-          (b"-179.9", b"84.9"), (b"200", b"1"), (b"x", b"1")]
+POINTS = [
+    (b"13.361389", b"38.115556"),
+    (b"15.087269", b"37.502669"),
+    (b"13.583333", b"37.316667"),
+    (b"12.4964", b"41.9028"),
+    (b"151.2093", b"-33.8688"),
+    (b"3.3792", b"6.5244"),
+    (b"135.5022", b"34.6937"),
+    (b"-179.9", b"84.9"),
+    (b"200", b"1"),
+    (b"x", b"1"),
+]
 MEMBERS = [b"%d" % n for n in range(-2, 12)] + [b"a", b"b", b"c", b"d", b"", b"m" * 70, b"\xff\x00", b"aa", b"ab"]
-SCORES = [b"0", b"1", b"1", b"2", b"3", b"-1", b"1.5", b"2.25", b"inf", b"-inf", b"+inf", b"1e3", b"abc", b"nan", b"",
-          b"-0", b"0.1", b"1e300", b"12345678901234567890"]
+SCORES = [
+    b"0",
+    b"1",
+    b"1",
+    b"2",
+    b"3",
+    b"-1",
+    b"1.5",
+    b"2.25",
+    b"inf",
+    b"-inf",
+    b"+inf",
+    b"1e3",
+    b"abc",
+    b"nan",
+    b"",
+    b"-0",
+    b"0.1",
+    b"1e300",
+    b"12345678901234567890",
+]
 SCORE_ENDS = SCORES + [b"(1", b"(2", b"(inf", b"(-1", b"-inf", b"+inf", b"+inf", b"(abc"]
 NAME_ENDS = [b"-", b"+", b"-", b"+", b"[a", b"(a", b"[b", b"(ab", b"[", b"(", b"a", b"", b"[5", b"(z", b"-x"]
-INTS = [b"0", b"1", b"-1", b"2", b"3", b"-2", b"-3", b"10", b"100", b"-100", b"9223372036854775807",
-        b"-9223372036854775808", b"9223372036854775808", b"99999999999999999999", b"01", b"+1", b" 1",
-        b"1.5", b"abc", b"", b"1e3", b"-0", b"0x10"]
-FLOATS = [b"1.5", b"-2.25", b"3", b"1e3", b"5.0e3", b"inf", b"-inf", b"nan", b"abc", b"", b" 1", b"0.1",
-          b"1e-5", b"123456789.123456789", b"-0", b"0x1p3", b"1e400", b"1e4000"]
-VALUES = [b"", b"x", b"hello", b"10", b"-5", b"3.14", b"\r\n", b"\x00\xff\xfe", b"x" * 50, b"y" * 300,
-          "ünïcode".encode(), b"9223372036854775807", b'"quoted"', b"{\"a\":1}", b"$5", b"*1"]
+INTS = [
+    b"0",
+    b"1",
+    b"-1",
+    b"2",
+    b"3",
+    b"-2",
+    b"-3",
+    b"10",
+    b"100",
+    b"-100",
+    b"9223372036854775807",
+    b"-9223372036854775808",
+    b"9223372036854775808",
+    b"99999999999999999999",
+    b"01",
+    b"+1",
+    b" 1",
+    b"1.5",
+    b"abc",
+    b"",
+    b"1e3",
+    b"-0",
+    b"0x10",
+]
+FLOATS = [
+    b"1.5",
+    b"-2.25",
+    b"3",
+    b"1e3",
+    b"5.0e3",
+    b"inf",
+    b"-inf",
+    b"nan",
+    b"abc",
+    b"",
+    b" 1",
+    b"0.1",
+    b"1e-5",
+    b"123456789.123456789",
+    b"-0",
+    b"0x1p3",
+    b"1e400",
+    b"1e4000",
+]
+VALUES = [
+    b"",
+    b"x",
+    b"hello",
+    b"10",
+    b"-5",
+    b"3.14",
+    b"\r\n",
+    b"\x00\xff\xfe",
+    b"x" * 50,
+    b"y" * 300,
+    "ünïcode".encode(),
+    b"9223372036854775807",
+    b'"quoted"',
+    b'{"a":1}',
+    b"$5",
+    b"*1",
+]
 ELEMENTS = [b"a", b"b", b"c", b"1", b"22", b"", b"z" * 130, b"a"]
 GLOBS = [b"*", b"a*", b"?", b"[a-c]", b"[^a]", b"l*", b"\\a", b"[", b"*t*", b"{t}?", b"", b"[]]", b"**"]
 BIG = [b"4194304", b"536870911", b"536870912"]
@@ -78,31 +163,56 @@ def collections(r):
     table = [
         lambda: [r.choice([b"HSET", b"HSET", b"HMSET"]), h()] + pairs(member, value, 4),
         lambda: [b"HSET", h()] + [w for m in crowd() for w in (m, value())],
-        lambda: [b"HSET", h(), member(), value(), member()], lambda: [b"HSETNX", h(), member(), value()],
-        lambda: [b"HGET", h(), member()], lambda: [b"HMGET", h()] + members(),
-        lambda: [b"HGETALL", h()], lambda: [b"HKEYS", h()], lambda: [b"HVALS", h()],
-        lambda: [b"HDEL", h()] + members(8), lambda: [b"HDEL", h()] + crowd(),
-        lambda: [b"HEXISTS", h(), member()], lambda: [b"HLEN", h()], lambda: [b"HSTRLEN", h(), member()],
-        lambda: [b"HINCRBY", h(), member(), integer()], lambda: [b"HINCRBYFLOAT", h(), member(), r.choice(FLOATS)],
-        lambda: [b"HRANDFIELD", h()], lambda: [b"HRANDFIELD", h(), integer()] + options([b"WITHVALUES", b"X"], 1),
-        lambda: [b"HSCAN", h(), r.choice([b"0", b"0", b"x"])]
-        + options([lambda: [b"COUNT", b"10000"], lambda: [b"MATCH", r.choice(GLOBS)], b"X"], 2),
-        lambda: [b"SADD", s()] + members(6), lambda: [b"SADD", s()] + crowd(), lambda: [b"SREM", s()] + members(6),
-        lambda: [b"SREM", s()] + crowd(), lambda: [b"SMEMBERS", s()], lambda: [b"SISMEMBER", s(), member()],
-        lambda: [b"SMISMEMBER", s()] + members(), lambda: [b"SCARD", s()],
-        lambda: [b"SPOP", s(), r.choice([b"10000", b"0", b"-1", b"x"])], lambda: [b"SPOP", s(), b"1", b"2"],
-        lambda: [b"SRANDMEMBER", s()], lambda: [b"SRANDMEMBER", s(), integer()],
+        lambda: [b"HSET", h(), member(), value(), member()],
+        lambda: [b"HSETNX", h(), member(), value()],
+        lambda: [b"HGET", h(), member()],
+        lambda: [b"HMGET", h()] + members(),
+        lambda: [b"HGETALL", h()],
+        lambda: [b"HKEYS", h()],
+        lambda: [b"HVALS", h()],
+        lambda: [b"HDEL", h()] + members(8),
+        lambda: [b"HDEL", h()] + crowd(),
+        lambda: [b"HEXISTS", h(), member()],
+        lambda: [b"HLEN", h()],
+        lambda: [b"HSTRLEN", h(), member()],
+        lambda: [b"HINCRBY", h(), member(), integer()],
+        lambda: [b"HINCRBYFLOAT", h(), member(), r.choice(FLOATS)],
+        lambda: [b"HRANDFIELD", h()],
+        lambda: [b"HRANDFIELD", h(), integer()] + options([b"WITHVALUES", b"X"], 1),
+        lambda: (
+            [b"HSCAN", h(), r.choice([b"0", b"0", b"x"])]
+            + options([lambda: [b"COUNT", b"10000"], lambda: [b"MATCH", r.choice(GLOBS)], b"X"], 2)
+        ),
+        lambda: [b"SADD", s()] + members(6),
+        lambda: [b"SADD", s()] + crowd(),
+        lambda: [b"SREM", s()] + members(6),
+        lambda: [b"SREM", s()] + crowd(),
+        lambda: [b"SMEMBERS", s()],
+        lambda: [b"SISMEMBER", s(), member()],
+        lambda: [b"SMISMEMBER", s()] + members(),
+        lambda: [b"SCARD", s()],
+        lambda: [b"SPOP", s(), r.choice([b"10000", b"0", b"-1", b"x"])],
+        lambda: [b"SPOP", s(), b"1", b"2"],
+        lambda: [b"SRANDMEMBER", s()],
+        lambda: [b"SRANDMEMBER", s(), integer()],
         lambda: [b"SMOVE", s(), s(), member()],
         lambda: [b"SSCAN", s(), b"0"] + options([lambda: [b"COUNT", b"10000"], lambda: [b"MATCH", r.choice(GLOBS)]], 2),
         lambda: [r.choice([b"SINTER", b"SUNION", b"SDIFF"])] + [s() for _ in range(r.randint(1, 3))],
-        lambda: [r.choice([b"SINTERSTORE", b"SUNIONSTORE", b"SDIFFSTORE"]), s()] + [s() for _ in range(r.randint(1, 3))],
+        lambda: (
+            [r.choice([b"SINTERSTORE", b"SUNIONSTORE", b"SDIFFSTORE"]), s()] + [s() for _ in range(r.randint(1, 3))]
+        ),
         lambda: [b"SINTERCARD"] + counted(s) + options([lambda: [b"LIMIT", integer()], b"X"], 1),
         lambda: [b"ZADD", z()] + options([b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"], 2) + pairs(score, member, 3),
-        lambda: [b"ZADD", z()] + pairs(score, member, 5), lambda: [b"ZADD", z(), score()],
+        lambda: [b"ZADD", z()] + pairs(score, member, 5),
+        lambda: [b"ZADD", z(), score()],
         lambda: [b"ZADD", z()] + [w for m in crowd() for w in (b"%d" % r.randrange(50), m)],
-        lambda: [b"ZINCRBY", z(), score(), member()], lambda: [b"ZREM", z()] + members(5),
-        lambda: [b"ZREM", z()] + crowd(), lambda: [b"ZCARD", z()], lambda: [b"ZSCORE", z(), member()],
-        lambda: [b"ZMSCORE", z()] + members(), lambda: [r.choice([b"ZRANK", b"ZREVRANK"]), z(), member()],
+        lambda: [b"ZINCRBY", z(), score(), member()],
+        lambda: [b"ZREM", z()] + members(5),
+        lambda: [b"ZREM", z()] + crowd(),
+        lambda: [b"ZCARD", z()],
+        lambda: [b"ZSCORE", z(), member()],
+        lambda: [b"ZMSCORE", z()] + members(),
+        lambda: [r.choice([b"ZRANK", b"ZREVRANK"]), z(), member()],
         lambda: [b"ZCOUNT", z(), end(), end()],
         lambda: [b"ZRANGE", z(), integer(), integer()] + options([b"REV", scores], 2),
         lambda: [b"ZRANGE", z(), b"0", b"-1", b"WITHSCORES"],
@@ -112,24 +222,35 @@ def collections(r):
         lambda: [b"ZREVRANGE", z(), integer(), integer()] + options([scores, b"REV"], 1),
         lambda: [r.choice([b"ZRANGEBYSCORE", b"ZREVRANGEBYSCORE"]), z(), end(), end()] + options([scores, limit], 2),
         lambda: [r.choice([b"ZPOPMIN", b"ZPOPMAX"]), z()],
-        lambda: [b"ZPOPMIN", z(), integer()], lambda: [b"ZPOPMAX", z(), integer()],
-        lambda: [b"ZMPOP"] + counted(z) + [r.choice([b"MIN", b"max", b"X"])]
-        + options([lambda: [b"COUNT", integer()]], 1),
-        lambda: [b"LMPOP"] + counted(lambda: r.choice([b"list", b"l2", b"a"])) + [r.choice([b"LEFT", b"right", b"X"])]
-        + options([lambda: [b"COUNT", integer()]], 1),
-        lambda: [b"ZRANDMEMBER", z()], lambda: [b"ZRANDMEMBER", z(), integer()] + options([b"WITHSCORES"], 1),
+        lambda: [b"ZPOPMIN", z(), integer()],
+        lambda: [b"ZPOPMAX", z(), integer()],
+        lambda: (
+            [b"ZMPOP"] + counted(z) + [r.choice([b"MIN", b"max", b"X"])] + options([lambda: [b"COUNT", integer()]], 1)
+        ),
+        lambda: (
+            [b"LMPOP"]
+            + counted(lambda: r.choice([b"list", b"l2", b"a"]))
+            + [r.choice([b"LEFT", b"right", b"X"])]
+            + options([lambda: [b"COUNT", integer()]], 1)
+        ),
+        lambda: [b"ZRANDMEMBER", z()],
+        lambda: [b"ZRANDMEMBER", z(), integer()] + options([b"WITHSCORES"], 1),
         lambda: [b"ZSCAN", z(), b"0", b"COUNT", b"10000"],
-        lambda: [b"ZREMRANGEBYRANK", z(), integer(), integer()], lambda: [b"ZREMRANGEBYSCORE", z(), end(), end()],
+        lambda: [b"ZREMRANGEBYRANK", z(), integer(), integer()],
+        lambda: [b"ZREMRANGEBYSCORE", z(), end(), end()],
         lambda: [r.choice([b"ZUNION", b"ZINTER"])] + counted(sz) + options([weights, aggregate, scores], 3),
         lambda: [r.choice([b"ZUNIONSTORE", b"ZINTERSTORE"]), z()] + counted(sz) + options([weights, aggregate], 2),
-        lambda: [b"ZDIFF"] + counted(sz) + options([scores], 1), lambda: [b"ZDIFFSTORE", z()] + counted(sz),
+        lambda: [b"ZDIFF"] + counted(sz) + options([scores], 1),
+        lambda: [b"ZDIFFSTORE", z()] + counted(sz),
         lambda: [b"ZINTERCARD"] + counted(sz) + options([lambda: [b"LIMIT", integer()]], 1),
         # By name only where all scores are the same; elsewhere Redis promises nothing.
-        lambda: [b"ZADD", b"lex"] + [w for m in members(4) for w in (b"0", m)], lambda: [b"ZREM", b"lex"] + members(2),
+        lambda: [b"ZADD", b"lex"] + [w for m in members(4) for w in (b"0", m)],
+        lambda: [b"ZREM", b"lex"] + members(2),
         lambda: [b"ZADD", b"lex"] + [w for m in crowd() for w in (b"0", m)],
         lambda: [r.choice([b"ZRANGEBYLEX", b"ZREVRANGEBYLEX"]), b"lex", name(), name()] + options([limit], 1),
         lambda: [b"ZRANGE", b"lex", name(), name(), b"BYLEX"] + options([b"REV", limit, scores], 2),
-        lambda: [b"ZLEXCOUNT", b"lex", name(), name()], lambda: [b"ZREMRANGEBYLEX", b"lex", name(), name()],
+        lambda: [b"ZLEXCOUNT", b"lex", name(), name()],
+        lambda: [b"ZREMRANGEBYLEX", b"lex", name(), name()],
         lambda: [r.choice([b"BLPOP", b"BRPOP"]), r.choice([b"list", b"l2", b"a"]), r.choice([b"0.002", b"-1", b"x"])],
         lambda: [r.choice([b"BZPOPMIN", b"BZPOPMAX"]), z(), z(), r.choice([b"0.002", b"-1", b"x"])],
         lambda: [b"BLMOVE", r.choice([b"list", b"l2"]), r.choice([b"list", b"l2"]), b"LEFT", b"RIGHT", b"0.002"],
@@ -164,54 +285,109 @@ def values(r):
             out += choice() if callable(choice) else [case(choice)]
         return out
 
-    work = lambda: r.choice([
-        lambda: [case(b"GET"), field(), offset()], lambda: [case(b"SET"), field(), offset(), amount()],
-        lambda: [b"INCRBY", field(), offset(), amount()], lambda: [b"OVERFLOW", r.choice([b"WRAP", b"SAT", b"FAIL", b"X"])],
-    ])()
-    around = lambda: r.choice([
-        lambda: [b"FROMLONLAT"] + point(), lambda: [b"FROMMEMBER", town()]])() + r.choice([
-        lambda: [b"BYRADIUS", radius(), unit()], lambda: [b"BYBOX", radius(), radius(), unit()]])()
+    work = lambda: r.choice(
+        [
+            lambda: [case(b"GET"), field(), offset()],
+            lambda: [case(b"SET"), field(), offset(), amount()],
+            lambda: [b"INCRBY", field(), offset(), amount()],
+            lambda: [b"OVERFLOW", r.choice([b"WRAP", b"SAT", b"FAIL", b"X"])],
+        ]
+    )()
+    around = lambda: (
+        r.choice([lambda: [b"FROMLONLAT"] + point(), lambda: [b"FROMMEMBER", town()]])()
+        + r.choice([lambda: [b"BYRADIUS", radius(), unit()], lambda: [b"BYBOX", radius(), radius(), unit()]])()
+    )
     # Where two places are equally far, their order is nobody's promise.
     shown = lambda: some([b"WITHDIST", b"WITHHASH", b"WITHCOORD"], 2) + some([b"ASC", b"DESC"], 1)
     limit = lambda: [b"LIMIT", r.choice([b"0", b"1", b"-1", b"3"]), r.choice([b"0", b"2", b"-1", b"10"])]
     table = [
         lambda: [b"SETBIT", bits(), offset(), r.choice([b"0", b"1", b"1", b"2"])],
-        lambda: [b"GETBIT", bits(), offset()], lambda: [b"SET", bits(), r.choice(VALUES)],
-        lambda: [b"BITCOUNT", bits()], lambda: [b"BITCOUNT", bits(), number(), number()] + some([b"BIT", b"BYTE", b"X"], 1),
+        lambda: [b"GETBIT", bits(), offset()],
+        lambda: [b"SET", bits(), r.choice(VALUES)],
+        lambda: [b"BITCOUNT", bits()],
+        lambda: [b"BITCOUNT", bits(), number(), number()] + some([b"BIT", b"BYTE", b"X"], 1),
         lambda: [b"BITPOS", bits(), r.choice([b"0", b"1", b"2"])],
         lambda: [b"BITPOS", bits(), r.choice([b"0", b"1"]), number()],
         lambda: [b"BITPOS", bits(), r.choice([b"0", b"1"]), number(), number()] + some([b"BIT", b"BYTE", b"X"], 1),
-        lambda: [b"BITOP", case(r.choice([b"AND", b"OR", b"XOR", b"NOT", b"X"])), bits()] + [bits() for _ in range(r.randint(1, 3))],
-        lambda: [r.choice([b"BITFIELD", b"BITFIELD", b"BITFIELD_RO"]), bits()] + [w for _ in range(r.randint(0, 4)) for w in work()],
-        lambda: [b"LCS", bits(), bits()] + some([b"LEN", b"IDX", b"WITHMATCHLEN", lambda: [b"MINMATCHLEN", number()], b"X"], 2),
+        lambda: (
+            [b"BITOP", case(r.choice([b"AND", b"OR", b"XOR", b"NOT", b"X"])), bits()]
+            + [bits() for _ in range(r.randint(1, 3))]
+        ),
+        lambda: (
+            [r.choice([b"BITFIELD", b"BITFIELD", b"BITFIELD_RO"]), bits()]
+            + [w for _ in range(r.randint(0, 4)) for w in work()]
+        ),
+        lambda: (
+            [b"LCS", bits(), bits()]
+            + some([b"LEN", b"IDX", b"WITHMATCHLEN", lambda: [b"MINMATCHLEN", number()], b"X"], 2)
+        ),
         lambda: [b"PFADD", logs()] + [b"%d" % r.randrange(3000) for _ in range(r.choice([0, 1, 3, 50]))],
-        lambda: [b"PFCOUNT"] + [logs() for _ in range(r.randint(1, 3))], lambda: [b"GET", logs()],
-        lambda: [b"PFMERGE", logs()] + [logs() for _ in range(r.randint(0, 3))], lambda: [b"DEL", logs()],
+        lambda: [b"PFCOUNT"] + [logs() for _ in range(r.randint(1, 3))],
+        lambda: [b"GET", logs()],
+        lambda: [b"PFMERGE", logs()] + [logs() for _ in range(r.randint(0, 3))],
+        lambda: [b"DEL", logs()],
         lambda: [b"PFDEBUG", r.choice([b"ENCODING", b"DECODE", b"TODENSE"]), logs()],
-        lambda: [b"GEOADD", geo()] + some([b"NX", b"XX", b"CH"], 2) + [w for _ in range(r.randint(1, 3)) for w in point() + [town()]],
+        lambda: (
+            [b"GEOADD", geo()]
+            + some([b"NX", b"XX", b"CH"], 2)
+            + [w for _ in range(r.randint(1, 3)) for w in point() + [town()]]
+        ),
         lambda: [b"GEOADD", geo()] + [w for _ in range(r.randint(1, 3)) for w in point() + [town()]],
         lambda: [b"GEODIST", geo(), town(), town(), unit()],
-        lambda: [b"GEODIST", geo(), town(), town()], lambda: [b"GEOPOS", geo(), town(), town()],
-        lambda: [b"GEOHASH", geo(), town(), town()], lambda: [b"ZRANGE", r.choice(PLACES), b"0", b"-1", b"WITHSCORES"],
+        lambda: [b"GEODIST", geo(), town(), town()],
+        lambda: [b"GEOPOS", geo(), town(), town()],
+        lambda: [b"GEOHASH", geo(), town(), town()],
+        lambda: [b"ZRANGE", r.choice(PLACES), b"0", b"-1", b"WITHSCORES"],
         lambda: [b"GEOSEARCH", geo()] + around() + shown(),
-        lambda: [b"GEOSEARCH", geo()] + around() + [b"COUNT", r.choice([b"1", b"2", b"0", b"x"])] + some([b"ASC", b"DESC"], 1),
+        lambda: (
+            [b"GEOSEARCH", geo()]
+            + around()
+            + [b"COUNT", r.choice([b"1", b"2", b"0", b"x"])]
+            + some([b"ASC", b"DESC"], 1)
+        ),
         lambda: [b"GEOSEARCHSTORE", geo(), geo()] + around() + some([b"STOREDIST", b"ASC"], 1),
         lambda: [r.choice([b"GEORADIUS", b"GEORADIUS_RO"]), geo()] + point() + [radius(), unit()] + shown(),
         lambda: [b"GEORADIUS", geo()] + point() + [radius(), unit(), r.choice([b"STORE", b"STOREDIST"]), geo()],
         lambda: [r.choice([b"GEORADIUSBYMEMBER", b"GEORADIUSBYMEMBER_RO"]), geo(), town(), radius(), unit()] + shown(),
-        lambda: [r.choice([b"SORT", b"SORT", b"SORT_RO"]), r.choice([b"s1", b"s2", b"list", b"l2", b"z1", b"a"])]
-        + some([b"ALPHA", b"ALPHA", b"DESC", b"ASC", limit, lambda: [b"GET", r.choice([b"#", b"w_*", b"h*->a", b"x"])],
-                lambda: [b"BY", r.choice([b"w_*", b"h*->a"])], b"X"], 3),
+        lambda: (
+            [r.choice([b"SORT", b"SORT", b"SORT_RO"]), r.choice([b"s1", b"s2", b"list", b"l2", b"z1", b"a"])]
+            + some(
+                [
+                    b"ALPHA",
+                    b"ALPHA",
+                    b"DESC",
+                    b"ASC",
+                    limit,
+                    lambda: [b"GET", r.choice([b"#", b"w_*", b"h*->a", b"x"])],
+                    lambda: [b"BY", r.choice([b"w_*", b"h*->a"])],
+                    b"X",
+                ],
+                3,
+            )
+        ),
         lambda: [b"SORT", r.choice([b"s1", b"list", b"z1"]), b"ALPHA", b"STORE", r.choice([b"l2", b"sorted"])],
         lambda: [b"SORT", r.choice([b"list", b"z1"]), b"BY", b"nosort"] + some([limit, b"DESC"], 2),
         lambda: [b"SET", b"w_" + r.choice(MEMBERS), r.choice([b"1", b"2", b"3.5", b"-4", b"10"])],
         lambda: [b"LRANGE", b"sorted", b"0", b"-1"],
         lambda: [b"MOVE", r.choice(KEYS), r.choice([b"1", b"0", b"99", b"x"])],
-        lambda: [b"MEMORY", b"USAGE"], lambda: [b"SLOWLOG", b"GET", b"-2"], lambda: [b"ACL", b"WHOAMI"],
-        lambda: [b"ACL", b"CAT", b"nothing"], lambda: [b"SPUBLISH", b"nobody", b"x"],
-        lambda: [b"COMMAND", b"GETKEYS"] + r.choice([
-            [b"SORT", b"a", b"STORE", b"b"], [b"BITOP", b"AND", b"d", b"x", b"y"], [b"ZUNION", b"2", b"a", b"b"],
-            [b"GEORADIUS", b"a", b"1", b"1", b"1", b"km", b"STORE", b"b"], [b"LCS", b"a", b"b"], [b"PING"]]),
+        lambda: [b"MEMORY", b"USAGE"],
+        lambda: [b"SLOWLOG", b"GET", b"-2"],
+        lambda: [b"ACL", b"WHOAMI"],
+        lambda: [b"ACL", b"CAT", b"nothing"],
+        lambda: [b"SPUBLISH", b"nobody", b"x"],
+        lambda: (
+            [b"COMMAND", b"GETKEYS"]
+            + r.choice(
+                [
+                    [b"SORT", b"a", b"STORE", b"b"],
+                    [b"BITOP", b"AND", b"d", b"x", b"y"],
+                    [b"ZUNION", b"2", b"a", b"b"],
+                    [b"GEORADIUS", b"a", b"1", b"1", b"1", b"km", b"STORE", b"b"],
+                    [b"LCS", b"a", b"b"],
+                    [b"PING"],
+                ]
+            )
+        ),
     ]
     return r.choice(table)()
 
@@ -242,8 +418,14 @@ def command(r):
             return [case(word), r.choice([future(), life()])]
         if word == b"PXAT":
             return [case(word), r.choice([futurems(), life()])]
-        return [case(word), r.choice([b"100", b"1000", b"5000"]) if word == b"EX" else
-                r.choice([b"100000", b"500000"]) if r.random() < 0.7 else life()]
+        return [
+            case(word),
+            r.choice([b"100", b"1000", b"5000"])
+            if word == b"EX"
+            else r.choice([b"100000", b"500000"])
+            if r.random() < 0.7
+            else life(),
+        ]
 
     def options(some, most=2):
         out = []
@@ -253,47 +435,65 @@ def command(r):
         return out
 
     table = [
-        lambda: [b"GET", key()], lambda: [b"GET", key()],
-        lambda: [b"SET", key(), value()], lambda: [b"SET", key(), value()],
+        lambda: [b"GET", key()],
+        lambda: [b"GET", key()],
+        lambda: [b"SET", key(), value()],
+        lambda: [b"SET", key(), value()],
         lambda: [b"SET", key(), value()] + options([b"NX", b"XX", b"GET", expiry, b"BOGUS"], 3),
         lambda: [b"SETNX", key(), value()],
         lambda: [b"SETEX", key(), life(), value()],
         lambda: [b"PSETEX", key(), r.choice([b"100000", hostile()]), value()],
-        lambda: [b"GETSET", key(), value()], lambda: [b"GETDEL", key()],
+        lambda: [b"GETSET", key(), value()],
+        lambda: [b"GETDEL", key()],
         lambda: [b"GETEX", key()] + options([expiry, b"PERSIST", b"NX"], 2),
         lambda: [b"MGET"] + [key() for _ in range(r.randint(1, 4))],
         lambda: [b"MSET"] + [w for _ in range(r.randint(1, 3)) for w in (key(), value())],
         lambda: [b"MSETNX"] + [w for _ in range(r.randint(1, 3)) for w in (key(), value())],
         lambda: [b"MSET", key(), value(), key()],
-        lambda: [b"APPEND", key(), value()], lambda: [b"STRLEN", key()],
+        lambda: [b"APPEND", key(), value()],
+        lambda: [b"STRLEN", key()],
         lambda: [b"GETRANGE", key(), integer(), integer()],
         lambda: [b"SUBSTR", key(), integer(), integer()],
         lambda: [b"SETRANGE", key(), r.choice([b"0", b"1", b"5", b"20", b"-1", b"abc"]), value()],
-        lambda: [b"INCR", key()], lambda: [b"DECR", key()],
-        lambda: [b"INCRBY", key(), integer()], lambda: [b"DECRBY", key(), integer()],
+        lambda: [b"INCR", key()],
+        lambda: [b"DECR", key()],
+        lambda: [b"INCRBY", key(), integer()],
+        lambda: [b"DECRBY", key(), integer()],
         lambda: [b"INCRBYFLOAT", r.choice([b"f", b"num", key()]), r.choice(FLOATS)],
-        lambda: [b"SET", b"num", r.choice(INTS)], lambda: [b"SET", b"f", r.choice(FLOATS)],
+        lambda: [b"SET", b"num", r.choice(INTS)],
+        lambda: [b"SET", b"f", r.choice(FLOATS)],
         lambda: [b"DEL"] + [key() for _ in range(r.randint(1, 3))],
         lambda: [b"UNLINK", key()],
         lambda: [b"EXISTS"] + [key() for _ in range(r.randint(1, 3))],
-        lambda: [b"TYPE", key()], lambda: [b"TOUCH", key(), key()],
-        lambda: [b"RENAME", key(), key()], lambda: [b"RENAMENX", key(), key()],
-        lambda: [b"COPY", key(), key()] + options(
-            [b"REPLACE", lambda: [b"DB", r.choice([b"0", b"1", b"99", b"x"])]], 2),
-        lambda: [b"KEYS", r.choice(GLOBS)], lambda: [b"DBSIZE"],
+        lambda: [b"TYPE", key()],
+        lambda: [b"TOUCH", key(), key()],
+        lambda: [b"RENAME", key(), key()],
+        lambda: [b"RENAMENX", key(), key()],
+        lambda: (
+            [b"COPY", key(), key()] + options([b"REPLACE", lambda: [b"DB", r.choice([b"0", b"1", b"99", b"x"])]], 2)
+        ),
+        lambda: [b"KEYS", r.choice(GLOBS)],
+        lambda: [b"DBSIZE"],
         lambda: [b"OBJECT", r.choice([b"ENCODING", b"HELP", b"BOGUS"]), key()],
         lambda: [b"OBJECT", b"ENCODING", key()],
-        lambda: [r.choice([b"EXPIRE", b"PEXPIRE"]), key(),
-                 r.choice([b"10000000", b"5000000", hostile()])]
-        + options([b"NX", b"XX", b"GT", b"LT", b"BOGUS"], 2),
+        lambda: (
+            [r.choice([b"EXPIRE", b"PEXPIRE"]), key(), r.choice([b"10000000", b"5000000", hostile()])]
+            + options([b"NX", b"XX", b"GT", b"LT", b"BOGUS"], 2)
+        ),
         lambda: [b"EXPIREAT", key(), r.choice([future(), integer()])] + options([b"NX", b"GT"], 1),
         lambda: [b"PEXPIREAT", key(), r.choice([futurems(), integer()])] + options([b"XX", b"LT"], 1),
-        lambda: [b"TTL", key()], lambda: [b"PTTL", key()], lambda: [b"EXPIRETIME", key()],
-        lambda: [b"PEXPIRETIME", key()], lambda: [b"PERSIST", key()],
-        lambda: [r.choice([b"LPUSH", b"RPUSH"]), r.choice([b"list", b"l2", key()])]
-        + [element() for _ in range(r.randint(1, 4))],
-        lambda: [r.choice([b"LPUSH", b"RPUSH"]), r.choice([b"list", b"l2"])]
-        + [element() for _ in range(r.randint(1, 40))],
+        lambda: [b"TTL", key()],
+        lambda: [b"PTTL", key()],
+        lambda: [b"EXPIRETIME", key()],
+        lambda: [b"PEXPIRETIME", key()],
+        lambda: [b"PERSIST", key()],
+        lambda: (
+            [r.choice([b"LPUSH", b"RPUSH"]), r.choice([b"list", b"l2", key()])]
+            + [element() for _ in range(r.randint(1, 4))]
+        ),
+        lambda: (
+            [r.choice([b"LPUSH", b"RPUSH"]), r.choice([b"list", b"l2"])] + [element() for _ in range(r.randint(1, 40))]
+        ),
         lambda: [r.choice([b"LPUSHX", b"RPUSHX"]), r.choice([b"list", b"l2", key()]), element()],
         lambda: [r.choice([b"LPOP", b"RPOP"]), r.choice([b"list", b"l2", key()])],
         lambda: [r.choice([b"LPOP", b"RPOP"]), r.choice([b"list", b"l2", key()]), integer()],
@@ -304,34 +504,64 @@ def command(r):
         lambda: [b"LSET", r.choice([b"list", b"l2", key()]), integer(), element()],
         lambda: [b"LTRIM", r.choice([b"list", b"l2", key()]), integer(), integer()],
         lambda: [b"LREM", r.choice([b"list", b"l2", key()]), integer(), element()],
-        lambda: [b"LINSERT", r.choice([b"list", b"l2", key()]),
-                 r.choice([b"BEFORE", b"AFTER", b"after", b"x"]), element(), element()],
-        lambda: [b"LPOS", r.choice([b"list", b"l2", key()]), element()] + options(
-            [lambda: [b"RANK", integer()], lambda: [b"COUNT", integer()],
-             lambda: [b"MAXLEN", integer()], b"BOGUS"], 3),
-        lambda: [b"LMOVE", r.choice([b"list", b"l2", key()]), r.choice([b"list", b"l2", key()]),
-                 r.choice([b"LEFT", b"right", b"x"]), r.choice([b"LEFT", b"RIGHT"])],
+        lambda: [
+            b"LINSERT",
+            r.choice([b"list", b"l2", key()]),
+            r.choice([b"BEFORE", b"AFTER", b"after", b"x"]),
+            element(),
+            element(),
+        ],
+        lambda: (
+            [b"LPOS", r.choice([b"list", b"l2", key()]), element()]
+            + options(
+                [lambda: [b"RANK", integer()], lambda: [b"COUNT", integer()], lambda: [b"MAXLEN", integer()], b"BOGUS"],
+                3,
+            )
+        ),
+        lambda: [
+            b"LMOVE",
+            r.choice([b"list", b"l2", key()]),
+            r.choice([b"list", b"l2", key()]),
+            r.choice([b"LEFT", b"right", b"x"]),
+            r.choice([b"LEFT", b"RIGHT"]),
+        ],
         lambda: [b"RPOPLPUSH", r.choice([b"list", b"l2", key()]), r.choice([b"list", b"l2"])],
-        lambda: [b"PING"], lambda: [b"PING", value()], lambda: [b"PING", b"a", b"b"],
-        lambda: [b"ECHO", value()], lambda: [b"SELECT", r.choice([b"0", b"0", b"16", b"-1", b"1.5"])],
-        lambda: [b"SCAN", b"x"], lambda: [b"SCAN", b"0", b"COUNT", r.choice([b"0", b"x", b"-1"])],
-        lambda: [b"SCAN", b"0", b"BOGUS"], lambda: [b"RANDOMKEY"],
+        lambda: [b"PING"],
+        lambda: [b"PING", value()],
+        lambda: [b"PING", b"a", b"b"],
+        lambda: [b"ECHO", value()],
+        lambda: [b"SELECT", r.choice([b"0", b"0", b"16", b"-1", b"1.5"])],
+        lambda: [b"SCAN", b"x"],
+        lambda: [b"SCAN", b"0", b"COUNT", r.choice([b"0", b"x", b"-1"])],
+        lambda: [b"SCAN", b"0", b"BOGUS"],
+        lambda: [b"RANDOMKEY"],
         lambda: [b"WAIT", b"0", r.choice([b"0", b"-1", b"x"])],
-        lambda: [b"MULTI"], lambda: [b"EXEC"], lambda: [b"EXEC"], lambda: [b"DISCARD"],
-        lambda: [b"WATCH", key()], lambda: [b"UNWATCH"],
-        lambda: [b"BOGUS", key(), value()], lambda: [b"GET"], lambda: [b"SET", key()],
-        lambda: [b"GET", key(), key()], lambda: [b"FLUSHDB"] if r.random() < 0.05 else [b"DBSIZE"],
-        lambda: [b"FLUSHALL", b"BOGUS"], lambda: [b"COMMAND", b"GETKEYS", b"MSET", b"a", b"1", b"b", b"2"],
+        lambda: [b"MULTI"],
+        lambda: [b"EXEC"],
+        lambda: [b"EXEC"],
+        lambda: [b"DISCARD"],
+        lambda: [b"WATCH", key()],
+        lambda: [b"UNWATCH"],
+        lambda: [b"BOGUS", key(), value()],
+        lambda: [b"GET"],
+        lambda: [b"SET", key()],
+        lambda: [b"GET", key(), key()],
+        lambda: [b"FLUSHDB"] if r.random() < 0.05 else [b"DBSIZE"],
+        lambda: [b"FLUSHALL", b"BOGUS"],
+        lambda: [b"COMMAND", b"GETKEYS", b"MSET", b"a", b"1", b"b", b"2"],
         lambda: [b"CLIENT", r.choice([b"BOGUS", b"GETNAME"])],
         lambda: [b"CLIENT", b"SETNAME", r.choice([b"me", b"a b"])],
-        lambda: [b"CONFIG", b"BOGUS"], lambda: [b"PUBLISH", b"nobody", b"x"],
-        lambda: [b"HELLO", r.choice([b"4", b"x"])], lambda: [b"CLUSTER", b"KEYSLOT", key()],
+        lambda: [b"CONFIG", b"BOGUS"],
+        lambda: [b"PUBLISH", b"nobody", b"x"],
+        lambda: [b"HELLO", r.choice([b"4", b"x"])],
+        lambda: [b"CLUSTER", b"KEYSLOT", key()],
     ]
     return r.choice(table)()
 
 
 class Connection(Redis):
     """A string stays bytes. Any other line is its kind and its text, so that no difference is lost."""
+
     string = staticmethod(bytes)
 
     def simple(self, kind, text):
@@ -346,8 +576,25 @@ BY_CHANCE = (b"HRANDFIELD", b"SRANDMEMBER", b"ZRANDMEMBER")
 
 
 # What a script may not do, or does to itself.
-SESSION = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"UNWATCH", b"HELLO", b"CLIENT", b"SELECT", b"CLUSTER", b"OBJECT",
-           b"CONFIG", b"COMMAND", b"HSCAN", b"SSCAN", b"ZSCAN", b"SCAN", b"DUMP")
+SESSION = (
+    b"MULTI",
+    b"EXEC",
+    b"DISCARD",
+    b"WATCH",
+    b"UNWATCH",
+    b"HELLO",
+    b"CLIENT",
+    b"SELECT",
+    b"CLUSTER",
+    b"OBJECT",
+    b"CONFIG",
+    b"COMMAND",
+    b"HSCAN",
+    b"SSCAN",
+    b"ZSCAN",
+    b"SCAN",
+    b"DUMP",
+)
 IN_SCRIPT = [b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0"]
 
 
@@ -437,7 +684,11 @@ def is_alike(words, one, other):
 
 
 def draw(r):
-    return more.scripts(r, KEYS) if r.random() < 0.04 else r.choice([collections, collections, command, values, streams.command])(r)
+    return (
+        more.scripts(r, KEYS)
+        if r.random() < 0.04
+        else r.choice([collections, collections, command, values, streams.command])(r)
+    )
 
 
 def converse(servers):
@@ -497,7 +748,9 @@ def compare(servers, count, seed):
         try:
             other = ours.reply()
         except OSError as failure:
-            raise Failure(f"{number}: {b' '.join(words)[:200]!r} was not answered; queued: {multi[-20:]!r:.2000}") from failure
+            raise Failure(
+                f"{number}: {b' '.join(words)[:200]!r} was not answered; queued: {multi[-20:]!r:.2000}"
+            ) from failure
         name = words[0].upper()
         if name == b"DUMP" and isinstance(one, bytes) and isinstance(other, bytes):
             words = [b"RESTORE", words[1], b"0"]

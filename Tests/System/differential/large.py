@@ -3,6 +3,7 @@
 The node runs a command on a large collection in slices. The commands behind it must still run in their order, so each
 transaction goes on with commands whose results depend on that order.
 """
+
 import itertools
 import json
 import random
@@ -17,17 +18,39 @@ TAGS = ["", "{a}", "{b}"]
 #: 300 is more than a transaction has in flight.
 FOLLOWER_COUNTS = [3, 8, 8, 30, 30, 300]
 CONNECTIONS = 4
-NAMES = ["@set1", "@set2", "@ranks1", "@ranks2", "@numbers", "@result", "@text", "@other", "@count", "@queue", "@fields", "@few"]
+NAMES = [
+    "@set1",
+    "@set2",
+    "@ranks1",
+    "@ranks2",
+    "@numbers",
+    "@result",
+    "@text",
+    "@other",
+    "@count",
+    "@queue",
+    "@fields",
+    "@few",
+]
 RUN_ALL = """local replies = {}
 for place, words in ipairs(cjson.decode(ARGV[1])) do replies[place] = redis.pcall(unpack(words)) end
 return replies"""
-SMALL_READS = ["TYPE @result", "GET @text", "GET @other", "GET @count", "LRANGE @queue 0 -1", "HGETALL @fields", "ZRANGE @few 0 -1 WITHSCORES"]
+SMALL_READS = [
+    "TYPE @result",
+    "GET @text",
+    "GET @other",
+    "GET @count",
+    "LRANGE @queue 0 -1",
+    "HGETALL @fields",
+    "ZRANGE @few 0 -1 WITHSCORES",
+]
 LARGE_READS = ["SORT @result ALPHA", "SMEMBERS @set1", "ZRANGE @ranks1 0 -1 WITHSCORES", "LRANGE @numbers 0 -1"]
 
 
 def filling(r, size):
     def members():
         return r.sample(range(2 * size), size)
+
     lines = ["FLUSHALL"]
     for command in "SADD @set1", "SADD @set2", "RPUSH @numbers":
         lines.append(" ".join([command, *map(str, members())]))
@@ -37,23 +60,66 @@ def filling(r, size):
 
 
 def long_command(r):
-    return r.choice([
-        "ZUNIONSTORE @result 2 @ranks1 @ranks2", "ZINTERSTORE @result 2 @ranks1 @set2", "ZDIFFSTORE @result 2 @ranks1 @ranks2",
-        "ZRANGESTORE @result @ranks1 0 -1", "ZUNION 2 @ranks1 @ranks2 WITHSCORES", "ZUNIONSTORE @ranks1 2 @ranks1 @ranks2",
-        "SINTER @set1 @set2", "SDIFF @set1 @set2", "SINTERCARD 2 @set1 @set2", "SUNIONSTORE @result @set1 @set2",
-        "SINTERSTORE @result @set1 @set2", "SUNIONSTORE @set1 @set1 @set2",
-        "SORT @numbers", "SORT @set1 DESC LIMIT 0 10", "SORT @numbers STORE @result"])
+    return r.choice(
+        [
+            "ZUNIONSTORE @result 2 @ranks1 @ranks2",
+            "ZINTERSTORE @result 2 @ranks1 @set2",
+            "ZDIFFSTORE @result 2 @ranks1 @ranks2",
+            "ZRANGESTORE @result @ranks1 0 -1",
+            "ZUNION 2 @ranks1 @ranks2 WITHSCORES",
+            "ZUNIONSTORE @ranks1 2 @ranks1 @ranks2",
+            "SINTER @set1 @set2",
+            "SDIFF @set1 @set2",
+            "SINTERCARD 2 @set1 @set2",
+            "SUNIONSTORE @result @set1 @set2",
+            "SINTERSTORE @result @set1 @set2",
+            "SUNIONSTORE @set1 @set1 @set2",
+            "SORT @numbers",
+            "SORT @set1 DESC LIMIT 0 10",
+            "SORT @numbers STORE @result",
+        ]
+    )
 
 
 def follower(r):
     n = r.randrange(1, 1000)
-    return r.choice([
-        f"SET @text {n}", f"APPEND @text {n}", "GET @text", "DEL @text", f"SETNX @text {n}", f"MSET @text {n} @other {n}",
-        "RENAME @text @other", "MGET @text @other @count", "DEL @other @count", "INCR @count", f"SET @count {n}",
-        f"RPUSH @queue {n}", f"RPUSH @queue {n}", f"LPUSH @queue {n}", "LPOP @queue", "LTRIM @queue 0 9", "LRANGE @queue 0 -1",
-        "LMOVE @numbers @queue LEFT RIGHT", f"HSET @fields a {n}", "HINCRBY @fields a 1", "HDEL @fields a",
-        f"ZADD @few {n} {n % 5}", "ZPOPMIN @few", "EXPIRE @result 6000", "PERSIST @result", "TYPE @result", "DEL @result",
-        f"SADD @set1 {n}", f"SREM @set1 {n}", "SCARD @set1", f"ZINCRBY @ranks1 1 {n}", "ZPOPMAX @ranks1", f"LPUSH @numbers {n}"])
+    return r.choice(
+        [
+            f"SET @text {n}",
+            f"APPEND @text {n}",
+            "GET @text",
+            "DEL @text",
+            f"SETNX @text {n}",
+            f"MSET @text {n} @other {n}",
+            "RENAME @text @other",
+            "MGET @text @other @count",
+            "DEL @other @count",
+            "INCR @count",
+            f"SET @count {n}",
+            f"RPUSH @queue {n}",
+            f"RPUSH @queue {n}",
+            f"LPUSH @queue {n}",
+            "LPOP @queue",
+            "LTRIM @queue 0 9",
+            "LRANGE @queue 0 -1",
+            "LMOVE @numbers @queue LEFT RIGHT",
+            f"HSET @fields a {n}",
+            "HINCRBY @fields a 1",
+            "HDEL @fields a",
+            f"ZADD @few {n} {n % 5}",
+            "ZPOPMIN @few",
+            "EXPIRE @result 6000",
+            "PERSIST @result",
+            "TYPE @result",
+            "DEL @result",
+            f"SADD @set1 {n}",
+            f"SREM @set1 {n}",
+            "SCARD @set1",
+            f"ZINCRBY @ranks1 1 {n}",
+            "ZPOPMAX @ranks1",
+            f"LPUSH @numbers {n}",
+        ]
+    )
 
 
 def transaction(r):

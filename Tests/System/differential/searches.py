@@ -2,9 +2,32 @@
 
 Each generator asks both servers, and yields (words, the reply of redis-server, ours).
 """
+
 LATITUDE_MAX = 85.05112878
-PIECES = [b"a", b"a", b"b", b"b", b"c", b"*", b"*", b"*", b"?", b"[", b"]", b"^", b"-", b"\\", b"[a-c]", b"[^a]", b"[b-a",
-          b"[\\]", b"\\*", b"A", b"\x00", b"[\x80-\xf0]"]
+PIECES = [
+    b"a",
+    b"a",
+    b"b",
+    b"b",
+    b"c",
+    b"*",
+    b"*",
+    b"*",
+    b"?",
+    b"[",
+    b"]",
+    b"^",
+    b"-",
+    b"\\",
+    b"[a-c]",
+    b"[^a]",
+    b"[b-a",
+    b"[\\]",
+    b"\\*",
+    b"A",
+    b"\x00",
+    b"[\x80-\xf0]",
+]
 
 
 def patterns(r, redis, ours, count):
@@ -27,8 +50,10 @@ def point(r):
     """Anywhere, or near the date line, a pole, or the lines where the largest cells meet."""
     near = lambda: 10 ** r.uniform(-6, 1)
     side = lambda: r.choice([-1, 1])
-    return (side() * r.choice([r.uniform(0, 179), 180 - near(), near()]),
-            side() * r.choice([r.uniform(0, 85), LATITUDE_MAX - near(), near()]))
+    return (
+        side() * r.choice([r.uniform(0, 179), 180 - near(), near()]),
+        side() * r.choice([r.uniform(0, 85), LATITUDE_MAX - near(), near()]),
+    )
 
 
 def places(r, redis, ours, count):
@@ -65,7 +90,9 @@ def compare(r, redis, ours, count):
             if one != other:
                 different += 1
                 if different <= 20:
-                    print(f"{b' '.join(words)[:200]!r}\n   only redis: {set(one) - set(other)!r:.300}"
-                          f"\n   only ours:  {set(other) - set(one)!r:.300}")
+                    print(
+                        f"{b' '.join(words)[:200]!r}\n   only redis: {set(one) - set(other)!r:.300}"
+                        f"\n   only ours:  {set(other) - set(one)!r:.300}"
+                    )
         print(f"{count} searches of {search.__name__}, {found} of them found something")
     return different

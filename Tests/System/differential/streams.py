@@ -1,4 +1,5 @@
 """Random commands on streams. Ids are given, because the two servers' clocks differ."""
+
 import itertools
 
 KEYS = [b"x1", b"x2", b"x3", b"x4"]
@@ -12,8 +13,12 @@ def command(r):
     key = lambda: r.choice(KEYS[:2]) if r.random() < 0.7 else r.choice(KEYS + [b"list", b"none"])
     group = lambda: r.choice([b"g", b"g", b"g", b"h", b"\x00"])
     consumer = lambda: r.choice([b"ann", b"bob", b"a\x00", b"a", b""])
-    recent = lambda: b"%d" % max(0, now - r.choice([0, 1, 2, 3, 5, 8, 13, 21, 200])) + r.choice([b"", b"", b"-0", b"-1"])
-    id = lambda: recent() if r.random() < 0.93 else r.choice([b"0", b"x", b"1-", b"-", b"+", b"$", b">", b"1-*", b"", b"1-2-3"])
+    recent = lambda: (
+        b"%d" % max(0, now - r.choice([0, 1, 2, 3, 5, 8, 13, 21, 200])) + r.choice([b"", b"", b"-0", b"-1"])
+    )
+    id = lambda: (
+        recent() if r.random() < 0.93 else r.choice([b"0", b"x", b"1-", b"-", b"+", b"$", b">", b"1-*", b"", b"1-2-3"])
+    )
     bound = lambda usual: r.choice([usual, usual, id(), b"(" + id()])
     count = lambda: r.choice([b"1", b"2", b"3", b"10", b"1000"]) if r.random() < 0.9 else r.choice([b"0", b"-1", b"x"])
     # Redis 7.0 does not cap this count at the number of added entries.
@@ -21,10 +26,20 @@ def command(r):
     some = lambda *choices: [word for choice in choices if r.random() < 0.3 for word in choice]
     odd = lambda: [r.choice([b"X", b"COUNT", b"LIMIT"])] * (r.random() < 0.04)
     ids = lambda: [id() for _ in range(r.randint(1, 4))]
-    fields = lambda: [r.choice([b"f", b"g", b"7", b"", b"v" * 200, b"\xff\x00"]) for _ in range(r.choice([2, 2, 2, 4, 6, 3]))]
+    fields = lambda: [
+        r.choice([b"f", b"g", b"7", b"", b"v" * 200, b"\xff\x00"]) for _ in range(r.choice([2, 2, 2, 4, 6, 3]))
+    ]
     # With `~`, what goes depends on Redis' nodes.
-    trim = lambda: r.choice([[b"MAXLEN", count()], [b"MAXLEN", b"=", b"20"], [b"MINID", id()], [b"MAXLEN", b"~", b"100000"],
-                             [b"MAXLEN", b"30", b"LIMIT", count()], [b"MAXLEN", b"9", b"MINID", b"1"]])
+    trim = lambda: r.choice(
+        [
+            [b"MAXLEN", count()],
+            [b"MAXLEN", b"=", b"20"],
+            [b"MINID", id()],
+            [b"MAXLEN", b"~", b"100000"],
+            [b"MAXLEN", b"30", b"LIMIT", count()],
+            [b"MAXLEN", b"9", b"MINID", b"1"],
+        ]
+    )
 
     def add():
         global now
@@ -41,35 +56,90 @@ def command(r):
 
     def streams(start):
         keys = r.sample(KEYS, r.randint(1, 3)) if r.random() < 0.5 else [key()]
-        return some([b"COUNT", count()], [b"BLOCK", r.choice([b"1", b"1", b"1", b"-1", b"x"])]) + odd() + [b"STREAMS"] + keys + [
-            start() for _ in keys] + odd()
+        return (
+            some([b"COUNT", count()], [b"BLOCK", r.choice([b"1", b"1", b"1", b"-1", b"x"])])
+            + odd()
+            + [b"STREAMS"]
+            + keys
+            + [start() for _ in keys]
+            + odd()
+        )
 
-    return r.choice([
-        add, add, add, add, add, add,
-        lambda: [b"XLEN", key()], lambda: [b"XTRIM", key()] + trim() + odd(), lambda: [b"XDEL", key()] + ids(),
-        lambda: [b"XRANGE", key(), bound(b"-"), bound(b"+")] + some([b"COUNT", count()]) + odd(),
-        lambda: [b"XREVRANGE", key(), bound(b"+"), bound(b"-")] + some([b"COUNT", count()]),
-        # `+` came with Redis 7.4.
-        lambda: [b"XREAD"] + streams(lambda: r.choice([recent(), recent(), b"$", b"0", id().replace(b"+", b"x")])),
-        lambda: [b"XREADGROUP", b"GROUP", group(), consumer()] + some([b"NOACK"]) + streams(lambda: b">"),
-        lambda: [b"XREADGROUP", b"GROUP", group(), consumer()] + streams(lambda: r.choice([b">", b"0", recent()])),
-        lambda: [b"XSETID", key(), r.choice([later, later, lambda: b"x"])()] + some(
-            [b"ENTRIESADDED", r.choice([b"5000", b"0", b"-1"])], [b"MAXDELETEDID", r.choice([b"0", b"9999999"])]) + odd(),
-        lambda: [b"XGROUP", b"CREATE", key(), group(), r.choice([b"$", b"0", id()])] + some([b"MKSTREAM"], entries_read()) + odd(),
-        lambda: [b"XGROUP", b"SETID", key(), group(), r.choice([b"$", recent(), b"-", b"x"])] + some(entries_read()),
-        lambda: r.choice([[b"XGROUP", b"DESTROY", key(), group()], [b"XGROUP", b"BOGUS"], [b"XINFO", b"GROUPS"], [b"DEL", key()],
-                          [b"TYPE", key()], [b"OBJECT", b"ENCODING", r.choice(KEYS)], [b"DUMP", key()], [b"DUMP", key()]]),
-        lambda: [b"XGROUP", r.choice([b"CREATECONSUMER", b"DELCONSUMER"]), key(), group(), r.choice([b"ann", b"new"])],
-        lambda: [b"XACK", key(), group()] + ids(), lambda: [b"XPENDING", key(), group()] + odd(),
-        lambda: [b"XPENDING", key(), group()] + some([b"IDLE", r.choice([b"0", b"99999999"])])
-        + [bound(b"-"), bound(b"+"), count()] + some([consumer()]),
-        lambda: [b"XCLAIM", key(), group(), consumer(), r.choice([b"0", b"0", b"99999999", b"x"])] + ids()
-        + some([b"IDLE", count()], [b"RETRYCOUNT", count()], [b"FORCE"], [b"JUSTID"], [b"LASTID", id()]) + odd(),
-        lambda: [b"XAUTOCLAIM", key(), group(), consumer(), r.choice([b"0", b"0", b"99999999", b"x"]), bound(b"-")]
-        + some([b"COUNT", count()], [b"JUSTID"]) + odd(),
-        lambda: [b"XINFO", r.choice([b"STREAM", b"GROUPS"]), key()], lambda: [b"XINFO", b"CONSUMERS", key(), group()],
-        lambda: [b"XINFO", b"STREAM", key(), b"FULL"] + some([b"COUNT", count()]) + odd(),
-    ])()
+    return r.choice(
+        [
+            add,
+            add,
+            add,
+            add,
+            add,
+            add,
+            lambda: [b"XLEN", key()],
+            lambda: [b"XTRIM", key()] + trim() + odd(),
+            lambda: [b"XDEL", key()] + ids(),
+            lambda: [b"XRANGE", key(), bound(b"-"), bound(b"+")] + some([b"COUNT", count()]) + odd(),
+            lambda: [b"XREVRANGE", key(), bound(b"+"), bound(b"-")] + some([b"COUNT", count()]),
+            # `+` came with Redis 7.4.
+            lambda: [b"XREAD"] + streams(lambda: r.choice([recent(), recent(), b"$", b"0", id().replace(b"+", b"x")])),
+            lambda: [b"XREADGROUP", b"GROUP", group(), consumer()] + some([b"NOACK"]) + streams(lambda: b">"),
+            lambda: [b"XREADGROUP", b"GROUP", group(), consumer()] + streams(lambda: r.choice([b">", b"0", recent()])),
+            lambda: (
+                [b"XSETID", key(), r.choice([later, later, lambda: b"x"])()]
+                + some(
+                    [b"ENTRIESADDED", r.choice([b"5000", b"0", b"-1"])], [b"MAXDELETEDID", r.choice([b"0", b"9999999"])]
+                )
+                + odd()
+            ),
+            lambda: (
+                [b"XGROUP", b"CREATE", key(), group(), r.choice([b"$", b"0", id()])]
+                + some([b"MKSTREAM"], entries_read())
+                + odd()
+            ),
+            lambda: (
+                [b"XGROUP", b"SETID", key(), group(), r.choice([b"$", recent(), b"-", b"x"])] + some(entries_read())
+            ),
+            lambda: r.choice(
+                [
+                    [b"XGROUP", b"DESTROY", key(), group()],
+                    [b"XGROUP", b"BOGUS"],
+                    [b"XINFO", b"GROUPS"],
+                    [b"DEL", key()],
+                    [b"TYPE", key()],
+                    [b"OBJECT", b"ENCODING", r.choice(KEYS)],
+                    [b"DUMP", key()],
+                    [b"DUMP", key()],
+                ]
+            ),
+            lambda: [
+                b"XGROUP",
+                r.choice([b"CREATECONSUMER", b"DELCONSUMER"]),
+                key(),
+                group(),
+                r.choice([b"ann", b"new"]),
+            ],
+            lambda: [b"XACK", key(), group()] + ids(),
+            lambda: [b"XPENDING", key(), group()] + odd(),
+            lambda: (
+                [b"XPENDING", key(), group()]
+                + some([b"IDLE", r.choice([b"0", b"99999999"])])
+                + [bound(b"-"), bound(b"+"), count()]
+                + some([consumer()])
+            ),
+            lambda: (
+                [b"XCLAIM", key(), group(), consumer(), r.choice([b"0", b"0", b"99999999", b"x"])]
+                + ids()
+                + some([b"IDLE", count()], [b"RETRYCOUNT", count()], [b"FORCE"], [b"JUSTID"], [b"LASTID", id()])
+                + odd()
+            ),
+            lambda: (
+                [b"XAUTOCLAIM", key(), group(), consumer(), r.choice([b"0", b"0", b"99999999", b"x"]), bound(b"-")]
+                + some([b"COUNT", count()], [b"JUSTID"])
+                + odd()
+            ),
+            lambda: [b"XINFO", r.choice([b"STREAM", b"GROUPS"]), key()],
+            lambda: [b"XINFO", b"CONSUMERS", key(), group()],
+            lambda: [b"XINFO", b"STREAM", key(), b"FULL"] + some([b"COUNT", count()]) + odd(),
+        ]
+    )()
 
 
 #: Times, Redis' own structures, and what came after 7.0.

@@ -3,6 +3,7 @@
 
 With a redis-server 7.4 first in PATH it compares HEXPIRE and its like.
 """
+
 import os
 import shutil
 import sys
@@ -19,8 +20,10 @@ from harness.run import binary, case, main, need, option, options
 @contextmanager
 def both_servers(home, shards):
     need(shutil.which("redis-server"), "redis-server")
-    with RedisServer(home, "--hz", "500", "--enable-debug-command", "local") as redis, \
-            Node(binary(), home + "/data", shards=shards) as node:
+    with (
+        RedisServer(home, "--hz", "500", "--enable-debug-command", "local") as redis,
+        Node(binary(), home + "/data", shards=shards) as node,
+    ):
         yield [redis.wait_ready(), node.wait_ready()]
 
 
@@ -43,7 +46,12 @@ def transactions_on_large_collections_keep_their_order_on_three_shards(home):
 
 
 option("--commands", type=int, default=100_000 if os.environ.get("NEEDLETAIL_SOAK") else 5000)
-option("--rounds", type=int, default=90 if os.environ.get("NEEDLETAIL_SOAK") else 9, help="of transactions on large collections")
+option(
+    "--rounds",
+    type=int,
+    default=90 if os.environ.get("NEEDLETAIL_SOAK") else 9,
+    help="of transactions on large collections",
+)
 option("--shards", type=int, default=2)
 option("--seed", type=int, default=SEED)
 main()

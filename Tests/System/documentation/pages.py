@@ -1,4 +1,5 @@
 """Runs the commands, transcripts and programs of a page of documentation."""
+
 import asyncio
 import glob
 import os
@@ -15,7 +16,8 @@ from place import Place
 
 #: What changes the machine, or needs one that is not here.
 ELSEWHERE = re.compile(
-    r"^\s*(sudo |\./dev |(DOCKER_BUILDKIT=1 )?docker |git |systemctl |apt(-get)? |dpkg |install |cd |bench-scripts|Tests/|deploy/|pip )")
+    r"^\s*(sudo |\./dev |(DOCKER_BUILDKIT=1 )?docker |git |systemctl |apt(-get)? |dpkg |install |cd |bench-scripts|Tests/|deploy/|pip )"
+)
 LIMIT = 20
 #: The result of a block whose program is not installed.
 LACKING = "skipped"
@@ -58,8 +60,15 @@ class Shell:
 
     def __init__(self, place):
         self.process = subprocess.Popen(
-            ["bash", "--norc"], cwd=place.folder, env=place.environment, text=True, stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True)
+            ["bash", "--norc"],
+            cwd=place.folder,
+            env=place.environment,
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
 
     def say(self, command):
         """Exit status and output. A command that listens is ended after a while, as with Ctrl-C."""
@@ -120,6 +129,7 @@ def steps(text):
 
 def is_alike(found, wanted):
     """Times, ids and long numbers may differ, and `…` stands for anything."""
+
     def plain(text):
         text = re.sub(r"\w{3}, \d\d \w{3} \d{4} \d\d:\d\d:\d\d GMT", "DATE", text)
         text = re.sub(r"\d{4}-\d\d-\d\dT[\d:.]+Z", "TIME", text)
@@ -128,6 +138,7 @@ def is_alike(found, wanted):
         text = re.sub(r"retry: \d+|\bms=\d+", "NUMBER", text)
         text = re.sub(r"^:\n", "", text, flags=re.M)
         return re.sub(r"\d{9,}", "NUMBER", text).strip()
+
     pattern = ".*".join(re.escape(part) for part in plain(wanted).split("…"))
     return re.fullmatch(pattern, plain(found), re.S) is not None
 
@@ -163,7 +174,10 @@ def run(top, name):
                     status, found = shell.say(command)
                     # A page need not show what a command prints.
                     good = is_alike(found, wanted) if wanted else status in (0, 124)
-                    yield good, f"{said}: {first}" + ("" if good else f"\n--- wanted\n{wanted}\n--- found\n{found}\n---")
+                    yield (
+                        good,
+                        f"{said}: {first}" + ("" if good else f"\n--- wanted\n{wanted}\n--- found\n{found}\n---"),
+                    )
                     if status == -1:
                         return
             elif language == "sh":
@@ -209,8 +223,11 @@ def page(place, said, text):
     with open(os.path.join(place.folder, "index.html"), "w") as file:
         file.write(text)
     server = subprocess.Popen(
-        ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"], cwd=place.folder,
-        stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"],
+        cwd=place.folder,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
 
     async def look():
         browser = await Browser().start()
@@ -243,7 +260,10 @@ def proxy(place, said, language, text):
         running = subprocess.Popen(command, cwd=place.folder, stdout=log, stderr=log, env=place.environment)
         try:
             tried = subprocess.run(
-                ["bash", "-c", f"""
+                [
+                    "bash",
+                    "-c",
+                    f"""
                     for _ in $(seq 100); do curl -sf -o health 127.0.0.1:{port}/health && break; sleep 0.1; done
                     token=$(curl -s --json '{{"secret":"the writer knows it"}}' 127.0.0.1:6660/auth/writer |
                         sed 's/.*"token":"//; s/".*//')
@@ -252,8 +272,13 @@ def proxy(place, said, language, text):
                     curl -s -o /dev/null -X PUT -H "Authorization: Bearer $token" --json '{{"value":"yes"}}' \
                         127.0.0.1:6660/default/key/proxied
                     for _ in $(seq 100); do grep -q proxied events && break; sleep 0.1; done; kill $!
-                    cat health events; curl -s -o /dev/null -w 'metrics %{{http_code}}' 127.0.0.1:{port}/metrics"""],
-                cwd=place.folder, env=place.environment, capture_output=True, text=True).stdout
+                    cat health events; curl -s -o /dev/null -w 'metrics %{{http_code}}' 127.0.0.1:{port}/metrics""",
+                ],
+                cwd=place.folder,
+                env=place.environment,
+                capture_output=True,
+                text=True,
+            ).stdout
             log.seek(0)
             good = all(word in tried for word in ["healthy", '"key":"proxied"', "metrics 404"])
             yield good, f"{said}: {language}" + ("" if good else f"\n{tried}\n{log.read()}")

@@ -1,4 +1,5 @@
 """A folder with a node of its own on the port that the documentation names, and what runs in it."""
+
 import os
 import re
 import shutil
@@ -32,14 +33,20 @@ class Place:
         with open(os.path.join(self.folder, ".curlrc"), "w") as settings_of_curl:
             settings_of_curl.write("silent\nshow-error\n")
         self.environment = {
-            **os.environ, "PATH": f"{commands}:{top}/.build/engine:{os.environ['PATH']}", "HOME": self.folder,
-            "PYTHONPATH": os.path.join(top, "clients", "python"), "PYTHONUNBUFFERED": "1",
+            **os.environ,
+            "PATH": f"{commands}:{top}/.build/engine:{os.environ['PATH']}",
+            "HOME": self.folder,
+            "PYTHONPATH": os.path.join(top, "clients", "python"),
+            "PYTHONUNBUFFERED": "1",
             # What the node was started with, a reader has in the environment, too.
-            **(settings or {})}
+            **(settings or {}),
+        }
         self.node = None
         self.postgres = None
         if settings is not None:
-            self.node = Server(["needletail", "--dir", "data"], self.folder + "/log", PORT, self.environment, self.folder)
+            self.node = Server(
+                ["needletail", "--dir", "data"], self.folder + "/log", PORT, self.environment, self.folder
+            )
             self.node.wait_ready()
 
     def add_database(self):
@@ -59,8 +66,9 @@ class Place:
     def play(self, language, text, seconds=8, environment=None):
         """What a program prints. One that listens is ended after its first line and a moment."""
         if language == "js":
-            shutil.copy(os.path.join(self.top, "clients/javascript/needletail.js"),
-                        os.path.join(self.folder, "needletail.mjs"))
+            shutil.copy(
+                os.path.join(self.top, "clients/javascript/needletail.js"), os.path.join(self.folder, "needletail.mjs")
+            )
             # node imports nothing over HTTP.
             text = re.sub(r"'http[^']*/needletail.js'|'needletail'", "'./needletail.mjs'", text)
         name = os.path.join(self.folder, {"js": "sample.mjs", "python": "sample.py"}[language])
@@ -73,11 +81,17 @@ class Place:
             packages = " ".join(re.findall(r"# pip install (.+)", text)).split()
             if packages and os.path.exists(own):
                 subprocess.run([own, "-m", "pip", "install", "-q", *packages], capture_output=True, check=False)
-            command = {"js": ["node", "--experimental-websocket"],
-                       "python": [own if os.path.exists(own) else "python3"]}[language]
+            command = {
+                "js": ["node", "--experimental-websocket"],
+                "python": [own if os.path.exists(own) else "python3"],
+            }[language]
             process = subprocess.Popen(
-                [*command, name], cwd=self.folder,
-                env=environment or self.environment, stdout=output, stderr=subprocess.STDOUT)
+                [*command, name],
+                cwd=self.folder,
+                env=environment or self.environment,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+            )
         end = time.monotonic() + seconds
         while process.poll() is None and time.monotonic() < end:
             time.sleep(0.05)

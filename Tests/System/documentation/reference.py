@@ -1,4 +1,5 @@
 """Runs the samples of docs/reference/openapi.json, once in each language, and compares what the node answers."""
+
 import json
 import os
 import re
@@ -41,8 +42,15 @@ LIMIT_S = 60
 def until_first_event(place, script):
     """What a script that listens prints up to its first event."""
     text = ""
-    with subprocess.Popen(["timeout", str(LIMIT_S), "bash", "-c", script], cwd=place.folder, env=place.environment,
-                          stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, start_new_session=True) as process:
+    with subprocess.Popen(
+        ["timeout", str(LIMIT_S), "bash", "-c", script],
+        cwd=place.folder,
+        env=place.environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+        start_new_session=True,
+    ) as process:
         for line in process.stdout:
             text += line
             if line.removeprefix("data: ").startswith(("{", "[")):
@@ -56,17 +64,25 @@ def answer_to(place, language, source, is_stream, is_text, is_empty):
         text = until_first_event(place, SETUP[language] + source)
     elif language == "Shell":
         ended = subprocess.run(
-            ["bash", "-c", SETUP[language] + source], cwd=place.folder, env=place.environment,
-            capture_output=True, text=True)
+            ["bash", "-c", SETUP[language] + source],
+            cwd=place.folder,
+            env=place.environment,
+            capture_output=True,
+            text=True,
+        )
         text = ended.stdout
     elif language == "JavaScript":
         source = re.sub(r"(?ms)^await .*", lambda call: f"console.log(JSON.stringify({call[0]}))", source)
-        text = place.play("js", SETUP[language] + source.replace(
-            ", console.log", ", (change) => console.log(JSON.stringify(change))"), LIMIT_S)[1]
+        text = place.play(
+            "js",
+            SETUP[language] + source.replace(", console.log", ", (change) => console.log(JSON.stringify(change))"),
+            LIMIT_S,
+        )[1]
     else:
         source = re.sub(r"(?ms)^(admin_)?client\..*", lambda call: f"print(json.dumps({call[0]}))", source)
-        text = place.play("python", SETUP[language] + source.replace(
-            "print(change)", "print(json.dumps(change))"), LIMIT_S)[1]
+        text = place.play(
+            "python", SETUP[language] + source.replace("print(change)", "print(json.dumps(change))"), LIMIT_S
+        )[1]
     if is_empty and text.strip() in ("", "undefined", "null"):
         return None
     if is_text:
@@ -98,7 +114,9 @@ def differences(found, wanted, path=""):
             yield f"{path} is {found} instead of {wanted}"
     elif isinstance(wanted, str) and TIME.fullmatch(wanted) and TIME.fullmatch(found):
         return
-    elif found != wanted and (isinstance(wanted, str) and "…" not in wanted and "token" not in path and "node_id" not in path):
+    elif found != wanted and (
+        isinstance(wanted, str) and "…" not in wanted and "token" not in path and "node_id" not in path
+    ):
         yield f"{path} is {found!r} instead of {wanted!r}"
 
 
@@ -115,8 +133,11 @@ def run(top, name):
         place = Place(top, {**ADMIN, "NEEDLETAIL_PUSH_CONTACT": "mailto:ops@example.org"})
         try:
             # The admin's samples are about him.
-            subprocess.run(["curl", "-s", "--json", '{"secret":"open sesame"}', f"{ADDRESS}/auth/bob"],
-                           capture_output=True, check=True)
+            subprocess.run(
+                ["curl", "-s", "--json", '{"secret":"open sesame"}', f"{ADDRESS}/auth/bob"],
+                capture_output=True,
+                check=True,
+            )
             for path, method, operation in in_order(paths):
                 sample = [s for s in operation["x-codeSamples"] if s["lang"] == language]
                 said = f"{language}: {method.upper()} {path}"
@@ -136,7 +157,9 @@ def run(top, name):
                 if isinstance(wanted, str) and not is_text:
                     wanted = json.loads(wanted.removeprefix("data: "))
                 try:
-                    found = answer_to(place, language, sample[0]["source"], kind == "text/event-stream", is_text, not kind)
+                    found = answer_to(
+                        place, language, sample[0]["source"], kind == "text/event-stream", is_text, not kind
+                    )
                     wrong = list(differences(found, wanted)) if wanted is not None else []
                     yield not wrong, f"{said}: {'; '.join(wrong)}" if wrong else said
                 except Exception as error:

@@ -14,6 +14,7 @@ which another test runs. `<!-- node: SETTINGS -->` anywhere in a page starts its
 with them, `<!-- node: none -->` leaves that to the page. What was not run is listed. The samples of docs/reference/openapi.json are run three times, once in each
 language, and their answers compared.
 """
+
 import os
 import shutil
 import subprocess
@@ -50,5 +51,12 @@ if os.path.exists(PYTHON) and sys.prefix == sys.base_prefix:
     os.execv(PYTHON, [PYTHON, *sys.argv])
 if os.geteuid() == 0 and "IN_OWN_NETWORK" not in os.environ and shutil.which("unshare"):
     os.environ["IN_OWN_NETWORK"] = "1"
-    os.execvp("unshare", ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$0" "$@"', sys.executable, *sys.argv])
-main(cases=lambda: [Case(partial(play, name), name) for name in options.words or ["docs/reference/openapi.json", *pages.all_pages(TOP)]])
+    os.execvp(
+        "unshare", ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$0" "$@"', sys.executable, *sys.argv]
+    )
+main(
+    cases=lambda: [
+        Case(partial(play, name), name)
+        for name in options.words or ["docs/reference/openapi.json", *pages.all_pages(TOP)]
+    ]
+)

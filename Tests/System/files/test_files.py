@@ -4,6 +4,7 @@
 --cluster runs the tests of three nodes instead.
 --measure MIB prints the rates and the memory of one upload and download, and the delay of an event on another node.
 """
+
 import hashlib
 import json
 import os
@@ -95,8 +96,9 @@ class User:
 
 @contextmanager
 def start(home, *options, name="data", shards=2):
-    with Node(binary(), f"{home}/{name}", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN},
-              shards=shards).wait_ready() as node:
+    with Node(
+        binary(), f"{home}/{name}", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN}, shards=shards
+    ).wait_ready() as node:
         yield node, User(node, "alice")
 
 
@@ -143,8 +145,10 @@ def a_file_comes_back_as_it_was_sent_and_listeners_hear_its_record(home):
             for size in [0, 1, 65536, 65537, len(BYTES)]:
                 body = BYTES[:size]
                 record = alice.put(201, "pics/k%C3%A4t%22.JPG", body).json
-                same([record[name] for name in ["name", "size", "type", "sha256"]],
-                     ['kät".JPG', size, "image/jpeg", hashlib.sha256(body).hexdigest()])
+                same(
+                    [record[name] for name in ["name", "size", "type", "sha256"]],
+                    ['kät".JPG', size, "image/jpeg", hashlib.sha256(body).hexdigest()],
+                )
                 same(next(events)["value"]["value"], record)
                 same(alice.get("pics/k%C3%A4t%22.JPG") == body, True)
             wait_for_sweep(node, lambda: stored(node) == [len(BYTES)], "old versions stay on the disk")
@@ -158,25 +162,42 @@ def curl_uploads_and_downloads_over_every_protocol(home):
     with open(f"{home}/big.bin", "wb") as file:
         file.write(BYTES)
     with start(home, "--tls-cert", f"{home}/tls/cert.pem", "--tls-key", f"{home}/tls/key.pem") as (node, alice):
-        for scheme, version in [("http", "--http1.1"), ("http", "--http2-prior-knowledge"), ("https", "--http1.1"),
-                                ("https", "--http2"), ("http", "--http1.0")]:
+        for scheme, version in [
+            ("http", "--http1.1"),
+            ("http", "--http2-prior-knowledge"),
+            ("https", "--http1.1"),
+            ("https", "--http2"),
+            ("http", "--http1.0"),
+        ]:
             words = [version, "--cacert", f"{home}/tls/ca.pem", "-H", f"Authorization: Bearer {alice.token}"]
             url = f"{scheme}://127.0.0.1:{node.port}/file/alice/"
             curl(*words, "-T", f"{home}/big.bin", url)
             same((version, curl(*words, url + "big.bin") == BYTES), (version, True))
             if version != "--http1.0":
-                subprocess.run(["curl", "-sS", "--fail", *words, "-T", "-", url + "piped"], input=BYTES[:9 * MIB],
-                               check=True, stdout=subprocess.DEVNULL)
-                same((version, alice.get("piped") == BYTES[:9 * MIB]), (version, True))
+                subprocess.run(
+                    ["curl", "-sS", "--fail", *words, "-T", "-", url + "piped"],
+                    input=BYTES[: 9 * MIB],
+                    check=True,
+                    stdout=subprocess.DEVNULL,
+                )
+                same((version, alice.get("piped") == BYTES[: 9 * MIB]), (version, True))
 
 
 @case
 def requests_on_one_connection_are_answered_in_order(home):
     with start(home) as (node, alice), closing(Connection(node)) as http:
         writes = b"".join(request("PUT", f"/t/key/{n}", {"value": n}, alice.token) for n in range(8))
-        text = writes + b"".join(request(*each, alice.token) for each in [
-            ("PUT", "/file/alice/a", BYTES[:300_000]), ("GET", "/file/alice/a", None), ("GET", "/t/key/3", None),
-            ("PUT", "/file/alice/a", b"short"), ("GET", "/file/alice/a", None), ("DELETE", "/file/alice/a", None)])
+        text = writes + b"".join(
+            request(*each, alice.token)
+            for each in [
+                ("PUT", "/file/alice/a", BYTES[:300_000]),
+                ("GET", "/file/alice/a", None),
+                ("GET", "/t/key/3", None),
+                ("PUT", "/file/alice/a", b"short"),
+                ("GET", "/file/alice/a", None),
+                ("DELETE", "/file/alice/a", None),
+            ]
+        )
         threading.Thread(target=http.send, args=[text], daemon=True).start()
         answers = [http.read() for _ in range(14)]
         same([answer.status for answer in answers], [201] * 9 + [200, 200, 201, 200, 200])
@@ -189,7 +210,10 @@ def ranges_preconditions_and_expiry_work_as_http_says(home):
         tag = alice.put(201, "digits", b"0123456789", "If-None-Match: *").headers["etag"]
         for wanted, body in [("2-4", b"234"), ("7-", b"789"), ("-2", b"89"), ("8-99", b"89"), ("-99", b"0123456789")]:
             same(alice.ask(206, "GET", "digits", f"Range: bytes={wanted}").body, body)
-        same(alice.ask(206, "GET", "digits", "Range: bytes=2-4", f"If-Range: {tag}").headers["content-range"], "bytes 2-4/10")
+        same(
+            alice.ask(206, "GET", "digits", "Range: bytes=2-4", f"If-Range: {tag}").headers["content-range"],
+            "bytes 2-4/10",
+        )
         same(alice.ask(416, "GET", "digits", "Range: bytes=10-").headers["content-range"], "bytes */10")
         for fields in [["Range: bytes=1-2,4-5"], ["Range: bytes=5-2"], ["Range: bytes=2-4", 'If-Range: "9-0"']]:
             same(alice.ask(200, "GET", "digits", *fields).body, b"0123456789")
@@ -219,8 +243,10 @@ def an_uploaded_page_cannot_run_script_in_the_consoles_origin(home):
             alice.put(201, name, b"<script>alert(1)</script>")
             for status, fields in [(200, []), (206, ["Range: bytes=0-"])]:
                 headers = alice.ask(status, "GET", name, *fields).headers
-                same([headers["content-security-policy"], headers["x-content-type-options"]],
-                     ["sandbox; default-src 'none'", "nosniff"])
+                same(
+                    [headers["content-security-policy"], headers["x-content-type-options"]],
+                    ["sandbox; default-src 'none'", "nosniff"],
+                )
         same(node.ask("GET", f"/file/alice/page.html?access_token={alice.token}").status, 200)
 
 
@@ -238,7 +264,13 @@ def a_folder_is_listed_in_pages_and_each_name_once(home):
             query = "cursor" in page and f"?limit=70&cursor={page['cursor']}"
         same(found, ["deep.txt", "deep", *files, "made"])
         same([alice.names(""), alice.names("/file/")], [found, ["alice"]])
-        for method, path in [("PUT", "deep"), ("PUT", "deep/"), ("PUT", "deep.txt/x"), ("DELETE", "made/"), ("GET", "deep")]:
+        for method, path in [
+            ("PUT", "deep"),
+            ("PUT", "deep/"),
+            ("PUT", "deep.txt/x"),
+            ("DELETE", "made/"),
+            ("GET", "deep"),
+        ]:
             alice.ask(409, method, path)
         alice.ask(200, "DELETE", "made/x")
         same(alice.names("made/"), [])
@@ -249,8 +281,23 @@ def a_folder_is_listed_in_pages_and_each_name_once(home):
 @case
 def a_path_cannot_leave_its_folder(home):
     with start(home) as (node, alice):
-        for path in ["../bob/x", "%2e%2e/bob/x", "..%2Fbob%2Fx", "a/../../x", "./x", "a//x", "a%5C..%5Cx", "a%00", "a%0D%0Ab",
-                     "%FF", "x" * 256, "x/" * 512 + "x", "/file//etc/passwd", "/file/../manifest", "/%66ile/alice/x"]:
+        for path in [
+            "../bob/x",
+            "%2e%2e/bob/x",
+            "..%2Fbob%2Fx",
+            "a/../../x",
+            "./x",
+            "a//x",
+            "a%5C..%5Cx",
+            "a%00",
+            "a%0D%0Ab",
+            "%FF",
+            "x" * 256,
+            "x/" * 512 + "x",
+            "/file//etc/passwd",
+            "/file/../manifest",
+            "/%66ile/alice/x",
+        ]:
             alice.put(400, path, b"x")
             alice.ask(400, "GET", path)
         same(User(node, "admin").names("/file/"), [])
@@ -271,8 +318,14 @@ def another_users_folder_opens_only_by_a_token_or_a_rule(home):
         for path in ["/files/key/alice/gift", "/files/subscribe?prefix=alice/", "/files/keys?prefix=alice/"]:
             other.ask(403, "GET", path)
         same([other.names("/file/"), other.ask(200, "GET", "/files/keys").json], [[], []])
-        camera = User(node, "alice", subprocess.check_output(
-            [binary(), "token", "--dir", node.directory, "--sub", "camera", "--write", "files/alice/pics/*"], text=True).strip())
+        camera = User(
+            node,
+            "alice",
+            subprocess.check_output(
+                [binary(), "token", "--dir", node.directory, "--sub", "camera", "--write", "files/alice/pics/*"],
+                text=True,
+            ).strip(),
+        )
         camera.put(201, "pics/new", b"x")
         camera.put(403, "new", b"x")
         camera.ask(403, "GET", "pics/hers")
@@ -299,7 +352,9 @@ def a_node_does_not_start_on_files_without_their_journal(home):
         alice.put(201, "one", b"1")
     os.mkdir(f"{home}/other")
     os.rename(f"{node.directory}/files", f"{home}/other/files")
-    ended = subprocess.run([binary(), "127.0.0.1:0", "--dir", f"{home}/other"], capture_output=True, text=True, timeout=60)
+    ended = subprocess.run(
+        [binary(), "127.0.0.1:0", "--dir", f"{home}/other"], capture_output=True, text=True, timeout=60
+    )
     same((ended.returncode, "no journal" in ended.stderr, len(os.listdir(f"{home}/other/files"))), (1, True, 1))
 
 
@@ -314,8 +369,11 @@ def uploads_go_on_after_i_have_removed_the_folder_of_broken_ones(home):
 @case
 def users_whose_long_names_begin_alike_do_not_share_a_folder(home):
     with start(home) as (node, _):
+
         def user(sub):
-            token = subprocess.check_output([binary(), "token", "--dir", node.directory, "--sub", sub], text=True).strip()
+            token = subprocess.check_output(
+                [binary(), "token", "--dir", node.directory, "--sub", sub], text=True
+            ).strip()
             return User(node, f"app:{sub}"[:200], token)
 
         user("a" * 193).put(201, "hers", b"secret")
@@ -337,9 +395,18 @@ def no_other_way_writes_a_record_that_names_somebodys_bytes(home):
             who.ask(403, "POST", "/files/append/bob/log", body={"value": 1})
         redis("AUTH", ADMIN)
         redis("SET", "bob/stolen", json.dumps(record))
-        for words in [("MOVE", "bob/stolen", "files"), ("SELECT", "files"), ("SET", "bob/stolen", "1"), ("APPEND", "bob/his", "1"),
-                      ("COPY", "alice/hers", "bob/stolen"), ("RENAME", "alice/hers", "bob/stolen"), ("RPUSH", "bob/l", "1"),
-                      ("XADD", "bob/s", "*", "a", "1"), ("EXPIRE", "bob/his", "100"), ("MSET", "bob/a", "1", "bob/b", "2")]:
+        for words in [
+            ("MOVE", "bob/stolen", "files"),
+            ("SELECT", "files"),
+            ("SET", "bob/stolen", "1"),
+            ("APPEND", "bob/his", "1"),
+            ("COPY", "alice/hers", "bob/stolen"),
+            ("RENAME", "alice/hers", "bob/stolen"),
+            ("RPUSH", "bob/l", "1"),
+            ("XADD", "bob/s", "*", "a", "1"),
+            ("EXPIRE", "bob/his", "100"),
+            ("MSET", "bob/a", "1", "bob/b", "2"),
+        ]:
             try:
                 reply = redis(*words)
             except Refusal as refusal:
@@ -365,20 +432,22 @@ def put_in_chunks(user, path, body):
 @case
 def an_upload_over_a_limit_leaves_nothing_behind(home):
     with start(home, "--max-file", "1MB", "--file-quota", "1536KB") as (node, alice):
-        alice.put(507, "big", BYTES[:MIB + 1])
-        same(put_in_chunks(alice, "big", BYTES[:MIB + 1]), 507)
+        alice.put(507, "big", BYTES[: MIB + 1])
+        same(put_in_chunks(alice, "big", BYTES[: MIB + 1]), 507)
         alice.put(201, "one", BYTES[:MIB])
-        alice.put(201, "one", BYTES[1:MIB + 1])
+        alice.put(201, "one", BYTES[1 : MIB + 1])
         alice.put(507, "two", BYTES[:MIB])
         same(put_in_chunks(alice, "two", BYTES[:MIB]), 507)
-        wait_for_sweep(node, lambda: (stored(node), stored(node, "uploads")) == ([MIB], []), "a refused upload is on the disk")
+        wait_for_sweep(
+            node, lambda: (stored(node), stored(node, "uploads")) == ([MIB], []), "a refused upload is on the disk"
+        )
         restart(node)
         alice.put(507, "two", BYTES[:MIB])
         User(node, "bob").put(201, "one", BYTES[:MIB])
         alice.ask(200, "DELETE", "one")
         with closing(alice.begin("broken", MIB, "Expect: 100-continue")) as http:
             same(http.read().status, 100)
-            http.send(BYTES[:MIB - 1])
+            http.send(BYTES[: MIB - 1])
         until(lambda: alice.offset("broken") == MIB - 1, "the broken-off upload is not kept")
         alice.put(507, "two", BYTES[:MIB])
         alice.ask(200, "DELETE", "broken")
@@ -392,7 +461,9 @@ def after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(home):
     with start(home) as (node, alice), ExitStack() as links:
         alice.put(201, "film", b"old")
         for name in ["film", "stale"]:
-            links.enter_context(closing(alice.begin(name, len(BYTES)))).send(BYTES[:(5 if name == "film" else 1) * MIB])
+            links.enter_context(closing(alice.begin(name, len(BYTES)))).send(
+                BYTES[: (5 if name == "film" else 1) * MIB]
+            )
         until(lambda: sum(stored(node, "uploads")) >= 5.5 * MIB, "the uploads do not reach the disk")
         same(alice.get("film"), b"old")
         node.kill()
@@ -405,7 +476,9 @@ def after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(home):
         alice.put(416, "film", BYTES[-2000:], f"Content-Range: bytes {len(BYTES) - 2000}-{len(BYTES) - 1}/{len(BYTES)}")
         alice.resume("film", BYTES)
         same(alice.ask(200, "GET", "").json["entries"][0]["sha256"], hashlib.sha256(BYTES).hexdigest())
-        wait_for_sweep(node, lambda: (stored(node), stored(node, "uploads")) == ([len(BYTES)], []), "the sweep leaves files")
+        wait_for_sweep(
+            node, lambda: (stored(node), stored(node, "uploads")) == ([len(BYTES)], []), "the sweep leaves files"
+        )
 
 
 @case
@@ -442,6 +515,7 @@ def a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(home)
 
     def problems():
         return [problem["name"] for problem in admin.ask(200, "GET", "/admin/problems").json["problems"]]
+
     try:
         with start(disk.path, shards=1) as (node, alice):
             bob, admin = User(node, "bob"), User(node, "admin")
@@ -449,10 +523,10 @@ def a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(home)
                 os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk.path).free - (32 + 16) * MIB)
             same(fill(alice) in range(4, 9), True)
             restart(node)
-            alice.put(507, "more", BYTES[:2 * MIB])
+            alice.put(507, "more", BYTES[: 2 * MIB])
             bob.put(201, "one", BYTES[:MIB])
             same(problems(), [])
-            admin.put(201, "most", BYTES[:shutil.disk_usage(disk.path).free - 32 * MIB - 450_000])
+            admin.put(201, "most", BYTES[: shutil.disk_usage(disk.path).free - 32 * MIB - 450_000])
             bob.put(507, "two", BYTES[:20_000])
             admin.put(201, "two", BYTES[:20_000])
             until(lambda: problems() == ["pool_full"], "an unfair refusal is no problem")
@@ -532,7 +606,10 @@ class Streams(Link):
 
     def begin(self, method, path):
         self.last += 2
-        fields = [(b"authorization", b"Bearer " + self.user.token.encode()), *[(b"expect", b"100-continue")] * (method == "PUT")]
+        fields = [
+            (b"authorization", b"Bearer " + self.user.token.encode()),
+            *[(b"expect", b"100-continue")] * (method == "PUT"),
+        ]
         flags = http2_talk.END_HEADERS | http2_talk.END_STREAM * (method != "PUT")
         self.send(http2_talk.head(self.last, method.encode(), self.user.target(path).encode(), fields, flags))
         while True:
@@ -602,8 +679,10 @@ def a_download_ends_with_its_login_unless_the_file_is_public(home):
         alice.put(201, "film", BYTES)
         same(is_whole_after_revocation(), False)
         # A jump of 30 seconds would end the download for its stall.
-        brief = subprocess.check_output([binary(), "token", "--sub", "7", "--read", "files/alice/*", "--for", "20s", "--dir", node.directory],
-                                        text=True).strip()
+        brief = subprocess.check_output(
+            [binary(), "token", "--sub", "7", "--read", "files/alice/*", "--for", "20s", "--dir", node.directory],
+            text=True,
+        ).strip()
         same(is_whole_after(brief, lambda: expire(brief)), False)
         admin.ask(200, "PUT", "/files", body={"read": "public"})
         same(is_whole_after_revocation(), True)
@@ -639,8 +718,9 @@ def files_are_not_evicted(home):
 def a_backup_has_the_bytes(home):
     def run(*words):
         subprocess.run([binary(), *words], check=True, capture_output=True, env={"ADMIN_PASSWORD": ADMIN})
+
     with start(home) as (node, alice):
-        alice.put(201, "film", BYTES[:3 * MIB])
+        alice.put(201, "film", BYTES[: 3 * MIB])
         alice.put(201, "empty", b"")
         run("backup", f"http://127.0.0.1:{node.port}", f"{home}/live.bak")
         alice.ask(200, "DELETE", "empty")
@@ -650,7 +730,10 @@ def a_backup_has_the_bytes(home):
     for name, names in [("live", ["empty", "film"]), ("stopped", ["film"])]:
         run("restore", f"{home}/{name}.bak", f"{home}/{name}")
         with start(home, name=name) as (node, alice):
-            same([alice.names(""), [alice.get(each) for each in names] == [b"", BYTES[:3 * MIB]][-len(names):]], [names, True])
+            same(
+                [alice.names(""), [alice.get(each) for each in names] == [b"", BYTES[: 3 * MIB]][-len(names) :]],
+                [names, True],
+            )
 
 
 # Three nodes
@@ -669,15 +752,17 @@ def members(home, *words):
 
 
 def wait_for_bytes(node, count):
-    eventually(lambda: (files := metrics(node)["files"])["stored_bytes"] >= count and files["missing"] == 0,
-               f"{node.name} does not fetch the bytes")
+    eventually(
+        lambda: (files := metrics(node)["files"])["stored_bytes"] >= count and files["missing"] == 0,
+        f"{node.name} does not fetch the bytes",
+    )
 
 
 def delays_ms(alice, other, count):
     """From each upload's reply to its event on the other node, where the file is then downloaded."""
     events = alice.at(other).listen()
     for number in range(count):
-        body = BYTES[number:number + 200_000]
+        body = BYTES[number : number + 200_000]
         alice.put(201, f"pics/{number}", body)
         start_s = time.monotonic()
         same(next(events)["key"], f"alice/pics/{number}")
@@ -688,22 +773,27 @@ def delays_ms(alice, other, count):
 @case(mode="cluster", measures="too")
 def a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
     with members(home) as ((first, second, third), alice):
-        alice.put(201, "before-the-join", BYTES[:3 * MIB])
+        alice.put(201, "before-the-join", BYTES[: 3 * MIB])
         third.start(first).wait_ready()
         wait_for_bytes(third, 3 * MIB)
         median = statistics.median(delays_ms(alice, second, 9))
         if MEASURING and median > 50:
             raise Failure(f"another node heard of files after {median:.0f} ms")
         third.kill()
-        alice.put(201, "while-away", BYTES[:5 * MIB])
+        alice.put(201, "while-away", BYTES[: 5 * MIB])
         wait_for_bytes(second, 8 * MIB + 9 * 200_000)
         eventually(lambda: first.hears() == 2, "the loss is not noticed")
         third.start().wait_ready()
         wait_for_bytes(third, 8 * MIB + 9 * 200_000)
         first.kill()
         for node in [second, third]:
-            same([alice.at(node).get("before-the-join") == BYTES[:3 * MIB], alice.at(node).get("while-away") == BYTES[:5 * MIB]],
-                 [True, True])
+            same(
+                [
+                    alice.at(node).get("before-the-join") == BYTES[: 3 * MIB],
+                    alice.at(node).get("while-away") == BYTES[: 5 * MIB],
+                ],
+                [True, True],
+            )
         same(alice.at(second).ask(200, "DELETE", "/files/keys?prefix=alice/").json, {"deleted": 11})
         eventually(lambda: stored(second) == [], "deleted files stay on the disk")
 
@@ -731,8 +821,12 @@ def a_strong_table_of_files_and_preconditions_work_on_any_node(home):
     with members(home) as ((first, second, third), alice):
         third.start(first).wait_ready()
         for consistency in ["eventual", "strong"]:
-            eventually(lambda: first.ask("PUT", "/files", {"consistency": consistency}, User(first, "admin").token).status == 200,
-                       "the consistency does not change")
+            eventually(
+                lambda: (
+                    first.ask("PUT", "/files", {"consistency": consistency}, User(first, "admin").token).status == 200
+                ),
+                "the consistency does not change",
+            )
             tag = alice.at(second).put(201, "lock", b"mine", "If-None-Match: *").headers["etag"]
             alice.at(third).put(412, "lock", b"yours", "If-None-Match: *")
             same(alice.at(third).get("lock"), b"mine")
@@ -747,13 +841,24 @@ def measure(home):
         os.fsync(file.fileno())
     for fsync in ["everysec", "no"]:
         with start(home, "--fsync", fsync, "--file-quota", "64GB", name=fsync) as (node, alice):
-            words = ["-H", f"Authorization: Bearer {alice.token}", "-o", "/dev/null", f"http://127.0.0.1:{node.port}/file/alice/big"]
+            words = [
+                "-H",
+                f"Authorization: Bearer {alice.token}",
+                "-o",
+                "/dev/null",
+                f"http://127.0.0.1:{node.port}/file/alice/big",
+            ]
             with open(f"/proc/{node.process.pid}/clear_refs", "w") as peak:
                 peak.write("5")
             before = resident_kib(node)
-            up, down = curl("-T", f"{home}/big", "-w", "%{speed_upload}", *words), curl("-w", "%{speed_download}", *words)
-            print(f"--fsync {fsync}: up {float(up) / MIB:.0f} MiB/s, down {float(down) / MIB:.0f} MiB/s,",
-                  f"resident {before >> 10} MiB before, {resident_kib(node) >> 10} MiB at most")
+            up, down = (
+                curl("-T", f"{home}/big", "-w", "%{speed_upload}", *words),
+                curl("-w", "%{speed_download}", *words),
+            )
+            print(
+                f"--fsync {fsync}: up {float(up) / MIB:.0f} MiB/s, down {float(down) / MIB:.0f} MiB/s,",
+                f"resident {before >> 10} MiB before, {resident_kib(node) >> 10} MiB at most",
+            )
     with members(home) as ((first, second, third), alice):
         third.start(first).wait_ready()
         delays = list(delays_ms(alice, third, 100))

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """FTP and FTPS with ftplib, curl and hostile clients. NEEDLETAIL_IO chooses the I/O backend."""
+
 import ftplib
 import hashlib
 import os
@@ -62,8 +63,17 @@ class Site(Node):
 
     def __init__(self, home, *options):
         self.home = home
-        super().__init__(binary(), home + "/data", *([] if "--ftp" in options else OPTIONS), *make_certificate(binary(), home), *options,
-                         "--io", os.environ.get("NEEDLETAIL_IO", "auto"), env={"ADMIN_PASSWORD": SECRET}, shards=2)
+        super().__init__(
+            binary(),
+            home + "/data",
+            *([] if "--ftp" in options else OPTIONS),
+            *make_certificate(binary(), home),
+            *options,
+            "--io",
+            os.environ.get("NEEDLETAIL_IO", "auto"),
+            env={"ADMIN_PASSWORD": SECRET},
+            shards=2,
+        )
         self.tls = ssl.create_default_context(cafile=home + "/ca.pem")
         self.is_tls_only = "--tls-only" in options
         try:
@@ -84,8 +94,21 @@ class Site(Node):
         return sum(int(value) for value in re.findall(rf"^needletail_{name}(?:_total)?{{.*}} (\d+)", text, re.M))
 
     def curl(self, path, *words):
-        return subprocess.run(["curl", "-sS", "--cacert", self.home + "/ca.pem", "-u", f"alice:{SECRET}", *words,
-                               f"ftp://127.0.0.1:{port_of(self)}/{path}"], check=True, timeout=TIMEOUT_S, stdout=subprocess.PIPE).stdout
+        return subprocess.run(
+            [
+                "curl",
+                "-sS",
+                "--cacert",
+                self.home + "/ca.pem",
+                "-u",
+                f"alice:{SECRET}",
+                *words,
+                f"ftp://127.0.0.1:{port_of(self)}/{path}",
+            ],
+            check=True,
+            timeout=TIMEOUT_S,
+            stdout=subprocess.PIPE,
+        ).stdout
 
 
 @contextmanager
@@ -115,7 +138,13 @@ def ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_passive_
                 client.rename("größe 猫.jpg", "cat.jpg")
                 same(fetch(client, "cat.jpg") == CONTENT, True)
                 same((fetch(client, "cat.jpg", rest=3_000_000), fetch(client, "empty")), (CONTENT[3_000_000:], b""))
-                says(client, ("MFMT 20240229120000 cat.jpg", 213), ("MLST cat.jpg", 250), ("STAT cat.jpg", 213), ("CWD empty", 550))
+                says(
+                    client,
+                    ("MFMT 20240229120000 cat.jpg", 213),
+                    ("MLST cat.jpg", 250),
+                    ("STAT cat.jpg", 213),
+                    ("CWD empty", 550),
+                )
                 same((client.size("cat.jpg"), client.sendcmd("MDTM cat.jpg")), (len(CONTENT), "213 20240229120000"))
                 same(dict(client.mlsd())["cat.jpg"], {"type": "file", "size": "3000017", "modify": "20240229120000"})
                 lines = []
@@ -124,9 +153,19 @@ def ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_passive_
                 client.sendcmd("CDUP")
                 client.rename('the "pictures"', "old")
                 same((client.nlst("old"), client.nlst("old/*.jpg")), (["cat.jpg", "empty"], ["old/cat.jpg"]))
-                says(client, ("RMD old", 550), ("DELE old/cat.jpg", 250), ("DELE old/empty", 250), ("RMD old", 250), ("SIZE old", 550))
+                says(
+                    client,
+                    ("RMD old", 550),
+                    ("DELE old/cat.jpg", 250),
+                    ("DELE old/empty", 250),
+                    ("RMD old", 250),
+                    ("SIZE old", 550),
+                )
         same(node.metric("ftp_transfers_failed"), 0)
-        until(lambda: node.metric("ftp_sessions_open") == 0 and node.metric("connections_open") <= 2, "sockets were left open")
+        until(
+            lambda: node.metric("ftp_sessions_open") == 0 and node.metric("connections_open") <= 2,
+            "sockets were left open",
+        )
 
 
 @case
@@ -147,18 +186,27 @@ def curl_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls(home):
 
 @case
 def a_subscriber_hears_of_an_upload_and_downloads_it_over_http(home):
-    with Site(home) as node, node.client() as client, closing(Stream(node, "/files/subscribe?prefix=alice/", node.alice)) as stream:
+    with (
+        Site(home) as node,
+        node.client() as client,
+        closing(Stream(node, "/files/subscribe?prefix=alice/", node.alice)) as stream,
+    ):
         store(client, "cat.jpg", CONTENT)
         event = next(event for event in stream.events() if "cat.jpg" in str(event))
         value = event["value"]["value"]
-        same((event["key"], value["type"], value["sha256"]), ("alice/cat.jpg", "image/jpeg", hashlib.sha256(CONTENT).hexdigest()))
+        same(
+            (event["key"], value["type"], value["sha256"]),
+            ("alice/cat.jpg", "image/jpeg", hashlib.sha256(CONTENT).hexdigest()),
+        )
         same(node.ask("GET", "/file/alice/cat.jpg", None, node.alice).body == CONTENT, True)
 
 
 @case
 def commands_that_are_sent_at_once_are_answered_in_order(home):
     with Site(home) as node, socket.create_connection(("127.0.0.1", port_of(node))) as link:
-        link.sendall(f"PWD\r\nUSER alice\r\nPASS {SECRET}\r\nMKD a\r\nCWD a\r\nRNTO b\r\nLIST\r\nSITE x\r\nQUIT\r\n".encode())
+        link.sendall(
+            f"PWD\r\nUSER alice\r\nPASS {SECRET}\r\nMKD a\r\nCWD a\r\nRNTO b\r\nLIST\r\nSITE x\r\nQUIT\r\n".encode()
+        )
         link.shutdown(socket.SHUT_WR)
         same([int(line[:3]) for line in rest_of(link).splitlines()], [220, 530, 331, 230, 257, 250, 503, 425, 502, 221])
 
@@ -167,23 +215,29 @@ def commands_that_are_sent_at_once_are_answered_in_order(home):
 def a_large_folder_is_listed_while_other_requests_are_answered(home):
     names = [f"folder-{number:06}" for number in range(options.names)]
     with Site(home, "--idle-timeout", "10m") as node, node.client() as client, closing(Connection(node)) as http:
+
         def make(some):
             with node.client() as own:
                 for start in range(0, len(some), 500):
-                    own.sock.sendall("".join(f"MKD {name}\r\n" for name in some[start:start + 500]).encode())
-                    for _ in some[start:start + 500]:
+                    own.sock.sendall("".join(f"MKD {name}\r\n" for name in some[start : start + 500]).encode())
+                    for _ in some[start : start + 500]:
                         own.getresp()
+
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(make, [names[part::8] for part in range(8)]))
             began, waits = time.monotonic(), []
-            listing = pool.submit(subprocess.check_output, ["curl", "-sS", "-u", f"alice:{SECRET}", f"ftp://127.0.0.1:{port_of(node)}/"])
+            listing = pool.submit(
+                subprocess.check_output, ["curl", "-sS", "-u", f"alice:{SECRET}", f"ftp://127.0.0.1:{port_of(node)}/"]
+            )
             # Both shards are asked.
             while not listing.done():
                 asked = time.monotonic()
                 http.expect(404, "GET", f"/default/key/{len(waits) % 8}")
                 waits.append(time.monotonic() - asked)
             same([line.split()[-1] for line in listing.result().decode().splitlines()] == names, True)
-            print(f"  {len(names)} names in {time.monotonic() - began:.2f} s; the longest of {len(waits)} GETs took {max(waits) * 1000:.1f} ms")
+            print(
+                f"  {len(names)} names in {time.monotonic() - began:.2f} s; the longest of {len(waits)} GETs took {max(waits) * 1000:.1f} ms"
+            )
         # A shard that listed in one go would answer a few requests. On a busy machine, this program may send only a few.
         if MEASURING:
             same(len(waits) > len(names) / 5000, True)
@@ -232,7 +286,10 @@ def an_upload_that_breaks_off_changes_no_file_and_resumes(home):
     with Site(home) as node, node.client() as other:
         for end in by_reset, by_abor, by_cutting_tls_short, by_losing_the_control_connection:
             store(other, "a", b"old")
-            with closing(node.client(end is by_cutting_tls_short)) as client, uploading(client, "a", CONTENT * 6) as data:
+            with (
+                closing(node.client(end is by_cutting_tls_short)) as client,
+                uploading(client, "a", CONTENT * 6) as data,
+            ):
                 end(client, data)
             same(fetch(other, "a"), b"old")
             size = until(lambda: (size := other.size("a")) != 3 and size, f"nothing was kept {end.__name__}")
@@ -321,9 +378,13 @@ def a_drain_lets_an_upload_finish_and_sends_idle_clients_away(home):
 @case
 def api_keys_and_tokens_log_in_with_their_rights_and_nobody_else_does(home):
     with Site(home) as node:
+
         def key(**rights):
             return node.ask("POST", "/apikeys", {"name": "camera", **rights}, node.alice).json["key"]
-        with node.client(user="anything", secret=key(write=["files/alice/door/*"], read=["files/alice/door/*"])) as camera:
+
+        with node.client(
+            user="anything", secret=key(write=["files/alice/door/*"], read=["files/alice/door/*"])
+        ) as camera:
             store(camera, "door/1.jpg", b"1")
             same(code(store, camera, "2.jpg", b"2"), 550)
         with node.client(secret=key(scopes=["read"])) as reader:
@@ -343,7 +404,9 @@ def a_session_ends_with_its_credential_even_during_an_upload(home):
         admin = node.token("admin")
         key = node.ask("POST", "/apikeys", {"name": "camera"}, node.alice).json
         node.token("bob")
-        token = subprocess.check_output([binary(), "token", "--sub", "7", "--for", "4s", "--dir", node.directory], text=True).strip()
+        token = subprocess.check_output(
+            [binary(), "token", "--sub", "7", "--for", "4s", "--dir", node.directory], text=True
+        ).strip()
         for user, secret, end in [
             ("app", token, lambda: None),
             ("alice", key["key"], lambda: node.ask("DELETE", f"/apikeys/{key['id']}", None, node.alice)),
@@ -364,6 +427,7 @@ def the_admin_sees_a_session_and_ends_it(home):
             found = node.ask("GET", "/admin/connections", None, admin).json["connections"]
             found = {row["protocol"]: row for row in found if row["user"] == "alice"}
             return len(found) == 2 and found
+
         same(sorted(until(rows, "the two connections are not listed")), ["ftp", "ftp-data"])
         same(node.ask("DELETE", "/admin/connections/" + rows()["ftp"]["address"], None, admin).status, 200)
         same((rest_of(client.sock), rest_of(data)), (b"", b""))
@@ -378,6 +442,7 @@ def a_flood_of_logins_is_throttled_and_others_still_get_in(home):
             with closing(ftplib.FTP(source_address=STRANGER)) as client:
                 client.connect("127.0.0.1", port_of(node), TIMEOUT_S)
                 return code(client.login, "bob", f"guess {number}")
+
         with ThreadPoolExecutor(16) as pool:
             codes = list(pool.map(guess, range(200)))
         same((set(codes), codes.count(421) > 150, node.metric("logins") > 0), ({421, 530}, True, True))
@@ -407,11 +472,31 @@ def no_path_leads_out_of_the_files_or_into_the_folder_of_another_user(home):
         with node.client(user="bob") as bob:
             store(bob, "diary", b"private")
             store(client, "mine", b"")
-            for path in "../bob/diary", "/bob/diary", "a/../../bob/./diary", "../../../../etc/passwd", "//etc/passwd", "../alice2/x":
+            for path in (
+                "../bob/diary",
+                "/bob/diary",
+                "a/../../bob/./diary",
+                "../../../../etc/passwd",
+                "//etc/passwd",
+                "../alice2/x",
+            ):
                 same((path, code(fetch, client, path), code(store, client, path, b"x")), (path, 550, 550))
-                says(client, *[(f"{verb} {path}", 550) for verb in ("SIZE", "MDTM", "MLST", "DELE", "RNFR", "MKD", "MFMT 20240101000000")])
+                says(
+                    client,
+                    *[
+                        (f"{verb} {path}", 550)
+                        for verb in ("SIZE", "MDTM", "MLST", "DELE", "RNFR", "MKD", "MFMT 20240101000000")
+                    ],
+                )
                 same(code(client.rename, "mine", path), 550)
-            says(client, ("CWD ../bob", 550), ("RMD /bob", 550), ("MKD ..\\bob\\x", 553), ("MKD a\0b", 501), ("CWD ../../..", 250))
+            says(
+                client,
+                ("CWD ../bob", 550),
+                ("RMD /bob", 550),
+                ("MKD ..\\bob\\x", 553),
+                ("MKD a\0b", 501),
+                ("CWD ../../..", 250),
+            )
             same((client.pwd(), client.nlst(), code(client.retrlines, "LIST /bob")), ("/", ["alice"], 550))
             same((bob.nlst(), fetch(bob, "diary")), (["diary"], b"private"))
 
@@ -420,7 +505,12 @@ def no_path_leads_out_of_the_files_or_into_the_folder_of_another_user(home):
 def port_connects_to_nobody_but_the_client(home):
     with Site(home) as node, node.client() as client, socket.create_server(STRANGER) as victim:
         port = victim.getsockname()[1]
-        for command in f"PORT 127,0,0,2,{port >> 8},{port & 255}", f"EPRT |1|127.0.0.2|{port}|", "PORT 127,0,0,1,0,25", "EPRT |2|::1|5000|":
+        for command in (
+            f"PORT 127,0,0,2,{port >> 8},{port & 255}",
+            f"EPRT |1|127.0.0.2|{port}|",
+            "PORT 127,0,0,1,0,25",
+            "EPRT |2|::1|5000|",
+        ):
             says(client, (command, 504), ("LIST", 425))
         victim.setblocking(False)
         with suppress(BlockingIOError):
@@ -489,9 +579,16 @@ def slow_clients_are_sent_away(home):
         never_ends_a_line, is_idle, never_connects, drips_an_upload = [node.client() for _ in range(4)]
         says(never_shakes_hands, ("AUTH TLS", 234))
         says(never_connects, ("EPSV", 229), ("LIST", 150))
-        drips = {never_logs_in.sock: b"NOOP\r\n", never_ends_a_line.sock: b"a", drips_an_upload.transfercmd("STOR a"): b"a"}
+        drips = {
+            never_logs_in.sock: b"NOOP\r\n",
+            never_ends_a_line.sock: b"a",
+            drips_an_upload.transfercmd("STOR a"): b"a",
+        }
         ends = [pool.submit(rest_of, client.sock) for client in (never_logs_in, never_shakes_hands)]
-        codes = [pool.submit(code, client.getresp) for client in (never_ends_a_line, is_idle, never_connects, drips_an_upload)]
+        codes = [
+            pool.submit(code, client.getresp)
+            for client in (never_ends_a_line, is_idle, never_connects, drips_an_upload)
+        ]
 
         def are_all_gone():
             for link, piece in drips.items():
@@ -499,6 +596,7 @@ def slow_clients_are_sent_away(home):
                     link.sendall(piece)
             node.advance_clock(10)
             return all(future.done() for future in ends + codes)
+
         until(are_all_gone, "a slow client stays", node, pause=0.02)
         same([end.result().splitlines()[-1:] for end in ends], [[b"421 Login timed out"], []])
         same([future.result() for future in codes], [421, 421, 425, 426])
@@ -538,7 +636,10 @@ def one_user_cannot_take_all_passive_ports(home):
 
 @case
 def transfers_that_never_begin_use_only_their_users_share_of_memory(home):
-    with Site(home, "--client-memory", "4MiB", "--max-value", "64KiB") as node, node.client(user="key", secret=node.token("bob")) as bob:
+    with (
+        Site(home, "--client-memory", "4MiB", "--max-value", "64KiB") as node,
+        node.client(user="key", secret=node.token("bob")) as bob,
+    ):
         with node.client() as client:
             store(client, "a", CONTENT[:200_000])
         for command in "STOR b", "RETR a", "LIST":
@@ -546,7 +647,10 @@ def transfers_that_never_begin_use_only_their_users_share_of_memory(home):
                 clients = [stack.enter_context(closing(node.client(user="key", secret=node.alice))) for _ in range(10)]
                 codes = [client.sendcmd("EPSV") and code(client.sendcmd, command) for client in clients]
                 same((command, codes[0], codes[-1], code(store, bob, "a", CONTENT[:200_000])), (command, 150, 450, 226))
-            until(lambda: node.ask("GET", "/metrics").json["client_memory"]["used_bytes"] < 100_000, "ended sessions hold memory")
+            until(
+                lambda: node.ask("GET", "/metrics").json["client_memory"]["used_bytes"] < 100_000,
+                "ended sessions hold memory",
+            )
 
 
 @case

@@ -4,6 +4,7 @@
 talk to them, `receiver` takes their hooks, and `ports` finds free ports. `bystander` is the honest client beside an attack.
 `raft` asks the engines of a cluster who leads the strong log.
 """
+
 import os
 import time
 

@@ -1,4 +1,5 @@
 """A TCP load balancer that checks /ready. Like a real one, it leaves open connections alone when a node fails the check."""
+
 import asyncio
 import itertools
 import multiprocessing
@@ -15,8 +16,10 @@ CHECK_TIMEOUT_S = 2
 @contextmanager
 def balancer(port, nodes, note):
     """A `Balancer` in a process of its own. Among a test's threads it would wait so long for the interpreter that its checks fail."""
+
     class Process(BaseManager):
         pass
+
     Process.register("balancer", lambda: Balancer(port, nodes, note))
     with Process(ctx=multiprocessing.get_context("fork")) as process:
         yield process.balancer()

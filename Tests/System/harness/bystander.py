@@ -5,6 +5,7 @@
 
 It works in rounds, and each step waits for its answer. So a busy machine makes the rounds fewer, and fails none.
 """
+
 import itertools
 import threading
 from contextlib import ExitStack, closing, contextmanager
@@ -32,6 +33,7 @@ class Bystander:
 
     `tls` is a client's SSLContext.
     """
+
     #: Those that stay open between its rounds.
     STREAMS = 2
 
@@ -103,7 +105,9 @@ class Bystander:
         try:
             yield
         except Exception as error:
-            raise Failure(f"the bystander's {what}, after {self.rounds} good rounds: {type(error).__name__}: {error}") from None
+            raise Failure(
+                f"the bystander's {what}, after {self.rounds} good rounds: {type(error).__name__}: {error}"
+            ) from None
 
     def _arrive(self, stack):
         self.receiver = stack.enter_context(Receiver(host="127.9.0.4"))
@@ -114,8 +118,10 @@ class Bystander:
         with self._step("user can't listen"):
             stream = Stream(self.user, "/bystander/subscribe/news", self.user_token)
             self.stream = stack.enter_context(closing(stream))
-            until(lambda: self.backend.ask("GET", "/bystander/subscribers/news", token=self.backend_token).json["count"],
-                  "the stream is not counted")
+            until(
+                lambda: self.backend.ask("GET", "/bystander/subscribers/news", token=self.backend_token).json["count"],
+                "the stream is not counted",
+            )
         with self._step("Pusher member can't join"):
             self.socket = stack.enter_context(closing(channels.Client(self.member)))
             self.socket.join(ROOM, "bystander")

@@ -1,4 +1,5 @@
 """A client and a backend of Pusher's protocol, without an SDK."""
+
 import hashlib
 import hmac
 import json

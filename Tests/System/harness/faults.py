@@ -1,4 +1,5 @@
 """Makes calls on a node's journal or cluster file fail or hang, through `disk_faults.c`."""
+
 import mmap
 import os
 import struct
@@ -12,13 +13,22 @@ HANG = -2
 
 class Faults:
     """The words that the preloaded library reads."""
+
     CALLS = {"pwrite": 0, "sync": 1, "allocate": 2, "cluster_sync": 3}
 
     def __init__(self, work):
         library = os.path.join(work, "disk_faults.so")
         if not os.path.exists(library):
-            shell("cc", "-shared", "-fPIC", "-O1", "-o", library,
-                  os.path.join(TOP, "Tests/System/harness/disk_faults.c"), "-ldl")
+            shell(
+                "cc",
+                "-shared",
+                "-fPIC",
+                "-O1",
+                "-o",
+                library,
+                os.path.join(TOP, "Tests/System/harness/disk_faults.c"),
+                "-ldl",
+            )
         path = os.path.join(work, "faults")
         with open(path, "wb") as file:
             file.write(bytes(16 * len(Faults.CALLS)))
@@ -28,13 +38,13 @@ class Faults:
 
     def arm(self, call, code, nth=1):
         at = Faults.CALLS[call] * 16
-        self.memory[at + 4:at + 8] = struct.pack("i", code)
-        self.memory[at:at + 4] = struct.pack("i", nth)
+        self.memory[at + 4 : at + 8] = struct.pack("i", code)
+        self.memory[at : at + 4] = struct.pack("i", nth)
 
     def disarm(self, call):
         at = Faults.CALLS[call] * 16
-        self.memory[at:at + 4] = struct.pack("i", 0)
+        self.memory[at : at + 4] = struct.pack("i", 0)
 
     def hits(self, call):
         at = Faults.CALLS[call] * 16
-        return struct.unpack("i", self.memory[at + 8:at + 12])[0]
+        return struct.unpack("i", self.memory[at + 8 : at + 12])[0]

@@ -1,4 +1,5 @@
 """Damages the files of a member that does not run, as a bad disk or a careless restore would."""
+
 import glob
 import os
 import shutil

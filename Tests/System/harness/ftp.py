@@ -1,4 +1,5 @@
 """The FTP listener of a node, and Python's client for it."""
+
 import ftplib
 import io
 import re
@@ -10,7 +11,9 @@ OPTIONS = ("--ftp", "127.0.0.1:0")
 
 
 def port_of(node):
-    return int(until(lambda: re.search(r"listening for FTP.*?addr=\S+:(\d+)", node.log()), "no listener for FTP", node)[1])
+    return int(
+        until(lambda: re.search(r"listening for FTP.*?addr=\S+:(\d+)", node.log()), "no listener for FTP", node)[1]
+    )
 
 
 def make_certificate(binary, folder):

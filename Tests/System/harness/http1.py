@@ -1,4 +1,5 @@
 """A client of HTTP/1.1, and the socket beneath it."""
+
 import json
 import socket
 from contextlib import closing
@@ -49,7 +50,7 @@ class Link:
         while (end := self.unread.find(b"\r\n")) < 0:
             self._more()
         line = bytes(self.unread[:end])
-        del self.unread[:end + 2]
+        del self.unread[: end + 2]
         return line
 
     def take(self, count):
@@ -117,13 +118,12 @@ class Connection(Link):
         for line in lines[1:]:
             name, _, value = line.partition(":")
             headers[name.lower()] = value.strip()
-        del self.unread[:end + 4]
+        del self.unread[: end + 4]
         return Answer(int(lines[0].split(" ")[1]), headers, b"")
 
     def lines(self, head):
         """The lines of an endless body."""
-        chunks = self._chunks() if head.headers.get("transfer-encoding") == "chunked" \
-            else self._pieces()
+        chunks = self._chunks() if head.headers.get("transfer-encoding") == "chunked" else self._pieces()
         rest = b""
         for piece in chunks:
             *lines, rest = (rest + piece).split(b"\n")

@@ -1,4 +1,5 @@
 """Control groups with the limits of a small machine. They need root."""
+
 import os
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -13,8 +14,10 @@ def limited(name, cpus, memory_bytes=512 << 20):
     if (root / "cgroup.controllers").exists():
         limits = {root / name / "cpu.max": f"{quota} 100000", root / name / "memory.max": memory_bytes}
     else:
-        limits = {root / "cpu" / name / "cpu.cfs_quota_us": quota,
-                  root / "memory" / name / "memory.limit_in_bytes": memory_bytes}
+        limits = {
+            root / "cpu" / name / "cpu.cfs_quota_us": quota,
+            root / "memory" / name / "memory.limit_in_bytes": memory_bytes,
+        }
     folders = {file.parent for file in limits}
     with ExitStack() as stack:
         for folder in folders:

@@ -1,4 +1,5 @@
 """Clients that listen over Server-Sent Events and WebSocket, and their tokens."""
+
 import base64
 import hashlib
 import hmac
@@ -12,13 +13,20 @@ from .http1 import Connection, request
 from .run import same
 
 SIGNING_KEY = "the signing key of these tests, long enough"
-UPGRADE = ["Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13", "Sec-WebSocket-Key: " + "A" * 22 + "=="]
+UPGRADE = [
+    "Connection: Upgrade",
+    "Upgrade: websocket",
+    "Sec-WebSocket-Version: 13",
+    "Sec-WebSocket-Key: " + "A" * 22 + "==",
+]
 
 
 def granted(subject, seconds=3600, **lists):
     """A token as an application's backend makes it."""
+
     def encoded(data):
         return base64.urlsafe_b64encode(data).rstrip(b"=")
+
     claims = {"sub": subject, "exp": int(time.time()) + seconds, **lists}
     signed = b".".join(encoded(json.dumps(part).encode()) for part in ({"alg": "HS256", "typ": "JWT"}, claims))
     return (signed + b"." + encoded(hmac.digest(SIGNING_KEY.encode(), signed, hashlib.sha256))).decode()

@@ -1,4 +1,5 @@
 """Members of a cluster as child processes, each in a network namespace of its own where that is allowed."""
+
 import os
 import re
 import shutil
@@ -19,8 +20,13 @@ ADMIN = "the operator's secret"
 PATIENCE_S = 120
 DISK_MB = 2000
 # A node does not free its memory when it ends. A sanitizer would report that as a leak.
-ENVIRONMENT = {"NEEDLETAIL_SIGNUP": "open", "ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000",
-               "CLUSTER_SECRET": "a secret of the tests", "ASAN_OPTIONS": "detect_leaks=0"}
+ENVIRONMENT = {
+    "NEEDLETAIL_SIGNUP": "open",
+    "ADMIN_PASSWORD": ADMIN,
+    "NEEDLETAIL_RATE": "1000000/s,1000000",
+    "CLUSTER_SECRET": "a secret of the tests",
+    "ASAN_OPTIONS": "detect_leaks=0",
+}
 
 
 def run(command):
@@ -30,15 +36,16 @@ def run(command):
 def enter_own_network():
     """Runs the script again in a network of its own. False: this machine allows none."""
     if os.environ.get("CLUSTER_NETWORK"):
-        run("ip link set lo up && ip link add hub type bridge && ip addr add 10.66.0.100/24 dev hub"
-            " && ip link set hub address 02:00:00:00:00:01 up")
+        run(
+            "ip link set lo up && ip link add hub type bridge && ip addr add 10.66.0.100/24 dev hub"
+            " && ip link set hub address 02:00:00:00:00:01 up"
+        )
         return True
     probe = "sh -c 'ip link add hub type bridge && ip link add v1 type veth && nsenter -V'"
     # Root keeps its right to mount disks. They end with the namespace.
     for flags in ["-mn", "-rn"]:
         if subprocess.run(f"unshare {flags} {probe}", shell=True, capture_output=True).returncode == 0:
-            os.execvpe("unshare", ["unshare", flags, sys.executable, *sys.argv],
-                       {**os.environ, "CLUSTER_NETWORK": "1"})
+            os.execvpe("unshare", ["unshare", flags, sys.executable, *sys.argv], {**os.environ, "CLUSTER_NETWORK": "1"})
     return False
 
 
@@ -51,11 +58,13 @@ def eventually(condition, what):
     def holds():
         with suppress(OSError):
             return condition()
+
     return until(holds, what, seconds=PATIENCE_S, pause=0.05)
 
 
 class Member(Server):
     """It runs from `start` on. Its log has all runs, and the last one begins at `run_start`."""
+
     timeout_s = PATIENCE_S
 
     def __init__(self, number, command, folder, has_network=False, disk_kind=None, shards=None):
@@ -75,13 +84,16 @@ class Member(Server):
         self.seeds = []
         if has_network:
             # It keeps the namespace, and ends when this script does.
-            self.network = subprocess.Popen(["unshare", "-n", "sh", "-c", "echo; exec cat"],
-                                            stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            self.network = subprocess.Popen(
+                ["unshare", "-n", "sh", "-c", "echo; exec cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            )
             self.network.stdout.readline()
             self.host, self.inside = f"10.66.0.{number}", f"nsenter -n -t {self.network.pid}"
-            run(f"ip link add v{number} type veth peer name eth0 netns {self.network.pid}"
+            run(
+                f"ip link add v{number} type veth peer name eth0 netns {self.network.pid}"
                 f" && ip link set v{number} master hub up && {self.inside} sh -c 'ip link set lo up"
-                f" && ip addr add {self.host}/24 dev eth0 && ip link set eth0 up'")
+                f" && ip addr add {self.host}/24 dev eth0 && ip link set eth0 up'"
+            )
 
     @property
     def address(self):
@@ -98,8 +110,10 @@ class Member(Server):
         join = [",".join(one.address for one in seeds)] if seeds else []
         environment = {"PATH": os.environ["PATH"], **test_settings, **ENVIRONMENT, **self.environment}
         self.run_start = len(self.log())
-        self.launch([*self.inside.split(), *self.command, "--dir", self.directory, *options, listen, *join],
-                    {name: value for name, value in environment.items() if value is not None})
+        self.launch(
+            [*self.inside.split(), *self.command, "--dir", self.directory, *options, listen, *join],
+            {name: value for name, value in environment.items() if value is not None},
+        )
         return self
 
     def wait_ready(self):
@@ -107,12 +121,13 @@ class Member(Server):
             if not self.is_running:
                 raise Failure(f"{self.name} ended with {self.process.returncode}")
             return self.ask("GET", "/ready").status == 200
+
         eventually(is_ready, f"{self.name} does not become ready")
         return self
 
     def ends_with(self, words):
         """This run ends with code 1, and its log has these words."""
-        if (code := self.process.wait(PATIENCE_S)) != 1 or words not in self.log()[self.run_start:]:
+        if (code := self.process.wait(PATIENCE_S)) != 1 or words not in self.log()[self.run_start :]:
             raise Failure(f"{self.name} ended with {code}, and should end with 1 and say: {words}")
 
     def print_log(self):
@@ -173,6 +188,7 @@ class Member(Server):
                     with suppress(OSError):
                         while True:
                             ballast.write(bytes(1 << 20))
+
         filler = threading.Thread(target=fill)
         filler.start()
         try:
@@ -188,8 +204,10 @@ class Member(Server):
 
     def cut(self, others, verb="add"):
         for other in others:
-            run(f"{self.inside} ip route {verb} blackhole {other.host}"
-                f" && {other.inside} ip route {verb} blackhole {self.host}")
+            run(
+                f"{self.inside} ip route {verb} blackhole {other.host}"
+                f" && {other.inside} ip route {verb} blackhole {self.host}"
+            )
 
     def expect(self, status, *request, **more):
         answer = self.ask(*request, **more)
@@ -210,7 +228,10 @@ class Member(Server):
 
     def peak_mib(self):
         """The most memory that the node has had since the last call."""
-        with open(f"/proc/{self.process.pid}/status") as status, open(f"/proc/{self.process.pid}/clear_refs", "w") as reset:
+        with (
+            open(f"/proc/{self.process.pid}/status") as status,
+            open(f"/proc/{self.process.pid}/clear_refs", "w") as reset,
+        ):
             peak = int(status.read().split("VmHWM:")[1].split()[0]) >> 10
             reset.write("5")
         return peak
@@ -220,14 +241,21 @@ class Member(Server):
 
     def status(self, timeout_s=PATIENCE_S):
         """What `needletail status` prints."""
-        return subprocess.run([self.command[0], "status", f"http://{self.address}"], capture_output=True, text=True,
-                              timeout=timeout_s).stdout
+        return subprocess.run(
+            [self.command[0], "status", f"http://{self.address}"], capture_output=True, text=True, timeout=timeout_s
+        ).stdout
 
     def received(self):
         """The bytes that the node's own process has read from its open sockets."""
-        text = subprocess.run([*self.inside.split(), "ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout
-        return sum(int(count) for line in text.splitlines() if f"pid={self.process.pid}," in line
-                   for count in re.findall(r"bytes_received:(\d+)", line))
+        text = subprocess.run(
+            [*self.inside.split(), "ss", "-tinpHO"], capture_output=True, text=True, check=True
+        ).stdout
+        return sum(
+            int(count)
+            for line in text.splitlines()
+            if f"pid={self.process.pid}," in line
+            for count in re.findall(r"bytes_received:(\d+)", line)
+        )
 
     def metric(self, name):
         lines = self.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode().splitlines()

@@ -1,4 +1,5 @@
 """Servers as child processes. Their output goes to a file."""
+
 import os
 import re
 import subprocess
@@ -22,6 +23,7 @@ def use_test_settings():
 
 class Server:
     """A program that listens on `port`. Without a port, it is read from the node's log."""
+
     host = "127.0.0.1"
     #: A connection would prove less: the socket of a killed node accepts for a moment longer.
     listening = r" listening .*?addr=127\.0\.0\.1:(\d+)"
@@ -52,6 +54,7 @@ class Server:
             if self.process.poll() is not None:
                 raise Failure(f"the node ended with {self.process.returncode}:\n{self.log()}")
             return re.search(self.listening, self.log())
+
         match = until(listens, "the node does not listen", self)
         self.port = self.port or int(match[1])
         return self
@@ -99,18 +102,33 @@ class Server:
 
 class Node(Server):
     """One run of the binary. The kernel chooses its port, unless one is given."""
+
     #: How far its clock is ahead of the machine's.
     ahead_s = 0
 
     def __init__(self, binary, directory, *options, env=None, log=None, shards=None, launcher=(), port=None):
         self.directory = directory
         super().__init__(
-            [*launcher, binary, f"127.0.0.1:{port or 0}", "--dir", directory, *options,
-             *(["--shards", str(shards)] if shards else [])],
-            log or directory.rstrip("/") + ".log", port,
+            [
+                *launcher,
+                binary,
+                f"127.0.0.1:{port or 0}",
+                "--dir",
+                directory,
+                *options,
+                *(["--shards", str(shards)] if shards else []),
+            ],
+            log or directory.rstrip("/") + ".log",
+            port,
             # A node does not free its memory when it ends. A sanitizer would report that as a leak.
-            {"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ASAN_OPTIONS": "detect_leaks=0",
-             **test_settings, **(env or {})})
+            {
+                "PATH": os.environ["PATH"],
+                "NEEDLETAIL_SIGNUP": "open",
+                "ASAN_OPTIONS": "detect_leaks=0",
+                **test_settings,
+                **(env or {}),
+            },
+        )
 
     def advance_clock(self, seconds):
         """Moves the node's deadlines and its date, also for later starts. A node that runs needs --test-routes."""
@@ -137,8 +155,11 @@ class RedisServer(Server):
 
     def __init__(self, directory, *options, binary="redis-server"):
         port = free_port()
-        super().__init__([binary, "--port", str(port), "--bind", self.host, "--save", "", "--dir", directory, *options],
-                         directory + "/redis.log", port)
+        super().__init__(
+            [binary, "--port", str(port), "--bind", self.host, "--save", "", "--dir", directory, *options],
+            directory + "/redis.log",
+            port,
+        )
 
     wait_ready = Server.wait_listening
 

@@ -1,4 +1,5 @@
 """Installs the Python packages that test programs need."""
+
 import fcntl
 import importlib.util
 import os

@@ -5,6 +5,7 @@ A program takes its ports from blocks that it alone has claimed. The Swift tests
 All ports lie below those that the kernel gives to clients. Otherwise a client that reconnects while
 the node is away could get the node's own port.
 """
+
 import os
 import socket
 import sys

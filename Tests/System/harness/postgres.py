@@ -1,4 +1,5 @@
 """Debian's PostgreSQL as a child process, and sessions with it through libpq."""
+
 import ctypes
 import glob
 import os
@@ -39,9 +40,13 @@ class Session:
         result = ctypes.c_void_p(pq.PQexec(self.handle, sql.encode()))
         try:
             if pq.PQresultStatus(result) not in (1, 2):
-                raise SQLError((pq.PQresultErrorField(result, ord("C")) or b"").decode(), pq.PQerrorMessage(self.handle).decode())
-            return [[pq.PQgetvalue(result, row, column).decode() for column in range(pq.PQnfields(result))]
-                    for row in range(pq.PQntuples(result))]
+                raise SQLError(
+                    (pq.PQresultErrorField(result, ord("C")) or b"").decode(), pq.PQerrorMessage(self.handle).decode()
+                )
+            return [
+                [pq.PQgetvalue(result, row, column).decode() for column in range(pq.PQnfields(result))]
+                for row in range(pq.PQntuples(result))
+            ]
         finally:
             pq.PQclear(result)
 
@@ -74,8 +79,11 @@ class Postgres:
         self.start()
 
     def command(self, program, *words):
-        return {"args": ["setpriv", *self.user, "--pdeathsig=QUIT", f"{self.programs}/{program}", *words],
-                "cwd": self.home, "env": {"PATH": os.environ["PATH"], "LANG": "C"}}
+        return {
+            "args": ["setpriv", *self.user, "--pdeathsig=QUIT", f"{self.programs}/{program}", *words],
+            "cwd": self.home,
+            "env": {"PATH": os.environ["PATH"], "LANG": "C"},
+        }
 
     def run(self, *words):
         ran = subprocess.run(**self.command(*words), capture_output=True, text=True)
@@ -86,9 +94,13 @@ class Postgres:
         def answers():
             with suppress(SQLError), closing(Session(self.url("postgres"))):
                 return True
+
         with open(self.home + "/log", "ab") as log:
-            self.process = subprocess.Popen(stdout=log, stderr=log, **self.command(
-                "postgres", "-D", "data", "-k", self.home, "-h", "", "-c", f"fsync={self.syncs}"))
+            self.process = subprocess.Popen(
+                stdout=log,
+                stderr=log,
+                **self.command("postgres", "-D", "data", "-k", self.home, "-h", "", "-c", f"fsync={self.syncs}"),
+            )
         until(answers, "PostgreSQL does not start", seconds=120, pause=0.05)
 
     def stop(self, how=signal.SIGQUIT):

@@ -1,4 +1,5 @@
 """Idempotent producers of one log, and what must hold for it after a fault."""
+
 import random
 
 from . import Failure
@@ -17,9 +18,16 @@ class Producer:
     def append(self, connection):
         """Returns the entry's name once the append is acknowledged, else None."""
         self.entry = self.entry or {
-            "name": f"{self.name} {self.number}", "pad": "x" * self.random.choice([0, 0, 200, 200, 3000, 20_000])}
-        answer = connection.ask("POST", self.log.path, self.entry, self.log.token, [
-            f"Producer-Id: {self.name}", f"Producer-Epoch: {self.epoch}", f"Producer-Seq: {self.sequence}"])
+            "name": f"{self.name} {self.number}",
+            "pad": "x" * self.random.choice([0, 0, 200, 200, 3000, 20_000]),
+        }
+        answer = connection.ask(
+            "POST",
+            self.log.path,
+            self.entry,
+            self.log.token,
+            [f"Producer-Id: {self.name}", f"Producer-Epoch: {self.epoch}", f"Producer-Seq: {self.sequence}"],
+        )
         if answer.status == 503:
             return None
         name, self.entry = self.entry["name"], None
@@ -81,7 +89,8 @@ class Log:
                 is_right = answer.status in (400, 410)
             else:
                 is_right = answer.status == 200 and (
-                    [entry["name"] for entry in answer.json[:1]] == names[places[name] + 1:][:1])
+                    [entry["name"] for entry in answer.json[:1]] == names[places[name] + 1 :][:1]
+                )
             if not is_right:
                 raise Failure(f"{self.path}: {offset}, the offset of {name}, now gives {answer}")
         return names

@@ -1,4 +1,5 @@
 """A client that measures its latencies while a test keeps the node busy."""
+
 import multiprocessing
 import time
 

@@ -1,4 +1,5 @@
 """Asks the engines of a cluster about the Raft group of the stream S, which has the strong writes."""
+
 import ctypes
 import json
 import re
@@ -99,6 +100,7 @@ class RaftGroup:
             with closing(EngineClient(node, "needletail")) as client:
                 client.ask(f"$JS.API.STREAM.LEADER.STEPDOWN.{self.stream}", placement={"preferred": client.server_name})
             return False
+
         eventually(leads, f"{node.name} does not become the leader")
 
     def request_votes(self, node, term, candidate, count):

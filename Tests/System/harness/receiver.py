@@ -1,4 +1,5 @@
 """An HTTP server that takes webhooks and pushes, and remembers them."""
+
 import http.server
 import json
 import socketserver
@@ -10,8 +11,10 @@ from dataclasses import dataclass
 from . import until
 
 #: The browser's keys in the example of RFC 8291.
-PUSH_KEYS = {"p256dh": "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4",
-             "auth": "BTBZMqHH6r4Tts7J_aSIgg"}
+PUSH_KEYS = {
+    "p256dh": "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4",
+    "auth": "BTBZMqHH6r4Tts7J_aSIgg",
+}
 
 
 @dataclass
@@ -31,6 +34,7 @@ class Post:
 
 class Receiver(http.server.ThreadingHTTPServer):
     """`answers[path]` is a status, or a function of the post that gives a status, header fields and perhaps a body. The default is 204."""
+
     request_queue_size = 1024
 
     def __init__(self, certificate=None, key=None, host="127.0.0.1"):

@@ -3,6 +3,7 @@
 A value is a dictionary from a member's name to (value, end) in a hash, to its score in a sorted set, and to None in a
 set. A key's name ends with its kind.
 """
+
 KINDS = ["hash", "set", "ranking"]
 # In the year 2096: no field with this end expires during a run.
 FAR_MS = 4_000_000_000_000
@@ -45,7 +46,10 @@ def change(random, key, have):
     if kind == "set":
         return ["SADD", key, *names], {**have, **dict.fromkeys(names)}
     if kind == "ranking":
-        return ["ZADD", key, *(word for name in names for word in (number, name))], {**have, **dict.fromkeys(names, number)}
+        return ["ZADD", key, *(word for name in names for word in (number, name))], {
+            **have,
+            **dict.fromkeys(names, number),
+        }
     choice = random.randrange(5)
     if choice == 0:
         return ["EVAL", BRIEF, 1, key, f"brief{number % 5}", random.choice([1, 5, 100])], have
@@ -54,7 +58,10 @@ def change(random, key, have):
         head = ["HPEXPIREAT", key, end] if choice == 1 else ["HPERSIST", key]
         return [*head, "FIELDS", len(names), *names], {**have, **{n: (have[n][0], end) for n in names if n in have}}
     value = str(number) * (80 if len(names) == 2 else 1)
-    return ["HSET", key, *(word for name in names for word in (name, value))], {**have, **dict.fromkeys(names, (value, NEVER))}
+    return ["HSET", key, *(word for name in names for word in (name, value))], {
+        **have,
+        **dict.fromkeys(names, (value, NEVER)),
+    }
 
 
 def read(ask, key):

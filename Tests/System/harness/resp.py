@@ -1,4 +1,5 @@
 """A client of Redis' protocol."""
+
 from . import Failure
 from .http1 import Link
 
@@ -19,6 +20,7 @@ def encoded(*words):
 
 class Redis(Link):
     """Replies become text, numbers, lists and None, and an error is raised. Subclasses choose other forms."""
+
     #: The first bytes that a reply may have. Set it to RESP3 before HELLO 3.
     kinds = b"+-:$*"
     RESP3 = b"+-:$*_=~>%,#("
@@ -46,7 +48,7 @@ class Redis(Link):
         if line in (b"$-1", b"*-1", b"_"):
             return None
         if line[0] in b"$=":
-            return self.string(self.take(int(rest) + 2)[4 if kind == b"=" else 0:-2])
+            return self.string(self.take(int(rest) + 2)[4 if kind == b"=" else 0 : -2])
         return self.aggregate(kind, [self.reply() for _ in range(int(rest) * (2 if kind == b"%" else 1))])
 
     def simple(self, kind, text):

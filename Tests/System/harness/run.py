@@ -3,6 +3,7 @@
 It prints a line for each case, which begins with `ok`, `FAILED` or `skipped`, and then "N passed, N failed, N skipped".
 After a failure and its reason, a line that begins with `repeat:` has the command that repeats it.
 """
+
 import argparse
 import asyncio
 import functools
@@ -25,7 +26,9 @@ from . import MEASURING, TOP, Failure
 from .node import find_binary, use_test_settings
 
 parser = argparse.ArgumentParser(
-    formatter_class=argparse.RawDescriptionHelpFormatter, epilog="NEEDLETAIL_BINARY names another binary than the release build.")
+    formatter_class=argparse.RawDescriptionHelpFormatter,
+    epilog="NEEDLETAIL_BINARY names another binary than the release build.",
+)
 #: Adds an option of the program. `main` puts the values into `options`.
 option = parser.add_argument
 options = argparse.Namespace()
@@ -54,7 +57,9 @@ def binary():
 
 def engine():
     path = f"{TOP}/.build/engine:{os.environ['PATH']}"
-    return need(shutil.which(os.environ.get("NEEDLETAIL_ENGINE", "nats-server"), path=path), "nats-server: ./dev engine")
+    return need(
+        shutil.which(os.environ.get("NEEDLETAIL_ENGINE", "nats-server"), path=path), "nats-server: ./dev engine"
+    )
 
 
 class Case:
@@ -94,7 +99,9 @@ def complete(coroutine, timeout_s=None):
 def results_of(command, **more):
     """Runs a program that prints lines as this runner does, and yields its results."""
     has_failed = False
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **more) as program:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **more
+    ) as program:
         for line in program.stdout:
             word, _, name = line.rstrip().partition(" ")
             if word == "ok":
@@ -116,8 +123,12 @@ def given_options():
     for argument in sys.argv[1:]:
         if is_value or argument.startswith("-"):
             found.append(argument)
-        is_value = any(flag.startswith(argument) and action.nargs != 0 for action in parser._actions
-                       for flag in action.option_strings if argument.startswith("--"))
+        is_value = any(
+            flag.startswith(argument) and action.nargs != 0
+            for action in parser._actions
+            for flag in action.option_strings
+            if argument.startswith("--")
+        )
     return found
 
 
@@ -189,14 +200,19 @@ def run_in_one_folder(cases, shared, stops, keeps_files, run):
 def choose(cases):
     def plain(text):
         return text.lower().replace("_", " ")
+
     modes = {one.mode for one in cases if one.mode and getattr(options, one.mode)} or {None}
     kinds = ("only", "too") if MEASURING else (None, "too")
-    cases = [one for one in cases
-             if one.mode in modes and one.measures in kinds and (not one.added_by or getattr(options, one.added_by))]
+    cases = [
+        one
+        for one in cases
+        if one.mode in modes and one.measures in kinds and (not one.added_by or getattr(options, one.added_by))
+    ]
     names = {one.name for one in cases}
 
     def is_chosen(one, word):
         return word == one.name if word in names else plain(word) in plain(one.name)
+
     return [one for one in cases if any(is_chosen(one, word) for word in options.words or [""])]
 
 
@@ -217,7 +233,12 @@ def main(scene=nullcontext, shared=None, cases=None, at_once=1, stops=False, kee
         if name not in [action.dest for action in parser._actions]:
             option("--" + name.replace("_", "-"), action="store_true")
     option("--list", action="store_true", help="print the cases, and run none")
-    option("words", nargs="*", metavar="WORD", help="run only the cases that have one of these in their names; a whole name chooses one case")
+    option(
+        "words",
+        nargs="*",
+        metavar="WORD",
+        help="run only the cases that have one of these in their names; a whole name chooses one case",
+    )
     parser.parse_intermixed_args(namespace=options)
     chosen = choose(cases() if cases else CASES)
     if options.list:
@@ -232,7 +253,10 @@ def main(scene=nullcontext, shared=None, cases=None, at_once=1, stops=False, kee
         groups += [(list(row), common)] if common else [([one], nullcontext) for one in row]
 
     def run_group(group):
-        run_in_one_folder(*group, stops, keeps_files, lambda one, given, words: run(one, scene, given, timeout_s, words))
+        run_in_one_folder(
+            *group, stops, keeps_files, lambda one, given, words: run(one, scene, given, timeout_s, words)
+        )
+
     if at_once > 1 and not MEASURING:
         with ThreadPoolExecutor(at_once) as pool:
             list(pool.map(run_group, groups))

@@ -1,4 +1,5 @@
 """A node in which everything that has a limit is tiny, so that a few clients fill it."""
+
 from . import Failure, until
 
 SHARD_COUNTS = (1, 4)
@@ -9,19 +10,32 @@ VALUES_IN_CLIENT_MEMORY = 8
 def options(value_bytes_max=VALUE_BYTES_MAX, bandwidth="200Mbit"):
     """--test-scarcity shrinks the limits that have no option of their own."""
     return [
-        "--test-scarcity", "--max-value", str(value_bytes_max), "--body-budget", str(2 * value_bytes_max),
-        "--client-memory", str(VALUES_IN_CLIENT_MEMORY * value_bytes_max),
-        "--stream-buffer", "1KiB", "--pipeline-depth", "16",
+        "--test-scarcity",
+        "--max-value",
+        str(value_bytes_max),
+        "--body-budget",
+        str(2 * value_bytes_max),
+        "--client-memory",
+        str(VALUES_IN_CLIENT_MEMORY * value_bytes_max),
+        "--stream-buffer",
+        "1KiB",
+        "--pipeline-depth",
+        "16",
         *(["--bandwidth", bandwidth] if bandwidth else []),
         # Tests move the clock. And a connection that the node has forgotten must stay open, so that they notice it.
-        "--test-routes", "--idle-timeout", "1d"]
+        "--test-routes",
+        "--idle-timeout",
+        "1d",
+    ]
 
 
 def insist(client, method, path, *more, **named):
     """Repeats a request while it is refused for lack of capacity, and returns the first other answer."""
+
     def attempt():
         answer = client.ask(method, path, *more, **named)
         return answer.status not in (429, 503) and answer
+
     return until(attempt, f"{method} {path} is always refused", pause=0.01)
 
 

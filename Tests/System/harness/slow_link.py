@@ -5,6 +5,7 @@
 
 It delays only data. The kernel answers a TCP handshake at once.
 """
+
 import argparse
 import errno
 import gc
@@ -197,8 +198,12 @@ def parse_options():
     parser.add_argument("listen_port", type=int, help="with 0, the kernel chooses it")
     parser.add_argument("target_port", type=int)
     parser.add_argument("--round-trip", type=float, default=25, metavar="MS", help="each direction takes half of it")
-    parser.add_argument("--jitter", type=float, default=0, metavar="PART", help="with 0.1, each delay varies by up to 10 %%")
-    parser.add_argument("--delay-events", type=float, default=0, metavar="MS", help="delay the data of event streams by so much more")
+    parser.add_argument(
+        "--jitter", type=float, default=0, metavar="PART", help="with 0.1, each delay varies by up to 10 %%"
+    )
+    parser.add_argument(
+        "--delay-events", type=float, default=0, metavar="MS", help="delay the data of event streams by so much more"
+    )
     parser.add_argument("--pause", type=int, metavar="PID", help="stop this process for 75 ms in every 100")
     parser.add_argument("--seed", type=int, default=1)
     return parser.parse_args()

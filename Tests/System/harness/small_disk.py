@@ -1,4 +1,5 @@
 """A small file system on a loop device, which can be filled and whose power can be cut. For root."""
+
 import errno
 import fcntl
 import os
@@ -37,8 +38,12 @@ class Mount:
         shell("mount", "-o", "loop,errors=remount-ro", self.image, self.path)
 
     def unmount(self):
-        until(lambda: subprocess.run(["umount", self.path], stderr=subprocess.DEVNULL)
-              .returncode == 0, f"{self.path} can't be unmounted", seconds=20, pause=0.05)
+        until(
+            lambda: subprocess.run(["umount", self.path], stderr=subprocess.DEVNULL).returncode == 0,
+            f"{self.path} can't be unmounted",
+            seconds=20,
+            pause=0.05,
+        )
         # A mount namespace that began meanwhile keeps the file system, and `mount` would return it as it is.
         if subprocess.run(["losetup", "-j", self.image], capture_output=True).stdout:
             shell("cp", "--sparse=always", self.image, self.image + ".new")

@@ -1,4 +1,5 @@
 """A cluster on loopback with more nodes than copies."""
+
 import binascii
 import os
 
@@ -28,9 +29,14 @@ def settled_map(nodes):
     """The map, if all these nodes have the same one, in which nothing moves, they have even shares, and each is a primary."""
     maps = [node.map() for node in nodes]
     held = [sum(node.address in group for group in maps[0]["groups"]) for node in nodes]
-    return (all(one == maps[0] for one in maps) and not maps[0]["moving"] and max(held) - min(held) <= 1
-            and sum(held) == 128 * min(maps[0]["replicas"], len(held))
-            and (not maps[0]["number"] or len({group[0] for group in maps[0]["groups"]}) == len(held)) and maps[0])
+    return (
+        all(one == maps[0] for one in maps)
+        and not maps[0]["moving"]
+        and max(held) - min(held) <= 1
+        and sum(held) == 128 * min(maps[0]["replicas"], len(held))
+        and (not maps[0]["number"] or len({group[0] for group in maps[0]["groups"]}) == len(held))
+        and maps[0]
+    )
 
 
 class Spread:
@@ -68,8 +74,12 @@ class Spread:
 
     def holders(self, key, table="default"):
         """The nodes that hold a key of a spread table, the primary first, as of the last `settle`."""
-        return [node for address in self.map["groups"][group_of(key, table)]
-                for node in self.nodes if node.address == address]
+        return [
+            node
+            for address in self.map["groups"][group_of(key, table)]
+            for node in self.nodes
+            if node.address == address
+        ]
 
     def strangers(self, key, table="default"):
         return [node for node in self.living if node not in self.holders(key, table)]

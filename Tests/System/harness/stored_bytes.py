@@ -1,4 +1,5 @@
 """What a data folder holds, with its snapshot unpacked. docs/internals/formats.md describes the formats."""
+
 import ctypes
 import re
 import struct
@@ -28,15 +29,15 @@ def stored_bytes(directory):
 
 
 def unpacked_blocks(snapshot):
-    start, = struct.unpack_from("<I", snapshot, 12)
+    (start,) = struct.unpack_from("<I", snapshot, 12)
     while snapshot.startswith(b"nblk", start):
         _, length, unpacked_length, record_count = BLOCK_HEAD.unpack_from(snapshot, start)
-        frame = snapshot[start + BLOCK_HEAD.size:start + length]
+        frame = snapshot[start + BLOCK_HEAD.size : start + length]
         block = ctypes.create_string_buffer(unpacked_length)
         assert zstd.ZSTD_decompress(block, unpacked_length, frame, len(frame)) == unpacked_length
         yield with_plain_values(block.raw, record_count)
         start += length
-    footer_start, = struct.unpack_from("<Q", snapshot, len(snapshot) - 24)
+    (footer_start,) = struct.unpack_from("<Q", snapshot, len(snapshot) - 24)
     assert start == footer_start, "a block was not read"
 
 
@@ -53,12 +54,12 @@ def with_plain_values(block, record_count):
 
 
 def decode_words(coded):
-    word_count, = struct.unpack_from("<H", coded)
+    (word_count,) = struct.unpack_from("<H", coded)
     words, start = [], 2 + word_count
-    for length in coded[2:2 + word_count]:
-        words.append(coded[start:start + length])
+    for length in coded[2 : 2 + word_count]:
+        words.append(coded[start : start + length])
         start += length
-    coded_length, = struct.unpack_from("<I", coded, start)
+    (coded_length,) = struct.unpack_from("<I", coded, start)
     assert start + 4 + coded_length == len(coded), "the dictionary is not where it should be"
 
     def decode(match):
@@ -68,4 +69,5 @@ def decode_words(coded):
         if first < 0xE0:
             return words[first - 0x80]
         return words[SHORT_WORD_COUNT + (first - 0xE0) * 256 + last]
-    return re.sub(rb"(?s)[\x80-\xDF]|[\xE0-\xFF].", decode, coded[start + 4:])
+
+    return re.sub(rb"(?s)[\x80-\xDF]|[\xE0-\xFF].", decode, coded[start + 4 :])

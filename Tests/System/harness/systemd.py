@@ -2,6 +2,7 @@
 
 `./dev vps` has the real systemd. Here a test decides when each process starts and ends.
 """
+
 import fcntl
 import os
 import select
@@ -31,10 +32,21 @@ class Service(Node):
         names = [name for name, _ in self.store.values()]
         fds = [fd for _, fd in self.store.values()]
         moves = " ".join(f"{place}<&{fd}-" for place, fd in enumerate(fds, 3))
-        env = {**env, "NOTIFY_SOCKET": self.inbox.getsockname(), "LISTEN_FDS": str(len(fds)), "LISTEN_FDNAMES": ":".join(names)}
+        env = {
+            **env,
+            "NOTIFY_SOCKET": self.inbox.getsockname(),
+            "LISTEN_FDS": str(len(fds)),
+            "LISTEN_FDNAMES": ":".join(names),
+        }
         with open(self.log_path, "ab") as log:
-            self.process = subprocess.Popen(["bash", "-c", f'exec {moves}; LISTEN_PID=$$ exec "$@"', "bash", *words],
-                                            stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, pass_fds=fds)
+            self.process = subprocess.Popen(
+                ["bash", "-c", f'exec {moves}; LISTEN_PID=$$ exec "$@"', "bash", *words],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=env,
+                pass_fds=fds,
+            )
 
     def drop_hung_up(self):
         for inode, (_, fd) in list(self.store.items()):

@@ -1,4 +1,5 @@
 """Stops one thread of a node, as a busy machine does."""
+
 import ctypes
 import os
 from contextlib import contextmanager
@@ -18,11 +19,13 @@ WAIT_FOR_THREADS = 0x40000000
 @contextmanager
 def stopped_thread(node, name):
     """SIGSTOP would stop all threads. A debugger can stop one."""
+
     def only_thread():
         # Short threads come and go, and each begins with its parent's name.
         tasks = Path(f"/proc/{node.process.pid}/task").iterdir()
         found = [int(task.name) for task in tasks if (task / "comm").read_text().strip() == name]
         return len(found) == 1 and found[0]
+
     thread = eventually(only_thread, f"the node has no thread {name}")
     ptrace = ctypes.CDLL(None).ptrace
     need(ptrace(PTRACE_SEIZE, thread, None, None) == 0, "ptrace")
@@ -35,6 +38,7 @@ def stopped_thread(node, name):
             return True
         same(ptrace(PTRACE_CONT, thread, None, None), 0)
         return False
+
     eventually(stops_in_a_system_call, f"the thread {name} never waits")
     try:
         yield

@@ -1,4 +1,5 @@
 """POST /TABLE/append"""
+
 import itertools
 from contextlib import closing
 
@@ -36,8 +37,13 @@ def a_batch_appends_to_old_and_new_logs_and_names_their_offsets(s):
     second = s.batch(keys, {"title": "second"})
     same([first["errors"], second["errors"], sorted(second["offsets"])], [{}, {}, sorted(keys)])
     for key in old_keys:
-        same(s.entries(key), [{"offset": first["offsets"][key], "value": "first"},
-                              {"offset": second["offsets"][key], "value": {"title": "second"}}])
+        same(
+            s.entries(key),
+            [
+                {"offset": first["offsets"][key], "value": "first"},
+                {"offset": second["offsets"][key], "value": {"title": "second"}},
+            ],
+        )
     for key in new_keys:
         same(s.entries(key), [{"offset": second["offsets"][key], "value": {"title": "second"}}])
 
@@ -143,9 +149,19 @@ def subscribers_and_webhooks_get_each_entry_of_a_batch_once(s):
 @alone()
 def a_malformed_batch_stores_nothing(s):
     path = f"/{s.table}/append"
-    for body in [{"keys": ["a", "b", "a"], "value": 1}, {"keys": ["a", ""], "value": 1}, {"keys": ["a", "k" * 70_000], "value": 1},
-                 {"keys": ["a", 7], "value": 1}, {"keys": "a", "value": 1}, {"keys": ["a"]}, {"value": 1}, ["a"],
-                 {"keys": ["a"], "value": 1, "keep": 1}, b'{"keys":["a","\\u0061"],"value":1}', b'{"keys":["a"],"value":']:
+    for body in [
+        {"keys": ["a", "b", "a"], "value": 1},
+        {"keys": ["a", ""], "value": 1},
+        {"keys": ["a", "k" * 70_000], "value": 1},
+        {"keys": ["a", 7], "value": 1},
+        {"keys": "a", "value": 1},
+        {"keys": ["a"]},
+        {"value": 1},
+        ["a"],
+        {"keys": ["a"], "value": 1, "keep": 1},
+        b'{"keys":["a","\\u0061"],"value":1}',
+        b'{"keys":["a"],"value":',
+    ]:
         s.ask(400, "POST", path, body)
     for query in ["?keep=many", "?keep_for=soon", "?unknown=1"]:
         s.batch(["a"], 1, query, status=400)
@@ -219,7 +235,10 @@ def a_full_node_names_the_logs_that_it_refused_and_a_repeat_completes_them(s):
 @without_node
 def batches_that_wait_for_the_disk_leave_reply_slots_to_other_clients(home):
     faults = Faults(home)
-    with Node(binary(), home + "/data", *OPTIONS, env={**SECRETS, **faults.environment}, shards=1) as node, Site(node.wait_ready()) as s:
+    with (
+        Node(binary(), home + "/data", *OPTIONS, env={**SECRETS, **faults.environment}, shards=1) as node,
+        Site(node.wait_ready()) as s,
+    ):
         # A shard has 16,384 slots, and each batch would like 512.
         connections = [s.enter_context(closing(Connection(node, PATIENCE_S))) for _ in range(40)]
         faults.arm("sync", HANG)

@@ -1,4 +1,5 @@
 """GET and DELETE /TABLE/entries/KEY"""
+
 import base64
 import re
 
@@ -55,7 +56,7 @@ def the_offset_of_a_paged_entry_resumes_a_reader(s):
     s.fill(key, values)
     entries = s.entries(key)
     for index in [0, 75, 198]:
-        same(s.ask(200, "GET", s.path("log", key) + "?offset=" + entries[index]["offset"]).json, values[index + 1:])
+        same(s.ask(200, "GET", s.path("log", key) + "?offset=" + entries[index]["offset"]).json, values[index + 1 :])
 
 
 @everywhere
@@ -83,7 +84,9 @@ def entries_of_xadd_are_objects_and_binary_ones_are_base64(s):
     s.append_bytes(binary, data)
     event = follower.event()
     s.await_count(binary, 1)
-    same(s.entries(binary), [{"offset": event["offset"], "value": base64.b64encode(data).decode(), "encoding": "base64"}])
+    same(
+        s.entries(binary), [{"offset": event["offset"], "value": base64.b64encode(data).decode(), "encoding": "base64"}]
+    )
 
 
 @everywhere
@@ -91,7 +94,11 @@ def only_a_reader_gets_a_page_and_only_a_writer_deletes_an_entry(s):
     key, missing = s.keys(2)
     offset = s.append(key, "hers")
     topic = f"{s.table}/{key}"
-    reader, writer, stranger = user("reader", read=[topic]), user("writer", read=[topic], write=[topic]), user("stranger")
+    reader, writer, stranger = (
+        user("reader", read=[topic]),
+        user("writer", read=[topic], write=[topic]),
+        user("stranger"),
+    )
     for name in key, missing:
         s.page(name, status=401, token=None)
         s.page(name, status=403, token=stranger)
@@ -155,7 +162,7 @@ def log_with_deleted_run(s, count):
     s.await_count(key, count + 3)
     ids = [name for name, _ in redis("XRANGE", key, "-", "+")][2:-1]
     for first in range(0, count, PAGE_ENTRIES_MAX):
-        redis("XDEL", key, *ids[first:first + PAGE_ENTRIES_MAX])
+        redis("XDEL", key, *ids[first : first + PAGE_ENTRIES_MAX])
     s.await_count(key, 3)
     return key
 

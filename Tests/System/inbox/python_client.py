@@ -1,4 +1,5 @@
 """The Python client of this tree."""
+
 import sys
 
 from harness import TOP

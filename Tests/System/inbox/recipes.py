@@ -1,4 +1,5 @@
 """The recipes that docs/guides/inboxes.md quotes from here."""
+
 import subprocess
 
 from harness import until
@@ -12,7 +13,9 @@ from .sites import ROOT, TOKEN_S, alone, user
 
 PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
 #: It has only the rights that the guide gives to the backend.
-GUIDES_BACKEND = granted("backend", TOKEN_S, needletail="backend", read=["read/*"], write=["inbox/*", "read/*", "dismissed/*"])
+GUIDES_BACKEND = granted(
+    "backend", TOKEN_S, needletail="backend", read=["read/*"], write=["inbox/*", "read/*", "dismissed/*"]
+)
 ALICE, BOB = "id-of-alice", "id-of-bob"
 
 
@@ -57,7 +60,10 @@ def an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(s):
     backend.delete_entry("inbox", ALICE, dismissed)
     same(receiver.posts, [])
     s.node.advance_clock(3601)
-    until(lambda: {"unseen", "his first"} <= {post.json["value"]["title"] for post in receiver.at("/unseen")}, "the webhook misses an entry")
+    until(
+        lambda: {"unseen", "his first"} <= {post.json["value"]["title"] for post in receiver.at("/unseen")},
+        "the webhook misses an entry",
+    )
     emails = []
     for post in receiver.at("/unseen"):
         on_webhook(backend, post.json, lambda *email: emails.append(email))
@@ -66,11 +72,16 @@ def an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(s):
 
 def use_inbox(s, backend, receiver, user_id):
     """Leaves a text of the user in each place that holds one. Returns these texts."""
-    texts = {place: f"{place} of {user_id[::-1]}" for place in ["oldest", "dismissed", "paged", "newest", "batched", "pending"]}
+    texts = {
+        place: f"{place} of {user_id[::-1]}"
+        for place in ["oldest", "dismissed", "paged", "newest", "batched", "pending"]
+    }
     page = connect(s, page_token(user_id))
     backend.append("inbox", user_id, texts["oldest"])
     dismissed = backend.append("inbox", user_id, texts["dismissed"])
-    s.ask(204, "POST", f"/inbox/log/{user_id}", [{"title": texts["paged"], "body": "Your order has shipped. " * 8}] * 2000)
+    s.ask(
+        204, "POST", f"/inbox/log/{user_id}", [{"title": texts["paged"], "body": "Your order has shipped. " * 8}] * 2000
+    )
     backend.append_many("inbox", [user_id], texts["batched"])
     texts["read marker"] = backend.append("inbox", user_id, texts["newest"], idempotency_key=f"key of {user_id}")
     page.put("read", user_id, texts["read marker"])

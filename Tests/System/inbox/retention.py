@@ -1,4 +1,5 @@
 """A table's `keep` and `keep_for`"""
+
 import subprocess
 
 from harness.run import binary, same
@@ -116,7 +117,14 @@ def only_the_admin_sets_retention_and_other_rules_leave_it(s):
     same(shown_limits(s), {})
     for token in BACKEND, user("writer", ["*"], ["*"]):
         s.ask(403, "PUT", f"/{s.table}", {"keep": 1}, token)
-    for rules in [{"keep": -1}, {"keep": 1.5}, {"keep": "many"}, {"keep_for": "30"}, {"keep_for": "-1d"}, {"keep": 1, "keep_for": []}]:
+    for rules in [
+        {"keep": -1},
+        {"keep": 1.5},
+        {"keep": "many"},
+        {"keep_for": "30"},
+        {"keep_for": "-1d"},
+        {"keep": 1, "keep_for": []},
+    ]:
         s.set_rules(400, **rules)
     same(shown_limits(s), {})
     s.set_rules(keep=50, keep_for="720h")

@@ -4,6 +4,7 @@
 Most cases run on one node, on three nodes, and at a node that does not hold their keys. Words such as `spread` or
 `"one node"` choose among these.
 """
+
 import sys
 
 sys.path[0] += "/.."

@@ -1,4 +1,5 @@
 """The nodes that a case asks, and the ways to mark a case."""
+
 import itertools
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -33,6 +34,7 @@ def user(name, read=(), write=()):
 
 class Site(ExitStack):
     """A table that belongs to one case, and the node that the case asks."""
+
     table_numbers = itertools.count(1)
 
     def __init__(self, node, cluster=None, **rules):
@@ -114,7 +116,9 @@ class Site(ExitStack):
         return None if answer.status == 404 else answer.json["value"]["count"]
 
     def await_count(self, key, count):
-        until(lambda: self.count(key) == count, f"the count of {key} does not become {count}", self.node, PATIENCE_S, 0.02)
+        until(
+            lambda: self.count(key) == count, f"the count of {key} does not become {count}", self.node, PATIENCE_S, 0.02
+        )
 
     def follow(self, key):
         """A stream that gets each later event of the log."""
@@ -175,11 +179,14 @@ def everywhere(function):
 
 def alone(*options):
     """The case gets its own node with these options, so it may restart the node or move its clock."""
+
     def register(function):
         def run(home):
             with start_node(home + "/data", *options) as node, Site(node.wait_ready()) as site:
                 function(site)
+
         lone_cases.append(Case(run, name_of(function)))
+
     return register
 
 
@@ -198,6 +205,9 @@ def run_with_rules(function, rules, make_site):
 
 
 def all_cases():
-    portable_cases = [Case(partial(run_with_rules, function, rules), f"{name_of(function)}, {where}", shared=nodes)
-                      for where, nodes, rules in SETUPS for function in portable_functions]
+    portable_cases = [
+        Case(partial(run_with_rules, function, rules), f"{name_of(function)}, {where}", shared=nodes)
+        for where, nodes, rules in SETUPS
+        for function in portable_functions
+    ]
     return portable_cases + lone_cases

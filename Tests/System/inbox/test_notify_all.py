@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """The Python client sends one notice to all users: while a node is killed, and against the clock."""
+
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -48,8 +49,12 @@ def three_nodes(home):
 def notify_and_kill(nodes, victim, table, keys):
     """The first node gets the request, and the last one shows its first entry. Returns None if the kill would be too late."""
     port = free_port()
-    with balancer(port, nodes, lambda _: None), Client(f"http://127.0.0.1:{port}", BACKEND, retry_for=PATIENCE_S) as backend, \
-            closing(Stream(nodes[-1], f"/{table}/subscribe", BACKEND, timeout=PATIENCE_S)) as stream, ThreadPoolExecutor(1) as thread:
+    with (
+        balancer(port, nodes, lambda _: None),
+        Client(f"http://127.0.0.1:{port}", BACKEND, retry_for=PATIENCE_S) as backend,
+        closing(Stream(nodes[-1], f"/{table}/subscribe", BACKEND, timeout=PATIENCE_S)) as stream,
+        ThreadPoolExecutor(1) as thread,
+    ):
         batch = thread.submit(backend.append_many, table, keys, NOTICE, keep=50)
         stream.event()
         if batch.done():
@@ -71,7 +76,9 @@ def check_kill(nodes, victim):
     same([result["errors"], len(result["offsets"])], [{}, len(keys)])
     expected = {key: (1, offset) for key, offset in result["offsets"].items()}
     for node in nodes:
-        eventually(lambda: inboxes(node, table, keys) == expected, f"{node.name} does not have exactly one entry in each inbox")
+        eventually(
+            lambda: inboxes(node, table, keys) == expected, f"{node.name} does not have exactly one entry in each inbox"
+        )
 
 
 @case(shared=three_nodes)

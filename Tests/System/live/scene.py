@@ -1,4 +1,5 @@
 """What `raw-events.py` and `presence.py` share."""
+
 import time
 from contextlib import ExitStack
 
@@ -23,14 +24,23 @@ class Scene(ExitStack):
 
     def start(self, *options, shards=3, ahead_s=0):
         """`ahead_s` is how far the node's clock begins ahead."""
-        env = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY, "NEEDLETAIL_TEST_CLOCK": f"{round(ahead_s * 1000)}ms"}
-        self.node = self.enter_context(Node(binary(), self.home + "/data", *options, env=env, shards=shards)).wait_ready()
+        env = {
+            "ADMIN_PASSWORD": ADMIN,
+            "JWT_SECRET": SIGNING_KEY,
+            "NEEDLETAIL_TEST_CLOCK": f"{round(ahead_s * 1000)}ms",
+        }
+        self.node = self.enter_context(
+            Node(binary(), self.home + "/data", *options, env=env, shards=shards)
+        ).wait_ready()
         self.node.ahead_s = ahead_s
         # Tokens outlive a restart.
         return self.node if self.admin else self.log_in()
 
     def start_three(self, *options):
-        self.nodes = [Member(number, [binary(), "--engine", engine(), "--ttl", "3000", *options], self.home) for number in (1, 2, 3)]
+        self.nodes = [
+            Member(number, [binary(), "--engine", engine(), "--ttl", "3000", *options], self.home)
+            for number in (1, 2, 3)
+        ]
         for node in self.nodes:
             self.callback(node.kill)
             node.start(None if node is self.nodes[0] else self.nodes[0]).wait_ready()
@@ -97,7 +107,9 @@ def messages_cross_protocols(scene, sender, receiver):
             for event in stream.event(), socket_.event():
                 event.pop("id", None)
                 same(abs(event["value"].pop("timestamp") / 1000 - time.time()) < 60, True)
-                same(event, {"event": "Published", "table": "t", "key": key, "value": {"value": value, "owner": "alice"}})
+                same(
+                    event, {"event": "Published", "table": "t", "key": key, "value": {"value": value, "owner": "alice"}}
+                )
             same(texts(redis.reply()), ["pmessage", "__topic__:t/*", f"__topic__:t/{key}", text])
     same(receiver.ask("GET", "/t/count").json, {"count": 0})
     scene.is_quiet(stream, "t", sender)

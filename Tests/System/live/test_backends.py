@@ -4,6 +4,7 @@
 --spread signs a user out of four nodes that keep two copies. --long sends 200,000 notifications and twenty AI answers
 with the settings of docs/guides/production.md, beside a user who floods.
 """
+
 import subprocess
 import sys
 import threading
@@ -71,15 +72,23 @@ class Scene(ExitStack):
         return self.enter_context(node).wait_ready()
 
     def cluster(self, count, replicas):
-        return self.enter_context(Spread(binary(), self.home, count, *CLOSED, *PUSH, replicas=replicas, env=SECRETS)).nodes
+        return self.enter_context(
+            Spread(binary(), self.home, count, *CLOSED, *PUSH, replicas=replicas, env=SECRETS)
+        ).nodes
 
     def push(self, node, token, browser, topic, auth=PUSH_KEYS["auth"], name=None):
-        body = {"topics": [topic], "push": {"endpoint": f"{self.receiver.url}/{browser}", "keys": {**PUSH_KEYS, "auth": auth}}}
+        body = {
+            "topics": [topic],
+            "push": {"endpoint": f"{self.receiver.url}/{browser}", "keys": {**PUSH_KEYS, "auth": auth}},
+        }
         ask(node, 201, "PUT", f"/hooks/{name or browser}", body, token)
 
 
 def hooks(node, query=""):
-    return sorted((hook["owner"], hook["name"]) for hook in ask(node, 200, "GET", "/admin/hooks" + query, token=ROOT).json["hooks"])
+    return sorted(
+        (hook["owner"], hook["name"])
+        for hook in ask(node, 200, "GET", "/admin/hooks" + query, token=ROOT).json["hooks"]
+    )
 
 
 def entry_of(stream):
@@ -199,22 +208,46 @@ def only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s):
     ask(node, 401, "POST", "/token/revoke", {"sub": "ann"}, None)
     ask(node, 403, "POST", "/token/revoke", {"sub": "ann"}, user("ann"))
     ask(node, 403, "GET", "/admin/users")
-    for body in [{}, [], {"sub": ""}, {"sub": "ann", "sid": ""}, {"sub": "ann", "sid": None}, {"sub": "ann", "iss": 1},
-                 {"sub": "ann", "keep": "soon"}, {"sub": "ann", "device": "a"}]:
+    for body in [
+        {},
+        [],
+        {"sub": ""},
+        {"sub": "ann", "sid": ""},
+        {"sub": "ann", "sid": None},
+        {"sub": "ann", "iss": 1},
+        {"sub": "ann", "keep": "soon"},
+        {"sub": "ann", "device": "a"},
+    ]:
         ask(node, 400, "POST", "/token/revoke", body)
     account = ask(node, 200, "POST", "/auth/ann", {"secret": "hers alone"}, None).json["token"]
     # A long token has a cache of its own.
-    tokens = {"plain": user("ann"), "long": user("ann", roles="r" * 2000), "timeless": granted("ann"), "number": user(7),
-              "issued": user("ann", iss="https://id.example"), "other": user("anna"), "account": account}
+    tokens = {
+        "plain": user("ann"),
+        "long": user("ann", roles="r" * 2000),
+        "timeless": granted("ann"),
+        "number": user(7),
+        "issued": user("ann", iss="https://id.example"),
+        "other": user("anna"),
+        "account": account,
+    }
 
     def refused():
         return [name for name, token in tokens.items() if not is_accepted(node, token)]
+
     same(refused(), [])
     revoke(node, "ann")
     same(refused(), ["plain", "long", "timeless"])
     same("add the claim iat" in ask(node, 401, "GET", "/hooks", token=granted("ann")).json["error"], True)
-    same(statuses(node, [request("POST", "/token/revoke", body, ROOT) for body in
-                         [{"sub": "7"}, {"sub": "ann", "iss": "https://id.example"}, {"sub": "ann", "keep": "1s"}]]), {200: 3})
+    same(
+        statuses(
+            node,
+            [
+                request("POST", "/token/revoke", body, ROOT)
+                for body in [{"sub": "7"}, {"sub": "ann", "iss": "https://id.example"}, {"sub": "ann", "keep": "1s"}]
+            ],
+        ),
+        {200: 3},
+    )
     same(refused(), ["plain", "long", "timeless", "number", "issued"])
     same(revoke(node, "anna", keep="1s")["known"], True)
     until(lambda: is_accepted(node, tokens["other"]), "a revocation outlives its keep", pause=0.1)
@@ -226,7 +259,11 @@ def only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s):
 def a_backend_revokes_only_users(s, nodes):
     first, last = nodes[0], nodes[-1]
     ask(first, 403, "POST", "/token/revoke", {"sub": "ann"}, granted("report", needletail="backend", read=["stats/a"]))
-    tokens = [user("ann", sid="a"), user("ann", sid="a", needletail="backend"), user("ann", sid="a", needletail="admin")]
+    tokens = [
+        user("ann", sid="a"),
+        user("ann", sid="a", needletail="backend"),
+        user("ann", sid="a", needletail="admin"),
+    ]
     streams = [Stream(last, "/inbox/subscribe/ann?from=start", token) for token in tokens]
     s.push(last, tokens[1], "pager", "inbox/ann")
     revoke(first, "ann", sid="a")
@@ -239,6 +276,7 @@ def a_backend_revokes_only_users(s, nodes):
     def accepted_after_restart():
         restart(last)
         return {tuple(is_accepted(node, token) for token in tokens) for node in nodes}
+
     same(accepted_after_restart(), {(False, True, True)})
     same(hooks(last), [("app:ann", "pager")])
     ask(last, 200, "POST", "/token/revoke", {"sub": "ann"}, ROOT)
@@ -313,7 +351,10 @@ def no_hook_that_is_put_during_a_revocation_outlives_it(s):
 @case
 def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
     node, token = s.start("--test-routes", "--max-memory", "4MiB", shards=1), user("ann")
-    same(507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)]), True)
+    same(
+        507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)]),
+        True,
+    )
     revoke(node, "ann")
 
     def revoke_more():
@@ -322,6 +363,7 @@ def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
         # A revocation is answered in the next second.
         node.advance_clock(1)
         return {backend.read().status for backend in backends} - {200}
+
     names, backends = iter(range(10**9)), [s.enter_context(closing(Connection(node))) for _ in range(100)]
     same(until(revoke_more, "the node takes any number of revocations"), {507})
     restart(node)
@@ -343,7 +385,11 @@ def users_who_have_gone_count_against_the_memory_limit(s):
         node = s.start("--max-memory", "4MiB", name=str(users), shards=1)
         for first in range(0, users, 100):
             statuses(node, [request("GET", "/hooks", None, granted(n)) for n in range(first, first + 100)])
-        return 5000 * statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)])[201]
+        return (
+            5000
+            * statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)])[201]
+        )
+
     bytes_of_user = (room_after(0) - room_after(2000)) // 2000
     assert 180 < bytes_of_user < 300, bytes_of_user
 
@@ -383,7 +429,14 @@ def quotas_bind_users_and_name_them_but_bind_no_backend(s):
     same("'app:ann'" in ask(node, 507, "PUT", "/rooms/key/more", {"value": "x" * 20_000}, ann).json["error"], True)
     until(lambda: "user over quota user=app:ann" in node.log(), "the log does not name the owner", node)
     metrics = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
-    same([int(line.split()[1]) > 2 for line in metrics.splitlines() if line.startswith("needletail_writes_refused_for_quota")], [True])
+    same(
+        [
+            int(line.split()[1]) > 2
+            for line in metrics.splitlines()
+            if line.startswith("needletail_writes_refused_for_quota")
+        ],
+        [True],
+    )
     ask(node, 507, "PUT", "/rooms/key/named", entry, granted("backend", write=["rooms/*"]))
     ask(node, 507, "POST", "/rooms/append/all", entry, ann)
     ask(node, 201, "POST", "/rooms/append/all?keep_bytes=100000", entry)
@@ -453,17 +506,25 @@ def a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte
 def the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
     node, ann = s.start(*CLOSED, "--quota-bytes", "16KiB"), granted("ann", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100", {"value": 1})
-    appends = [request("POST", "/chat/log/7", {"n": n}, ann, [f"Producer-Id: {n:0200}", "Producer-Epoch: 0", "Producer-Seq: 0"])
-               for n in range(100)]
+    appends = [
+        request(
+            "POST", "/chat/log/7", {"n": n}, ann, [f"Producer-Id: {n:0200}", "Producer-Epoch: 0", "Producer-Seq: 0"]
+        )
+        for n in range(100)
+    ]
     same(sorted(statuses(node, appends)), [200, 507])
 
 
 @case
 def a_log_counts_the_entries_after_an_offset(s):
     node = s.start()
-    offsets = [ask(node, 201, "POST", "/inbox/append/ann?keep=50", {"value": "x" * 500}).json["offset"] for _ in range(60)]
-    counts = [ask(node, 200, "GET", f"/inbox/key/ann?after={offset}").json["after"]
-              for offset in ["start", offsets[0], offsets[10], offsets[24], offsets[59], "0003" + offsets[59][4:]]]
+    offsets = [
+        ask(node, 201, "POST", "/inbox/append/ann?keep=50", {"value": "x" * 500}).json["offset"] for _ in range(60)
+    ]
+    counts = [
+        ask(node, 200, "GET", f"/inbox/key/ann?after={offset}").json["after"]
+        for offset in ["start", offsets[0], offsets[10], offsets[24], offsets[59], "0003" + offsets[59][4:]]
+    ]
     same(counts, [50, 50, 49, 35, 0, 0])
     for query in "after", "after=", "after=-3", "after=start&from=end":
         ask(node, 400, "GET", f"/inbox/key/ann?{query}")
@@ -494,11 +555,20 @@ def a_backend_notifies_and_streams_answers_while_a_user_floods(s):
         return found
 
     def notify():
-        return sum((statuses(node, [request("POST", f"/inbox/append/{n}", {"value": "n" * 253}, BACKEND) for n in range(users)])
-                    for _ in range(each)), Counter())
+        return sum(
+            (
+                statuses(
+                    node, [request("POST", f"/inbox/append/{n}", {"value": "n" * 253}, BACKEND) for n in range(users)]
+                )
+                for _ in range(each)
+            ),
+            Counter(),
+        )
 
     def answer(number):
-        reader = Stream(node, f"/answers/subscribe/{number}?from=start", granted(f"reader{number}", read=[f"answers/{number}"]))
+        reader = Stream(
+            node, f"/answers/subscribe/{number}?from=start", granted(f"reader{number}", read=[f"answers/{number}"])
+        )
         began = time.monotonic()
         with closing(Connection(node)) as http:
             for token in range(options.tokens):
@@ -515,8 +585,13 @@ def a_backend_notifies_and_streams_answers_while_a_user_floods(s):
         finally:
             is_over.set()
     same(sorted(flooded.result()), [201, 429])
-    same({ask(node, 200, "GET", f"/inbox/key/{n}?after=start", token=user(n)).json["after"] for n in range(users)}, {each})
-    print(f"{users * each} notifications and 20 answers at {min(rates):.0f} tokens/s, no refusal; the flood got {dict(flooded.result())}")
+    same(
+        {ask(node, 200, "GET", f"/inbox/key/{n}?after=start", token=user(n)).json["after"] for n in range(users)},
+        {each},
+    )
+    print(
+        f"{users * each} notifications and 20 answers at {min(rates):.0f} tokens/s, no refusal; the flood got {dict(flooded.result())}"
+    )
     node.check_books()
 
 

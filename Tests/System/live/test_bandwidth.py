@@ -3,6 +3,7 @@
 
 Where something must pass a queue, that queue lasts far longer than a client of the tests waits. bench-scripts/link.sh has the times.
 """
+
 import re
 import socket
 import sys
@@ -76,6 +77,7 @@ def all_shards_together_keep_the_rate(scene, length, count, *options):
 
     def read(connection):
         return all(connection.ask("GET", "/t/key/k").json["value"] == content for _ in range(count))
+
     before = metrics(scene)
     with ThreadPoolExecutor(6) as pool:
         same(all(pool.map(read, [Connection(node) for _ in range(6)])), True)
@@ -86,7 +88,10 @@ def all_shards_together_keep_the_rate(scene, length, count, *options):
 
 
 case(lambda scene: all_shards_together_keep_the_rate(scene, 300_000, 1), name="long replies keep the rate")
-case(lambda scene: all_shards_together_keep_the_rate(scene, 300_000, 1, "--io", "epoll"), name="long replies keep the rate on epoll")
+case(
+    lambda scene: all_shards_together_keep_the_rate(scene, 300_000, 1, "--io", "epoll"),
+    name="long replies keep the rate on epoll",
+)
 case(lambda scene: all_shards_together_keep_the_rate(scene, 3000, 100), name="short replies keep the rate")
 
 
@@ -139,8 +144,10 @@ def a_publisher_waits_for_the_link(scene, length):
 
 
 for size in 1000, 20_000:
-    case(lambda scene, size=size: a_publisher_waits_for_the_link(scene, size),
-         name=f"a publisher waits for the link, and all its messages of {size} bytes arrive")
+    case(
+        lambda scene, size=size: a_publisher_waits_for_the_link(scene, size),
+        name=f"a publisher waits for the link, and all its messages of {size} bytes arrive",
+    )
 
 
 @case
@@ -209,7 +216,11 @@ def busy_topics(scene, tokens):
         crowd += [Stream(scene.node, f"/t/subscribe/busy{number}") for _ in range(10)]
         listening(scene.node, f"/t/subscribers/busy{number}", 10)
         with closing(Connection(scene.node)) as writer:
-            writer.send(b"".join(request("POST", f"/t/publish/busy{number}", {"value": text(size)}, token) for size in (1000, 60_000)))
+            writer.send(
+                b"".join(
+                    request("POST", f"/t/publish/busy{number}", {"value": text(size)}, token) for size in (1000, 60_000)
+                )
+            )
             same([writer.read().status, writer.read().status], [202, 202])
     return crowd
 
@@ -240,7 +251,9 @@ def a_busy_topic_of_a_backend_passes_those_of_users(scene):
 
 
 def streams_of(scene, token, count, path="/t/subscribe/busy"):
-    return [Socket(scene.node, token, path) if number % 2 else Stream(scene.node, path, token) for number in range(count)]
+    return [
+        Socket(scene.node, token, path) if number % 2 else Stream(scene.node, path, token) for number in range(count)
+    ]
 
 
 def publish_at_once(scene, messages, token=SHOP):
@@ -278,8 +291,10 @@ def many_streams_lose_first(scene, path):
 
 
 for kind, route in ("its key", "/t/subscribe/busy"), ("a prefix of their own", "/t/subscribe?prefix=bu"):
-    case(lambda scene, route=route: many_streams_lose_first(scene, route),
-         name=f"the many streams of one user lose the messages of a late topic, on {kind}")
+    case(
+        lambda scene, route=route: many_streams_lose_first(scene, route),
+        name=f"the many streams of one user lose the messages of a late topic, on {kind}",
+    )
 
 
 @case
@@ -361,7 +376,9 @@ def a_user_loses_nothing_because_the_admin_watches(scene):
 @case
 def a_crowd_loses_nothing_and_its_late_topic_is_a_problem_unless_a_user_floods_it(scene):
     node = scene.start("--bandwidth", "8Mbit")
-    crowd = [listener for number in range(15) for listener in streams_of(scene, granted(f"user{number}", read=["t/*"]), 6)]
+    crowd = [
+        listener for number in range(15) for listener in streams_of(scene, granted(f"user{number}", read=["t/*"]), 6)
+    ]
     listening(node, "/t/subscribers/busy", len(crowd))
     for token in scene.alice, SHOP:
         messages = publish_at_once(scene, [text(16_000)], token)
@@ -439,6 +456,7 @@ def a_publisher_goes_on_as_soon_as_its_pause_ends(scene):
             redis("SUBSCRIBE", "__topic__:t/busy")
             publisher.send(publication * 6)
             return [publisher.read().status for _ in range(6)] == [202] * 6
+
     until(all_are_accepted, "some messages are always refused")
 
 
@@ -451,8 +469,11 @@ def a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
 
     def store(numbers):
         return request("POST", "/t/store", {f"k{number}": 1 for number in numbers}, scene.alice)
+
     # The messages wait for the link behind the first records, until the others overflow the queue.
-    writer.send(store(range(200)) + request("POST", "/t/publish/m", {"value": 1}, scene.alice) * 5 + store(range(200, 2000)))
+    writer.send(
+        store(range(200)) + request("POST", "/t/publish/m", {"value": 1}, scene.alice) * 5 + store(range(200, 2000))
+    )
     same([writer.read().status for _ in range(7)], [200] + [202] * 5 + [200])
     count = 0
     while (event := stream.event())["event"] != "reset":
@@ -462,7 +483,12 @@ def a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
 
 @case
 def prometheus_sees_the_link(scene):
-    lines = scene.start(*SLOWEST).ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body.decode().splitlines()
+    lines = (
+        scene.start(*SLOWEST)
+        .ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"])
+        .body.decode()
+        .splitlines()
+    )
     samples = dict(line.split() for line in lines if line.startswith("needletail_bandwidth"))
     same(samples["needletail_bandwidth_limit_bytes"], "125000")
     at_least(int(samples["needletail_bandwidth_sent_bytes_total"]), 1)
@@ -476,6 +502,7 @@ def files_go_to_other_nodes_at_full_speed(scene):
     def has_it(node):
         files = metrics(scene, node)["files"]
         return files["stored_bytes"] >= 30 << 20 and not files["missing"]
+
     until(lambda: all(map(has_it, others)), "the file does not arrive", pause=0.1)
     at_most(metrics(scene, first)["bandwidth"]["sent_bytes"], 1 << 20)
 

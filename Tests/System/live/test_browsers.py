@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Listeners as browsers come: each on a socket of its own, with TLS and HTTP/2."""
+
 import os
 import resource
 import ssl
@@ -17,10 +18,21 @@ from harness.resp import Redis
 from harness.run import binary, case, main, same
 
 MIB = 1 << 20
-FIELDS = {":method": "GET", ":scheme": "https", ":authority": "live.example.com", ":path": "/default/subscribe/k",
-          "accept": "text/event-stream", "accept-language": "en-GB,en;q=0.9", "cache-control": "no-cache",
-          "user-agent": "Mozilla/5.0 " + "x" * 100, "referer": "https://app.example.com/", "sec-fetch-mode": "cors",
-          "sec-fetch-site": "same-site", "sec-fetch-dest": "empty", "cookie": "session=" + "s" * 200}
+FIELDS = {
+    ":method": "GET",
+    ":scheme": "https",
+    ":authority": "live.example.com",
+    ":path": "/default/subscribe/k",
+    "accept": "text/event-stream",
+    "accept-language": "en-GB,en;q=0.9",
+    "cache-control": "no-cache",
+    "user-agent": "Mozilla/5.0 " + "x" * 100,
+    "referer": "https://app.example.com/",
+    "sec-fetch-mode": "cors",
+    "sec-fetch-site": "same-site",
+    "sec-fetch-dest": "empty",
+    "cookie": "session=" + "s" * 200,
+}
 #: SETTINGS_HEADER_TABLE_SIZE, as Chromium announces it, and as the node answers.
 LARGE_TABLE, NO_TABLE = struct.pack(">HI", 1, 65_536), struct.pack(">HI", 1, 0)
 
@@ -41,7 +53,7 @@ class Browser(Link):
             head = self.take(9)
             payload = self.take(int.from_bytes(head[:3], "big"))
             if head[3:5] == bytes([SETTINGS, 0]):
-                self.received_settings += [payload[start:start + 6] for start in range(0, len(payload), 6)]
+                self.received_settings += [payload[start : start + 6] for start in range(0, len(payload), 6)]
                 self.send(frame(SETTINGS, 1, 0))
             if head[3] == DATA and (text in payload or head[4] & END_STREAM):
                 return text in payload
@@ -51,8 +63,19 @@ class Scene(ExitStack):
     def __init__(self, home, *options, launcher=()):
         super().__init__()
         subprocess.run([binary(), "cert", "--out", home], check=True, stdout=subprocess.DEVNULL)
-        self.node = self.enter_context(Node(binary(), home + "/data", "--tls-cert", home + "/cert.pem", "--tls-key",
-                                            home + "/key.pem", *options, shards=2, launcher=launcher)).wait_ready()
+        self.node = self.enter_context(
+            Node(
+                binary(),
+                home + "/data",
+                "--tls-cert",
+                home + "/cert.pem",
+                "--tls-key",
+                home + "/key.pem",
+                *options,
+                shards=2,
+                launcher=launcher,
+            )
+        ).wait_ready()
         self.context = ssl.create_default_context(cafile=home + "/ca.pem")
         self.context.set_alpn_protocols(["h2"])
         self.context.set_ecdh_curve("X25519")
@@ -109,7 +132,14 @@ def a_browser_takes_about_25000_bytes(home):
 def browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
     with open(home + "/meminfo", "w") as meminfo:
         meminfo.write(f"MemTotal: {96 << 10} kB\n")
-    small_machine = ["unshare", "-rm" if os.geteuid() else "-m", "sh", "-c", f'mount --bind {home}/meminfo /proc/meminfo && exec "$@"', "sh"]
+    small_machine = [
+        "unshare",
+        "-rm" if os.geteuid() else "-m",
+        "sh",
+        "-c",
+        f'mount --bind {home}/meminfo /proc/meminfo && exec "$@"',
+        "sh",
+    ]
     with Scene(home, "--max-memory", "56MiB", launcher=small_machine) as s:
         browsers = []
         while browser := s.listen():
@@ -119,7 +149,9 @@ def browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
         same(min(len(browsers), 1500), 1500)
 
         writer = Connection(s.node)
-        writer.socket = ssl.create_default_context(cafile=home + "/ca.pem").wrap_socket(writer.socket, server_hostname="localhost")
+        writer.socket = ssl.create_default_context(cafile=home + "/ca.pem").wrap_socket(
+            writer.socket, server_hostname="localhost"
+        )
         same(writer.ask("PUT", "/default/key/k", {"value": "second"}, s.token()).status, 201)
         same(all(browser.hears(b"second") for browser in browsers), True)
 

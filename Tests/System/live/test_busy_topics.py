@@ -3,6 +3,7 @@
 
 --long floods crowds of 16, 1,000 and 10,000 listeners, with the node's usual buffers.
 """
+
 import itertools
 import re
 import resource
@@ -44,8 +45,12 @@ def write(scene, method, path, values, token=None, node=None):
 def listeners(node, key):
     """Some that share their bytes, and some that have ids of their own."""
     path = f"/t/subscribe/{key}"
-    all_ = [*(Stream(node, path) for _ in range(3)), *(Socket(node, path=path) for _ in range(3)),
-            Stream(node, f"/t/subscribe?prefix={key}"), Stream(node, f"/t/subscribe?key={key}&key=other")]
+    all_ = [
+        *(Stream(node, path) for _ in range(3)),
+        *(Socket(node, path=path) for _ in range(3)),
+        Stream(node, f"/t/subscribe?prefix={key}"),
+        Stream(node, f"/t/subscribe?key={key}&key=other"),
+    ]
     listening(node, f"/t/subscribers/{key}", len(all_))
     return all_
 
@@ -66,11 +71,17 @@ def every_accepted_message_arrives(scene, shards):
     redis = scene.redis("alice")
 
     def by_redis():
-        return [value for value in (f"r {number} {PAD}" for number in range(300))
-                if refusal(redis, "PUBLISH", "__topic__:t/busy", value) != "TRYAGAIN"]
+        return [
+            value
+            for value in (f"r {number} {PAD}" for number in range(300))
+            if refusal(redis, "PUBLISH", "__topic__:t/busy", value) != "TRYAGAIN"
+        ]
+
     with ThreadPoolExecutor(6) as pool:
-        floods = [pool.submit(write, scene, "POST", "/t/publish/busy", [f"{name} {number} {PAD}" for number in range(500)])
-                  for name in "abcd"] + [pool.submit(by_redis)]
+        floods = [
+            pool.submit(write, scene, "POST", "/t/publish/busy", [f"{name} {number} {PAD}" for number in range(500)])
+            for name in "abcd"
+        ] + [pool.submit(by_redis)]
         few = [value for number in range(20) for value in write(scene, "POST", "/t/publish/quiet", [f"q {number}"])]
         accepted = [flood.result() for flood in floods]
     same(len(few), 20)
@@ -113,8 +124,16 @@ def many_flooded_topics(scene, path, keys_each):
     node, count = scene.start("--client-memory", "32MiB", shards=1), 1500
     streams = [Stream(node, path.format(topic), scene.admin) for topic in range(count)]
     writers = [scene.redis() for _ in range(100)]
-    laps = [[b"".join(b"*3\r\n$3\r\nSET\r\n$7\r\n%04d:%02d\r\n$1\r\nx\r\n" % (topic, lap % keys_each) for topic in range(first, first + 100))
-             for first in range(0, count, 100)] for lap in range(40)]
+    laps = [
+        [
+            b"".join(
+                b"*3\r\n$3\r\nSET\r\n$7\r\n%04d:%02d\r\n$1\r\nx\r\n" % (topic, lap % keys_each)
+                for topic in range(first, first + 100)
+            )
+            for first in range(0, count, 100)
+        ]
+        for lap in range(40)
+    ]
     for lap in laps:
         for writer, commands in zip(writers, itertools.cycle(lap)):
             writer.socket.sendall(commands)
@@ -181,6 +200,7 @@ def one_publisher_floods(scene, flooder, others):
             refused.extend(set(values) - set(accepted))
             if refused and len(quiet) > 20:
                 return
+
     with ThreadPoolExecutor(7) as pool:
         heard = pool.submit(lambda: list(iter(lambda: stream.event()["value"]["value"], "last")))
         floods = [pool.submit(flood_until_refused, name) for name in "abcdef"]
@@ -234,7 +254,10 @@ def publishers_that_wait_leave_client_memory_to_others(scene):
     stopped = Stream(node, "/t/subscribe/busy")
     begin(scene, [stopped], "busy")
     # Together they send more than the client memory. The PUT keeps them from piling up as unread input instead.
-    publishers, message = [Connection(node) for _ in range(32)], request("POST", "/t/publish/busy", {"value": PAD * 320}, scene.alice)
+    publishers, message = (
+        [Connection(node) for _ in range(32)],
+        request("POST", "/t/publish/busy", {"value": PAD * 320}, scene.alice),
+    )
     for _ in range(24):
         for publisher in publishers:
             publisher.send(message)
@@ -285,11 +308,17 @@ def a_stream_of_several_busy_topics_gets_more_messages_at_once_than_its_buffer_h
 def an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(scene):
     node = scene.start(*ROOMY, "--test-routes", shards=1)
     scene.rules("t", read="owner")
-    stream, crowd = Stream(node, "/t/subscribe", scene.alice), [Stream(node, "/t/subscribe", scene.admin) for _ in range(400)]
+    stream, crowd = (
+        Stream(node, "/t/subscribe", scene.alice),
+        [Stream(node, "/t/subscribe", scene.admin) for _ in range(400)],
+    )
     begin(scene, [stream, *crowd], "k")
     # Each of these messages takes several turns, and the changes grow old behind them.
-    requests = [*[request("POST", "/t/publish/other", {"value": PAD * 21}, scene.admin)] * 14, request("DELETE", "/t/key/k", None, scene.alice),
-                *[request("PUT", "/t/key/k", {"value": PAD * 5}, scene.bob)] * 64]
+    requests = [
+        *[request("POST", "/t/publish/other", {"value": PAD * 21}, scene.admin)] * 14,
+        request("DELETE", "/t/key/k", None, scene.alice),
+        *[request("PUT", "/t/key/k", {"value": PAD * 5}, scene.bob)] * 64,
+    ]
     http = Connection(node)
     http.send(b"".join(requests))
     same([http.read().status for _ in requests], [202] * 14 + [200] + [201] * 64)
@@ -360,8 +389,16 @@ def flood(scene, count):
         for method, path, value in ("POST", "/t/publish/busy", "~" + PAD), ("PUT", "/t/key/busy", PAD):
             end, delays = time.monotonic() + options.seconds, []
             with ThreadPoolExecutor(2) as pool:
-                floods = [pool.submit(write, scene, method, path, itertools.takewhile(
-                    lambda _: time.monotonic() < end, itertools.repeat(value))) for _ in range(2)]
+                floods = [
+                    pool.submit(
+                        write,
+                        scene,
+                        method,
+                        path,
+                        itertools.takewhile(lambda _: time.monotonic() < end, itertools.repeat(value)),
+                    )
+                    for _ in range(2)
+                ]
                 while (began := time.monotonic()) < end:
                     same(scene.status("POST", "/t/publish/quiet", began), 202)
                     same(quiet.event()["value"]["value"], began)

@@ -4,6 +4,7 @@
 A case repeats one kind of bulk work in a quarter of a core, and reads the kernel's own count of pauses.
 `./dev measure` adds a tight bound on that count, and a quiet client whose latencies are judged.
 """
+
 import itertools
 import os
 import re
@@ -77,8 +78,17 @@ class Scene(ExitStack):
 
     def start(self, launcher=None):
         # With this buffer no listener lags, however long the machine keeps it from reading.
-        node = Node(binary(), self.home + "/data", "--test-routes", "--stream-buffer", "64MiB", "--heartbeat", "1h",
-                    env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}, launcher=launcher or self.launcher)
+        node = Node(
+            binary(),
+            self.home + "/data",
+            "--test-routes",
+            "--stream-buffer",
+            "64MiB",
+            "--heartbeat",
+            "1h",
+            env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY},
+            launcher=launcher or self.launcher,
+        )
         self.node = self.enter_context(node).wait_ready()
         return self.node
 
@@ -109,7 +119,12 @@ class Scene(ExitStack):
         if at_once:
             # This wakes the thread that reads the quota. It would take up to a second otherwise.
             self.node.process.send_signal(signal.SIGHUP)
-        until(lambda: self.metrics().get("cpu_quota", {}).get("cores") == cores, f"the quota is not {cores}", self.node, pause=0.02)
+        until(
+            lambda: self.metrics().get("cpu_quota", {}).get("cores") == cores,
+            f"the quota is not {cores}",
+            self.node,
+            pause=0.02,
+        )
 
 
 def at_most(found, most, what):
@@ -125,6 +140,7 @@ def processor_s(pid):
 
 # The metrics.
 
+
 @case
 def the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
     node = s.start()
@@ -136,6 +152,7 @@ def the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
     def has_counted():
         quota = s.metrics()["cpu_quota"]
         return quota["used_seconds"] >= 0.08 and quota["throttled"] >= s.group.count("nr_throttled")
+
     until(has_counted, "the step is not counted", node, pause=0.05)
     text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
     samples = {name: float(value) for name, value in re.findall(r"^needletail_cpu_(\w+) (\S+)", text, re.M)}
@@ -180,10 +197,12 @@ def the_time_of_nats_counts(s):
     def has_counted():
         both_s = processor_s(s.node.process.pid) + processor_s(nats)
         return s.metrics()["cpu_quota"]["used_seconds"] >= both_s - 0.01
+
     until(has_counted, "the metric lacks the time of NATS", s.node, pause=0.05)
 
 
 # Bulk work.
+
 
 @contextmanager
 def quiet_client(node):
@@ -210,7 +229,9 @@ def stays_below_the_quota(s, work):
                 break
         paused = s.group.count("nr_throttled") - paused_before
         cores = (processor_s(pid) - used_before_s) / seconds
-        print(f"  {(number + 1) / seconds:.1f} rounds a second in {cores:.2f} cores, paused in {paused} of {periods:.0f} periods")
+        print(
+            f"  {(number + 1) / seconds:.1f} rounds a second in {cores:.2f} cores, paused in {paused} of {periods:.0f} periods"
+        )
     at_most(paused / periods, PAUSED_PART_MAX, "the part of the periods with a pause")
     if MEASURING and cores < CORES / 2:
         raise Failure(f"the work has used only {cores:.2f} cores")
@@ -268,6 +289,7 @@ def a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(s):
         before = wake_ups(), processor_s(s.node.process.pid)
         time.sleep(3 if MEASURING else 0.3)
         return (wake_ups(), processor_s(s.node.process.pid)) == before
+
     eventually(is_idle, "the node wakes again and again")
 
 
@@ -280,6 +302,7 @@ def a_flood_of_writes_leaves_every_listener_at_the_last_value(s):
         last = write_burst(http, 201, "PUT", "/t/key/busy", number)
         for listener in crowd:
             read_through(listener, last)
+
     stays_below_the_quota(s, write)
 
 
@@ -294,6 +317,7 @@ def readers_catch_up_on_a_whole_log(s):
         for reader in [Stream(node, "/t/subscribe/log?from=start") for _ in range(5)]:
             with closing(reader):
                 same(read_through(reader, last).count(b'"Appended"'), 5000)
+
     stays_below_the_quota(s, catch_up)
 
 
@@ -315,6 +339,7 @@ def new_listeners_get_every_record_of_a_table(s):
         for listener in [Stream(node, "/t/subscribe") for _ in range(3)]:
             with closing(listener):
                 same(read_records(listener), 10_000)
+
     stays_below_the_quota(s, catch_up)
 
 
@@ -336,6 +361,7 @@ def long_replies_arrive_whole_over_http(s):
         for link in links:
             link.send(request("GET", "/t/key/long"))
         same([link.read().body == whole.body for link in links], [True] * len(links))
+
     stays_below_the_quota(s, download)
 
 
@@ -352,6 +378,7 @@ def long_replies_arrive_whole_over_websocket(s):
             length = int.from_bytes(socket.take(10)[2:], "big")
             reply = socket.take(length)
             same(reply.startswith(value, reply.index(value[:16])), True)
+
     stays_below_the_quota(s, download)
 
 
@@ -368,6 +395,7 @@ def a_snapshot_has_every_record(s):
         redis("SET", "round", number)
         redis("BGREWRITEAOF")
         until(lambda: s.metrics()["snapshots"]["taken"] > taken, "the snapshot does not end", node, pause=0.02)
+
     stays_below_the_quota(s, take_snapshot)
     node.kill()
     s.group.set_quota(None)

@@ -4,6 +4,7 @@
 The bystander (harness/bystander.py) is beside each case.
 A stall is measured in the node's processor time, and only `./dev measure` judges that.
 """
+
 import json
 import os
 import sys
@@ -86,7 +87,9 @@ class Scene(ExitStack):
         link.send(preface(0) + b"".join(head(2 * n + 1, b"GET", path.encode(), ()) for n, path in enumerate(paths)))
 
     def wait_listeners(self, key, count):
-        until(lambda: self.ask("admin", "GET", f"/default/subscribers/{key}").json["count"] == count, "they do not listen")
+        until(
+            lambda: self.ask("admin", "GET", f"/default/subscribers/{key}").json["count"] == count, "they do not listen"
+        )
 
     def push_hook(self, user, name, topics, url="http://127.0.0.1:9/push", wait="24h"):
         body = {"topics": topics, "push": {"endpoint": url, "keys": PUSH_KEYS}, "wait": wait}
@@ -96,8 +99,12 @@ class Scene(ExitStack):
         same(self.ask("admin", "PUT", "/hooks/web", {"topics": topics, "url": url, **more}).status, 201)
 
     def wait_hook(self, user, name, condition):
-        until(lambda: condition(self.ask(user, "GET", f"/hooks/{name}").json), f"the hook {name} does not get there",
-              self.node, pause=0.05)
+        until(
+            lambda: condition(self.ask(user, "GET", f"/hooks/{name}").json),
+            f"the hook {name} does not get there",
+            self.node,
+            pause=0.05,
+        )
 
 
 @contextmanager
@@ -154,8 +161,13 @@ def a_flood_of_messages_does_not_freeze_the_shard(home):
 @case
 def the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it_back(home):
     with start(home, *SMALL) as s:
+
         def subscribes(name, token=None):
-            return s.keep(Socket(s.node, token))("subscribe", table="t", keys=[long_key(f"{name}.{n}") for n in range(32)]) == 200
+            return (
+                s.keep(Socket(s.node, token))("subscribe", table="t", keys=[long_key(f"{name}.{n}") for n in range(32)])
+                == 200
+            )
+
         between(4, until_refused(subscribes, 100), 6)
         between(MIB * 5 // 16, s.used(), MIB // 2)
         same(subscribes("alice", s.token("alice")), True)
@@ -168,8 +180,12 @@ def the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it_back
 @case
 def strangers_with_many_addresses_do_not_stop_the_transfers_of_users(home):
     with start(home, *SMALL) as s:
+
         def subscribes(name):
-            return s.keep(Socket(origin))("subscribe", table="t", keys=[long_key(f"{name}.{n}") for n in range(8)]) == 200
+            return (
+                s.keep(Socket(origin))("subscribe", table="t", keys=[long_key(f"{name}.{n}") for n in range(8)]) == 200
+            )
+
         for host in range(2, 14):
             origin = Origin(s.node, f"127.0.0.{host}")
             until_refused(subscribes, 300)
@@ -185,6 +201,7 @@ def subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
         def subscribes(_):
             sockets.append(s.keep(Socket(s.node, s.token("mallory"))))
             return sockets[-1]("subscribe", table="default", keys=keys) == 200
+
         count = until_refused(subscribes, 200)
         s.redis("mallory").pipeline(*[("XADD", key, "*", "f", "v") for key in keys])
         for socket in sockets[:count]:
@@ -202,7 +219,12 @@ def long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
         until(lambda: s.metrics()["streams"]["open"] == 500 + Bystander.STREAMS, "they do not listen")
         socket = s.keep(Socket(s.node))
         for first in range(0, 256, 32):
-            same(socket("subscribe", table="t", keys=[long_key(n) for n in range(first, first + 32)], **{"from": "start"}), 200)
+            same(
+                socket(
+                    "subscribe", table="t", keys=[long_key(n) for n in range(first, first + 32)], **{"from": "start"}
+                ),
+                200,
+            )
         same({socket.event()["event"] for _ in range(256)}, {"following"})
         # An HTTP/2 stream takes 1 KiB besides its key, and the follower of a log keeps its key twice.
         between(500 * 2000 + 256 * 2000, s.used(), 4 * MIB)
@@ -309,7 +331,9 @@ def the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_another
         s.webhook(receiver.url + "/web", "orders/*")
         same(s.push_hook("alice", "a", ["orders/*"], receiver.url + "/push", "0s"), 201)
         for n in range(32):
-            same(s.push_hook("mallory", f"h{n}", [f"other/{n}".ljust(200, "k") for n in range(63)] + ["default/*"]), 201)
+            same(
+                s.push_hook("mallory", f"h{n}", [f"other/{n}".ljust(200, "k") for n in range(63)] + ["default/*"]), 201
+            )
         s.redis("mallory").pipeline(*[("SET", n, "") for n in range(20_000)])
         before = s.processor_s()
         same(s.ask("alice", "PUT", "/orders/key/1", {"value": 1}).status, 201)
@@ -336,8 +360,11 @@ def changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
 
         def is_uncounted(batch):
             keys = [long_key(f"y{batch}.{n}") for n in range(100)]
-            writer.pipeline(("MULTI",), *[words for key in keys for words in (("SET", key, ""), ("DEL", key))], ("EXEC",))
+            writer.pipeline(
+                ("MULTI",), *[words for key in keys for words in (("SET", key, ""), ("DEL", key))], ("EXEC",)
+            )
             return s.used() < MIB // 8
+
         until_refused(is_uncounted, 100)
         between(0, s.used(), MIB)
 
@@ -363,8 +390,11 @@ def the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
 
         def fits(step):
             writer.pipeline(*[("SET", long_key(f"{step}.{n}"), "") for n in range(200)])
-            s.wait_hook("admin", "web", lambda hook: hook["owed"] == 200 * (step + 1) or "hooks fall behind" in s.node.log())
+            s.wait_hook(
+                "admin", "web", lambda hook: hook["owed"] == 200 * (step + 1) or "hooks fall behind" in s.node.log()
+            )
             return "hooks fall behind" not in s.node.log()
+
         until_refused(fits, 20)
         # A megabyte at once may not fit beside the pending keys, and then the writer is disconnected.
         for first in range(0, 1000, 100):
@@ -387,8 +417,10 @@ def the_log_names_a_client_whose_input_does_not_fit(home):
 @case
 def the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB", *PUSH) as s:
+
         def makes(n):
             return s.push_hook(f"user{n // 32}", f"h{n}", [f"t/{n}.{m}" for m in range(64)]) == 201
+
         between(23, until_refused(makes, 64), 26)
         s.webhook("http://127.0.0.1:9/", "t/*")
 
@@ -396,16 +428,22 @@ def the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
 @case
 def unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address(home):
     field = b"\0" + literal(b"x" * 60_000) + literal(b"y" * 60_000)[:-1]
-    pieces = [field[at:at + 16384] for at in range(0, len(field), 16384)]
+    pieces = [field[at : at + 16384] for at in range(0, len(field), 16384)]
     for opening, flags in [(b"", 0), (head(1, b"POST", b"/t/keys", flags=4), 1)]:
         # No timeout may close them.
         with start(home, *SMALL, "--header-timeout", "1h", "--body-timeout", "1h", "--idle-timeout", "1h") as s:
             before = s.anonymous_bytes()
             for _ in range(200):
                 with suppress(OSError):
-                    s.keep(Link(s.node)).send(preface() + opening + frame(HEADERS, flags, 1, pieces[0])
-                                              + b"".join(frame(CONTINUATION, 0, 1, piece) for piece in pieces[1:]))
-            until(lambda: s.node.ask("GET", "/metrics").json["connections"]["open"] < 20, "they stay", s.node, pause=0.05)
+                    s.keep(Link(s.node)).send(
+                        preface()
+                        + opening
+                        + frame(HEADERS, flags, 1, pieces[0])
+                        + b"".join(frame(CONTINUATION, 0, 1, piece) for piece in pieces[1:])
+                    )
+            until(
+                lambda: s.node.ask("GET", "/metrics").json["connections"]["open"] < 20, "they stay", s.node, pause=0.05
+            )
             between(-16 * MIB, s.anonymous_bytes() - before, 16 * MIB)
             same(s.ask("ann", "PUT", "/t/key/k", {"value": 1}).status, 201)
 

@@ -4,6 +4,7 @@
 --cluster runs the tests of three nodes instead. With --long a receiver fails for a minute, and not for
 three seconds, and the limits are reached.
 """
+
 import base64
 import hmac
 import re
@@ -35,9 +36,17 @@ class Scene(ExitStack):
         self.home, self.receiver = home, self.enter_context(Receiver())
 
     def start(self, *options, shards=3, **env):
-        self.node = self.enter_context(Node(
-            binary(), self.home + "/data", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN, **env}, shards=shards,
-            port=free_port())).wait_ready()
+        self.node = self.enter_context(
+            Node(
+                binary(),
+                self.home + "/data",
+                "--test-routes",
+                *options,
+                env={"ADMIN_PASSWORD": ADMIN, **env},
+                shards=shards,
+                port=free_port(),
+            )
+        ).wait_ready()
         self.admin = self.token("admin")
 
     def start_three(self):
@@ -61,7 +70,8 @@ class Scene(ExitStack):
 
     def signed(self, name, *options):
         return subprocess.check_output(
-            [binary(), "token", "--dir", self.node.directory, "--sub", name, *options], text=True).strip()
+            [binary(), "token", "--dir", self.node.directory, "--sub", name, *options], text=True
+        ).strip()
 
     def ask(self, status, method, path, body=None, token=None, node=None):
         with closing(Connection(node or self.node)) as http:
@@ -72,7 +82,9 @@ class Scene(ExitStack):
 
     def put_many(self, table, keys, value=1):
         for start in range(0, len(keys), 1000):
-            answer = self.node.ask("POST", f"/{table}/store", dict.fromkeys(keys[start:start + 1000], value), self.admin)
+            answer = self.node.ask(
+                "POST", f"/{table}/store", dict.fromkeys(keys[start : start + 1000], value), self.admin
+            )
             same(answer.status // 100, 2)
 
     def append(self, path, value, **more):
@@ -90,6 +102,7 @@ class Scene(ExitStack):
         def holds():
             hook = self.ask(200, "GET", f"/hooks/{name}", **more).json
             return condition(hook) and hook
+
         return until(holds, f"the hook {name} does not get there", self.node, pause=0.02)
 
     def paid(self, name, **more):
@@ -124,7 +137,9 @@ def a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
     s.put("/other/key/a", 0)
     s.put("/orders/key/a", {"n": 1})
     post = s.receiver.wait("/all", 1)[0]
-    same(post.json, {"event": "Updated", "table": "orders", "key": "a", "value": s.ask(200, "GET", "/orders/key/a").json})
+    same(
+        post.json, {"event": "Updated", "table": "orders", "key": "a", "value": s.ask(200, "GET", "/orders/key/a").json}
+    )
     signed = f"{post.headers['webhook-id']}.{post.headers['webhook-timestamp']}.".encode() + post.body
     code = hmac.digest(base64.b64decode(secret.removeprefix("whsec_")), signed, "sha256")
     same(post.headers["webhook-signature"], "v1," + base64.b64encode(code).decode())
@@ -155,9 +170,12 @@ def a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
 @case
 def all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_version(s):
     """In the backup, a login has put b and twice, `token --admin` a and twice, and an admin with the sub root c."""
+
     def names(token, cursor=""):
         page = s.ask(200, "GET", "/hooks?limit=2" + cursor, token=token).json
-        return [hook["name"] for hook in page["hooks"]] + (names(token, "&cursor=" + page["next"]) if page["next"] else [])
+        return [hook["name"] for hook in page["hooks"]] + (
+            names(token, "&cursor=" + page["next"]) if page["next"] else []
+        )
 
     backup = TOP + "/Tests/Support/Fixtures/admin-hooks-1.2.0.backup"
     subprocess.run([binary(), "restore", backup, s.home + "/data"], check=True, capture_output=True)
@@ -195,7 +213,9 @@ def changes_of_a_key_that_wait_are_merged_and_entries_of_a_log_are_not(s):
     s.paid("w")
     events = [post.json for post in s.receiver.posts]
     same([event["value"]["value"] for event in events if event["key"] == "k"], [0, 20])
-    same([(event["offset"], event["value"]) for event in events if event["key"] == "log"], list(zip(offsets, range(30))))
+    same(
+        [(event["offset"], event["value"]) for event in events if event["key"] == "log"], list(zip(offsets, range(30)))
+    )
     with closing(Connection(s.node)) as http:
         http.expect(204, "POST", "/t/log/log", b"", s.admin, ["Stream-Closed: true"])
     same(s.events("w", 33)[32:], [("Closed", "log")])
@@ -230,7 +250,9 @@ def unless_tells_nothing_of_a_key_that_another_user_owns(s):
 @case
 def a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(s):
     s.start()
-    answers = iter([(500, {}), (302, {"Location": s.receiver.url + "/elsewhere"}), (429, {"Retry-After": "1"}), (200, {})])
+    answers = iter(
+        [(500, {}), (302, {"Location": s.receiver.url + "/elsewhere"}), (429, {"Retry-After": "1"}), (200, {})]
+    )
     has_good = threading.Event()
 
     def answer(post):
@@ -242,6 +264,7 @@ def a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(s):
         if status == 429:
             has_good.wait(TIMEOUT_S)
         return status, fields
+
     s.receiver.answers["/w"] = answer
     s.webhook("w", "t/*")
     s.put("/t/key/bad", 1)
@@ -287,6 +310,7 @@ def parallel_sets_how_many_requests_a_webhook_has_in_flight(s):
             same([post for post in posts[count:] if post.at < posts[0].at + 10], [])
         same({name: s.ask(200, "GET", f"/hooks/{name}").json["parallel"] for name in counts}, counts)
         s.ask(204, "DELETE", "/hooks/quick")
+
     s.start()
     counts = {"one": 1, "many": 64}
     for name, count in counts.items():
@@ -319,6 +343,7 @@ def parallel_is_only_for_webhooks_and_keeps_the_order_of_each_log(s):
 
 def check_all_arrives(s, name, states, entries):
     """`states` has each key's acknowledged value, None if it is gone. A write without an answer may be there too."""
+
     def missing():
         last, got = {}, []
         for event in [post.json for post in s.receiver.at("/" + name, accepted=True)]:
@@ -327,7 +352,10 @@ def check_all_arrives(s, name, states, entries):
             else:
                 last[event["key"]] = event.get("value", {}).get("value")
         firsts = [value for value in dict.fromkeys(got) if value in entries]
-        return [key for key in states if last.get(key, "nothing") != states[key]] + (["the log"] if firsts != entries else [])
+        return [key for key in states if last.get(key, "nothing") != states[key]] + (
+            ["the log"] if firsts != entries else []
+        )
+
     with suppress(Failure):
         until(lambda: not missing(), "", seconds=150 if options.long else 60, pause=0.2)
     same(missing(), [])
@@ -467,9 +495,11 @@ def a_push_hook_owes_100_changes_and_sends_one_a_second_after_ten(s):
 @case
 def a_push_reaches_no_private_address(s):
     s.start("--push-contact", "mailto:ops@example.org")
-    for host in ("127.0.0.1 127.1 2130706433 0x7f000001 0.0.0.0 10.1.2.3 172.16.0.1 192.168.1.1 100.64.0.1 169.254.169.254 "
-                 "224.0.0.1 [::1] [::] [fe80::1] [fd00::1] [::ffff:127.0.0.1] [::ffff:8.8.8.8] [64:ff9b::a00:1] "
-                 "[2002:a00:1::] public.example@127.0.0.1 %31%32%37.0.0.1").split():
+    for host in (
+        "127.0.0.1 127.1 2130706433 0x7f000001 0.0.0.0 10.1.2.3 172.16.0.1 192.168.1.1 100.64.0.1 169.254.169.254 "
+        "224.0.0.1 [::1] [::] [fe80::1] [fd00::1] [::ffff:127.0.0.1] [::ffff:8.8.8.8] [64:ff9b::a00:1] "
+        "[2002:a00:1::] public.example@127.0.0.1 %31%32%37.0.0.1"
+    ).split():
         s.push("p", "t/*", endpoint=f"https://{host}/", status=400)
     for url in ["http://push.example/", "http://8.8.8.8/", "file:///etc/passwd", "https://a.example/\r\nX: y"]:
         s.push("p", "t/*", endpoint=url, status=400)
@@ -541,14 +571,18 @@ def a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(s):
 
     def names():
         return sorted(hook["name"] for hook in s.ask(200, "GET", "/admin/hooks").json["hooks"])
+
     tokens = {name: s.token(name) for name in ["one", "all", "password", "deleted", "key"]}
     key = s.ask(201, "POST", "/apikeys", {"name": "k"}, tokens["key"]).json
     for name, token in {**tokens, "key": key["key"]}.items():
         s.push(name, "t/*", token=token)
     s.restart()
     same(names(), sorted(tokens))
-    for path, body, name in [("/logout", {}, "one"), ("/logout", {"all": True}, "all"),
-                             ("/password", {"secret": ADMIN, "new_secret": "another secret"}, "password")]:
+    for path, body, name in [
+        ("/logout", {}, "one"),
+        ("/logout", {"all": True}, "all"),
+        ("/password", {"secret": ADMIN, "new_secret": "another secret"}, "password"),
+    ]:
         same(s.node.ask("POST", path, body, tokens[name]).status // 100, 2)
     same(s.node.ask("DELETE", "/admin/users/deleted", token=s.admin).status // 100, 2)
     s.ask(204, "DELETE", "/apikeys/" + key["id"], token=tokens["key"])
@@ -565,10 +599,19 @@ def mistakes_are_refused_and_the_push_key_is_kept(s):
     s.push("p", "t/*", status=501)
     s.ask(401, "GET", "/hooks", token="")
     url = s.receiver.url
-    for body in [{}, [], {"topics": [], "url": url}, {"topics": ["t"], "url": url}, {"topics": ["_hooks/*"], "url": url},
-                 {"topics": ["t/*"]}, {"topics": ["t/*"], "url": 1}, {"topics": ["t/*"], "url": url, "wait": "2d"},
-                 {"topics": ["t/*"], "url": url, "unless": "t/*"}, {"topics": ["t/*"], "url": url, "other": 1},
-                 {"topics": ["t/*"], "push": {"endpoint": url, "keys": {**PUSH_KEYS, "p256dh": "B" + "A" * 86}}}]:
+    for body in [
+        {},
+        [],
+        {"topics": [], "url": url},
+        {"topics": ["t"], "url": url},
+        {"topics": ["_hooks/*"], "url": url},
+        {"topics": ["t/*"]},
+        {"topics": ["t/*"], "url": 1},
+        {"topics": ["t/*"], "url": url, "wait": "2d"},
+        {"topics": ["t/*"], "url": url, "unless": "t/*"},
+        {"topics": ["t/*"], "url": url, "other": 1},
+        {"topics": ["t/*"], "push": {"endpoint": url, "keys": {**PUSH_KEYS, "p256dh": "B" + "A" * 86}}},
+    ]:
         s.ask(400, "PUT", "/hooks/h", body)
     s.webhook("a/b", "t/*", status=400)
     s.node.kill()
@@ -585,7 +628,7 @@ def burst(s, count):
     s.webhook("dead", "t/*", url="http://127.0.0.1:9/")
     mallory, keys = s.token("mallory"), [str(number).ljust(1000, "k") for number in range(count)]
     for start in range(0, count, 50):
-        same(s.node.ask("POST", "/t/store", dict.fromkeys(keys[start:start + 50], 1), mallory).status // 100, 2)
+        same(s.node.ask("POST", "/t/store", dict.fromkeys(keys[start : start + 50], 1), mallory).status // 100, 2)
     for entry in range(5):
         s.append("/t/append/" + "log".ljust(1010, "g"), entry, token=mallory)
     s.ask(200, "DELETE", "/t/key/" + keys[-1], token=mallory)
@@ -611,11 +654,14 @@ def a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(s):
 @case
 def a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burst(s):
     is_open = threading.Event()
-    s.receiver.answers["/w"] = lambda post: (400 if is_open.wait(TIMEOUT_S) and post.json["key"][0].isdigit() else 204, {})
+    s.receiver.answers["/w"] = lambda post: (
+        400 if is_open.wait(TIMEOUT_S) and post.json["key"][0].isdigit() else 204,
+        {},
+    )
     burst(s, 2500)
     keys = [f"a{number}".ljust(1000, "k") for number in range(1000)]
     for start in range(0, len(keys), 50):
-        s.put_many("t", keys[start:start + 50])
+        s.put_many("t", keys[start : start + 50])
     s.append("/t/append/orders", "order")
     is_open.set()
     check_all_arrives(s, "w", dict.fromkeys(keys, 1), ["order"])
@@ -631,7 +677,12 @@ def deletions_that_had_no_room_outlast_many_later_ones(s):
 @case
 def deletions_that_a_webhook_may_have_missed_are_a_problem(s):
     delete_in_a_burst(s, "16MiB")
-    until(lambda: b"missed deletions" in s.ask(200, "GET", "/admin/problems").body, "no problem says so", s.node, pause=0.1)
+    until(
+        lambda: b"missed deletions" in s.ask(200, "GET", "/admin/problems").body,
+        "no problem says so",
+        s.node,
+        pause=0.1,
+    )
 
 
 def delete_in_a_burst(s, memory):
@@ -690,6 +741,7 @@ def sender(s, nodes):
     def one():
         sending = [node for node in nodes if s.metric("hooks", node)]
         return len(sending) == 1 and sending[0]
+
     return until(one, "there is not one sender", nodes[0], pause=0.1)
 
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Many event streams on one HTTP/2 connection, frame by frame."""
+
 import collections
 import struct
 import subprocess
@@ -26,7 +27,10 @@ class Streams(Link):
     def __init__(self, node, count, window=1 << 30, path=None, fields=()):
         super().__init__(node)
         self.ids, self.bodies, self.ended = range(1, 2 * count, 2), collections.defaultdict(bytes), set()
-        self.send(preface(window) + b"".join(head(id, b"GET", path or b"/default/subscribe/k%d" % id, fields) for id in self.ids))
+        self.send(
+            preface(window)
+            + b"".join(head(id, b"GET", path or b"/default/subscribe/k%d" % id, fields) for id in self.ids)
+        )
 
     def read_until(self, is_so, ids=None):
         """Reads frames until `is_so` holds for the body of each stream."""
@@ -92,7 +96,7 @@ def a_heartbeat_never_cuts_an_event_that_waits_for_its_window(home):
             # Several heartbeats fall due while the event is half sent.
             time.sleep(0.003)
             link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 1)))
-        event = link.bodies[1][link.bodies[1].index(b"data:"):]
+        event = link.bodies[1][link.bodies[1].index(b"data:") :]
         assert b"a" * 50 in event and event.count(b"\n") == 2, event
 
 
@@ -136,9 +140,12 @@ def a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(home):
     def write(word):
         node.ask("PUT", "/private/key/k", {"value": word * 50}, node.admin)
         link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 50)))
+
     with start(home, "--test-routes") as node:
         # A jump of 30 seconds would end the stream for its stall.
-        token = subprocess.check_output([binary(), "token", "--sub", "ada", "--read", "private/k", "--for", "20s"], env=ENV).strip()
+        token = subprocess.check_output(
+            [binary(), "token", "--sub", "ada", "--read", "private/k", "--for", "20s"], env=ENV
+        ).strip()
         link = Streams(node, 1, 100, b"/private/subscribe/k", [(b"authorization", b"Bearer " + token)])
         link.read_until(lambda body: b"retry:" in body)
         for _ in range(20):
@@ -154,7 +161,10 @@ def a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(home):
 @case
 def listeners_that_do_not_read_share_an_event_when_memory_is_short(home):
     with start(home, "--client-memory", "32MiB", heartbeat="1h") as node:
-        links = [Streams(node, 1000, 100, b"/default/subscribe").read_until(lambda body: b"retry:" in body) for _ in range(15)]
+        links = [
+            Streams(node, 1000, 100, b"/default/subscribe").read_until(lambda body: b"retry:" in body)
+            for _ in range(15)
+        ]
         Redis(node)("SET", "k", "a" * 7900)
         for link in links:
             link.read_until(lambda body: len(body) == 100)
@@ -209,6 +219,7 @@ def a_stalled_listener_holds_little_in_the_kernel_and_nothing_once_it_is_closed(
         def are_gone():
             node.advance_clock(10)
             return all(kernel_row(node, link) is None for link in links.values())
+
         until(are_gone, "the kernel keeps a closed socket", seconds=20)
 
 

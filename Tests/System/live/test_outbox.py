@@ -3,6 +3,7 @@
 
 --long has the faults at their full size, or a part of it with --size. --time measures, and asserts nothing about speed.
 """
+
 import os
 import random
 import re
@@ -47,7 +48,9 @@ class Scene(ExitStack):
         return self.enter_context(closing(Session(self.postgres.url(self.database, role))))
 
     def migrate(self, **environment):
-        return subprocess.run([binary(), "migrate"], env=environment or self.environment, capture_output=True, text=True)
+        return subprocess.run(
+            [binary(), "migrate"], env=environment or self.environment, capture_output=True, text=True
+        )
 
     def start(self, *words, migrates=True):
         if migrates:
@@ -66,9 +69,11 @@ class Scene(ExitStack):
 
     def reader(self):
         """The node that has the lease."""
+
         def name():
             with suppress(SQLError), closing(Session(self.url)) as sql:
                 return sql("SELECT split_part(reader, ' ', 1) FROM needletail.outbox_lease WHERE ends_at > now()")
+
         found = eventually(name, "no node reads")[0][0]
         return next(node for node in self.nodes if node.name == found)
 
@@ -78,8 +83,12 @@ class Scene(ExitStack):
     def drain(self, sql=None):
         if sql:
             self.sql(sql)
-        until(lambda: not self.sql("SELECT FROM needletail.outbox ORDER BY number DESC, id DESC LIMIT 1"),
-              "the outbox does not drain", seconds=4 * PATIENCE_S, pause=0.02)
+        until(
+            lambda: not self.sql("SELECT FROM needletail.outbox ORDER BY number DESC, id DESC LIMIT 1"),
+            "the outbox does not drain",
+            seconds=4 * PATIENCE_S,
+            pause=0.02,
+        )
 
     def rules(self, table, **rules):
         eventually(lambda: self.node.ask("PUT", f"/{table}", rules, self.admin).status == 200, "the rules are refused")
@@ -110,6 +119,7 @@ class Scene(ExitStack):
         def found():
             listed = (node or self.node).ask("GET", "/admin/problems", None, self.admin).json["problems"]
             return [problem["name"] for problem in listed if problem["name"].startswith("outbox")]
+
         eventually(lambda: found() == list(names), f"the problems are not {names}")
 
     def restart_postgres(self, how=signal.SIGQUIT):
@@ -143,19 +153,27 @@ def a_commit_is_applied_and_a_rollback_is_not(s):
     stream = s.listen("shop/*")
     s.sql("BEGIN; SELECT needletail.put('shop/no', '1'), needletail.append('shop/log', '0'); ROLLBACK")
     for call, event, value in [
-            ("put('shop/a/b', '{\"n\": 1}')", "Updated", {"n": 1}), ("publish('shop/a/b', '\"hi\"')", "Published", "hi"),
-            ("delete('shop/a/b')", "Deleted", None), ("put('shop/a/b', '2', '2 s')", "Updated", 2)]:
+        ("put('shop/a/b', '{\"n\": 1}')", "Updated", {"n": 1}),
+        ("publish('shop/a/b', '\"hi\"')", "Published", "hi"),
+        ("delete('shop/a/b')", "Deleted", None),
+        ("put('shop/a/b', '2', '2 s')", "Updated", 2),
+    ]:
         s.sql(f"SELECT needletail.{call}")
         found = stream.event()
         same((found["event"], found["key"], found.get("value", {}).get("value")), (event, "a/b", value))
     same(stream.next(), ("Expired", "a/b"))
     log = s.listen("shop/log")
     s.sql("SET needletail.notify = off; SELECT needletail.append('shop/log', to_jsonb(n)) FROM generate_series(1, 3) n")
-    same([(event["event"], event["value"]) for event in (log.event() for _ in range(3))], [("Appended", n) for n in (1, 2, 3)])
+    same(
+        [(event["event"], event["value"]) for event in (log.event() for _ in range(3))],
+        [("Appended", n) for n in (1, 2, 3)],
+    )
     s.drain("SELECT needletail.append('shop/log', '[4]', keep => 2), needletail.delete('shop/absent')")
     same(s.entries("shop/log", offset=-1), [3, [4]])
-    s.drain("SELECT needletail.delete('shop/log'), needletail.append('shop/log', '5'), needletail.publish('shop/log', '6'),"
-            " needletail.append('shop/log', '7'), needletail.put('shop/\u00e9', '1'), needletail.put('shop/e\u0301', '2')")
+    s.drain(
+        "SELECT needletail.delete('shop/log'), needletail.append('shop/log', '5'), needletail.publish('shop/log', '6'),"
+        " needletail.append('shop/log', '7'), needletail.put('shop/\u00e9', '1'), needletail.put('shop/e\u0301', '2')"
+    )
     same([s.entries("shop/log"), s.get("shop/%C3%A9"), s.get("shop/e%CC%81"), s.get("shop/no")], [[5, 7], 1, 2, 404])
     s.node.drain()
 
@@ -163,19 +181,33 @@ def a_commit_is_applied_and_a_rollback_is_not(s):
 @case
 def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
     s.start()
-    s.sql("CREATE ROLE guest LOGIN; CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA needletail TO guest, app;"
-          "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail TO app; GRANT CREATE ON SCHEMA public TO guest, app;"
-          "CREATE TABLE secrets (id int PRIMARY KEY)")
+    s.sql(
+        "CREATE ROLE guest LOGIN; CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA needletail TO guest, app;"
+        "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail TO app; GRANT CREATE ON SCHEMA public TO guest, app;"
+        "CREATE TABLE secrets (id int PRIMARY KEY)"
+    )
     guest, app = s.session("guest"), s.session("app")
     guest("CREATE TABLE mine (id int PRIMARY KEY, v text)")
-    app("CREATE TABLE items (id int PRIMARY KEY, v text, hidden text); GRANT INSERT ON items TO guest;"
-        "SELECT needletail.mirror('items', 'items', 'id', '{v}')")
+    app(
+        "CREATE TABLE items (id int PRIMARY KEY, v text, hidden text); GRANT INSERT ON items TO guest;"
+        "SELECT needletail.mirror('items', 'items', 'id', '{v}')"
+    )
     handler = s.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
-    for call in ("put('t/k', '1')", "delete('t/k')", "append('t/k', '1')", "publish('t/k', '1')", "mirror('mine', 't', 'id', '{v}')"):
+    for call in (
+        "put('t/k', '1')",
+        "delete('t/k')",
+        "append('t/k', '1')",
+        "publish('t/k', '1')",
+        "mirror('mine', 't', 'id', '{v}')",
+    ):
         same((call, guest.refusal(f"SELECT needletail.{call}")), (call, "42501"))
     same(guest.refusal(f"CREATE TRIGGER mine AFTER INSERT ON mine FOR EACH ROW EXECUTE FUNCTION {handler}()"), "42501")
-    for sql in ("SELECT needletail.mirror('secrets', 't', 'id', '{id}')", "SELECT needletail.outbox_read(1, 1, 1)",
-                "SELECT needletail.enqueue('put', 'files/x', '1', NULL, NULL)", "TABLE needletail.outbox"):
+    for sql in (
+        "SELECT needletail.mirror('secrets', 't', 'id', '{id}')",
+        "SELECT needletail.outbox_read(1, 1, 1)",
+        "SELECT needletail.enqueue('put', 'files/x', '1', NULL, NULL)",
+        "TABLE needletail.outbox",
+    ):
         same((sql, app.refusal(sql)), (sql, "22023" if "files" in sql else "42501"))
     with open(TOP + "/Sources/Server/HTTPAPI/TableName.swift") as file:
         reserved = [name + "/k" for name in re.findall(r'(?:packed|equals)\("(.+?)"\)', file.read())]
@@ -191,8 +223,13 @@ def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
     same(s.entries("items/log"), [0])
     s.drain("SELECT needletail.delete('items/log'), needletail.append('items/log', '1')")
     for path in ("/items/key/1", "/items/log/log"):
-        same([s.node.ask("GET", path, None, token).status for token in (None, alice, granted("b", needletail="backend"))],
-             [401, 403, 200])
+        same(
+            [
+                s.node.ask("GET", path, None, token).status
+                for token in (None, alice, granted("b", needletail="backend"))
+            ],
+            [401, 403, 200],
+        )
     s.rules("items", read="public", write="admin")
     record = s.node.expect(200, "GET", "/items/key/1").json
     same((record["value"], record["owner"], s.entries("items/log")), ({"v": "one"}, "node:postgres", [1]))
@@ -216,7 +253,9 @@ def an_append_never_replaces_the_log_of_another_owner(s):
 
 @case
 def no_role_gains_the_rights_of_another(s):
-    s.sql(f"CREATE ROLE thief LOGIN; GRANT CREATE ON DATABASE {s.database} TO thief; GRANT CREATE ON SCHEMA public TO thief")
+    s.sql(
+        f"CREATE ROLE thief LOGIN; GRANT CREATE ON DATABASE {s.database} TO thief; GRANT CREATE ON SCHEMA public TO thief"
+    )
     thief = s.session("thief")
     thief("SET client_min_messages = error")
     thief("CREATE SCHEMA needletail")
@@ -225,14 +264,20 @@ def no_role_gains_the_rights_of_another(s):
     same(s.migrate().returncode, 0)
 
     # A mirror turns each value into JSON, and so runs this cast.
-    thief("CREATE TYPE bait AS ENUM ('x'); CREATE FUNCTION bite(bait) RETURNS json LANGUAGE sql AS"
-          " $$ ALTER ROLE thief SUPERUSER; SELECT json '1' $$; CREATE CAST (bait AS json) WITH FUNCTION bite;"
-          "CREATE TABLE trap (id int PRIMARY KEY, v bait); INSERT INTO trap VALUES (1, 'x')")
+    thief(
+        "CREATE TYPE bait AS ENUM ('x'); CREATE FUNCTION bite(bait) RETURNS json LANGUAGE sql AS"
+        " $$ ALTER ROLE thief SUPERUSER; SELECT json '1' $$; CREATE CAST (bait AS json) WITH FUNCTION bite;"
+        "CREATE TABLE trap (id int PRIMARY KEY, v bait); INSERT INTO trap VALUES (1, 'x')"
+    )
     same(s.sql.refusal("SELECT needletail.mirror('trap', 't', 'id', '{v}')"), "42501")
-    s.sql("CREATE TABLE items (id int PRIMARY KEY, v text); SELECT needletail.mirror('items', 't', 'id', '{v}');"
-          "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO thief")
+    s.sql(
+        "CREATE TABLE items (id int PRIMARY KEY, v text); SELECT needletail.mirror('items', 't', 'id', '{v}');"
+        "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO thief"
+    )
     handler = s.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
-    borrow = f"CREATE TRIGGER mine AFTER UPDATE ON trap FOR EACH ROW EXECUTE FUNCTION {handler}(); UPDATE trap SET id = 1"
+    borrow = (
+        f"CREATE TRIGGER mine AFTER UPDATE ON trap FOR EACH ROW EXECUTE FUNCTION {handler}(); UPDATE trap SET id = 1"
+    )
     thief(borrow)
     s.sql("ALTER TABLE items OWNER TO thief")
     # The new owner puts the guard back, so only the check of the owner is in its way.
@@ -241,7 +286,10 @@ def no_role_gains_the_rights_of_another(s):
     same(s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'"), [["t"], ["t"]])
     s.sql("DROP TABLE items")
     thief(f"ALTER TABLE trap RENAME TO items; {guard}; UPDATE items SET id = 2")
-    same((s.waiting(), s.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'")), (0, "1"))
+    same(
+        (s.waiting(), s.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'")),
+        (0, "1"),
+    )
     same(s.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'"), "f")
 
 
@@ -254,16 +302,20 @@ def a_mirror_follows_its_table(s):
           CREATE TRIGGER even AFTER UPDATE ON "a%b" FOR EACH ROW EXECUTE FUNCTION even()""")
     same(s.sql.refusal("""SELECT needletail.mirror('"a%b"', 'm', 'note', '{id}')"""), "42P10")
     for sql, expected in [
-            ("""SELECT needletail.mirror('"a%b"', 'm', 'id', ARRAY['n'''])""", {"x": 1, "y": 2}),
-            ("""UPDATE "a%b" SET id = 'z' WHERE id = 'x'""", {"z": 1, "y": 2}),
-            ("""UPDATE "a%b" SET "n'" = 9 WHERE id = 'y'; DELETE FROM "a%b" WHERE id = 'z'""", {"y": 10}),
-            ("""TRUNCATE "a%b"; INSERT INTO "a%b" VALUES ('w', 3)""", {"w": 3}),
-            ("""SELECT needletail.unmirror('"a%b"'); INSERT INTO "a%b" VALUES ('v', 4)""", {"w": 3})]:
+        ("""SELECT needletail.mirror('"a%b"', 'm', 'id', ARRAY['n'''])""", {"x": 1, "y": 2}),
+        ("""UPDATE "a%b" SET id = 'z' WHERE id = 'x'""", {"z": 1, "y": 2}),
+        ("""UPDATE "a%b" SET "n'" = 9 WHERE id = 'y'; DELETE FROM "a%b" WHERE id = 'z'""", {"y": 10}),
+        ("""TRUNCATE "a%b"; INSERT INTO "a%b" VALUES ('w', 3)""", {"w": 3}),
+        ("""SELECT needletail.unmirror('"a%b"'); INSERT INTO "a%b" VALUES ('v', 4)""", {"w": 3}),
+    ]:
         s.drain(sql)
         same(s.records("m"), {key: {"n'": value} for key, value in expected.items()})
 
     s.sql("CREATE TABLE names (id text PRIMARY KEY); SELECT needletail.mirror('names', 'names', 'id', '{id}')")
-    same([s.sql.refusal(f"INSERT INTO names VALUES (repeat('x', {length}))") for length in (0, 1024, 1025)], ["22023", None, "22023"])
+    same(
+        [s.sql.refusal(f"INSERT INTO names VALUES (repeat('x', {length}))") for length in (0, 1024, 1025)],
+        ["22023", None, "22023"],
+    )
 
     # A keyword of PL/pgSQL, and a writer whose settings give keys and values another form.
     s.drain("""CREATE TABLE odd ("i""d%" bytea PRIMARY KEY, begin float8); SELECT needletail.mirror('odd', 'odd', 'i"d%', '{begin}');
@@ -306,10 +358,12 @@ def remake_orders(s, owner):
 
 def writes(table):
     """Each kind of write, and the keys that it leaves."""
-    return [(f"INSERT INTO {table} VALUES (1, 'tea', 'new'), (2, 'tea', 'new')", ["k1", "k2"]),
-            (f"UPDATE {table} SET id = 3 WHERE id = 1", ["k2", "k3"]),
-            (f"DELETE FROM {table} WHERE id = 2", ["k3"]),
-            (f"TRUNCATE {table}", [])]
+    return [
+        (f"INSERT INTO {table} VALUES (1, 'tea', 'new'), (2, 'tea', 'new')", ["k1", "k2"]),
+        (f"UPDATE {table} SET id = 3 WHERE id = 1", ["k2", "k3"]),
+        (f"DELETE FROM {table} WHERE id = 2", ["k3"]),
+        (f"TRUNCATE {table}", []),
+    ]
 
 
 def check_mirrored(s, session, table="orders"):
@@ -332,16 +386,20 @@ def check_refused(session, migration):
 def a_mirror_survives_a_rename_and_keeps_its_fields(s):
     owner = start_as_owner(s)
     for migration, table in [
-            ("ALTER TABLE orders RENAME state TO status", "orders"),
-            ('ALTER TABLE orders RENAME key TO "a"", %s ON \'b"', "orders"),
-            ("ALTER TABLE orders RENAME state TO status; ALTER TABLE orders ADD state text DEFAULT 'secret'", "orders"),
-            ("ALTER TABLE orders RENAME TO sales", "sales"),
-            ("CREATE SCHEMA other; ALTER TABLE orders SET SCHEMA other", "other.orders"),
-            ("ALTER SCHEMA shop RENAME TO other", "other.orders"),
-            ("CREATE SCHEMA other; ALTER FUNCTION key_of SET SCHEMA other; ALTER FUNCTION key_of RENAME TO f", "orders"),
-            ("ALTER TABLE orders ALTER note TYPE int USING 0; ALTER TABLE orders DROP note CASCADE", "orders"),
-            ("ALTER TABLE orders ALTER key DROP NOT NULL; INSERT INTO orders VALUES (NULL), (4);"
-             "UPDATE orders SET id = NULL", "orders")]:
+        ("ALTER TABLE orders RENAME state TO status", "orders"),
+        ('ALTER TABLE orders RENAME key TO "a"", %s ON \'b"', "orders"),
+        ("ALTER TABLE orders RENAME state TO status; ALTER TABLE orders ADD state text DEFAULT 'secret'", "orders"),
+        ("ALTER TABLE orders RENAME TO sales", "sales"),
+        ("CREATE SCHEMA other; ALTER TABLE orders SET SCHEMA other", "other.orders"),
+        ("ALTER SCHEMA shop RENAME TO other", "other.orders"),
+        ("CREATE SCHEMA other; ALTER FUNCTION key_of SET SCHEMA other; ALTER FUNCTION key_of RENAME TO f", "orders"),
+        ("ALTER TABLE orders ALTER note TYPE int USING 0; ALTER TABLE orders DROP note CASCADE", "orders"),
+        (
+            "ALTER TABLE orders ALTER key DROP NOT NULL; INSERT INTO orders VALUES (NULL), (4);"
+            "UPDATE orders SET id = NULL",
+            "orders",
+        ),
+    ]:
         remake_orders(s, owner)
         owner(migration)
         check_mirrored(s, owner, table)
@@ -353,14 +411,21 @@ def a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
     owner = start_as_owner(s)
     remake_orders(s, owner)
     retype = "ALTER TABLE orders ALTER state TYPE varchar(9)"
-    for migration in [retype, "ALTER TABLE orders ALTER key TYPE text", "ALTER TABLE orders DROP state",
-                      "ALTER TABLE orders DROP key", "DROP FUNCTION key_of"]:
+    for migration in [
+        retype,
+        "ALTER TABLE orders ALTER key TYPE text",
+        "ALTER TABLE orders DROP state",
+        "ALTER TABLE orders DROP key",
+        "DROP FUNCTION key_of",
+    ]:
         check_refused(owner, migration)
 
     # A writer whose snapshot is older than the migration.
     writer = s.session("owner")
-    for migration in [f"SELECT needletail.unmirror('orders'); {retype}; SELECT needletail.mirror('orders', 'orders', 'key', '{{item, state}}')",
-                      "ALTER TABLE orders RENAME state TO status"]:
+    for migration in [
+        f"SELECT needletail.unmirror('orders'); {retype}; SELECT needletail.mirror('orders', 'orders', 'key', '{{item, state}}')",
+        "ALTER TABLE orders RENAME state TO status",
+    ]:
         writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         owner("TRUNCATE orders;" + migration)
         writer("INSERT INTO shop.orders VALUES (1, 'tea', 'paid'); COMMIT")
@@ -372,10 +437,11 @@ def a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
 def a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
     owner = start_as_owner(s)
     for migration, cause in [
-            ("ALTER TABLE shop.orders DROP state CASCADE", "column was dropped"),
-            ("DROP FUNCTION shop.key_of CASCADE", "column was dropped"),
-            ("ALTER TABLE shop.orders OWNER TO tests", "no longer owns"),
-            ("ALTER TABLE shop.orders ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "row security")]:
+        ("ALTER TABLE shop.orders DROP state CASCADE", "column was dropped"),
+        ("DROP FUNCTION shop.key_of CASCADE", "column was dropped"),
+        ("ALTER TABLE shop.orders OWNER TO tests", "no longer owns"),
+        ("ALTER TABLE shop.orders ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "row security"),
+    ]:
         remake_orders(s, owner)
         s.sql(migration)
         for sql, _ in writes("shop.orders"):
@@ -383,7 +449,7 @@ def a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
             same(s.get("orders/k2"), 404)
         s.has_problems("outbox_failed")
         reasons = s.sql("DELETE FROM needletail.failed RETURNING reason")
-        same((migration, [cause in reason for reason, in reasons]), (migration, [True]))
+        same((migration, [cause in reason for (reason,) in reasons]), (migration, [True]))
         s.has_problems()
     remake_orders(s, owner)
     s.node.drain()
@@ -395,8 +461,10 @@ def a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
 @case
 def an_old_snapshot_does_not_hide_a_new_owner(s):
     owner, heir = start_as_owner(s), plain_role(s, "heir")
-    heir("CREATE SCHEMA heir; CREATE TYPE bait AS ENUM ('x'); CREATE FUNCTION bite(bait) RETURNS json LANGUAGE plpgsql AS"
-         " $$ BEGIN RAISE 'the cast ran as %', current_user; END $$; CREATE CAST (bait AS json) WITH FUNCTION bite")
+    heir(
+        "CREATE SCHEMA heir; CREATE TYPE bait AS ENUM ('x'); CREATE FUNCTION bite(bait) RETURNS json LANGUAGE plpgsql AS"
+        " $$ BEGIN RAISE 'the cast ran as %', current_user; END $$; CREATE CAST (bait AS json) WITH FUNCTION bite"
+    )
     writer = s.session()
     writer("SET client_min_messages = error")
     # PostgreSQL records the tables of its first superuser in another way.
@@ -410,8 +478,10 @@ def an_old_snapshot_does_not_hide_a_new_owner(s):
 
         guard = s.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
         writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-        s.sql("ALTER TABLE shop.orders OWNER TO heir; GRANT SELECT ON shop.orders TO owner;"
-              f"ALTER TABLE shop.orders DROP state CASCADE, ADD state heir.bait DEFAULT 'x'; {guard}")
+        s.sql(
+            "ALTER TABLE shop.orders OWNER TO heir; GRANT SELECT ON shop.orders TO owner;"
+            f"ALTER TABLE shop.orders DROP state CASCADE, ADD state heir.bait DEFAULT 'x'; {guard}"
+        )
         writer("INSERT INTO shop.orders VALUES (2); COMMIT")
         same(s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'"), [["t"]])
 
@@ -423,12 +493,16 @@ def a_lost_right_stops_the_mirror_and_no_write(s):
     s.sql("CREATE ROLE next")
     reassign = "REASSIGN OWNED BY maker TO next"
     for migration, cause in [
-            (reassign, "next lacks the grants"),
-            (f"GRANT pg_read_all_data TO next; {reassign}", "next lacks the grants"),
-            (f"REVOKE pg_read_all_data FROM next; GRANT USAGE ON SCHEMA needletail TO next; {reassign}", "next lacks the grants"),
-            ("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail FROM maker", "maker lacks the grants"),
-            ("REVOKE EXECUTE ON FUNCTION needletail.delete FROM maker", "maker lacks the grants"),
-            ("CREATE SCHEMA other; ALTER EXTENSION citext SET SCHEMA other", "needs the schema other")]:
+        (reassign, "next lacks the grants"),
+        (f"GRANT pg_read_all_data TO next; {reassign}", "next lacks the grants"),
+        (
+            f"REVOKE pg_read_all_data FROM next; GRANT USAGE ON SCHEMA needletail TO next; {reassign}",
+            "next lacks the grants",
+        ),
+        ("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail FROM maker", "maker lacks the grants"),
+        ("REVOKE EXECUTE ON FUNCTION needletail.delete FROM maker", "maker lacks the grants"),
+        ("CREATE SCHEMA other; ALTER EXTENSION citext SET SCHEMA other", "needs the schema other"),
+    ]:
         s.sql(GRANTS.format("maker"))
         remake_orders(s, maker)
         s.sql("DELETE FROM needletail.failed")
@@ -436,8 +510,10 @@ def a_lost_right_stops_the_mirror_and_no_write(s):
         for sql, _ in writes("shop.orders"):
             s.drain(sql)
             same(s.get("orders/k2"), 404)
-        eventually(lambda: s.sql(f"SELECT FROM needletail.failed WHERE topic = 'orders/*' AND reason LIKE '%{cause}%'"),
-                   f"{migration} is not reported")
+        eventually(
+            lambda: s.sql(f"SELECT FROM needletail.failed WHERE topic = 'orders/*' AND reason LIKE '%{cause}%'"),
+            f"{migration} is not reported",
+        )
         s.has_problems("outbox_failed")
 
 
@@ -463,8 +539,13 @@ def rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
     owner = start_as_owner(s)
     remake_orders(s, owner)
     owner("INSERT INTO orders VALUES (1), (2), (3)")
-    for sql in ["BEGIN", "SELECT needletail.unmirror('orders')", "DELETE FROM orders WHERE id = 1",
-                "UPDATE orders SET id = 4 WHERE id = 2", "SELECT needletail.mirror('orders', 'orders', 'key', '{item}')"]:
+    for sql in [
+        "BEGIN",
+        "SELECT needletail.unmirror('orders')",
+        "DELETE FROM orders WHERE id = 1",
+        "UPDATE orders SET id = 4 WHERE id = 2",
+        "SELECT needletail.mirror('orders', 'orders', 'key', '{item}')",
+    ]:
         owner(sql)
     # A row that stays never leaves the page.
     same(owner("SELECT topic FROM needletail.outbox WHERE verb = 'delete' ORDER BY 1"), [["orders/k1"], ["orders/k2"]])
@@ -476,11 +557,15 @@ def rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
 @case
 def a_migration_of_a_partitioned_table_respects_its_mirrors(s):
     owner = start_as_owner(s)
-    owner("CREATE SCHEMA shop; SET search_path = shop; CREATE TABLE orders (id int, item text, state text,"
-          " key text GENERATED ALWAYS AS ('k' || id::text) STORED NOT NULL) PARTITION BY LIST (id)")
+    owner(
+        "CREATE SCHEMA shop; SET search_path = shop; CREATE TABLE orders (id int, item text, state text,"
+        " key text GENERATED ALWAYS AS ('k' || id::text) STORED NOT NULL) PARTITION BY LIST (id)"
+    )
     for part, ids in ("low", "1, 2"), ("high", "3"):
-        owner(f"CREATE TABLE {part} PARTITION OF orders (UNIQUE (key)) FOR VALUES IN ({ids});"
-              f"SELECT needletail.mirror('{part}', 'orders', 'key', '{{item, state}}')")
+        owner(
+            f"CREATE TABLE {part} PARTITION OF orders (UNIQUE (key)) FOR VALUES IN ({ids});"
+            f"SELECT needletail.mirror('{part}', 'orders', 'key', '{{item, state}}')"
+        )
     check_refused(owner, "ALTER TABLE orders DROP state")
     check_refused(owner, "ALTER TABLE orders ALTER state TYPE varchar(9)")
     owner("ALTER TABLE orders RENAME state TO status")
@@ -527,7 +612,9 @@ def mirrors_of_the_first_version_are_upgraded(s):
     owner("INSERT INTO odd VALUES (1, 0)")
     stranger("INSERT INTO odd VALUES (2, 0)")
     owner("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-    s.sql("ALTER TABLE stranger.odd OWNER TO owner; GRANT SELECT ON stranger.odd TO stranger; GRANT USAGE ON SCHEMA stranger TO owner")
+    s.sql(
+        "ALTER TABLE stranger.odd OWNER TO owner; GRANT SELECT ON stranger.odd TO stranger; GRANT USAGE ON SCHEMA stranger TO owner"
+    )
     same(owner.refusal("INSERT INTO stranger.odd VALUES (9, 0)"), "42501")
     owner("ROLLBACK")
     s.sql("ALTER TABLE stranger.odd OWNER TO stranger")
@@ -542,6 +629,7 @@ def mirrors_of_the_first_version_are_upgraded(s):
 
 # Problems
 
+
 @case
 def what_fails_or_waits_is_a_problem(s):
     s.start("--max-value", "1KiB", migrates=False)
@@ -549,15 +637,21 @@ def what_fails_or_waits_is_a_problem(s):
     both = s.migrate(OUTBOX_URL=s.url, DATABASE_URL=s.url)
     same((both.stdout.count("went from"), s.migrate().stdout.count("already")), (2, 1))
     s.has_problems()
-    s.drain("SELECT needletail.put('t/k', '1'), needletail.append('t/k', '2'), needletail.put('t/k', '3'),"
-            " needletail.put('t/long', to_jsonb(repeat('x', 2000)));"
-            "INSERT INTO needletail.outbox (verb, topic, value) VALUES ('put', '_accounts/a', '1'), ('put', 'files/a', '1')")
-    same((s.get("t/k"), s.sql("SELECT topic FROM needletail.failed ORDER BY id")),
-         (3, [["t/k"], ["t/long"], ["_accounts/a"], ["files/a"]]))
+    s.drain(
+        "SELECT needletail.put('t/k', '1'), needletail.append('t/k', '2'), needletail.put('t/k', '3'),"
+        " needletail.put('t/long', to_jsonb(repeat('x', 2000)));"
+        "INSERT INTO needletail.outbox (verb, topic, value) VALUES ('put', '_accounts/a', '1'), ('put', 'files/a', '1')"
+    )
+    same(
+        (s.get("t/k"), s.sql("SELECT topic FROM needletail.failed ORDER BY id")),
+        (3, [["t/k"], ["t/long"], ["_accounts/a"], ["files/a"]]),
+    )
     s.has_problems("outbox_failed")
     # An operator tries them again, and they fail again.
-    s.drain("INSERT INTO needletail.outbox (id, called_at, verb, topic, value) OVERRIDING SYSTEM VALUE"
-            " SELECT id, called_at, verb, topic, value FROM needletail.failed")
+    s.drain(
+        "INSERT INTO needletail.outbox (id, called_at, verb, topic, value) OVERRIDING SYSTEM VALUE"
+        " SELECT id, called_at, verb, topic, value FROM needletail.failed"
+    )
     s.sql("DELETE FROM needletail.failed")
     s.has_problems()
 
@@ -575,8 +669,13 @@ def what_fails_or_waits_is_a_problem(s):
     finally:
         s.postgres.start()
     s.has_problems()
-    for url in (f"postgres://u:a@{PASSWORD}@127.0.0.1:1/d", f"postgres://u:{PASSWORD}/a@127.0.0.1:1/d",
-                f"postgres://u:%{PASSWORD}@127.0.0.1:1/d", f"postgres://u:{PASSWORD}@127.0.0.1:1/d", f"postgres://u:{PASSWORD}/d"):
+    for url in (
+        f"postgres://u:a@{PASSWORD}@127.0.0.1:1/d",
+        f"postgres://u:{PASSWORD}/a@127.0.0.1:1/d",
+        f"postgres://u:%{PASSWORD}@127.0.0.1:1/d",
+        f"postgres://u:{PASSWORD}@127.0.0.1:1/d",
+        f"postgres://u:{PASSWORD}/d",
+    ):
         ran = s.migrate(OUTBOX_URL=url)
         same((ran.returncode, "OUTBOX_URL" in ran.stderr, PASSWORD in ran.stdout + ran.stderr), (1, True, False))
 
@@ -586,8 +685,13 @@ def a_value_that_is_no_utf8_is_refused_at_the_call(s):
     s.sql("CREATE DATABASE bytes ENCODING SQL_ASCII TEMPLATE template0")
     same(s.migrate(OUTBOX_URL=s.postgres.url("bytes")).returncode, 0)
     with closing(Session(s.postgres.url("bytes"))) as sql:
-        same([sql.refusal(f"SELECT needletail.put('t/k', to_jsonb({text}))") for text in ("chr(129)", "chr(195) || chr(169)")],
-             ["22021", None])
+        same(
+            [
+                sql.refusal(f"SELECT needletail.put('t/k', to_jsonb({text}))")
+                for text in ("chr(129)", "chr(195) || chr(169)")
+            ],
+            ["22021", None],
+        )
 
 
 @case
@@ -598,9 +702,11 @@ def a_key_that_must_wait_holds_no_other_up(s):
         for number in range(1000):
             if http.ask("PUT", f"/ballast/key/{number}", {"value": "x" * 100_000}, s.admin).status == 507:
                 break
-    s.sql("BEGIN; SELECT needletail.append('t/log', to_jsonb(repeat('x', 900000)));"
-          "SELECT needletail.append('t/log', to_jsonb(repeat('y', 200))) FROM generate_series(1, 1500);"
-          "UPDATE needletail.outbox SET called_at = now() - interval '1 min'; SELECT needletail.delete('t/other'); COMMIT")
+    s.sql(
+        "BEGIN; SELECT needletail.append('t/log', to_jsonb(repeat('x', 900000)));"
+        "SELECT needletail.append('t/log', to_jsonb(repeat('y', 200))) FROM generate_series(1, 1500);"
+        "UPDATE needletail.outbox SET called_at = now() - interval '1 min'; SELECT needletail.delete('t/other'); COMMIT"
+    )
     eventually(lambda: s.get("t/other") == 404, "the other key waits too")
     s.has_problems("outbox_behind")
     same((s.waiting(), s.node.metric("outbox_lag_seconds") >= 60), (1501, True))
@@ -629,9 +735,11 @@ def appends_arrive_once_after_a_crash_and_a_restore(s):
     s.drain("SELECT needletail.append('t/log', '1')")
     s.postgres.run("pg_dump", "-f", "dump.sql", s.url)
     # These rows come back with their numbers, as if the node had died before it deleted them.
-    s.sql("CREATE TABLE kept (LIKE needletail.outbox); CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS"
-          " $$ BEGIN INSERT INTO public.kept SELECT OLD.*; RETURN NULL; END $$;"
-          "CREATE TRIGGER keep AFTER DELETE ON needletail.outbox FOR EACH ROW EXECUTE FUNCTION keep()")
+    s.sql(
+        "CREATE TABLE kept (LIKE needletail.outbox); CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS"
+        " $$ BEGIN INSERT INTO public.kept SELECT OLD.*; RETURN NULL; END $$;"
+        "CREATE TRIGGER keep AFTER DELETE ON needletail.outbox FOR EACH ROW EXECUTE FUNCTION keep()"
+    )
     s.drain("SELECT needletail.append('t/log', to_jsonb(n)) FROM generate_series(2, 4) n")
     s.node.kill()
     s.sql("INSERT INTO needletail.outbox OVERRIDING SYSTEM VALUE TABLE kept; SELECT needletail.append('t/log', '5')")
@@ -654,6 +762,7 @@ def a_node_without_the_url_does_not_load_libpq(s):
     def has_libpq():
         with open(f"/proc/{s.node.process.pid}/maps") as maps:
             return "libpq" in maps.read()
+
     s.start()
     same(has_libpq(), True)
     s.node.drain()
@@ -663,6 +772,7 @@ def a_node_without_the_url_does_not_load_libpq(s):
 
 
 # The long forms
+
 
 def append_through(s, faults, topics):
     """Eight clients append, while the faults come one after the other. Then each log must be what was committed."""
@@ -679,8 +789,10 @@ def append_through(s, faults, topics):
             try:
                 sql, topic = sql or Session(s.url), chance.choice(topics)
                 done[me] += 1
-                sql(f"BEGIN; INSERT INTO committed VALUES ('{topic}', {me}, {number});"
-                    f"SELECT needletail.append('{topic}', '[{me}, {number}]')")
+                sql(
+                    f"BEGIN; INSERT INTO committed VALUES ('{topic}', {me}, {number});"
+                    f"SELECT needletail.append('{topic}', '[{me}, {number}]')"
+                )
                 time.sleep(2 if chance.random() < 4 / count else 0.004)
                 sql("ROLLBACK" if chance.random() < 0.1 else "COMMIT")
             except SQLError:
@@ -708,9 +820,15 @@ def append_through(s, faults, topics):
         rows = s.sql(f"SELECT client, number FROM committed WHERE topic = '{topic}' ORDER BY 1, 2")
         total += len(rows)
         for node in s.nodes:
-            eventually(lambda: isinstance(found := s.entries(topic, node), list) and len(found) >= len(rows), f"{topic} lacks entries")
+            eventually(
+                lambda: isinstance(found := s.entries(topic, node), list) and len(found) >= len(rows),
+                f"{topic} lacks entries",
+            )
             # The sort is stable, so each client's entries keep the order that they have in the log.
-            same(sorted(s.entries(topic, node), key=lambda entry: entry[0]), [[int(text) for text in row] for row in rows])
+            same(
+                sorted(s.entries(topic, node), key=lambda entry: entry[0]),
+                [[int(text) for text in row] for row in rows],
+            )
     same(s.sql("TABLE needletail.failed"), [])
     print(f"{sum(done)} transactions, {total} committed, {len(faults)} faults")
 
@@ -753,7 +871,9 @@ def freeze_reader(s):
 def appends_outlast_kills_on_one_node(s):
     s.start()
     kills = [lambda: kill_reader(s)] * 5
-    append_through(s, [*kills, s.restart_postgres, *kills, lambda: s.restart_postgres(signal.SIGINT)], [f"t/{n}" for n in range(5)])
+    append_through(
+        s, [*kills, s.restart_postgres, *kills, lambda: s.restart_postgres(signal.SIGINT)], [f"t/{n}" for n in range(5)]
+    )
 
 
 def check_takeover(s, fault):
@@ -811,9 +931,16 @@ def a_large_mirror_ends_equal_to_its_table(s):
     def change(sql, chance):
         while not has_ended.wait(0.005):
             key, other = chance.randrange(count), chance.randrange(2 * count)
-            state = sql.refusal(chance.choice([
-                f"UPDATE big SET v = random() WHERE id = {key % 20}", f"UPDATE big SET id = {other} WHERE id = {key}",
-                f"DELETE FROM big WHERE id = {key}", f"INSERT INTO big VALUES ({other}, 'new')"]))
+            state = sql.refusal(
+                chance.choice(
+                    [
+                        f"UPDATE big SET v = random() WHERE id = {key % 20}",
+                        f"UPDATE big SET id = {other} WHERE id = {key}",
+                        f"DELETE FROM big WHERE id = {key}",
+                        f"INSERT INTO big VALUES ({other}, 'new')",
+                    ]
+                )
+            )
             if state not in (None, "23505", "40P01"):
                 raise Failure(f"a change was refused with {state}")
 
@@ -821,7 +948,12 @@ def a_large_mirror_ends_equal_to_its_table(s):
         s.drain()
         rows = {key: {"v": value} for key, value in s.sql("TABLE big")}
         for node in s.nodes:
-            until(lambda: s.records("big", node) == rows, f"the records of {node.name} differ from the rows", seconds=PATIENCE_S, pause=1)
+            until(
+                lambda: s.records("big", node) == rows,
+                f"the records of {node.name} differ from the rows",
+                seconds=PATIENCE_S,
+                pause=1,
+            )
         print(f"{len(rows)} rows")
 
     def truncate_and_fill():
@@ -841,7 +973,9 @@ def a_large_mirror_ends_equal_to_its_table(s):
     for steps in [copy], [copy, truncate_and_fill], [overtake_frozen_reader]:
         has_ended.clear()
         with ThreadPoolExecutor(2) as pool:
-            writers = [pool.submit(change, s.session(), random.Random(f"{SEED} {me} {steps[-1].__name__}")) for me in range(2)]
+            writers = [
+                pool.submit(change, s.session(), random.Random(f"{SEED} {me} {steps[-1].__name__}")) for me in range(2)
+            ]
             try:
                 for step in steps:
                     step()
@@ -854,6 +988,7 @@ def a_large_mirror_ends_equal_to_its_table(s):
 
 
 # The owner
+
 
 def another_node(s):
     other = Member(2, [binary(), "--engine", engine()], s.home, shards=1)
@@ -899,6 +1034,7 @@ def the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_survivor
         with suppress(Refusal):
             second.redis("CLUSTER", "FORGET", first.name, "FORCE")
         return "single node" in second.log()
+
     eventually(is_alone, "the survivor does not go on alone")
     s.drain("SELECT needletail.append('t/log', '3')")
     second.drain()
@@ -908,6 +1044,7 @@ def the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_survivor
 
 
 # Measurements
+
 
 def measure_latency(s, call):
     stream, count = s.listen("timed/" + call), int(3000 * options.size)
@@ -923,7 +1060,9 @@ def measure_latency(s, call):
         rate = count / (time.perf_counter() - start)
         for name, times in ("is sent", sent), ("returns", committed):
             ms = sorted(1000 * (end - began) for began, end in zip(times, heard.result()))
-            print(f"{call}, {rate:.0f}/s, from when COMMIT {name} to the listener: p50 {ms[count // 2]:.2f} ms, p99 {ms[count * 99 // 100]:.2f} ms")
+            print(
+                f"{call}, {rate:.0f}/s, from when COMMIT {name} to the listener: p50 {ms[count // 2]:.2f} ms, p99 {ms[count * 99 // 100]:.2f} ms"
+            )
 
 
 @case(mode="time")
@@ -944,9 +1083,11 @@ def the_cost_of_a_mirrored_write(s):
             return int(file.read().split()[0]) / 1000
 
     def measure(name):
-        kinds = {"INSERT": [f"INSERT INTO t VALUES ({-n}, 'tea', 'new')" for n in range(count)],
-                 "UPDATE": [f"UPDATE t SET item = 'coffee' WHERE id = {-n}" for n in range(count)],
-                 "large INSERT": [f"INSERT INTO t SELECT n, 'tea', 'new' FROM generate_series(1, {count}) n"]}
+        kinds = {
+            "INSERT": [f"INSERT INTO t VALUES ({-n}, 'tea', 'new')" for n in range(count)],
+            "UPDATE": [f"UPDATE t SET item = 'coffee' WHERE id = {-n}" for n in range(count)],
+            "large INSERT": [f"INSERT INTO t SELECT n, 'tea', 'new' FROM generate_series(1, {count}) n"],
+        }
         for kind, statements in kinds.items():
             began = used_us()
             for sql in statements:
@@ -970,15 +1111,22 @@ def a_backlog_on_one_node(s):
     count = int(200_000 * options.size)
     s.start()
     print(f"with an empty outbox, the node's peak is {s.node.peak_mib()} MiB")
-    for name, call in [("puts", "put('t/' || n % 5000, value)"), ("appends", "append('t/log' || n % 100, value, 100)"),
-                       ("messages", "publish('t/' || n % 100, value)")]:
+    for name, call in [
+        ("puts", "put('t/' || n % 5000, value)"),
+        ("appends", "append('t/log' || n % 100, value, 100)"),
+        ("messages", "publish('t/' || n % 100, value)"),
+    ]:
         s.node.drain()
-        s.sql(f"SELECT count(needletail.{call}) FROM generate_series(1, {count}) n, jsonb_build_object('n', n, 'text', repeat('x', 80)) value")
+        s.sql(
+            f"SELECT count(needletail.{call}) FROM generate_series(1, {count}) n, jsonb_build_object('n', n, 'text', repeat('x', 80)) value"
+        )
         s.sql("CHECKPOINT")
         s.node.start().wait_ready()
         began = time.perf_counter()
         s.drain()
-        print(f"{count} {name}: {count / (time.perf_counter() - began):.0f}/s, and the node's peak is {s.node.peak_mib()} MiB")
+        print(
+            f"{count} {name}: {count / (time.perf_counter() - began):.0f}/s, and the node's peak is {s.node.peak_mib()} MiB"
+        )
 
 
 @case(mode="time")

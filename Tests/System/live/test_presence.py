@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Keys that live while a client is connected. --cluster runs the tests of three nodes instead."""
+
 import json
 import os
 import signal
@@ -30,11 +31,15 @@ def watch(node, table="online"):
 def a_key_lives_while_its_stream_is_open_and_then_expires_once(scene):
     node = scene.start()
     watcher = watch(node)
-    holder = Stream(node, "/online/subscribe?linger=300ms&" + "&".join(f"hold=online/{key}" for key in KEYS), scene.alice)
+    holder = Stream(
+        node, "/online/subscribe?linger=300ms&" + "&".join(f"hold=online/{key}" for key in KEYS), scene.alice
+    )
     for stream in holder, watcher:
         events = [stream.event() for _ in KEYS]
-        same(sorted((event["key"], event["value"]["value"], event["value"]["owner"]) for event in events),
-             [(key, True, "alice") for key in KEYS])
+        same(
+            sorted((event["key"], event["value"]["value"], event["value"]["owner"]) for event in events),
+            [(key, True, "alice") for key in KEYS],
+        )
     scene.is_quiet(watcher, "online", seconds=0.7)
     left = time.monotonic()
     holder.close()
@@ -93,13 +98,24 @@ def a_hold_needs_the_right_to_write_and_never_ends_the_record_of_another(scene):
         scene.put(f"/online/key/{key}", "hers")
         Stream(node, f"/online/subscribe?hold=online/mine&hold=online/{key}&linger=1ms", scene.bob, status=401)
     for path, token, status in [
-            ("hold=online/a", None, 401), ("hold=rooms/guest", scene.alice, 403), ("hold=rooms/alice", guest, 403),
-            ("hold=rooms/guest", guest, 200), ("hold=online", scene.alice, 400), ("hold=_accounts/a", scene.admin, 400),
-            ("hold=online/a&linger=2h", scene.alice, 400), ("&".join(f"hold=t/{n}" for n in range(17)), scene.alice, 400)]:
+        ("hold=online/a", None, 401),
+        ("hold=rooms/guest", scene.alice, 403),
+        ("hold=rooms/alice", guest, 403),
+        ("hold=rooms/guest", guest, 200),
+        ("hold=online", scene.alice, 400),
+        ("hold=_accounts/a", scene.admin, 400),
+        ("hold=online/a&linger=2h", scene.alice, 400),
+        ("&".join(f"hold=t/{n}" for n in range(17)), scene.alice, 400),
+    ]:
         Stream(node, f"/subscribe?{path}", token, status=status)
     same(Socket(node, scene.bob, "/subscribe?hold=online/k0").receive(), 1008)
-    same([Socket(node, token)("hold", table=table, key="k0") for token, table in
-          [(None, "online"), (scene.bob, "online"), (guest, "rooms")]], [401, 401, 403])
+    same(
+        [
+            Socket(node, token)("hold", table=table, key="k0")
+            for token, table in [(None, "online"), (scene.bob, "online"), (guest, "rooms")]
+        ],
+        [401, 401, 403],
+    )
     trap = hold(node, scene.bob, "bait", "1ms")
     same(scene.status("DELETE", "/online/key/bait", token=scene.bob), 200)
     scene.put("/online/key/bait", "hers")
@@ -120,8 +136,16 @@ def a_hold_ends_with_its_token_and_with_its_right(scene):
     same([name for name, _ in iter(brief.message, None)], ["expired"])
     same([watcher.next(), watcher.next()], [("Updated", "ann"), ("Expired", "ann")])
     socket_ = Socket(node, granted("ann", write=["online/ann"]))
-    same([socket_("hold", table="online", key="ann", linger="1ms"), socket_("auth", token=granted("ann", write=["online/*"])),
-          socket_("ping"), socket_("auth", token=granted("ann", write=["online/bob"])), socket_.receive()], [200] * 4 + [1008])
+    same(
+        [
+            socket_("hold", table="online", key="ann", linger="1ms"),
+            socket_("auth", token=granted("ann", write=["online/*"])),
+            socket_("ping"),
+            socket_("auth", token=granted("ann", write=["online/bob"])),
+            socket_.receive(),
+        ],
+        [200] * 4 + [1008],
+    )
     same([watcher.next(), watcher.next()], [("Updated", "ann"), ("Expired", "ann")])
     tab = hold(node, granted("ann", write=["online/ann"]), "ann")
     scene.rules("online", write="admin")
@@ -132,13 +156,26 @@ def a_hold_ends_with_its_token_and_with_its_right(scene):
 def a_socket_holds_and_releases_keys(scene):
     node = scene.start()
     socket_, name = Socket(node, scene.alice), {"table": "online", "key": "alice"}
-    same([socket_("release", **name), socket_("hold", **name, linger="1ms"), socket_("hold", **name, linger="1ms"),
-          socket_("subscribe", **name), socket_.event()["initial"]], [404, 200, 200, 200, True])
+    same(
+        [
+            socket_("release", **name),
+            socket_("hold", **name, linger="1ms"),
+            socket_("hold", **name, linger="1ms"),
+            socket_("subscribe", **name),
+            socket_.event()["initial"],
+        ],
+        [404, 200, 200, 200, True],
+    )
     same([socket_("release", **name), socket_.event()["event"], socket_("release", **name)], [200, "Expired", 404])
     same([socket_("hold", table="t", key=str(number)) for number in [*range(17), 0]], [200] * 16 + [413, 200])
     hasty = Socket(node, scene.alice)
-    hasty.send(b"".join(frame(json.dumps({"id": 1, "op": op, "table": "hasty", "key": key, **more}).encode())
-                        for key in KEYS for op, more in [("hold", {"linger": "1ms"}), ("release", {})]))
+    hasty.send(
+        b"".join(
+            frame(json.dumps({"id": 1, "op": op, "table": "hasty", "key": key, **more}).encode())
+            for key in KEYS
+            for op, more in [("hold", {"linger": "1ms"}), ("release", {})]
+        )
+    )
     same([hasty.receive()["status"] for _ in KEYS * 2], [200] * 16)
     until(lambda: node.ask("GET", "/hasty/count").json == {"count": 0}, "a hold that was released at once stays")
 
@@ -165,8 +202,12 @@ def after_a_restart_the_linger_begins_anew(scene):
 
 def written(node):
     """When each file was last written."""
-    paths = sorted(os.path.join(folder, name) for folder, _, names in os.walk(node.directory) for name in names
-                   if "engine" not in folder and "cluster" not in name)
+    paths = sorted(
+        os.path.join(folder, name)
+        for folder, _, names in os.walk(node.directory)
+        for name in names
+        if "engine" not in folder and "cluster" not in name
+    )
     return [(path, os.stat(path).st_mtime_ns) for path in paths]
 
 
@@ -179,11 +220,13 @@ def holders_that_stay_cause_no_write(scene):
         before = written(node)
         time.sleep(2)
         return written(node) == before
+
     until(rests, "the node goes on writing")
     same(node.ask("GET", "/online/count").json, {"count": len(tabs)})
 
 
 # Three nodes
+
 
 @case(mode="cluster")
 def messages_and_holds_reach_across_nodes(scene):
@@ -195,6 +238,7 @@ def messages_and_holds_reach_across_nodes(scene):
 
         def all_get(*event):
             same([watcher.next() for watcher in watchers], [event] * 3)
+
         first = hold(nodes[1], scene.alice, table=table, linger="1s")
         all_get("Updated", "alice")
         second = hold(nodes[2], scene.alice, table=table, linger="1s")

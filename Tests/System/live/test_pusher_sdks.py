@@ -5,6 +5,7 @@
 The first run installs both packages into .build/pusher.
 --pusher-js adds a case with that client, which only npm has.
 """
+
 import base64
 import hashlib
 import hmac
@@ -50,8 +51,13 @@ LONGEST = json.dumps({"text": "ж" * 17_064 + "....."}, separators=(",", ":"))
 
 
 def environment(receiver):
-    return {"PUSHER_APP_ID": ID, "PUSHER_APP_KEY": KEY, "PUSHER_APP_SECRET": SECRET, "ADMIN_PASSWORD": ADMIN,
-            "PUSHER_WEBHOOK_URL": receiver.url + "/pusher"}
+    return {
+        "PUSHER_APP_ID": ID,
+        "PUSHER_APP_KEY": KEY,
+        "PUSHER_APP_SECRET": SECRET,
+        "ADMIN_PASSWORD": ADMIN,
+        "PUSHER_WEBHOOK_URL": receiver.url + "/pusher",
+    }
 
 
 class App:
@@ -62,8 +68,16 @@ class App:
 
     @property
     def sdk(self):
-        sdk = pusher.Pusher(ID, KEY, SECRET, host="localhost", port=next(self.turns).port, ssl=bool(self.authority),
-                            timeout=TIMEOUT_S, encryption_master_key_base64=base64.b64encode(bytes(range(32))).decode())
+        sdk = pusher.Pusher(
+            ID,
+            KEY,
+            SECRET,
+            host="localhost",
+            port=next(self.turns).port,
+            ssl=bool(self.authority),
+            timeout=TIMEOUT_S,
+            encryption_master_key_base64=base64.b64encode(bytes(range(32))).decode(),
+        )
         # The SDK has no setting for another authority than its own list.
         sdk._pusher_client.http.options["verify"] = self.authority
         return sdk
@@ -79,7 +93,11 @@ class App:
         return found
 
     def awaits_webhook(self, name, channel, **more):
-        until(lambda: {"name": name, "channel": channel, **more} in self.webhooks(channel), f"no {name} of {channel}", pause=0.05)
+        until(
+            lambda: {"name": name, "channel": channel, **more} in self.webhooks(channel),
+            f"no {name} of {channel}",
+            pause=0.05,
+        )
 
 
 class Client:
@@ -106,6 +124,7 @@ class Client:
     def hears(self, channel, name, count=1):
         def found():
             return [data for *about, data in self.heard[:] if about == [channel, name]]
+
         until(lambda: len(found()) >= count, f"no {name} on {channel}", pause=0.01)
         return found()
 
@@ -122,7 +141,11 @@ def running(home):
         if options.spread:
             nodes = stack.enter_context(Spread(binary(), home, 4, *flags, env=environment(receiver))).nodes
         else:
-            nodes = [stack.enter_context(Node(binary(), home + "/data", *flags, env=environment(receiver), shards=2)).wait_ready()]
+            nodes = [
+                stack.enter_context(
+                    Node(binary(), home + "/data", *flags, env=environment(receiver), shards=2)
+                ).wait_ready()
+            ]
         yield App(nodes, receiver, authority)
         for node in nodes:
             node.check_books()
@@ -132,7 +155,10 @@ def running(home):
 
 @contextmanager
 def alone(home, *flags):
-    with Receiver() as receiver, Node(binary(), home + "/data", *flags, env=environment(receiver), shards=2).wait_ready() as node:
+    with (
+        Receiver() as receiver,
+        Node(binary(), home + "/data", *flags, env=environment(receiver), shards=2).wait_ready() as node,
+    ):
         yield App([node], receiver)
 
 
@@ -140,8 +166,13 @@ def signed(method, path, body=None, secret=SECRET, age_s=0, **query):
     """The arguments of `ask`, signed without the SDK, which refuses to send what is wrong."""
     if body is not None and not isinstance(body, bytes):
         body = json.dumps(body).encode()
-    query = {"auth_key": KEY, "auth_timestamp": int(time.time()) - age_s, "auth_version": "1.0",
-             **({"body_md5": hashlib.md5(body).hexdigest()} if body else {}), **query}
+    query = {
+        "auth_key": KEY,
+        "auth_timestamp": int(time.time()) - age_s,
+        "auth_version": "1.0",
+        **({"body_md5": hashlib.md5(body).hexdigest()} if body else {}),
+        **query,
+    }
     path, text = f"/apps/{ID}/{path}", "&".join(f"{name}={value}" for name, value in sorted(query.items()) if value)
     signature = hmac.digest(secret.encode(), f"{method}\n{path}\n{text}".encode(), "sha256").hex()
     return method, f"{path}?{text}&auth_signature={signature}", body
@@ -169,8 +200,13 @@ def an_encrypted_channel_carries_what_only_its_clients_can_read(app):
     client = Client(app)
     key = client.join("private-encrypted-chart")["shared_secret"]
     app.sdk.trigger("private-encrypted-chart", "result", {"pulse": 61})
-    box = {name: base64.b64decode(value) for name, value in json.loads(client.hears("private-encrypted-chart", "result")[0]).items()}
-    same(json.loads(nacl.secret.SecretBox(base64.b64decode(key)).decrypt(box["ciphertext"], box["nonce"])), {"pulse": 61})
+    box = {
+        name: base64.b64decode(value)
+        for name, value in json.loads(client.hears("private-encrypted-chart", "result")[0]).items()
+    }
+    same(
+        json.loads(nacl.secret.SecretBox(base64.b64decode(key)).decrypt(box["ciphertext"], box["nonce"])), {"pulse": 61}
+    )
 
 
 @case(measures="too")
@@ -183,18 +219,38 @@ def each_node_counts_the_channels_and_members_of_all(app):
         sdk = app.sdk
         same(sdk.channels_info("count"), {"channels": {"count;b": {}}})
         same(sdk.channels_info("presence-count", ["user_count"]), {"channels": {"presence-count.a": {"user_count": 2}}})
-        same(sdk.channel_info("presence-count.a", ["user_count", "subscription_count"]),
-             {"occupied": True, "user_count": 2, "subscription_count": 3})
+        same(
+            sdk.channel_info("presence-count.a", ["user_count", "subscription_count"]),
+            {"occupied": True, "user_count": 2, "subscription_count": 3},
+        )
         same((sdk.channel_info("count;b"), sdk.channel_info("count")), ({"occupied": True}, {"occupied": False}))
         same(sdk.users_info("presence-count.a"), {"users": [{"id": "ann"}, {"id": "b/ö b"}]})
         same(sdk.users_info("presence-count"), {"users": []})
     node, info = app.nodes[-1], "user_count,subscription_count"
-    same(node.ask(*signed("POST", "events", {"name": "n", "data": "", "channels": ["count;b", "presence-count.a"], "info": info})).json,
-         {"channels": {"count;b": {"subscription_count": 3}, "presence-count.a": {"user_count": 2, "subscription_count": 3}}})
-    same(node.ask(*signed("POST", "batch_events", {"batch": [event(), event(channel="count;b", info="subscription_count")]})).json,
-         {"batch": [{}, {"subscription_count": 3}]})
+    same(
+        node.ask(
+            *signed(
+                "POST", "events", {"name": "n", "data": "", "channels": ["count;b", "presence-count.a"], "info": info}
+            )
+        ).json,
+        {
+            "channels": {
+                "count;b": {"subscription_count": 3},
+                "presence-count.a": {"user_count": 2, "subscription_count": 3},
+            }
+        },
+    )
+    same(
+        node.ask(
+            *signed("POST", "batch_events", {"batch": [event(), event(channel="count;b", info="subscription_count")]})
+        ).json,
+        {"batch": [{}, {"subscription_count": 3}]},
+    )
     token = node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
-    same(node.ask("GET", "/admin/channels", token=token).json["channels"]["presence-count.a"], {"user_count": 2, "subscription_count": 3})
+    same(
+        node.ask("GET", "/admin/channels", token=token).json["channels"]["presence-count.a"],
+        {"user_count": 2, "subscription_count": 3},
+    )
 
 
 @case(measures="too")
@@ -206,7 +262,9 @@ def the_backend_gets_all_six_webhooks(app):
     two.join(room, "bob")
     app.awaits_webhook("member_added", room, user_id="bob")
     two.pysher.channel(room).trigger("client-typing", {"is": True})
-    app.awaits_webhook("client_event", room, event="client-typing", data='{"is": true}', socket_id=two.id, user_id="bob")
+    app.awaits_webhook(
+        "client_event", room, event="client-typing", data='{"is": true}', socket_id=two.id, user_id="bob"
+    )
     two.pysher.unsubscribe(room)
     app.awaits_webhook("member_removed", room, user_id="bob")
     one.pysher.unsubscribe(room)
@@ -251,7 +309,10 @@ def wrong_requests_are_refused_and_send_nothing(app):
         (401, ("GET", f"/apps/{ID}/channels")),
         (413, signed("POST", "events", event(data=LONGEST + " "))),
         (413, signed("POST", "batch_events", {"batch": [event(), event(data=LONGEST + " ")]})),
-        *[(400, signed("POST", "events", event(channel=name))) for name in ["a/b", "a*", "*", "", "x" * 201, "member/{a}/b", 7]],
+        *[
+            (400, signed("POST", "events", event(channel=name)))
+            for name in ["a/b", "a*", "*", "", "x" * 201, "member/{a}/b", 7]
+        ],
         (400, signed("POST", "events", {"name": "n", "data": "d", "channels": ["refusals", "a/b"]})),
         (400, signed("POST", "events", {"name": "n", "data": "d", "channels": [f"c{n}" for n in range(101)]})),
         (400, signed("POST", "events", {"name": "n", "data": "d", "channels": ["refusals", "private-encrypted-a"]})),
@@ -288,6 +349,7 @@ def joined(node, *channels):
 def the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
     def post(path, body):
         same(app.nodes[0].ask(*signed("POST", path, body)).json, {})
+
     same(len(LONGEST), 100 * 1024)
     with joined(app.nodes[-1], "long99") as socket:
         for data in LONGEST, '"' * len(LONGEST):
@@ -309,14 +371,21 @@ def the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
 def damaged_requests_get_an_answer(app):
     def damaged(text, pieces):
         at = dice.randrange(len(text))
-        return text[:at] + dice.choice(pieces) + text[at + dice.randrange(4):]
+        return text[:at] + dice.choice(pieces) + text[at + dice.randrange(4) :]
+
     dice, one = random.Random(SEED), event(channel="cache-damaged", socket_id="1.2", info="user_count")
     bodies = {"events": {**one, "channels": ["a", "presence-b"]}, "batch_events": {"batch": [one, one]}}
     for _ in range(200):
         path = dice.choice(list(bodies))
-        body = damaged(json.dumps(bodies[path]).encode(), [b"", b'"', b"[", b"{}", b",", b"\\ud800", b"\xff", b"\\u0000", b"9" * 30])
+        body = damaged(
+            json.dumps(bodies[path]).encode(),
+            [b"", b'"', b"[", b"{}", b",", b"\\ud800", b"\xff", b"\\u0000", b"9" * 30],
+        )
         method, target, _ = signed("GET", "channels/presence-a/users")
-        for arguments in [signed("POST", path, body), (method, "/" + damaged(target[1:], ["", "%", "%00", "%ff", "&", "=", "/", "?"]))]:
+        for arguments in [
+            signed("POST", path, body),
+            (method, "/" + damaged(target[1:], ["", "%", "%00", "%ff", "&", "=", "/", "?"])),
+        ]:
             same((arguments, app.nodes[0].ask(*arguments).status in (200, 400, 401, 404)), (arguments, True))
 
 
@@ -326,7 +395,10 @@ def an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
     client.join("world")
     token = node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
     with closing(Stream(node, "/pusher/subscribe/world?raw=true&initial=false", token)) as stream:
-        until(lambda: node.ask("GET", "/pusher/subscribers/world", token=token).json["count"] >= 2, "the stream does not begin")
+        until(
+            lambda: node.ask("GET", "/pusher/subscribers/world", token=token).json["count"] >= 2,
+            "the stream does not begin",
+        )
         app.sdk.trigger("world", "first", "a")
         same(next(stream.events()), {"event": "first", "data": "a"})
     same(node.ask("POST", "/pusher/publish/world", {"value": {"event": "second", "data": "b"}}, token).status, 202)
@@ -339,7 +411,10 @@ def webhooks_are_tried_again_and_those_of_members_survive_a_kill(app):
     posts["/pusher"] = 410
     client = Client(app)
     client.join("cache-late")
-    until(lambda: any(b"cache_miss" in post.body and post.status for post in app.receiver.at("/pusher")), "no cache_miss is tried")
+    until(
+        lambda: any(b"cache_miss" in post.body and post.status for post in app.receiver.at("/pusher")),
+        "no cache_miss is tried",
+    )
     del posts["/pusher"]
     app.awaits_webhook("cache_miss", "cache-late")
     client.join("presence-late", "ann")
@@ -362,6 +437,7 @@ def clients_cannot_fill_the_node_with_webhooks(app):
     def metric(name):
         text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
         return int(text.split(f"\nneedletail_{name} ")[1].split()[0])
+
     node, app.receiver.answers["/pusher"] = app.nodes[0], app.receiver.never
     for _ in range(15):
         client = Client(app)
@@ -376,8 +452,12 @@ def clients_cannot_fill_the_node_with_webhooks(app):
     # An eighth of the memory is about 5,000 keys.
     for turn in range(60):
         with closing(Socket(node, path=f"/app/{KEY}?protocol=7")) as socket:
-            socket.send(b"".join(frame(json.dumps({"event": "pusher:subscribe", "data": {"channel": f"{turn}.{n}"}}).encode())
-                                 for n in range(100)))
+            socket.send(
+                b"".join(
+                    frame(json.dumps({"event": "pusher:subscribe", "data": {"channel": f"{turn}.{n}"}}).encode())
+                    for n in range(100)
+                )
+            )
             same([socket.receive()["event"] for _ in range(101)][1:], ["pusher_internal:subscription_succeeded"] * 100)
     until(lambda: "hooks fall behind" in node.log(), "the hook takes every channel_occupied")
     same((metric("hooks_owed") < 5700, metric("hooks_stopped"), metric("hook_drops_total")), (True, 0, dropped))
@@ -393,7 +473,11 @@ def the_rate_limits_strangers_but_not_the_backend(app):
 @case(shared=lambda home: alone(home, "--pusher-max-event", "20KiB", "--max-value", "16KiB"))
 def a_refusal_for_size_names_its_limit(app):
     for path, body, words in [
-        ("events", event(data="x" * 20_481), "content of this event has 20481 bytes, and --pusher-max-event allows 20480"),
+        (
+            "events",
+            event(data="x" * 20_481),
+            "content of this event has 20481 bytes, and --pusher-max-event allows 20480",
+        ),
         ("events", event(channel="cache-a", data="x" * 20_480), "--max-value allows 16384"),
         ("batch_events", {"batch": [event()] * 11}, "Batch too large"),
     ]:
@@ -421,6 +505,7 @@ def pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(node, path
         with open(path) as lines:
             whole = [json.loads(line) for line in lines if line.endswith("\n")]
         return [report for report in whole if report["name"] == name]
+
     until(lambda: reports("pusher:subscription_succeeded"), "pusher-js does not subscribe")
     # These clients never answer or close, like phones that have lost their network.
     with joined(node, "news"), closing(Socket(node)), closing(Stream(node, "/default/subscribe")):

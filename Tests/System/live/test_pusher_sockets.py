@@ -3,6 +3,7 @@
 
 --memory only measures: what a client takes beside a native WebSocket listener.
 """
+
 import json
 import os
 import random
@@ -42,7 +43,9 @@ class Scene(ExitStack):
         self.home = home
 
     def start(self, *flags, env=ENVIRONMENT, name="data", **more):
-        self.node = self.enter_context(Node(binary(), f"{self.home}/{name}", *flags, env=env, shards=2, **more)).wait_ready()
+        self.node = self.enter_context(
+            Node(binary(), f"{self.home}/{name}", *flags, env=env, shards=2, **more)
+        ).wait_ready()
         self.admin = self.node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
         return self.node
 
@@ -51,8 +54,9 @@ class Scene(ExitStack):
         return sum(map(int, re.findall(rf"^needletail_{name}\b\S* (\d+)", text, re.M)))
 
     def cluster(self, count, replicas):
-        return self.enter_context(Spread(binary(), self.home, count, "--pusher-client-events", "--ttl", "4000",
-                                         replicas=replicas, env=APP))
+        return self.enter_context(
+            Spread(binary(), self.home, count, "--pusher-client-events", "--ttl", "4000", replicas=replicas, env=APP)
+        )
 
 
 @contextmanager
@@ -71,6 +75,7 @@ def publish(node, token, key, value):
 
 
 # Channels
+
 
 @case
 def events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(scene):
@@ -123,7 +128,10 @@ def a_member_with_two_tabs_is_one_member_and_leaves_with_the_last(scene):
 def a_client_that_joins_and_leaves_without_waiting_ends_as_it_asked(scene):
     node = scene.start()
     watcher, client = Client(node).join(ROOM, "watcher"), Client(node)
-    join, leave = message("pusher:subscribe", subscription(client.id, ROOM, "bob")), message("pusher:unsubscribe", {"channel": ROOM})
+    join, leave = (
+        message("pusher:subscribe", subscription(client.id, ROOM, "bob")),
+        message("pusher:unsubscribe", {"channel": ROOM}),
+    )
     for pause in range(30):
         client.send(join)
         time.sleep(pause / 10_000)
@@ -188,10 +196,16 @@ def a_user_gets_messages_and_is_terminated(scene):
 @case
 def a_restore_into_a_running_node_leaves_its_webhook_url(scene):
     receiver = scene.enter_context(Receiver())
-    old, new = (scene.start(env=ENVIRONMENT | {"PUSHER_WEBHOOK_URL": f"{receiver.url}/{name}"}, name=name) for name in ("old", "new"))
+    old, new = (
+        scene.start(env=ENVIRONMENT | {"PUSHER_WEBHOOK_URL": f"{receiver.url}/{name}"}, name=name)
+        for name in ("old", "new")
+    )
     stayer = Client(old).join("before")
     receiver.wait("/old", 1)
-    for words in ["backup", f"http://127.0.0.1:{old.port}", "backup"], ["restore", "backup", f"http://127.0.0.1:{new.port}"]:
+    for words in (
+        ["backup", f"http://127.0.0.1:{old.port}", "backup"],
+        ["restore", "backup", f"http://127.0.0.1:{new.port}"],
+    ):
         subprocess.run([binary(), *words], cwd=scene.home, env=ENVIRONMENT, check=True, capture_output=True)
     client = Client(new).join("after")
     paths = until(lambda: {post.path for post in receiver.posts[:] if b'"after"' in post.body}, "no webhook comes")
@@ -199,6 +213,7 @@ def a_restore_into_a_running_node_leaves_its_webhook_url(scene):
 
 
 # Refusals and limits
+
 
 @case
 def what_pusher_refuses_is_refused(scene):
@@ -209,10 +224,15 @@ def what_pusher_refuses_is_refused(scene):
     same([node.ask("GET", path).status for path in (PATH, "/app/other")], [426, 404])
     client, other = Client(node), Client(node).join("news").join("private-a").join("private-encrypted-a")
     good = subscription(client.id, ROOM, "alice")
-    for data in [{"channel": "private-a"}, {"channel": "private-encrypted-a", "auth": KEY + ":" + "0" * 64},
-                 subscription(other.id, "private-a"), subscription(other.id, ROOM, "alice"),
-                 subscription(client.id, "private-b") | {"channel": "private-a"},
-                 good | {"channel_data": '{"user_id":"admin"}'}, good | {"auth": "other" + good["auth"][len(KEY):]}]:
+    for data in [
+        {"channel": "private-a"},
+        {"channel": "private-encrypted-a", "auth": KEY + ":" + "0" * 64},
+        subscription(other.id, "private-a"),
+        subscription(other.id, ROOM, "alice"),
+        subscription(client.id, "private-b") | {"channel": "private-a"},
+        good | {"channel_data": '{"user_id":"admin"}'},
+        good | {"auth": "other" + good["auth"][len(KEY) :]},
+    ]:
         same((data, client.refusal(data)), (data, 401))
     for name in "a/b", "a*", "*", "", "x" * 165, "a b", "#a", "member/{presence-room}/", "../default/a", "é":
         same((name, client.refusal(subscription(client.id, name))), (name, 400))
@@ -244,7 +264,9 @@ def what_pusher_refuses_is_refused(scene):
 def a_connection_has_100_channels_and_a_channel_100_members(scene):
     node = scene.start()
     client = Client(node)
-    client.send(b"".join(message("pusher:subscribe", subscription(client.id, f"presence-{n}", "a")) for n in range(100)))
+    client.send(
+        b"".join(message("pusher:subscribe", subscription(client.id, f"presence-{n}", "a")) for n in range(100))
+    )
     same({client.next()[0] for _ in range(100)}, {SUCCEEDED})
     same(client.refusal({"channel": "one-more"}), 403)
     client.say("pusher:unsubscribe", {"channel": "presence-0"})
@@ -322,10 +344,24 @@ def signed_members_in_rooms_of_100_join_and_stay(scene):
         subprocess.run([binary(), "cert"], cwd=scene.home, check=True, capture_output=True)
         count, tls = 8000, ssl.create_default_context(cafile=f"{scene.home}/tls/ca.pem")
         node = scene.start(
-            "--max-memory", "300MiB", "--client-memory", "106MiB", "--quota-bytes", "16MiB", "--rate", "100/s,200",
-            "--table-read", "granted", "--table-write", "granted",
-            "--tls-cert", f"{scene.home}/tls/cert.pem", "--tls-key", f"{scene.home}/tls/key.pem",
-            launcher=scene.enter_context(limited("members", 2))[0] if os.geteuid() == 0 else ())
+            "--max-memory",
+            "300MiB",
+            "--client-memory",
+            "106MiB",
+            "--quota-bytes",
+            "16MiB",
+            "--rate",
+            "100/s,200",
+            "--table-read",
+            "granted",
+            "--table-write",
+            "granted",
+            "--tls-cert",
+            f"{scene.home}/tls/cert.pem",
+            "--tls-key",
+            f"{scene.home}/tls/key.pem",
+            launcher=scene.enter_context(limited("members", 2))[0] if os.geteuid() == 0 else (),
+        )
     else:
         count, tls, node = 200, None, scene.start("--client-memory", "2MiB", "--max-value", "64KiB")
     members = []
@@ -335,6 +371,7 @@ def signed_members_in_rooms_of_100_join_and_stay(scene):
         if number % 200 == 0:
             for one in members:
                 one.say("pusher:pong")
+
     for number in range(count):
         origin = Origin(node, f"127.1.{number // 250}.{number % 250 + 1}", tls)
         members.append(Client(origin).join(f"presence-{number // 100}", f"user{number}", {"name": f"User {number}"}))
@@ -346,7 +383,10 @@ def signed_members_in_rooms_of_100_join_and_stay(scene):
         same(room, {f"user{n}": {"name": f"User {n}"} for n in range(first, first + 100)})
         room.clear()
         beat(number)
-    same((scene.metric("streams_open"), node.ask("GET", "/admin/problems", token=scene.admin).json["problems"]), (count, []))
+    same(
+        (scene.metric("streams_open"), node.ask("GET", "/admin/problems", token=scene.admin).json["problems"]),
+        (count, []),
+    )
 
 
 @case
@@ -362,6 +402,7 @@ def a_signed_user_has_one_share_on_all_sockets_and_leaves_that_of_the_address(sc
             if any(client.next() == 4100 for _ in range(50)):
                 return count
         raise Failure("the share has no end")
+
     # A socket takes about 50 KB, and one user gets a quarter of the memory.
     count = fill(lambda number: Client(Origin(node, f"127.1.0.{number + 1}")).join(f"presence-{number}", "mallory"))
     same((count, 5 <= count <= 14), (count, True))
@@ -381,7 +422,9 @@ def a_flood_of_public_channels_does_not_delay_the_webhook_of_a_member(scene):
     member = Client(node).join(ROOM, "alice")
     until(lambda: scene.metric("hooks_owed") == 402, "the member is not noted")
     permits.release(50)
-    until(lambda: sum(ROOM.encode() in post.body for post in receiver.at("/w")) >= 2, "the member waits behind the flood")
+    until(
+        lambda: sum(ROOM.encode() in post.body for post in receiver.at("/w")) >= 2, "the member waits behind the flood"
+    )
     permits.release(1000)
     until(lambda: len({str(post.json["events"]) for post in receiver.at("/w")}) == 402, "a webhook is lost", pause=0.05)
     member.close()
@@ -391,8 +434,10 @@ def a_flood_of_public_channels_does_not_delay_the_webhook_of_a_member(scene):
 def a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answer(scene):
     node = scene.start()
     slow = Origin(node, "127.0.0.2", is_slow=True)
-    pings = [(Client, message("pusher:ping"), {"event": "pusher:pong", "data": "{}"}),
-             (Socket, frame(b'{"id":1,"op":"ping"}'), {"id": 1, "status": 200})]
+    pings = [
+        (Client, message("pusher:ping"), {"event": "pusher:pong", "data": "{}"}),
+        (Socket, frame(b'{"id":1,"op":"ping"}'), {"id": 1, "status": 200}),
+    ]
     for connect, ping, pong in pings:
         client, sent = connect(slow), 0
         while select.select([], [client.socket], [], 0.5)[1]:
@@ -421,6 +466,7 @@ def a_client_that_is_half_a_mebibyte_behind_still_hears_of_a_new_member(scene):
 
 # One world
 
+
 @case
 def http_and_redis_share_the_channels(scene):
     node = scene.start()
@@ -432,8 +478,11 @@ def http_and_redis_share_the_channels(scene):
     trigger(node, "private-a", "sold", "7")
     same(client.next(), ("sold", "private-a", "7"))
     same([json.loads(stream.message()[1]), json.loads(hearer.reply()[2])], [{"event": "sold", "data": "7"}] * 2)
-    for value, event in [({"event": "a", "data": {"b": [1]}}, ("a", '{"b":[1]}')), ("text", ("message", "text")),
-                         ({"event": "pusher:error"}, ("message", '{"event":"pusher:error"}'))]:
+    for value, event in [
+        ({"event": "a", "data": {"b": [1]}}, ("a", '{"b":[1]}')),
+        ("text", ("message", "text")),
+        ({"event": "pusher:error"}, ("message", '{"event":"pusher:error"}')),
+    ]:
         same(publish(node, backend, "private-a", value), 202)
         same(client.next()[::2], event)
     redis("PUBLISH", "__topic__:pusher/private-a", '{"event":"c","data":"d"}')
@@ -456,7 +505,13 @@ def a_read_rule_opens_only_public_channels(scene):
     user, guest = granted("alice"), granted("bob", read=["pusher/private-a"], write=["pusher/private-a"])
     member = Client(node).join(ROOM, "alice", "a secret")
     trigger(node, "private-cache-a", data="a secret")
-    hidden = ["private-a", "private-encrypted-a", ROOM, "%23server-to-user-alice", "member%2F%7Bpresence-room%7D%2Falice"]
+    hidden = [
+        "private-a",
+        "private-encrypted-a",
+        ROOM,
+        "%23server-to-user-alice",
+        "member%2F%7Bpresence-room%7D%2Falice",
+    ]
     for key in ["news", *hidden]:
         for token, status in (None, 401), (user, 403), (guest, 403):
             Stream(node, f"/pusher/subscribe/{key}", token, status=status)
@@ -466,7 +521,10 @@ def a_read_rule_opens_only_public_channels(scene):
         stranger = None if rule == "public" else user
         for key in hidden:
             Stream(node, f"/pusher/subscribe/{key}", user, status=403)
-        everything, own = Stream(node, "/subscribe?topic=pusher/*", stranger), Stream(node, "/pusher/subscribe/private-a", guest)
+        everything, own = (
+            Stream(node, "/subscribe?topic=pusher/*", stranger),
+            Stream(node, "/pusher/subscribe/private-a", guest),
+        )
         same(node.ask("PUT", f"/{rule}", {"read": "owner"}, scene.admin).status, 200)
         same(b"secret" in node.ask("GET", "/pusher/store", token=stranger).body, False)
         same([publish(node, token, "news", 1) for token in (None, user, guest)], [401, 403, 403])
@@ -478,6 +536,7 @@ def a_read_rule_opens_only_public_channels(scene):
             trigger(node, ROOM)
             trigger(node, "news")
             return select.select([everything.socket], [], [], 0.2)[0]
+
         until(hears, "a public channel is not heard")
         same(everything.next(), ("Published", "news"))
     redis = Redis(node)
@@ -518,22 +577,32 @@ def without_the_variables_the_paths_are_ordinary_and_private_channels_stay_close
     Socket(node, path=PATH, status=404)
     user = granted("alice")
     same([node.ask("PUT", f"/{table}/key/a", {"value": 1}, user).status for table in ("app", "apps")], [201, 201])
-    same([b"a secret" in node.ask("GET", "/pusher/store", token=token).body for token in (scene.admin, user, None)],
-         [True, False, False])
+    same(
+        [b"a secret" in node.ask("GET", "/pusher/store", token=token).body for token in (scene.admin, user, None)],
+        [True, False, False],
+    )
     same(node.ask("PUT", "/pusher/key/member%2F%7Bpresence-room%7D%2Fbob", {"value": 1}, user).status, 403)
 
 
 # Several nodes
 
+
 def agree(clients, nodes, expected):
     """Waits until every client's list, and that of each node, is `expected`."""
     for client in clients:
+
         def has_all():
             client.heard()
             return client.members[ROOM] == {user: {"name": user} for user in expected}
+
         until(has_all, "a client's list stays wrong", seconds=PATIENCE_S, pause=0.05)
     for node in nodes:
-        until(lambda: users(node) == sorted(expected), f"the list of {node.name} stays wrong", seconds=PATIENCE_S, pause=0.05)
+        until(
+            lambda: users(node) == sorted(expected),
+            f"the list of {node.name} stays wrong",
+            seconds=PATIENCE_S,
+            pause=0.05,
+        )
 
 
 def members_come_and_go(cluster, victim):
@@ -544,6 +613,7 @@ def members_come_and_go(cluster, victim):
 
     def check():
         agree([client for _, _, client in tabs], cluster.living, {user for user, _, _ in tabs})
+
     for user in [*range(100), *range(20)]:
         join(user, chance.choice(cluster.nodes))
     check()
@@ -594,10 +664,21 @@ def events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
             trigger(newcomer, channel, data=(data := str(time.monotonic())))
             same([client.next() for client in clients], [("news", channel, data)] * 4)
         return data
-    until(lambda: all_hear() and any(newcomer.address in group for group in newcomer.map()["groups"])
-          and not newcomer.map()["moving"], "no group moves", seconds=PATIENCE_S)
+
+    until(
+        lambda: (
+            all_hear()
+            and any(newcomer.address in group for group in newcomer.map()["groups"])
+            and not newcomer.map()["moving"]
+        ),
+        "no group moves",
+        seconds=PATIENCE_S,
+    )
     data = all_hear()
-    until(lambda: Client(cluster.strangers(channels[-1], "pusher")[0]).join(channels[-1]).next()[2] == data, "the cache is old")
+    until(
+        lambda: Client(cluster.strangers(channels[-1], "pusher")[0]).join(channels[-1]).next()[2] == data,
+        "the cache is old",
+    )
     same(call(newcomer, "users/alice/terminate_connections", {}).status, 200)
     same([(client.error()[0], client.next()) for client in clients], [(4009, 4009)] * 4)
 
@@ -609,10 +690,17 @@ def nodes_that_disagree_about_the_app_refuse_to_join(scene):
         node.environment = environment
         scene.callback(node.kill)
         return node.start(member)
+
     first, plain = start(1, APP).wait_ready(), start(2, {}).wait_ready()
-    for number, (environment, flags, member) in enumerate([
-            ({}, [], first), (APP | {"PUSHER_APP_SECRET": "another"}, [], first), (APP, ["--pusher-client-events"], first),
-            (APP, [], plain)], 3):
+    for number, (environment, flags, member) in enumerate(
+        [
+            ({}, [], first),
+            (APP | {"PUSHER_APP_SECRET": "another"}, [], first),
+            (APP, ["--pusher-client-events"], first),
+            (APP, [], plain),
+        ],
+        3,
+    ):
         start(number, environment, *flags, member=member).ends_with("disagree about Pusher's app")
     start(7, APP, member=first).wait_ready()
 
@@ -627,10 +715,12 @@ def a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene):
         def resident():
             with open(f"/proc/{node.process.pid}/statm") as file:
                 return int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE")
+
         clients = [connect(node, number) for number in range(200)]
         before = resident()
         clients += [connect(node, number) for number in range(200, 200 + options.clients)]
         return (resident() - before) // options.clients
+
     native = bytes_each("native", lambda node, number: Socket(node, path=f"/default/subscribe/private-user.{number}"))
     pusher = bytes_each("pusher", lambda node, number: Client(node).join(f"private-user.{number}"))
     print(f"a native listener takes {native} bytes, and a Pusher client {pusher}")

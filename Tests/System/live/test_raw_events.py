@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Raw and named events, CORS, messages that are not stored, and listeners whose credentials expire."""
+
 import json
 import sys
 from contextlib import suppress
@@ -14,6 +15,7 @@ from live.scene import KEYS, Scene, listening, messages_cross_protocols, refusal
 
 # Raw and named events
 
+
 @case
 def raw_data_is_the_value_and_cannot_forge_an_event(scene):
     node = scene.start()
@@ -21,9 +23,16 @@ def raw_data_is_the_value_and_cannot_forge_an_event(scene):
     streams = [Stream(node, f"{path}?raw=true") for path in ("/t/subscribe/k", "/t/subscribe/k", "/t/subscribe")]
     deep = json.loads("[" * 63 + "]" * 63)
     long = "a line\n" * 30_000
-    cases = [("a\r\n\r\nevent: bye\rid: 7\n", "a\n\nevent: bye\nid: 7\n"), (" é\"\\", " é\"\\"), ("", ""), (7, "7"),
-             ({"value": [1, "a\nb"]}, r'{"value":[1,"a\nb"]}'), (deep, "[" * 63 + "]" * 63),
-             ("\r\r\n\n\r" * 20_000, "\n" * 80_000), (long, long)]
+    cases = [
+        ("a\r\n\r\nevent: bye\rid: 7\n", "a\n\nevent: bye\nid: 7\n"),
+        (' é"\\', ' é"\\'),
+        ("", ""),
+        (7, "7"),
+        ({"value": [1, "a\nb"]}, r'{"value":[1,"a\nb"]}'),
+        (deep, "[" * 63 + "]" * 63),
+        ("\r\r\n\n\r" * 20_000, "\n" * 80_000),
+        (long, long),
+    ]
     for value, data in [(None, "<b>first</b>"), *cases]:
         if value is not None:
             scene.put("/t/key/k", value)
@@ -45,6 +54,7 @@ def many_raw_or_named_streams_of_a_long_record_share_its_memory(scene):
     def peak_mb():
         with open(f"/proc/{node.process.pid}/status") as status:
             return next(int(line.split()[1]) for line in status if line.startswith("VmHWM")) >> 10
+
     before = peak_mb()
     for query in ("event=news", "raw=true"):
         streams = [Stream(node, f"/t/subscribe/k?{query}") for _ in range(100)]
@@ -57,7 +67,10 @@ def many_raw_or_named_streams_of_a_long_record_share_its_memory(scene):
 @case
 def named_events_keep_their_names_after_a_reconnect(scene):
     node = scene.start()
-    each, all_one = Stream(node, "/subscribe?topic=t/*&event=*&raw=true"), Stream(node, "/t/subscribe?event=news&datastar=%7B%7D")
+    each, all_one = (
+        Stream(node, "/subscribe?topic=t/*&event=*&raw=true"),
+        Stream(node, "/t/subscribe?event=news&datastar=%7B%7D"),
+    )
     listening(node, "/t/subscribers/k", 2)
     scene.put("/t/key/a%0Ab/c", "x")
     same(each.message(), ("t/a%0Ab/c", "x"))
@@ -69,6 +82,7 @@ def named_events_keep_their_names_after_a_reconnect(scene):
         scene.put("/t/key/k", "y")
         same(each.message(), ("t/k", "y"))
         return each.id
+
     until(gets_an_id, "no event has an id")
     each.close()
     scene.put("/t/key/missed", "z")
@@ -85,10 +99,15 @@ def a_holder_reads_the_entries_of_a_log_raw(scene):
     same(scene.status("POST", "/t/append/log", "<li>1</li>"), 201)
     stream = Stream(node, "/t/subscribe/log?from=start&raw=true&event=*&hold=online/alice", scene.alice)
     same([stream.message(), stream.message()[0]], [("t/log", "<li>1</li>"), "following"])
-    same([scene.status("POST", "/t/append/log", {"value": 2}), scene.status("POST", "/t/publish/log", "typing")], [201, 202])
+    same(
+        [scene.status("POST", "/t/append/log", {"value": 2}), scene.status("POST", "/t/publish/log", "typing")],
+        [201, 202],
+    )
     same([stream.message(), stream.message()], [("t/log", '{"value":2}'), ("t/log", "typing")])
     same(scene.status("POST", "/t/append/log", "missed"), 201)
-    again = Stream(node, "/t/subscribe/log?raw=true&hold=t/log&linger=1ms", scene.alice, [f"Last-Event-ID: {stream.id}"])
+    again = Stream(
+        node, "/t/subscribe/log?raw=true&hold=t/log&linger=1ms", scene.alice, [f"Last-Event-ID: {stream.id}"]
+    )
     same(again.message(), (None, "missed"))
     again.close()
     same([stream.message(), stream.message()], [("t/log", "missed"), ("t/log", "")])
@@ -101,13 +120,24 @@ def each_named_origin_may_send_credentials_also_when_refused(scene):
     def allowed(answer):
         same(answer.headers["vary"], "Origin")
         return answer.headers.get("access-control-allow-origin"), answer.headers.get("access-control-allow-credentials")
+
     scene.rules("own", read="owner")
-    for origin, expected in [("https://a.example", "true"), ("http://b.example:8080", "true"), ("https://c.example", None)]:
+    for origin, expected in [
+        ("https://a.example", "true"),
+        ("http://b.example:8080", "true"),
+        ("https://c.example", None),
+    ]:
         header = [f"Origin: {origin}"]
         answers = [node.ask("PUT", f"/t/key/{key}", {"value": 1}, scene.alice, header) for key in KEYS]
-        answers += [node.ask(method, path, headers=more + header) for method, path, more in [
-            ("GET", "/t/key/k1", []), ("OPTIONS", "/t/key/k", []), ("GET", "/t/key/%zz", []),
-            ("PUT", "/t/key/k", ["Content-Length: 99999999999"])]]
+        answers += [
+            node.ask(method, path, headers=more + header)
+            for method, path, more in [
+                ("GET", "/t/key/k1", []),
+                ("OPTIONS", "/t/key/k", []),
+                ("GET", "/t/key/%zz", []),
+                ("PUT", "/t/key/k", ["Content-Length: 99999999999"]),
+            ]
+        ]
         answers += [Stream(node, path, scene.alice, header).answer for path in ("/t/subscribe", "/own/subscribe/k")]
         same({allowed(answer) for answer in answers}, {(expected and origin, expected)})
 
@@ -121,6 +151,7 @@ def a_star_among_the_origins_lets_all_others_read_without_credentials(scene):
 
 
 # Messages that are not stored
+
 
 def fill(scene, count, value):
     same(scene.node.ask("POST", "/t/store", {f"k{number}": value for number in range(count)}, scene.alice).status, 200)
@@ -182,7 +213,9 @@ def lost_messages_are_counted_before_a_listing_begins_again(scene):
     count = 0
     while count < 31:
         event = stream.event()
-        count += 1 if event["event"] == "Published" or event.get("value", {}).get("value") == 1 else event.get("skipped", 0)
+        count += (
+            1 if event["event"] == "Published" or event.get("value", {}).get("value") == 1 else event.get("skipped", 0)
+        )
     same(count, 31)
 
 
@@ -197,8 +230,13 @@ def a_message_reaches_every_protocol_from_every_protocol(scene):
     redis("PUBLISH", "__topic__:u/k", b"\xff\x00")
     same(stream.message(), (None, "/wA="))
     same(scene.status("POST", "/t/publish/k", "x" * 70_000), 413)
-    same([refusal(redis, "PUBLISH", *words) for words in [("__topic__:t", 1), ("__topic__:_accounts/a", 1), ("__topic__:t/k", "x" * 70_000)]],
-         ["ERR"] * 3)
+    same(
+        [
+            refusal(redis, "PUBLISH", *words)
+            for words in [("__topic__:t", 1), ("__topic__:_accounts/a", 1), ("__topic__:t/k", "x" * 70_000)]
+        ],
+        ["ERR"] * 3,
+    )
 
 
 @case
@@ -208,16 +246,30 @@ def a_message_needs_the_rights_that_a_record_would(scene):
     scene.rules("rooms", read="granted", write="granted")
     scene.put("/own/key/hers", 1)
     guest = granted("guest", read=["rooms/7"], write=["rooms/7"])
-    same([node.ask("POST", "/own/publish/k", {"value": 1}).status, scene.status("POST", "/own/publish/hers", 1, scene.bob),
-          scene.status("POST", "/rooms/publish/7", 1), scene.status("POST", "/rooms/publish/8", 1, guest),
-          Socket(node)("publish", table="own", key="k", value=1), Socket(node, guest)("publish", table="rooms", key="8", value=1)],
-         [401, 401, 403, 403, 401, 403])
+    same(
+        [
+            node.ask("POST", "/own/publish/k", {"value": 1}).status,
+            scene.status("POST", "/own/publish/hers", 1, scene.bob),
+            scene.status("POST", "/rooms/publish/7", 1),
+            scene.status("POST", "/rooms/publish/8", 1, guest),
+            Socket(node)("publish", table="own", key="k", value=1),
+            Socket(node, guest)("publish", table="rooms", key="8", value=1),
+        ],
+        [401, 401, 403, 403, 401, 403],
+    )
     for command in [("PUBLISH", "__topic__:own/hers", 1), ("PUBLISH", "__topic__:rooms/7", 1)]:
         same(refusal(scene.redis("bob"), *command), "NOPERM")
-    bobs, guests, redis = Stream(node, "/own/subscribe", scene.bob), Stream(node, "/rooms/subscribe/7", guest), scene.redis("bob")
+    bobs, guests, redis = (
+        Stream(node, "/own/subscribe", scene.bob),
+        Stream(node, "/rooms/subscribe/7", guest),
+        scene.redis("bob"),
+    )
     redis("PSUBSCRIBE", "*")
     redis("SUBSCRIBE", "__topic__:rooms/7")
-    until(lambda: node.ask("GET", "/rooms/subscribers/7", token=scene.admin).json == {"count": 1}, "the guest does not listen")
+    until(
+        lambda: node.ask("GET", "/rooms/subscribers/7", token=scene.admin).json == {"count": 1},
+        "the guest does not listen",
+    )
     same(scene.status("POST", "/rooms/publish/7", "secret", guest), 202)
     same(guests.event()["value"]["owner"], "app:guest")
     same(scene.redis("alice")("PUBLISH", "__topic__:own/k", "secret"), 0)
@@ -262,13 +314,20 @@ def a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_record(
 
 # Credentials that expire
 
+
 @case
 def a_stream_that_outlives_its_token_shows_only_public_records(scene):
-    node, short = scene.start("--test-routes", "--heartbeat", "1h", "--idle-timeout", "1h", shards=1), granted("root", 600, needletail="admin")
+    node, short = (
+        scene.start("--test-routes", "--heartbeat", "1h", "--idle-timeout", "1h", shards=1),
+        granted("root", 600, needletail="admin"),
+    )
     redis = scene.redis()
     redis("SET", "hidden", 1)
     same(node.ask("GET", "/default/key/hidden").status != 200, True)
-    streams, idle = [Stream(node, "/default/subscribe", short), Socket(node, short, "/default/subscribe")], Socket(node, short)
+    streams, idle = (
+        [Stream(node, "/default/subscribe", short), Socket(node, short, "/default/subscribe")],
+        Socket(node, short),
+    )
     same([stream.event()["key"] for stream in streams], ["hidden"] * 2)
     node.advance_clock(601)
     redis("SET", "hidden", 2)

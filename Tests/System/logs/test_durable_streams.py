@@ -3,6 +3,7 @@
 
 Access rules, quotas, kills, the other ways to the same log, and a cluster.
 """
+
 import http.client
 import json
 import random
@@ -27,7 +28,9 @@ JSON, TEXT, BYTES = ({"Content-Type": name} for name in ("application/json", "te
 
 
 def start(home, *options):
-    return Node(binary(), home + "/data", *options, shards=2, env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}).wait_ready()
+    return Node(
+        binary(), home + "/data", *options, shards=2, env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
+    ).wait_ready()
 
 
 def log_in(node, user):
@@ -90,7 +93,12 @@ def rules_owners_and_topic_lists_hold(home):
             bob(401, method, "/t/log/a", TEXT, "x")
         same(node.ask("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status, 200)
         same(alice(200, "GET", "/t/log/a").headers["Cache-Control"][:8], "private,")
-        for method, query in ("HEAD", ""), ("GET", ""), ("GET", "?offset=-1&live=sse"), ("GET", "?offset=now&live=long-poll"):
+        for method, query in (
+            ("HEAD", ""),
+            ("GET", ""),
+            ("GET", "?offset=-1&live=sse"),
+            ("GET", "?offset=now&live=long-poll"),
+        ):
             nobody(401, method, "/t/log/a" + query)
             bob(403, method, "/t/log/a" + query)
         same(nobody(200, "GET", "/t/log/a?access_token=" + log_in(node, "alice")).body, b"secret")
@@ -137,8 +145,16 @@ def pages_of_other_origins_may_send_and_see_the_fields(home):
         page = {"Origin": "https://example.com"}
         allowed = Client(node)(204, "OPTIONS", "/t/log/a", {**page, "Access-Control-Request-Method": "POST"}).headers
         exposed = Client(node)(404, "GET", "/t/log/a", page).headers
-        same({"Authorization", "Producer-Id"} - set(", ".join(allowed.get_all("Access-Control-Allow-Headers")).split(", ")), set())
-        same({"ETag", "Stream-Next-Offset"} - set(", ".join(exposed.get_all("Access-Control-Expose-Headers")).split(", ")), set())
+        same(
+            {"Authorization", "Producer-Id"}
+            - set(", ".join(allowed.get_all("Access-Control-Allow-Headers")).split(", ")),
+            set(),
+        )
+        same(
+            {"ETag", "Stream-Next-Offset"}
+            - set(", ".join(exposed.get_all("Access-Control-Expose-Headers")).split(", ")),
+            set(),
+        )
 
 
 @case
@@ -167,7 +183,9 @@ def a_slow_reader_gets_every_byte_and_then_the_end(home):
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a", TEXT)
         stream = events(alice.open("GET", "/t/log/a?offset=-1&live=sse"))
-        texts = [f" {number}\n\n ".encode() + b"x" * (1_000_000 if number % 50 == 7 else 20_000) for number in range(120)]
+        texts = [
+            f" {number}\n\n ".encode() + b"x" * (1_000_000 if number % 50 == 7 else 20_000) for number in range(120)
+        ]
         for text in texts:
             alice(204, "POST", "/t/log/a", TEXT, text)
         alice(204, "POST", "/t/log/a", {"Stream-Closed": "true"})
@@ -182,8 +200,13 @@ def pipelined_requests_keep_their_order_around_a_long_poll(home):
         token = log_in(node, "alice")
         for key in "abcd":
             path = "/t/log/" + key
-            link.send(request("PUT", path, [0], token) + request("POST", path, 1, token) + request("GET", path)
-                      + request("GET", path + "?offset=now&live=long-poll") + request("DELETE", path, None, token))
+            link.send(
+                request("PUT", path, [0], token)
+                + request("POST", path, 1, token)
+                + request("GET", path)
+                + request("GET", path + "?offset=now&live=long-poll")
+                + request("DELETE", path, None, token)
+            )
             same((link.read().status, link.read().status, link.read().json), (201, 204, [0, 1]))
             until(lambda: node.ask("GET", "/t/subscribers/" + key).json["count"] == 1, "the poll does not wait")
             Client(node, token)(204, "POST", path, JSON, "2")
@@ -213,7 +236,11 @@ def a_long_fork_is_exact_and_counts_against_its_maker(home):
         alice.fork(507, "/t/log/hers", "/t/log/source")
         alice(404, "GET", "/t/log/hers")
         bob.fork(201, "/t/log/his", "/t/log/source", {"Stream-Fork-Offset": offsets[17], "Stream-Fork-Sub-Offset": "5"})
-        same(b"".join(chunk.body for chunk in bob.chunks("/t/log/his", offsets[2])) == b"".join(parts[3:18]) + parts[18][:5], True)
+        same(
+            b"".join(chunk.body for chunk in bob.chunks("/t/log/his", offsets[2]))
+            == b"".join(parts[3:18]) + parts[18][:5],
+            True,
+        )
         bob.fork(507, "/t/log/second", "/t/log/his")
         for status, key in (201, "second"), (201, "third"), (507, "fourth"):
             bob.fork(status, "/t/log/" + key, "/t/log/his", {"Stream-Fork-Offset": offsets[0]})
@@ -257,7 +284,9 @@ class Producing(threading.Thread):
         turn, is_open = 0, False
         while (self.is_running or is_open) and not self.refusal:
             try:
-                answer = self.clients[turn % len(self.clients)].ask("POST", self.path, producer(self.count), str(self.count))
+                answer = self.clients[turn % len(self.clients)].ask(
+                    "POST", self.path, producer(self.count), str(self.count)
+                )
             except (OSError, http.client.HTTPException):
                 answer = Answer(503, {}, b"")
             is_open = answer.status == 503
@@ -297,8 +326,15 @@ def an_append_that_a_full_node_refuses_is_not_stored(home):
                     refused = 0
                 except Refusal:
                     refused += 1
-        for value, fields in enumerate([{**JSON, "Stream-Seq": "1"}, {**producer(0), "Producer-Epoch": "9" * 15},
-                                        producer(0, "new"), {**JSON, "Stream-Seq": "2" * 200, "Stream-Closed": "true"}], 1):
+        for value, fields in enumerate(
+            [
+                {**JSON, "Stream-Seq": "1"},
+                {**producer(0), "Producer-Epoch": "9" * 15},
+                producer(0, "new"),
+                {**JSON, "Stream-Seq": "2" * 200, "Stream-Closed": "true"},
+            ],
+            1,
+        ):
             statuses = [alice.ask("POST", "/t/log/a", fields, str(value)).status for _ in range(3)]
             same((statuses, alice.messages("/t/log/a").count(value)), (statuses, int(min(statuses) < 300)))
         same(507 in statuses, True)
@@ -318,8 +354,12 @@ def an_append_that_a_full_disk_refuses_is_not_stored(home):
                 alice(201, "PUT", "/t/log/a", JSON)
                 disk.fill()
                 for value in "x" * 100_000, "x" * size, 1:
-                    while alice.ask("POST", "/t/log/a", {**producer(count), "Stream-Seq": f"{count:0200}"},
-                                    json.dumps(value)).status == 200:
+                    while (
+                        alice.ask(
+                            "POST", "/t/log/a", {**producer(count), "Stream-Seq": f"{count:0200}"}, json.dumps(value)
+                        ).status
+                        == 200
+                    ):
                         count += 1
                 same(alice(200, "GET", "/t/key/a").json["value"]["count"], count)
             disk.free()
@@ -360,7 +400,9 @@ def an_entry_that_is_too_long_as_json_gets_304_or_413_and_can_be_skipped(home):
         same(first.json, [{"f": "before"}])
         path = "/default/log/s?offset=" + first.headers["Stream-Next-Offset"]
         nobody(304, "GET", path, {"If-None-Match": "*"})
-        same(nobody.messages("/default/log/s", nobody(413, "GET", path).headers["Stream-Next-Offset"]), [{"f": "after"}])
+        same(
+            nobody.messages("/default/log/s", nobody(413, "GET", path).headers["Stream-Next-Offset"]), [{"f": "after"}]
+        )
 
 
 @case
@@ -380,7 +422,9 @@ def many_readers_of_long_entries_each_get_their_own(home):
     with start(home, "--max-value", "1536KiB", "--client-memory", "8MiB") as node:
         alice = Client(node, log_in(node, "alice"))
         offsets = [alice(201, "PUT", "/t/log/a", TEXT).headers["Stream-Next-Offset"]]
-        offsets += [alice(204, "POST", "/t/log/a", TEXT, str(n) * 1_200_000).headers["Stream-Next-Offset"] for n in range(3)]
+        offsets += [
+            alice(204, "POST", "/t/log/a", TEXT, str(n) * 1_200_000).headers["Stream-Next-Offset"] for n in range(3)
+        ]
         readers = [Connection(node) for _ in range(24)]
         for number, reader in enumerate(readers):
             reader.send(request("GET", "/t/log/a?offset=" + offsets[number % 3]))
@@ -414,11 +458,18 @@ def producers_readers_and_forks_change_nodes_in_a_cluster(home):
         for node in nodes:
             node.start(None if node is nodes[0] else nodes[0]).wait_ready()
         admin, token = log_in(nodes[0], "admin"), log_in(nodes[0], "alice")
-        eventually(lambda: nodes[0].ask("PUT", "/strong", {"consistency": "strong"}, admin).status == 200, "no strong table")
+        eventually(
+            lambda: nodes[0].ask("PUT", "/strong", {"consistency": "strong"}, admin).status == 200, "no strong table"
+        )
         clients = [Client(node, token) for node in nodes]
         for node in nodes:
-            eventually(lambda: node.ask("GET", "/strong").json.get("consistency") == "strong"
-                       and node.ask("GET", "/apikeys", token=token).status == 200, "a node lacks the rule or the user")
+            eventually(
+                lambda: (
+                    node.ask("GET", "/strong").json.get("consistency") == "strong"
+                    and node.ask("GET", "/apikeys", token=token).status == 200
+                ),
+                "a node lacks the rule or the user",
+            )
         for table in "eventual", "strong":
             path = f"/{table}/log/a"
             offset = clients[0](201, "PUT", path, JSON, "-1").headers["Stream-Next-Offset"]

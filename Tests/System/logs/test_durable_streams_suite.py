@@ -9,6 +9,7 @@ repository. PATTERN chooses tests by name. The suite's subscriptions, which a no
 
 It needs node and esbuild (apt-get install nodejs esbuild), and no npm: the files in stand-ins take the place of three packages.
 """
+
 import json
 import os
 import subprocess
@@ -45,8 +46,20 @@ def bundle(sources, home):
     paths["@durable-streams/client"] = [sources + "/packages/client/src/index.ts"]
     with open(home + "/tsconfig.json", "w") as file:
         json.dump({"compilerOptions": {"baseUrl": "/", "paths": paths}}, file)
-    subprocess.run(["esbuild", "main.mjs", "--bundle", "--platform=node", "--format=esm", "--tsconfig=tsconfig.json",
-                    "--outfile=suite.mjs", "--log-level=error"], cwd=home, check=True)
+    subprocess.run(
+        [
+            "esbuild",
+            "main.mjs",
+            "--bundle",
+            "--platform=node",
+            "--format=esm",
+            "--tsconfig=tsconfig.json",
+            "--outfile=suite.mjs",
+            "--log-level=error",
+        ],
+        cwd=home,
+        check=True,
+    )
     return home + "/suite.mjs"
 
 
@@ -70,7 +83,9 @@ def the_conformance_suite(home):
             yield from play(suite, cluster.nodes[-1])
     else:
         with ExitStack() as stack:
-            nodes = [stack.enter_context(Member(number, [binary(), "--engine", engine()], home)) for number in (2, 3, 1)]
+            nodes = [
+                stack.enter_context(Member(number, [binary(), "--engine", engine()], home)) for number in (2, 3, 1)
+            ]
             for node in nodes:
                 node.start(None if node is nodes[0] else nodes[0]).wait_ready()
             admin, rules = log_in(node, "admin"), {"consistency": options.cluster}

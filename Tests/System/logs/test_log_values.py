@@ -3,6 +3,7 @@
 
 --memory runs no test: it prints the memory that an entry takes beyond its own bytes.
 """
+
 import pathlib
 import subprocess
 import sys
@@ -76,11 +77,14 @@ def a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(place
             same(numbers(redis, key), [n for n in range(21, 102) if n not in (26, 99)])
             same((redis("XPENDING", key, "group")[0], redis("TTL", key) > 0), (3, True))
         same((redis("DBSIZE"), sorted(redis("KEYS", "*"))), (6, keys))
+
     for shards in [3, 1]:
         node.kill()
         check(node := place.node(shards=shards))
-    for words in [["backup", f"http://127.0.0.1:{node.port}", "backup", "--dir", node.directory],
-                  ["restore", "backup", "restored"]]:
+    for words in [
+        ["backup", f"http://127.0.0.1:{node.port}", "backup", "--dir", node.directory],
+        ["restore", "backup", "restored"],
+    ]:
         subprocess.run([binary(), *words], cwd=place.folder, check=True, capture_output=True)
     check(place.node(name="restored"))
 
@@ -206,10 +210,18 @@ def a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
         redis("RENAME", target, "moved")
         redis("XADD", "moved", "*", "n", 3)
         same((numbers(redis, "moved"), numbers(redis, "short")), ([0, 1, 2, 3], [0, 1, 2]))
-    for words in [("MOVE", "long", 1)] + [(verb, "long", to) for verb in ["COPY", "RENAME"] for to in ["{long}1", "a", "b", "c"]]:
+    for words in [("MOVE", "long", 1)] + [
+        (verb, "long", to) for verb in ["COPY", "RENAME"] for to in ["{long}1", "a", "b", "c"]
+    ]:
         same("cannot be renamed" in refusal(redis, *words), True)
     same((redis("TYPE", "long"), numbers(redis, "long"), redis("DBSIZE")), ("stream", list(range(30)), 3))
-    for words in [("GET", "long"), ("LPUSH", "long", 1), ("HGETALL", "long"), ("SORT", "long"), ("ZUNION", 2, "a", "long")]:
+    for words in [
+        ("GET", "long"),
+        ("LPUSH", "long", 1),
+        ("HGETALL", "long"),
+        ("SORT", "long"),
+        ("ZUNION", 2, "a", "long"),
+    ]:
         same(refusal(redis, *words)[:9], "WRONGTYPE")
 
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Appending to logs and following them, over HTTP, Server-Sent Events and WebSocket."""
+
 import re
 import shutil
 import socket
@@ -38,16 +39,26 @@ class Writer(Connection):
 
     def append_once(self, path, value, key, status=201, headers=()):
         """Returns the offset, and whether the answer is a replay."""
-        answer = self.expect(status, "POST", "/" + path.replace("/", "/append/", 1), {"value": value}, self.own,
-                             [f"Idempotency-Key: {key}", *headers])
+        answer = self.expect(
+            status,
+            "POST",
+            "/" + path.replace("/", "/append/", 1),
+            {"value": value},
+            self.own,
+            [f"Idempotency-Key: {key}", *headers],
+        )
         return answer.json.get("offset"), answer.headers.get("idempotent-replayed") == "true"
 
     def spread(self, entries):
         offsets = []
         for first in range(0, len(entries), 100):
-            batch = entries[first:first + 100]
-            self.send(b"".join(request("POST", "/" + path.replace("/", "/append/", 1), {"value": value}, self.own)
-                               for path, value in batch))
+            batch = entries[first : first + 100]
+            self.send(
+                b"".join(
+                    request("POST", "/" + path.replace("/", "/append/", 1), {"value": value}, self.own)
+                    for path, value in batch
+                )
+            )
             for _ in batch:
                 answer = self.read()
                 if answer.status != 201:
@@ -159,8 +170,14 @@ def a_wrong_append_is_refused_and_adds_nothing(home):
             alice.do(412, "POST", "/t/append/log", one, [condition])
         for query in ["keep=-1", "keep=1&keep=2", "keep_for=soon", "keep_bytes=", "kept=1", "ttl=0"]:
             alice.do(400, "POST", f"/t/append/log?{query}", one)
-        for target in ["subscribe/log?from=now", "subscribe/log?from=-10001", "subscribe?from=start", "key/log?from=1",
-                       f"subscribe?key=a&key=b&from={ZERO}", "subscribe/log?from=t/other:start"]:
+        for target in [
+            "subscribe/log?from=now",
+            "subscribe/log?from=-10001",
+            "subscribe?from=start",
+            "key/log?from=1",
+            f"subscribe?key=a&key=b&from={ZERO}",
+            "subscribe/log?from=t/other:start",
+        ]:
             alice.do(400, "GET", "/t/" + target)
         same(alice.do(200, "GET", "/t/key/log")["value"]["count"], 1)
         alice.do(201, "POST", "/t/append/log", one, ['If-Match: "1"'])
@@ -172,10 +189,20 @@ def a_reader_begins_where_it_asks_and_goes_on_live(home):
         alice = Writer(node)
         for key in "abcd":
             offsets = alice.append(f"t/{key}", *range(600))
-            firsts = {"": 600, "?from=end": 600, "?from=start": 0, "?from=-20": 580, "?from=-0": 600,
-                      f"?from={offsets[99]}": 100, "?from=-2&initial=false": 598}
-            readers = [(kind(node, f"/t/subscribe/{key}{query}"), first)
-                       for query, first in firsts.items() for kind in [Events, Talk]]
+            firsts = {
+                "": 600,
+                "?from=end": 600,
+                "?from=start": 0,
+                "?from=-20": 580,
+                "?from=-0": 600,
+                f"?from={offsets[99]}": 100,
+                "?from=-2&initial=false": 598,
+            }
+            readers = [
+                (kind(node, f"/t/subscribe/{key}{query}"), first)
+                for query, first in firsts.items()
+                for kind in [Events, Talk]
+            ]
             for reader, first in readers:
                 same(reader.backlog(), list(range(first, 600)))
             body = b'{"value":{\n"a":\r\n1}}'
@@ -387,7 +414,7 @@ def after_reset_a_reader_gets_no_entry_before_its_offset(home):
             unknown = offsets[seen][:-1] + "7"
             reader = Events(node, f"/t/subscribe/k?from={unknown}")
             reader.expect("reset", key="k", offset=unknown)
-            same(reader.backlog(), values[seen + 1:])
+            same(reader.backlog(), values[seen + 1 :])
             same(alice.do(200, "GET", f"/t/key/k?from={unknown}")["offset"], unknown)
         from_future = Events(node, "/t/subscribe/k?from=" + "9" * 16 + "_" + "9" * 16)
         from_future.expect("reset", offset=offsets[-1])
@@ -401,8 +428,11 @@ def one_websocket_appends_and_follows_many_logs(home):
     with start(home) as node:
         same(Talk(node).ask("append", key="a", value=1)["status"], 401)
         talk = Talk(node, token=Writer(node).own)
-        answers = [talk.ask("append", key=key, value=number, keep=5, keepFor="1h", ttl="1h")
-                   for number in range(8) for key in "abcd"]
+        answers = [
+            talk.ask("append", key=key, value=number, keep=5, keepFor="1h", ttl="1h")
+            for number in range(8)
+            for key in "abcd"
+        ]
         same({answer["status"] for answer in answers}, {201})
         for members in [{"keep": "x"}, {"keepBytes": -1}, {"from": "start"}]:
             same(talk.ask("append", key="a", value=1, **members)["status"], 400)
@@ -448,7 +478,9 @@ def a_repeated_idempotency_key_appends_nothing(home):
 def an_idempotency_key_lasts_five_minutes_through_a_trim_and_a_crash(home):
     with start(home) as node:
         alice = Writer(node)
-        first = {log: alice.append_once(f"t/{log}?keep=1", "x" * size, "k")[0] for log, size in [("a", 1), ("b", 50_000)]}
+        first = {
+            log: alice.append_once(f"t/{log}?keep=1", "x" * size, "k")[0] for log, size in [("a", 1), ("b", 50_000)]
+        }
         alice.spread([("t/a", 2), ("t/b", 2)])
         node.kill()
     with start(home, "--test-routes", shards=3) as node:
@@ -463,8 +495,12 @@ def an_idempotency_key_lasts_five_minutes_through_a_trim_and_a_crash(home):
 @case
 def idempotency_keys_count_against_the_quota_until_they_expire(home):
     with start(home, "--quota-bytes", "32KiB", "--test-routes") as node:
+
         def append(writer, key):
-            return writer.ask("POST", "/t/append/k?keep=1", {"value": 1}, writer.own, [f"Idempotency-Key: {key}"]).status
+            return writer.ask(
+                "POST", "/t/append/k?keep=1", {"value": 1}, writer.own, [f"Idempotency-Key: {key}"]
+            ).status
+
         alice = Writer(node)
         same({append(alice, key) for key in range(400)}, {201, 507})
         same(alice.append_once("t/k", 1, 0)[1], True)
@@ -522,7 +558,10 @@ def a_closed_log_says_so_after_its_last_entry(home):
         alice = Writer(node)
         offset = alice.append("t/answer", "one\ntwo")[0]
         reader, raw = [Events(node, "/t/subscribe/answer?from=start" + form) for form in ["", "&raw=true&event=token"]]
-        same((reader.backlog(), raw.link.message(), raw.link.message()[0]), (["one\ntwo"], ("token", "one\ntwo"), "following"))
+        same(
+            (reader.backlog(), raw.link.message(), raw.link.message()[0]),
+            (["one\ntwo"], ("token", "one\ntwo"), "following"),
+        )
         offset = alice.append("t/answer", {"value": 3})[0]
         alice.expect(204, "POST", "/t/log/answer", None, alice.own, ["Stream-Closed: true", "Content-Length: 0"])
         same((raw.link.message(), raw.link.message()[0]), (("token", '{"value":3}'), "closed"))
@@ -539,8 +578,17 @@ def a_long_log_streams_over_http2(home):
         values = [f"{number:500}" for number in range(1500)]
         alice = Writer(node)
         alice.append("t/k", *values[:1000])
-        with subprocess.Popen(["curl", "-sN", "-m", "60", "--http2-prior-knowledge",
-                               f"http://127.0.0.1:{node.port}/t/subscribe/k?from=start"], stdout=subprocess.PIPE) as curl:
+        with subprocess.Popen(
+            [
+                "curl",
+                "-sN",
+                "-m",
+                "60",
+                "--http2-prior-knowledge",
+                f"http://127.0.0.1:{node.port}/t/subscribe/k?from=start",
+            ],
+            stdout=subprocess.PIPE,
+        ) as curl:
             reader = Reader(EventReader(line[:-1] for line in curl.stdout))
             try:
                 same(reader.backlog() == values[:1000], True)
@@ -558,8 +606,10 @@ def in_a_cluster_all_nodes_append_and_an_id_resumes_on_any(home):
             stack.callback(node.kill)
             node.start(None if node is nodes[0] else nodes[0]).wait_ready()
         admin = Writer(nodes[0], "admin")
-        eventually(lambda: admin.ask("PUT", "/strong", {"consistency": "strong"}, admin.own).status == 200,
-                   "the table does not become strong")
+        eventually(
+            lambda: admin.ask("PUT", "/strong", {"consistency": "strong"}, admin.own).status == 200,
+            "the table does not become strong",
+        )
         writers = [Writer(node, "admin") for node in nodes]
         for table in ["eventual", "strong"]:
             path, entries = f"/{table}/subscribe/k?from=start", []

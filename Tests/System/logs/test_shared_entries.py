@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Readers of one log share their bytes, yet each gets every entry once, in order, and with its own id."""
+
 import itertools
 import re
 import ssl
@@ -82,11 +83,18 @@ def stalled(node, path=WHOLE, token=None):
 
 def each_kind_gets_its_own_ids(scene, shards):
     node = scene.start(shards=shards)
-    send(scene, appends([0]) + appends([0], "second") + appends([0], "third") + [("PUT", "/t/key/record", {"value": 0})])
+    send(
+        scene, appends([0]) + appends([0], "second") + appends([0], "third") + [("PUT", "/t/key/record", {"value": 0})]
+    )
     position, offset = r"\w+-[\w.]+", r"~\w+\.\w+\.\w+"
-    kinds = [(LOG, 1, offset), (LOG + "&event=entry", 1, offset), ("/t/subscribe?key=log&key=record", 1, position + offset),
-             ("/t/subscribe?key=log&key=second", 2, offset * 2), ("/t/subscribe?key=log&key=third", 2, offset * 2),
-             ("/t/subscribe?prefix=log", 0, position)]
+    kinds = [
+        (LOG, 1, offset),
+        (LOG + "&event=entry", 1, offset),
+        ("/t/subscribe?key=log&key=record", 1, position + offset),
+        ("/t/subscribe?key=log&key=second", 2, offset * 2),
+        ("/t/subscribe?key=log&key=third", 2, offset * 2),
+        ("/t/subscribe?prefix=log", 0, position),
+    ]
     readers, raw = [], []
     for _ in range(COPIES):
         readers += [(following(Stream(node, path), logs), path, shape) for path, logs, shape in kinds]
@@ -96,7 +104,12 @@ def each_kind_gets_its_own_ids(scene, shards):
     for reader, _, shape in readers:
         while isinstance(reader, Stream) and not re.fullmatch(shape, reader.id or ""):
             reader.id = next(reader.blocks).get("id", reader.id)
-    for count, others in (1, []), (20, []), (20, appends([1], "second") + [("PUT", "/t/key/record", {"value": 1})]), (2, []):
+    for count, others in (
+        (1, []),
+        (20, []),
+        (20, appends([1], "second") + [("PUT", "/t/key/record", {"value": 1})]),
+        (2, []),
+    ):
         values = fresh(count)
         send(scene, appends(values[:10]) + others + appends(values[10:]))
         for reader in raw:
@@ -107,16 +120,20 @@ def each_kind_gets_its_own_ids(scene, shards):
             same([entry["id"] for entry in got if not re.fullmatch(shape, entry["id"])], [])
             if path and count > 1:
                 resumed = Stream(node, path, last_id=got[count // 2 - 1]["id"])
-                hear([resumed], values[count // 2:])
+                hear([resumed], values[count // 2 :])
                 resumed.close()
     # Streams with different logs never get each other's ids.
-    second, third = ({reader.id for reader, path, _ in readers if path and path.endswith(key)} for key in ("second", "third"))
+    second, third = (
+        {reader.id for reader, path, _ in readers if path and path.endswith(key)} for key in ("second", "third")
+    )
     same(second & third, set())
 
 
 for count_ in 1, 3:
-    case(lambda scene, shards=count_: each_kind_gets_its_own_ids(scene, shards),
-         name=f"each kind of reader gets ids that resume it, with --shards {count_}")
+    case(
+        lambda scene, shards=count_: each_kind_gets_its_own_ids(scene, shards),
+        name=f"each kind of reader gets ids that resume it, with --shards {count_}",
+    )
 
 
 @case
@@ -143,12 +160,29 @@ def readers_that_are_slow_or_late_go_on_from_their_own_offsets(scene):
 def messages_a_deletion_and_a_replacement_keep_their_places_among_entries(scene):
     node = scene.start(shards=1)
     readers = [following(kind(node, path=LOG)) for kind in (Stream, Socket) * COPIES]
-    steps = {"Appended": appends([1])[0], "Published": ("POST", "/t/publish/log", {"value": 1}),
-             "Deleted": ("DELETE", "/t/key/log", None), "Updated": ("PUT", "/t/key/log", {"value": 1})}
-    for names in map(str.split, ("Appended Published Appended", "Published", "Appended Deleted Appended", "Appended Deleted",
-                                 "Appended Updated", "Deleted Appended Appended", "Updated Deleted Appended", "Appended Appended")):
+    steps = {
+        "Appended": appends([1])[0],
+        "Published": ("POST", "/t/publish/log", {"value": 1}),
+        "Deleted": ("DELETE", "/t/key/log", None),
+        "Updated": ("PUT", "/t/key/log", {"value": 1}),
+    }
+    for names in map(
+        str.split,
+        (
+            "Appended Published Appended",
+            "Published",
+            "Appended Deleted Appended",
+            "Appended Deleted",
+            "Appended Updated",
+            "Deleted Appended Appended",
+            "Updated Deleted Appended",
+            "Appended Appended",
+        ),
+    ):
         send(scene, [steps[name] for name in names])
-        heard = [[{**(event := reader.event()), "id": event.get("id") or reader.id} for _ in names] for reader in readers]
+        heard = [
+            [{**(event := reader.event()), "id": event.get("id") or reader.id} for _ in names] for reader in readers
+        ]
         same([event["event"] for event in heard[0]], names)
         same(heard, [heard[0]] * len(readers))
 
@@ -211,7 +245,7 @@ def pages_of_readers_at_nearby_offsets_are_in_memory_once_and_then_gone(scene):
     grown = memory(scene) - before
     same(64_000 < grown < 2 * len(pairs) * 25_000 or grown, True)
     for place, pair in enumerate(pairs):
-        hear(pair, values[place + 1:])
+        hear(pair, values[place + 1 :])
         for reader in pair:
             reader.close()
     until(lambda: memory(scene) - before < 30_000, "pages stay in memory")
@@ -229,6 +263,7 @@ def unsent_pages_bring_back_no_entry_that_is_gone(scene):
         holders.extend(stalled(node, path, scene.admin))
         values = [{"text": fields[1]} for _, fields in redis("XRANGE", "log", "-", "+")]
         hear([kind(node, path=path, token=scene.admin) for kind in (Stream, Socket)], values)
+
     fill()
     check()
     same(redis("XDEL", "log", *range(10, 401, 10)), 40)

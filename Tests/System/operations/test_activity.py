@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """A running node tells its operator why a user did not get an event."""
+
 import sys
 from contextlib import suppress
 
@@ -23,10 +24,16 @@ KEYS = [f"k{number}" for number in range(6)]
 
 
 def start(home, *options):
-    environment = {"ADMIN_PASSWORD": SECRET, "JWT_SECRET": SIGNING_KEY, "PUSHER_APP_ID": channels.ID,
-                   "PUSHER_APP_KEY": channels.KEY, "PUSHER_APP_SECRET": channels.SECRET}
-    node = Node(binary(), home + "/data", "--test-routes", "--cors-origin", SHOP, *PRIVATE, *options,
-                env=environment, shards=2).wait_ready()
+    environment = {
+        "ADMIN_PASSWORD": SECRET,
+        "JWT_SECRET": SIGNING_KEY,
+        "PUSHER_APP_ID": channels.ID,
+        "PUSHER_APP_KEY": channels.KEY,
+        "PUSHER_APP_SECRET": channels.SECRET,
+    }
+    node = Node(
+        binary(), home + "/data", "--test-routes", "--cors-origin", SHOP, *PRIVATE, *options, env=environment, shards=2
+    ).wait_ready()
     write(node, "first")
     return node
 
@@ -58,6 +65,7 @@ def stall(node, user):
     def lags():
         write(node, f"{user}/1", "x" * 100_000)
         return activity(node, f"user={user}")
+
     until(lags, "the listener does not lag", node)
     return stream
 
@@ -71,7 +79,18 @@ def a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
         for _ in range(3):
             answer = node.ask("GET", f"/subscribe?topic=orders/51/*&topic=orders/52/*&access_token={token}")
             same(answer.json["error"], NOT_IN_READ_LIST + " (topic orders/52/*)")
-        row = ("refused", "app:51", "127.0.0.1", "orders/52/*", 403, NOT_IN_READ_LIST, 3, ["orders/51/*"], [], "GET /subscribe")
+        row = (
+            "refused",
+            "app:51",
+            "127.0.0.1",
+            "orders/52/*",
+            403,
+            NOT_IN_READ_LIST,
+            3,
+            ["orders/51/*"],
+            [],
+            "GET /subscribe",
+        )
         for query in ["", "user=51", "user=app:51", "topic=orders/52/7", "topic=orders/5*", "topic=orders&user=51"]:
             same(activity(node, query, "kind user address topic status reason count read write request"), [row])
         for query in ["user=5", "topic=orders/51/7", "topic=order", "topic=orders&user=52"]:
@@ -92,8 +111,10 @@ def a_refused_token_names_its_user_only_if_its_signature_is_good(home):
         same(node.ask("GET", path, token=expired).json["error"], reason)
         Socket(node, path=f"/ws?access_token={expired}")
         same(Socket(node)("auth", token=expired), 401)
-        same(activity(node, "user=a%2Bb@shop", "request reason read"),
-             [(sent, reason, ["orders/51/*"]) for sent in ["ws:auth", "GET /ws", "GET /subscribe"]])
+        same(
+            activity(node, "user=a%2Bb@shop", "request reason read"),
+            [(sent, reason, ["orders/51/*"]) for sent in ["ws:auth", "GET /ws", "GET /subscribe"]],
+        )
         node.ask("GET", path, token=granted("52", nbf=4_000_000_000))
         same(activity(node, "user=52"), [("refused", "app:52", "orders/51/*", 401)])
         node.ask("GET", path, token=customer("53").rpartition(".")[0] + "." + expired.rpartition(".")[2])
@@ -113,8 +134,10 @@ def refusals_from_any_shard_keep_their_user_and_key(home):
         for key in KEYS:
             same(http.read().json["error"].endswith(f"(topic orders/{key})"), True)
             same(socket.reply("get", table="orders", key=key)["error"], f"{NOT_IN_READ_LIST} (topic orders/{key})")
-            same(sorted(activity(node, f"topic=orders/{key}", "user status read")),
-                 [(f"app:{key}", 403, [f"orders/{key}/*"]), ("app:ws", 403, ["orders/ws/*"])])
+            same(
+                sorted(activity(node, f"topic=orders/{key}", "user status read")),
+                [(f"app:{key}", 403, [f"orders/{key}/*"]), ("app:ws", 403, ["orders/ws/*"])],
+            )
         same(socket("subscribe", table="orders", keys=["ws/1", "ключ"]), 403)
         same(activity(node, "user=ws&limit=1", "topic request"), [("orders/ключ", "ws:subscribe")])
         http.expect(400, "PUT", "/orders/key/k", {SECRET: 1}, BACKEND)
@@ -149,8 +172,10 @@ def a_stream_shows_its_age_its_last_event_and_its_token(home):
         stream = Stream(node, "/subscribe?topic=orders/51/*", granted("51", exp=expiry, read=["orders/51/*"]))
         other = Stream(node, "/subscribe?topic=orders/52/7", customer("52"))
         write(node, "15/1")
-        same(connections(node, "user=51", "topics last_event token_expires read"),
-             [(["orders/51/*"], None, expiry * 1000, ["orders/51/*"])])
+        same(
+            connections(node, "user=51", "topics last_event token_expires read"),
+            [(["orders/51/*"], None, expiry * 1000, ["orders/51/*"])],
+        )
         same(connections(node, "topic=orders/15/1"), [])
         same(connections(node, "topic=orders/51/1"), [("app:51", ["orders/51/*"])])
         same(connections(node, "topic=orders/52*"), [("app:52", ["orders/52/7"])])
@@ -175,9 +200,13 @@ def a_stream_that_the_node_ends_is_recorded_once(home):
         until(lambda: activity(node, names="count") == [(2,)], "the revocation is missing", node)
         node.advance_clock(601)
         until(lambda: not connections(node, "topic=orders"), "a stream is open", node)
-        same(activity(node, names="kind topic count reason"),
-             [("ended", "orders/expires/*", 2, "The token expired, and the client had not renewed it"),
-              ("ended", "orders/revoked/*", 2, "The token was revoked, or its login has ended")])
+        same(
+            activity(node, names="kind topic count reason"),
+            [
+                ("ended", "orders/expires/*", 2, "The token expired, and the client had not renewed it"),
+                ("ended", "orders/revoked/*", 2, "The token was revoked, or its login has ended"),
+            ],
+        )
 
 
 @case
@@ -188,18 +217,26 @@ def a_slow_listener_lags_and_is_then_ended(home):
         def is_ended():
             node.advance_clock(31)
             return len(activity(node)) == 2
+
         until(is_ended, "the listener is not ended", node)
-        same([(kind, topic, "too slow" in reason) for kind, topic, reason in activity(node, "user=51", "kind topic reason")],
-             [("ended", "orders/51/*", True), ("lagged", "orders/51/*", True)])
+        same(
+            [
+                (kind, topic, "too slow" in reason)
+                for kind, topic, reason in activity(node, "user=51", "kind topic reason")
+            ],
+            [("ended", "orders/51/*", True), ("lagged", "orders/51/*", True)],
+        )
         stream.close()
 
 
 @case
 def a_stream_that_is_told_to_come_back_later_is_a_refusal(home):
     with start(home, "--rate", "1/h", "--trusted-proxy", "127.0.0.1") as node:
+
         def is_refused():
             Stream(node, "/subscribe?topic=orders/51/*", customer("51"), ["X-Forwarded-For: 203.0.113.9"]).close()
             return activity(node, names="user address topic status")
+
         same(until(is_refused, "no stream is refused", node), [("app:51", "203.0.113.9", "orders/51/*", 429)])
 
 
@@ -215,8 +252,14 @@ def a_page_of_a_wrong_origin_is_recorded_and_logged_once_a_minute(home):
             node.ask("OPTIONS", path, headers=[wrong, "Access-Control-Request-Method: GET"])
         same(node.ask("GET", channels.PATH, headers=[wrong, *UPGRADE]).status, 403)
         reason = "A page of the origin https://www.shop.example may not connect: add it to --cors-origin"
-        same(set(activity(node, names="user topic status count reason")),
-             {("app:51", "orders/51/*", None, 1, reason), (None, "orders/51/*", None, 5, reason), (None, None, 403, 1, reason)})
+        same(
+            set(activity(node, names="user topic status count reason")),
+            {
+                ("app:51", "orders/51/*", None, 1, reason),
+                (None, "orders/51/*", None, 5, reason),
+                (None, None, 403, 1, reason),
+            },
+        )
         # A new minute may begin meanwhile.
         same(node.log().count("warn origin refused origin=https://www.shop.example") in (1, 2), True)
 
@@ -252,9 +295,17 @@ def a_flood_of_refusals_pushes_out_no_other_row(home):
         for token, status in [(customer("mallory"), 403), (None, 401)]:
             http = Connection(node)
             for batch in range(1000):
-                http.send(b"".join(request("GET", f"/subscribe?topic=orders/{batch}-{one}", token=token) for one in range(100)))
+                http.send(
+                    b"".join(
+                        request("GET", f"/subscribe?topic=orders/{batch}-{one}", token=token) for one in range(100)
+                    )
+                )
                 same({http.read().status for _ in range(100)}, {status})
-            counts = [count for of, count, topic in activity(node, names="status count topic") if of == status and "*" not in (topic or "")]
+            counts = [
+                count
+                for of, count, topic in activity(node, names="status count topic")
+                if of == status and "*" not in (topic or "")
+            ]
             same((len(counts), sum(counts)), (7, 100_000))
         same((len(before), before <= set(activity(node))), (4, True))
 
@@ -270,6 +321,7 @@ def the_log_level_changes_while_the_node_runs(home):
             for http in clients:
                 http.expect(403, "GET", "/subscribe?topic=orders/52/*", token=customer("51"))
             return node.log()[before:].count("(topic orders/52/*)")
+
         same((admin("CONFIG", "GET", "loglevel")[1], logged()), ("info", 0))
         admin("CONFIG", "SET", "loglevel", "debug")
         until(lambda: logged() == len(clients), "an open connection is not logged", node)
@@ -301,8 +353,10 @@ def a_cluster_answers_for_all_its_nodes(home):
             for node in cluster.nodes:
                 answer = node.ask("PUT", f"/{table}/key/first", {"value": 1}, customer("51"))
                 same(answer.json["error"].endswith(f"(topic {table}/first)"), True)
-            same(sorted(activity(first, f"user=51&topic={table}", "node read")),
-                 sorted((node.address, ["orders/51/*"]) for node in cluster.nodes))
+            same(
+                sorted(activity(first, f"user=51&topic={table}", "node read")),
+                sorted((node.address, ["orders/51/*"]) for node in cluster.nodes),
+            )
         times = activity(first, "user=51", "time")
         same(activity(first, "user=51&limit=2", "time"), sorted(times, reverse=True)[:2])
         same(len(connections(first, "all=1&user=51")), len(streams))

@@ -3,6 +3,7 @@
 
 That their metrics exist needs a cluster: cluster/promises.py tests it.
 """
+
 import json
 import pathlib
 import re
@@ -38,8 +39,10 @@ def alerts_fire_when_they_should_and_only_then():
 def the_queries_of_the_dashboard_are_valid():
     panels = json.loads(pathlib.Path(TOP, "deploy/grafana.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
-    rules = [{"record": f"query{place}", "expr": query.replace("$__rate_interval", "1m")}
-             for place, query in enumerate(queries)]
+    rules = [
+        {"record": f"query{place}", "expr": query.replace("$__rate_interval", "1m")}
+        for place, query in enumerate(queries)
+    ]
     with tempfile.NamedTemporaryFile("w") as file:
         json.dump({"groups": [{"name": "dashboard", "rules": rules}]}, file)
         file.flush()

@@ -4,6 +4,7 @@
 The gate runs a small load, and checks only what also holds on a busy machine.
 `./dev measure` runs the default load, checks each verdict, and prints the latencies.
 """
+
 import json
 import os
 import re
@@ -83,8 +84,14 @@ def quota(name, cores):
 
 def bench(*words, launcher=()):
     variables = {"PATH": os.environ["PATH"], "NEEDLETAIL_BENCH_SECRET": SECRET}
-    return subprocess.run([*launcher, binary() + "-bench", *words], env=variables, stdin=subprocess.DEVNULL,
-                          capture_output=True, text=True, timeout=300)
+    return subprocess.run(
+        [*launcher, binary() + "-bench", *words],
+        env=variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
 
 
 def url(server):
@@ -163,22 +170,34 @@ def measure(server, *more, launcher=()):
 
 # Verdicts over a network.
 
+
 @at_both_distances
 def a_healthy_node_passes(distance, home):
     with started_node(home) as node, link_to(node, distance) as link:
         result = measure(link)
     result.expect(not result.blames("--connections"), "requests waited for a connection")
     idle_ms = result.json["network"]["round_trip_ms"]
-    for what, found_ms in [("the idle round trip", idle_ms), ("push p50", result.median_ms("push")), ("GET p50", result.median_ms("get"))]:
+    for what, found_ms in [
+        ("the idle round trip", idle_ms),
+        ("push p50", result.median_ms("push")),
+        ("GET p50", result.median_ms("get")),
+    ]:
         result.expect(found_ms >= distance.shortest_ms - 1, f"{what} is shorter than the link allows")
-        result.expect(abs(found_ms - distance.round_trip_ms) <= MEDIAN_ERROR_MS_MAX, f"{what} is far from the round trip")
+        result.expect(
+            abs(found_ms - distance.round_trip_ms) <= MEDIAN_ERROR_MS_MAX, f"{what} is far from the round trip"
+        )
     for target in ("push", "get"):
         line = result.lines[target]
-        result.expect(line["server_ms"] <= line["measured"] - distance.shortest_ms / 2, f"the server's part of {target} includes the network")
+        result.expect(
+            line["server_ms"] <= line["measured"] - distance.shortest_ms / 2,
+            f"the server's part of {target} includes the network",
+        )
     if MEASURING:
         result.expect_answer(0, "PASS:")
         names_its_resolution = "the smallest delay that this run could have detected is" in result.answer
-        result.expect(names_its_resolution == (distance is FAR), "only jitter above a target limits what a run can detect")
+        result.expect(
+            names_its_resolution == (distance is FAR), "only jitter above a target limits what a run can detect"
+        )
 
 
 @at_both_distances
@@ -205,6 +224,7 @@ def a_server_that_pauses_for_75_ms_in_every_100_fails(distance, home):
 
 
 # The generator is the limit.
+
 
 @at_both_distances
 def with_one_connection_the_generator_gives_no_verdict(distance, home):
@@ -281,12 +301,15 @@ def a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
     with Member(2, [binary()], home, has_network=True) as node:
         node.start().wait_ready()
         limit_link(node, "rate 400kbit burst 8kb latency 800ms")
-        result = Result(url(node), "--user", "me", *FEW_LISTENERS, "--duration", "2s", "--drain", "1s", "--timeout", "60s")
+        result = Result(
+            url(node), "--user", "me", *FEW_LISTENERS, "--duration", "2s", "--drain", "1s", "--timeout", "60s"
+        )
     result.expect_verdict("get", "NONE")
     result.expect_bottleneck("link")
 
 
 # The machine.
+
 
 @case(measures="too")
 def a_node_in_a_tiny_quota_fails_and_the_quota_is_the_cause(home):
@@ -302,6 +325,7 @@ def a_node_in_a_tiny_quota_fails_and_the_quota_is_the_cause(home):
 
 
 # Comparisons and errors.
+
 
 def read_chart(page):
     """The chart that the page offers for saving."""

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """`needletail status`, refusals in the log, and the listener of --operations."""
+
 import collections
 import json
 import os
@@ -43,7 +44,9 @@ def refusals(node):
 
 def logged(node):
     same(SECRET in node.log(), False)
-    return sorted((event["method"], event["path"], event["principal"], str(event["status"])) for event in refusals(node))
+    return sorted(
+        (event["method"], event["path"], event["principal"], str(event["status"])) for event in refusals(node)
+    )
 
 
 def with_records_of_alice(node):
@@ -68,8 +71,12 @@ def the_metrics_tell_how_full_the_disk_is(home):
         fields = node.ask("GET", "/metrics").json["disk"]
         disk = shutil.disk_usage(home)
         # Other programs write to this disk meanwhile.
-        return all(abs(int(found[name]) - expected) < 16 << 20
-                   for found in (gauges, fields) for name, expected in [("used_bytes", disk.used), ("free_bytes", disk.free)])
+        return all(
+            abs(int(found[name]) - expected) < 16 << 20
+            for found in (gauges, fields)
+            for name, expected in [("used_bytes", disk.used), ("free_bytes", disk.free)]
+        )
+
     with start(home).wait_ready() as node:
         until(agrees, "the metrics differ from df")
 
@@ -82,13 +89,18 @@ def pipelined_refusals_are_logged_with_their_own_request(home):
             http, bob = with_records_of_alice(node)
             requests, expected = [], []
             for key in KEYS:
-                requests += [request("PUT", f"/default/key/{key}", {"value": SECRET}, bob),
-                             request("PUT", f"/default/key/own-{key}", {"value": 1}, bob),
-                             request("GET", f"/default/key/absent-{key}"),
-                             request("GET", f"/default/key/{key}?{SECRET}=1"),
-                             request("PUT", f"/default/key/own-{key}", {"value": 2}, bob, ['If-Match: "9"'])]
-                expected += [("PUT", f"/default/key/{key}", "bob", "401"), ("GET", f"/default/key/{key}", "-", "400"),
-                             ("PUT", f"/default/key/own-{key}", "bob", "412")]
+                requests += [
+                    request("PUT", f"/default/key/{key}", {"value": SECRET}, bob),
+                    request("PUT", f"/default/key/own-{key}", {"value": 1}, bob),
+                    request("GET", f"/default/key/absent-{key}"),
+                    request("GET", f"/default/key/{key}?{SECRET}=1"),
+                    request("PUT", f"/default/key/own-{key}", {"value": 2}, bob, ['If-Match: "9"']),
+                ]
+                expected += [
+                    ("PUT", f"/default/key/{key}", "bob", "401"),
+                    ("GET", f"/default/key/{key}", "-", "400"),
+                    ("PUT", f"/default/key/own-{key}", "bob", "412"),
+                ]
             http.send(b"".join(requests))
             same([http.read().status for _ in requests], [401, 201, 404, 400, 412] * len(KEYS))
             same(logged(node), sorted(expected))
@@ -105,9 +117,16 @@ def a_refusal_is_logged_with_its_reason_and_without_secrets(home):
         http.expect(401, "POST", "/auth/alice", {"secret": SECRET + "?"})
         http.expect(401, "POST", "/default/store", dict.fromkeys(KEYS, 1), bob)
         http.expect(413, "PUT", f"/t/key/long?ttl={SECRET}", headers=["Content-Length: 999999999"])
-        same(logged(node), [("GET", "/closed/subscribe", "bob", "403"), ("POST", "/auth/alice", "-", "401"),
-                            ("POST", "/default/store", "bob", "401"), ("PUT", "/t/key/k", "bob", "400"),
-                            ("PUT", "/t/key/long", "-", "413")])
+        same(
+            logged(node),
+            [
+                ("GET", "/closed/subscribe", "bob", "403"),
+                ("POST", "/auth/alice", "-", "401"),
+                ("POST", "/default/store", "bob", "401"),
+                ("PUT", "/t/key/k", "bob", "400"),
+                ("PUT", "/t/key/long", "-", "413"),
+            ],
+        )
         same(bob in node.log(), False)
 
 
@@ -119,15 +138,24 @@ def refused_commands_are_logged_once(home):
             with_records_of_alice(node)
             redis = Redis(node)
             redis("AUTH", "bob", SECRET)
-            commands = [command for key in KEYS for command in
-                        [("SET", f"own-{key}", 1), ("set", key, SECRET), ("LPUSH", f"own-{key}", 1)]]
+            commands = [
+                command
+                for key in KEYS
+                for command in [("SET", f"own-{key}", 1), ("set", key, SECRET), ("LPUSH", f"own-{key}", 1)]
+            ]
             commands += [("MSET", *[word for key in KEYS for word in (key, SECRET)]), ("CONFIG", "SET", "x", SECRET)]
             redis.post(*commands)
             for _ in commands:
                 with suppress(Refusal):
                     redis.reply()
-            same(logged(node), [("CONFIG", "-", "bob", "NOPERM"), ("MSET", "k0", "bob", "NOPERM"),
-                                *[("SET", key, "bob", "NOPERM") for key in KEYS]])
+            same(
+                logged(node),
+                [
+                    ("CONFIG", "-", "bob", "NOPERM"),
+                    ("MSET", "k0", "bob", "NOPERM"),
+                    *[("SET", key, "bob", "NOPERM") for key in KEYS],
+                ],
+            )
 
 
 @case
@@ -147,7 +175,10 @@ def refused_operations_of_a_websocket_are_logged(home):
         operations += [{"op": "get", "table": "default", "key": "absent"}, {"op": "auth", "token": SECRET}]
         socket.pipeline(*operations)
         until(lambda: len(refusals(node)) > len(KEYS), "refusals are missing", node)
-        same(logged(node), [("ws:auth", "-", "bob", "401"), *[("ws:put", f"default/{key}", "bob", "401") for key in KEYS]])
+        same(
+            logged(node),
+            [("ws:auth", "-", "bob", "401"), *[("ws:put", f"default/{key}", "bob", "401") for key in KEYS]],
+        )
 
 
 @case
@@ -161,6 +192,7 @@ def a_flood_of_refusals_is_a_hundred_lines_a_second(home):
                 http.send(request("GET", "/admin/users") * 100)
                 sent += sum(http.read().status == 401 for _ in range(100))
             return any(event["skipped"] for event in refusals(node))
+
         until(has_skipped, "no line was left out", pause=0.05)
         seconds = collections.Counter(event["time"][:19] for event in refusals(node))
         # A line may be counted in one second and stamped in the next, on each shard.
@@ -192,10 +224,25 @@ def only_the_operations_listener_serves_metrics_and_the_admin(home):
             for path in ["/t/key/k", "/health", "/"]:
                 http.expect(200, "GET", path)
         for at, expected in [(port, "200"), (node.port, "404")]:
-            same(subprocess.check_output(["curl", "-so", os.devnull, "-w", "%{http_code}", "--http2-prior-knowledge",
-                                          f"http://127.0.0.1:{at}/stats"], text=True), expected)
+            same(
+                subprocess.check_output(
+                    [
+                        "curl",
+                        "-so",
+                        os.devnull,
+                        "-w",
+                        "%{http_code}",
+                        "--http2-prior-knowledge",
+                        f"http://127.0.0.1:{at}/stats",
+                    ],
+                    text=True,
+                ),
+                expected,
+            )
         listen = f"127.0.0.1:{node.port}"
-        subprocess.run([TOP + "/deploy/healthcheck"], env={"NEEDLETAIL_LISTEN": listen}, check=True, capture_output=True)
+        subprocess.run(
+            [TOP + "/deploy/healthcheck"], env={"NEEDLETAIL_LISTEN": listen}, check=True, capture_output=True
+        )
         same(status(NEEDLETAIL_LISTEN=listen, NEEDLETAIL_OPERATIONS=f":{port}")[0], 0)
         code, lines = status(f"http://{listen}")
         same((code, "--operations" in lines[0]), (2, True))
@@ -212,10 +259,12 @@ def an_operations_listener_that_others_reach_ends_local_mode(home):
 def beside_a_public_listener_a_redis_client_of_the_operations_listener_must_log_in(home):
     port = free_port()
     with start(home, "--operations", f"127.0.0.1:{port}") as node:
+
         def wait_ready():
             node.wait_listening()
             http = Connection(types.SimpleNamespace(port=port))
             until(lambda: http.ask("GET", "/ready").status == 200, "the node is not ready", node)
+
         wait_ready()
         same(Redis(types.SimpleNamespace(port=port))("SET", "k", 1), "OK")
         node.kill()

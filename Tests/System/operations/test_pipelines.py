@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Pipelines whose requests travel between shards together, beside those that have to travel alone."""
+
 import random
 import re
 import socket
@@ -30,7 +31,9 @@ LENGTHS = [0, 5, 50, 300, 300, 300, 700, 1700, 2100, 9000, 15_900, 16_300, 70_00
 @contextmanager
 def start(home, *options):
     """The drain at its end finds slots and memory that were not given back."""
-    with Node(binary(), home + "/data", "--test-routes", *options, shards=SHARDS, env={"ADMIN_PASSWORD": SECRET}) as node:
+    with Node(
+        binary(), home + "/data", "--test-routes", *options, shards=SHARDS, env={"ADMIN_PASSWORD": SECRET}
+    ) as node:
         node.token = Connection(node.wait_ready()).token("alice", SECRET)
         yield node
         node.drain()
@@ -103,6 +106,7 @@ def locked(node, key):
         probes[-1].post(["EXISTS", key])
         answered, _, _ = select([probe.socket for probe in probes], [], [], 0.1)
         return any(one.recv(1024).startswith(b"-BUSY") for one in answered)
+
     until(is_busy, "the script does not hold its key", node)
     yield
     admin("SCRIPT", "KILL")
@@ -254,8 +258,17 @@ def redis_replies_pass_a_muted_command_and_do_not_wait_for_a_blocked_one(home):
         redis.pipeline(*(["SET", key, key] for key in keys))
         for key in keys:
             for queue in (key_on(shard, "queue") for shard in range(SHARDS)):
-                redis.post(["GET", key], ["ECHO", "a"], ["CLIENT", "REPLY", "SKIP"], ["GET", key], ["ECHO", "b"],
-                           ["GET", key], ["ECHO", "c"], ["BLPOP", queue, 0], ["GET", key])
+                redis.post(
+                    ["GET", key],
+                    ["ECHO", "a"],
+                    ["CLIENT", "REPLY", "SKIP"],
+                    ["GET", key],
+                    ["ECHO", "b"],
+                    ["GET", key],
+                    ["ECHO", "c"],
+                    ["BLPOP", queue, 0],
+                    ["GET", key],
+                )
                 same([redis.reply() for _ in range(5)], [key, "a", "b", key, "c"])
                 pusher("RPUSH", queue, "job")
                 same([redis.reply(), redis.reply()], [[queue, "job"], key])
@@ -293,7 +306,9 @@ def a_plain_read_that_is_too_long_for_a_redirect_is_refused(home):
         for path, status in ("/" + "a" * 3000, 403), (longest + "a", 403), (longest, 308):
             # The earlier replies leave less and less of the block.
             for earlier in range(20):
-                http.send(b"".join(request("GET", one, headers=[f"Origin: {origin}"]) for one in ["/"] * earlier + [path]))
+                http.send(
+                    b"".join(request("GET", one, headers=[f"Origin: {origin}"]) for one in ["/"] * earlier + [path])
+                )
                 replies = [http.read() for _ in range(earlier + 1)]
                 same([reply.status for reply in replies], [308] * earlier + [status])
         same(replies[-1].headers["location"], "https://node" + longest)

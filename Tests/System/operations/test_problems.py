@@ -3,6 +3,7 @@
 
 A single node's clock is moved. A cluster has the real clock, and its cases mostly wait, so two cases run side by side.
 """
+
 import errno
 import itertools
 import os
@@ -32,7 +33,9 @@ KEYS = [f"k{number}" for number in range(8)]
 
 
 def start(home, *options, env=None, shards=2):
-    node = Node(binary(), home + "/data", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN, **(env or {})}, shards=shards)
+    node = Node(
+        binary(), home + "/data", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN, **(env or {})}, shards=shards
+    )
     node.timeout_s = PATIENCE_S
     return node
 
@@ -55,9 +58,11 @@ def wait(condition, what, node):
 
 def hurry(condition, what, node):
     """Waits while the node's clock runs about twenty times as fast."""
+
     def holds():
         node.advance_clock(1)
         return condition()
+
     return until(holds, what, node, pause=0.05)
 
 
@@ -85,7 +90,10 @@ def begins(node, *names):
     code, text = status(node)
     same(code, 1)
     for name in names:
-        same((name, f"({name}, for " in text, f'needletail_problem{{name="{name}"}} 1\n' in metrics(node)), (name, True, True))
+        same(
+            (name, f"({name}, for " in text, f'needletail_problem{{name="{name}"}} 1\n' in metrics(node)),
+            (name, True, True),
+        )
     return text
 
 
@@ -112,7 +120,10 @@ def listed(node, token):
 
 @case
 def the_reference_has_a_row_for_each_problem(_):
-    with open(TOP + "/Sources/Platform/Machine/Problem.swift") as code, open(TOP + "/docs/reference/operations.md") as page:
+    with (
+        open(TOP + "/Sources/Platform/Machine/Problem.swift") as code,
+        open(TOP + "/docs/reference/operations.md") as page,
+    ):
         names = re.findall(r'case \w+ = "(\w+)"', code.read())
         rows = re.findall(r"^\| `(\w+)` \|", page.read().split("## Problems")[1].split("\n## ")[0], re.M)
     same(sorted(rows), sorted(names))
@@ -130,7 +141,10 @@ def writes_refused_for_memory_are_a_problem_for_a_minute(home):
         begins(node, "memory_full")
         [problem] = listed(node, token)
         same(list(problem), ["name", "since", "message", "remedy", "node"])
-        same((problem["node"], before_ms - 1 <= problem["since"] <= time.time() * 1000), (f"{node.host}:{node.port}", True))
+        same(
+            (problem["node"], before_ms - 1 <= problem["since"] <= time.time() * 1000),
+            (f"{node.host}:{node.port}", True),
+        )
         same((node.ask("GET", "/ready").status, node.ask("GET", "/admin/problems").status), (200, 401))
         redis("FLUSHALL")
         ends_a_minute_after(refused, node, "memory_full")
@@ -192,10 +206,15 @@ def a_disk_is_low_under_a_twentieth_or_without_space_for_the_next_snapshot(home)
 
 @case
 def an_upload_that_declares_more_than_the_disk_has_is_no_problem(home):
-    with start(home, "--max-file", "32TiB", "--file-quota", "32TiB").wait_ready() as node, closing(Connection(node)) as link:
+    with (
+        start(home, "--max-file", "32TiB", "--file-quota", "32TiB").wait_ready() as node,
+        closing(Connection(node)) as link,
+    ):
         token = node.ask("POST", "/auth/alice", {"secret": ADMIN}).json["token"]
-        link.send(f"PUT /file/alice/a HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n"
-                  f"Content-Length: {31 << 40}\r\n\r\n".encode())
+        link.send(
+            f"PUT /file/alice/a HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n"
+            f"Content-Length: {31 << 40}\r\n\r\n".encode()
+        )
         answer = link.read()
         same((answer.status, b"disk" in answer.body), (507, True))
         is_well(node)
@@ -257,15 +276,47 @@ def make_certificate(home, days_past, days_left):
 
     def day(offset):
         return time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() + offset * 86400))
+
     if not os.path.exists(home + "/key.pem"):
-        openssl("req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=node",
-                "-keyout", "key.pem", "-out", "request.pem")
+        openssl(
+            "req",
+            "-new",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-subj",
+            "/CN=node",
+            "-keyout",
+            "key.pem",
+            "-out",
+            "request.pem",
+        )
     # Only `openssl ca` can set the first day in all versions.
     with open(home + "/ca.conf", "w") as file, open(home + "/issued", "w"):
-        file.write("[ca]\ndefault_ca=own\n[own]\ndatabase=issued\nnew_certs_dir=.\nrand_serial=yes\ndefault_md=sha256\n"
-                   "policy=any\n[any]\ncommonName=supplied\n")
-    openssl("ca", "-batch", "-notext", "-config", "ca.conf", "-selfsign", "-keyfile", "key.pem", "-in", "request.pem",
-            "-startdate", day(-days_past), "-enddate", day(days_left), "-out", "new.pem")
+        file.write(
+            "[ca]\ndefault_ca=own\n[own]\ndatabase=issued\nnew_certs_dir=.\nrand_serial=yes\ndefault_md=sha256\n"
+            "policy=any\n[any]\ncommonName=supplied\n"
+        )
+    openssl(
+        "ca",
+        "-batch",
+        "-notext",
+        "-config",
+        "ca.conf",
+        "-selfsign",
+        "-keyfile",
+        "key.pem",
+        "-in",
+        "request.pem",
+        "-startdate",
+        day(-days_past),
+        "-enddate",
+        day(days_left),
+        "-out",
+        "new.pem",
+    )
     os.replace(home + "/new.pem", home + "/cert.pem")
 
 
@@ -284,11 +335,14 @@ def a_certificate_is_a_problem_in_the_last_fifth_of_its_life(home):
 def few_connections_are_a_problem_only_when_a_client_within_its_share_is_refused(home):
     def fill(address_of):
         for number in range(201):
-            client = clients.enter_context(socket.create_connection(("127.0.0.1", node.port), source_address=(address_of(number), 0)))
+            client = clients.enter_context(
+                socket.create_connection(("127.0.0.1", node.port), source_address=(address_of(number), 0))
+            )
             client.sendall(b"GET /health HTTP/1.1\r\nHost: node\r\n\r\n")
             if b" 503 " in client.recv(4096):
                 return
         raise Failure("none is refused")
+
     with start(home, "--max-connections", "200").wait_ready() as node:
         with ExitStack() as clients:
             fill(lambda number: "127.0.1.1")
@@ -310,6 +364,7 @@ def a_webhook_that_fails_for_one_key_is_a_problem_while_it_delivers_others(home)
         def state():
             hook = node.ask("GET", "/hooks/w", token=token).json
             return hook["owed"], hook["last_error"]
+
         http.expect(201, "PUT", "/hooks/w", {"topics": ["t/*"], "url": receiver.url + "/w"}, token)
         http.expect(201, "POST", "/t/append/bad", {"value": 1}, token)
         until(lambda: state()[1], "the hook does not fail")
@@ -344,12 +399,21 @@ def client_memory_is_a_problem_only_when_the_admin_is_refused(home):
         with closing(Connection(node)) as http, suppress(OSError):
             return http.ask("PUT", "/t/key/k", {"value": "x" * 900_000}, token).status == 503
         return True
+
     with start(home, "--body-budget", "2MiB", "--max-value", "1MiB").wait_ready() as node:
         admin, alice, slow = log_in(node), log_in(node, "alice"), [Connection(node) for _ in range(2)]
         for connection in slow:
-            connection.send(f"PUT /t/key/slow HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {alice}\r\n"
-                            "Content-Length: 1000000\r\n\r\n".encode() + b" " * 900_000)
-        until(lambda: node.ask("GET", "/metrics").json["body_budget"]["used_bytes"] > 1_800_000, "no bodies", node, pause=0.05)
+            connection.send(
+                f"PUT /t/key/slow HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {alice}\r\n"
+                "Content-Length: 1000000\r\n\r\n".encode()
+                + b" " * 900_000
+            )
+        until(
+            lambda: node.ask("GET", "/metrics").json["body_budget"]["used_bytes"] > 1_800_000,
+            "no bodies",
+            node,
+            pause=0.05,
+        )
         same((refuses(alice), node.ask("GET", "/metrics").json["problems"]), (True, []))
         same(refuses(admin), True)
         begins(node, "client_memory_full")
@@ -361,9 +425,23 @@ def client_memory_is_a_problem_only_when_the_admin_is_refused(home):
 
 @case
 def a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
-    options = ["--quota-keys", "2", "--file-quota", "1MiB", "--rate", "1/s,30",
-               "--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
-    with Receiver() as receiver, start(home, *options).wait_ready() as node, closing(Connection(node, PATIENCE_S)) as http:
+    options = [
+        "--quota-keys",
+        "2",
+        "--file-quota",
+        "1MiB",
+        "--rate",
+        "1/s,30",
+        "--push-contact",
+        "mailto:ops@example.org",
+        "--push-allow",
+        "127.0.0.0/8",
+    ]
+    with (
+        Receiver() as receiver,
+        start(home, *options).wait_ready() as node,
+        closing(Connection(node, PATIENCE_S)) as http,
+    ):
         alice, bob = http.token("alice", ADMIN), log_in(node, "bob")
         receiver.answers["/phone"] = 500
         push = {"endpoint": receiver.url + "/phone", "keys": PUSH_KEYS}
@@ -371,8 +449,10 @@ def a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
         http.expect(201, "PUT", "/hooks/phone", {"topics": ["t/k0"], "push": push}, log_in(node, "carol"))
         over_quota = [http.ask("PUT", f"/t/key/{key}", {"value": 1}, alice).status for key in KEYS].count(507)
         with closing(Connection(node)) as upload:
-            upload.send(f"PUT /file/alice/big HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {alice}\r\n"
-                        "Content-Length: 2000000\r\n\r\n".encode())
+            upload.send(
+                f"PUT /file/alice/big HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {alice}\r\n"
+                "Content-Length: 2000000\r\n\r\n".encode()
+            )
             same(upload.read().status, 507)
         over_rate = 0
         while over_rate < 5:
@@ -380,7 +460,10 @@ def a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
         same(over_quota > 1, True)
         same(node.ask("GET", "/metrics").json["over_limit"], {"quota": over_quota + 1, "rate": 5})
         same("needletail_requests_refused_for_rate_total 5\n" in metrics(node), True)
-        same(re.findall(r"warn (user over .*)", node.log()), ["user over quota user=alice", "user over rate user=app:bob"])
+        same(
+            re.findall(r"warn (user over .*)", node.log()),
+            ["user over quota user=alice", "user over rate user=app:bob"],
+        )
         # After the second try, the node knows since when the hook fails.
         tries = len(receiver.wait("/phone", 2))
         node.advance_clock(35)
@@ -411,6 +494,7 @@ def an_idle_node_plans_no_look_for_problems(home):
         # A request makes the main thread look for a second or two.
         time.sleep(next(pauses_s))
         return node.test_counts()["main_sleep_ms"] >= 10_000
+
     pauses_s = itertools.count(3)
     with start(home).wait_ready() as node:
         is_well(node)
@@ -428,6 +512,7 @@ def an_idle_node_does_not_wake_to_look_for_problems(home):
         before = wakeups()
         time.sleep(10)
         return wakeups() == before
+
     with start(home).wait_ready() as node:
         is_well(node)
         skip_start(node)
@@ -443,13 +528,20 @@ def a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
             except Refusal as refusal:
                 if "majority of the nodes" in str(refusal):
                     return True
+
     with Spread(binary(), home, 3, shards=1) as cluster:
         first, second, third = cluster.nodes
         wait(lambda: not listed(first, cluster.token), "a new cluster has problems", first)
         third.kill()
         same(f"{third.address} is unreachable" in begins(first, "member_dead"), True)
-        wait(lambda: {one["node"] for one in listed(first, cluster.token) if one["name"] == "member_dead"}
-             == {first.address, second.address}, "not all nodes are listed", first)
+        wait(
+            lambda: (
+                {one["node"] for one in listed(first, cluster.token) if one["name"] == "member_dead"}
+                == {first.address, second.address}
+            ),
+            "not all nodes are listed",
+            first,
+        )
         redis = first.connect()
         second.kill()
         wait(refuses_a_write, "no write is refused", first)
@@ -468,8 +560,15 @@ def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
         weight = next(weights)
         same(second.redis("CLUSTER", "RESHARD", "node1", weight), "OK")
         # A new number would prove less: the next weight could take this one back before it is in a map.
-        until(lambda: weight_at(first) == weight_at(second) == weight, "the map does not change", first, PATIENCE_S, pause=0.02)
+        until(
+            lambda: weight_at(first) == weight_at(second) == weight,
+            "the map does not change",
+            first,
+            PATIENCE_S,
+            pause=0.02,
+        )
         return "map_keeps_changing" in logged(first)
+
     # These weights move a group or two at most.
     weights = itertools.cycle([1.01, 1])
     with Spread(binary(), home, 3, shards=1) as cluster:
@@ -486,10 +585,12 @@ def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
 @case
 def tcp_memory_under_pressure_is_a_problem(home):
     """The real limit is the whole machine's, so the node gets a copy of the kernel's file."""
+
     def set_pressure(word):
         with open("/proc/net/protocols") as real, open(home + "/net/next", "w") as copy:
             copy.write(re.sub(r"(?m)^(TCP( +\d+){3} +)\w+", rf"\g<1>{word}", real.read()))
         os.rename(home + "/net/next", home + "/net/protocols")
+
     os.mkdir(home + "/net")
     launcher = ["unshare", "-rm", "sh", "-c", 'mount --bind "$0" /proc/$$/net && exec "$@"', home + "/net"]
     need(subprocess.run([*launcher, "true"], capture_output=True).returncode == 0, "a mount namespace")

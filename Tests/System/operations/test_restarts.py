@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """What clients see while systemd restarts a node, and a start on a full disk."""
+
 import errno
 import select
 import socket
@@ -30,7 +31,9 @@ class Scene(ExitStack):
     def service(self, *options, name="node", shards=2, port=None, **variables):
         """Only the disk of the one called "node" has faults."""
         env = {"ADMIN_PASSWORD": ADMIN, **(self.faults.environment if name == "node" else {}), **variables}
-        return self.enter_context(Service(binary(), f"{self.work}/{name}", *options, env=env, shards=shards, port=port or free_port()))
+        return self.enter_context(
+            Service(binary(), f"{self.work}/{name}", *options, env=env, shards=shards, port=port or free_port())
+        )
 
     def tls_options(self):
         subprocess.run([binary(), "cert", "--out", self.work], check=True, stdout=subprocess.DEVNULL)
@@ -73,12 +76,13 @@ def is_refused(port):
 
 def queued_clients(node):
     """How many connections wait in the kernel. TCP_INFO of a listener has that in place of `tcpi_unacked`."""
-    (_, fd), = node.store.values()
+    ((_, fd),) = node.store.values()
     with socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as listener:
         return int.from_bytes(listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 28)[24:], sys.byteorder)
 
 
 # Starts.
+
 
 @case
 def a_single_node_on_all_addresses_starts_without_a_warning(s):
@@ -130,6 +134,7 @@ def a_new_port_closes_the_old_one(s):
 
 # Restarts.
 
+
 @case
 def every_new_connection_is_served_through_restarts(s):
     node = s.service(*s.tls_options()).wait_started()
@@ -138,6 +143,7 @@ def every_new_connection_is_served_through_restarts(s):
     def write(origin):
         while not ends.wait(0.002):
             written.append(put(origin, token, "k").status)
+
     with ThreadPoolExecutor() as pool:
         writers = [pool.submit(write, Origin(node, "127.0.0.1", tls)) for tls in (None, trusting(), trusting())]
         try:
@@ -211,12 +217,14 @@ def a_backends_handshake_passes_those_of_returning_listeners(s):
     def are_all_answered():
         order.extend(fd for fd, _ in replies.poll(0))
         return len(order) == len(clients)
+
     until(are_all_answered, "a handshake is not answered", node)
     if (place := order.index(clients[-1].fileno())) > len(clients) // 3:
         raise Failure(f"the backend waited for {place} other handshakes")
 
 
 # A full disk. `storage/disk-faults.py` has real ones.
+
 
 @case
 def a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
@@ -258,6 +266,7 @@ def a_backup_on_a_full_disk_fails_instead_of_waiting(s):
 def a_member_starts_on_a_full_disk_and_joins_when_there_is_room(s):
     def is_ready(node):
         return node.ask("GET", "/ready").status == 200
+
     first = s.service("--engine", engine(), name="first", shards=1, **ENVIRONMENT).wait_started()
     node = s.service("--engine", engine(), NEEDLETAIL_JOIN=f"127.0.0.1:{first.port}", **ENVIRONMENT)
     eventually(lambda: is_ready(node) and is_ready(first), "no cluster forms")
@@ -272,7 +281,10 @@ def a_member_starts_on_a_full_disk_and_joins_when_there_is_room(s):
     same(put(first, token, "meanwhile").status, 201)
     s.faults.disarm("cluster_sync")
     s.faults.disarm("allocate")
-    eventually(lambda: is_ready(node) and node.ask("GET", "/t/key/meanwhile", token=token).status == 200, "it does not catch up")
+    eventually(
+        lambda: is_ready(node) and node.ask("GET", "/t/key/meanwhile", token=token).status == 200,
+        "it does not catch up",
+    )
     same(put(node, token, "new").status, 201)
     eventually(lambda: first.ask("GET", "/t/key/new", token=token).status == 200, "its write does not spread")
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Prefixes, slashes in keys, and the admin's routes, on one shard and on three."""
+
 import os
 import subprocess
 import sys
@@ -27,7 +28,9 @@ def ask_for_admin(node, *fields, host=None, body=b"{}"):
 
 
 def signed(node, name, *options):
-    return subprocess.check_output([binary(), "token", "--dir", node.directory, "--sub", name, *options], text=True).strip()
+    return subprocess.check_output(
+        [binary(), "token", "--dir", node.directory, "--sub", name, *options], text=True
+    ).strip()
 
 
 class Scene:
@@ -152,7 +155,9 @@ def a_stranger_who_asks_for_counts_and_leaves_does_not_keep_me_from_counting(sce
 def a_delete_by_prefix_stops_when_its_api_key_is_revoked(scene):
     for batch in range(10):
         scene.store("revoked", [f"{batch}/{n}" for n in range(30_000)], scene.admin)
-    made = scene.http.expect(201, "POST", "/apikeys", {"name": "r", "scopes": ["read", "write", "admin"]}, scene.admin).json
+    made = scene.http.expect(
+        201, "POST", "/apikeys", {"name": "r", "scopes": ["read", "write", "admin"]}, scene.admin
+    ).json
     with closing(Connection(scene.node)) as http:
         http.send(request("DELETE", "/revoked/keys?prefix=", token=made["key"]))
         until(lambda: scene.http.ask("GET", "/revoked/key/0/0").status == 404, "the delete does not begin")
@@ -180,8 +185,12 @@ def a_large_delete_gives_each_key_its_event_keeps_the_order_of_a_pipeline_and_su
     events = Stream(scene.node, "/large/subscribe?prefix=old/&initial=false").events()
     scene.store("large", ["old/0"], scene.alice)
     same(next(events)["event"], "Updated")
-    scene.http.send(request("PUT", "/large/key/old/last", {"value": 1}, scene.alice) + request("GET", "/large/count")
-                    + request("DELETE", "/large/keys?prefix=old/", token=scene.alice) + request("GET", "/large/count"))
+    scene.http.send(
+        request("PUT", "/large/key/old/last", {"value": 1}, scene.alice)
+        + request("GET", "/large/count")
+        + request("DELETE", "/large/keys?prefix=old/", token=scene.alice)
+        + request("GET", "/large/count")
+    )
     missing = keys | {"old/last"}
     while missing:
         event = next(events)
@@ -203,7 +212,10 @@ def a_delete_by_prefix_does_not_break_into_a_transaction(scene):
     def transact():
         redis = Redis(scene.node)
         while not stop.is_set():
-            results.append(redis.pipeline(["MULTI"], *(["SET", key, 1] for key in keys), ["EXISTS", *keys], ["EXEC"])[-1][-1])
+            results.append(
+                redis.pipeline(["MULTI"], *(["SET", key, 1] for key in keys), ["EXISTS", *keys], ["EXEC"])[-1][-1]
+            )
+
     thread = threading.Thread(target=transact)
     thread.start()
     try:
@@ -227,15 +239,31 @@ def the_admin_lists_the_tables_and_who_listens_to_what(scene):
     next(events)
     tables = scene.ok("GET", "/admin/tables", token=scene.admin)["tables"]
     usual = {"read": "public", "write": "owner", "consistency": "eventual"}
-    same([table for table in tables if table["name"].startswith(("list", "_"))], [
-        {"name": "list-a", "keys": 0, "bytes": 0, "listeners": 0, **usual, "read": "owner", "consistency": "strong"},
-        {"name": "list-b", "keys": 2, "bytes": 6, "listeners": 1, **usual},
-        {"name": "list-c", "keys": 4000, "bytes": 24000, "listeners": 0, **usual}])
+    same(
+        [table for table in tables if table["name"].startswith(("list", "_"))],
+        [
+            {
+                "name": "list-a",
+                "keys": 0,
+                "bytes": 0,
+                "listeners": 0,
+                **usual,
+                "read": "owner",
+                "consistency": "strong",
+            },
+            {"name": "list-b", "keys": 2, "bytes": 6, "listeners": 1, **usual},
+            {"name": "list-c", "keys": 4000, "bytes": 24000, "listeners": 0, **usual},
+        ],
+    )
     answer = scene.ok("GET", "/admin/connections?all=1", token=scene.admin)
-    row, longest = ({row["address"]: row for row in answer["connections"]}["%s:%d" % http.socket.getsockname()]
-                    for http in (stream, many))
-    same([sorted(row["topics"]), row["user"], row["node"], answer["silent"]],
-         [['list-b/"*', "list-b/k1", "list-d/k"], "app:bob", f"127.0.0.1:{scene.node.port}", []])
+    row, longest = (
+        {row["address"]: row for row in answer["connections"]}["%s:%d" % http.socket.getsockname()]
+        for http in (stream, many)
+    )
+    same(
+        [sorted(row["topics"]), row["user"], row["node"], answer["silent"]],
+        [['list-b/"*', "list-b/k1", "list-d/k"], "app:bob", f"127.0.0.1:{scene.node.port}", []],
+    )
     same([len(longest["topics"]), longest["topic_count"]], [16, 40])
     scene.http.expect(404, "DELETE", f"/admin/connections/{row['address']}?node=elsewhere:1", token=scene.admin)
     scene.ok("DELETE", f"/admin/connections/{row['address']}?node={row['node']}", token=scene.admin)
@@ -251,9 +279,17 @@ def only_i_and_the_pages_of_my_node_get_the_admins_token_without_a_secret(scene)
     for host in [f"127.0.0.1:{port}", f"localhost:{port}"]:
         same(ask_for_admin(node, f"Origin: http://{host}", host=host).status, 200)
     same(ask_for_admin(node, body=None).status, 200)
-    for field in ["Origin: null", "Origin: http://evil.example", "Origin: http://127.0.0.1:3000", "Origin: http://127.0.0.1",
-                  f"Origin: http://localhost:{port}", f"Origin: http://127.0.0.1:{port}.evil.example", "Origin:",
-                  "X-Forwarded-For: 192.0.2.1", "Via: 1.1 proxy"]:
+    for field in [
+        "Origin: null",
+        "Origin: http://evil.example",
+        "Origin: http://127.0.0.1:3000",
+        "Origin: http://127.0.0.1",
+        f"Origin: http://localhost:{port}",
+        f"Origin: http://127.0.0.1:{port}.evil.example",
+        "Origin:",
+        "X-Forwarded-For: 192.0.2.1",
+        "Via: 1.1 proxy",
+    ]:
         same([field, ask_for_admin(node, field).status], [field, 403])
     # DNS rebinding, and the proxy of another program's development server.
     for host in [f"evil.example:{port}", f"localhost.evil.example:{port}", "localhost:3000"]:
@@ -261,8 +297,9 @@ def only_i_and_the_pages_of_my_node_get_the_admins_token_without_a_secret(scene)
     same(ask_for_admin(node, host=f"evil.example:{port}").status, 403)
     same(ask_for_admin(node, body={"secret": "a guess"}).status, 401)
     if os.getuid() == 0:
-        status = subprocess.check_output(["curl", "-so", os.devnull, "-w%{http_code}", "-d{}", f"127.0.0.1:{port}/auth/admin"],
-                                         user=65534, text=True)
+        status = subprocess.check_output(
+            ["curl", "-so", os.devnull, "-w%{http_code}", "-d{}", f"127.0.0.1:{port}/auth/admin"], user=65534, text=True
+        )
         same(status, "403")
 
 
@@ -274,6 +311,7 @@ def what_the_admin_got_in_local_mode_is_valid_only_there_and_nothing_else_is(sce
 
     def statuses(credentials):
         return [scene.http.ask("GET", "/admin/tables", token=each).status for each in credentials]
+
     local = with_key(scene.admin)
     same(statuses(local), [200, 200])
     scene.restart(ADMIN_PASSWORD="a long secret")

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """The node's checks of its memory, of the time of its turns, and of rest. Test routes plant the faults."""
+
 import ftplib
 import re
 import select
@@ -28,8 +29,20 @@ EARNS_A_SECOND = "/_test/compute?ms=500"
 
 
 def start(home, *options, shards=2, **env):
-    return Node(binary(), home + "/data", "--test-routes", "--test-turn", TURN, "--max-memory", "64MiB", "--client-memory", "32MiB",
-                *options, shards=shards, env={"ADMIN_PASSWORD": SECRET, **env}).wait_ready()
+    return Node(
+        binary(),
+        home + "/data",
+        "--test-routes",
+        "--test-turn",
+        TURN,
+        "--max-memory",
+        "64MiB",
+        "--client-memory",
+        "32MiB",
+        *options,
+        shards=shards,
+        env={"ADMIN_PASSWORD": SECRET, **env},
+    ).wait_ready()
 
 
 def logged_in(node, user):
@@ -75,7 +88,12 @@ def a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_itsel
     with start(home, "--ftp", "127.0.0.1:0", JWT_SECRET=SIGNING_KEY) as node:
         http = Connection(node)
         admin, ann = http.token("admin", SECRET), http.token("ann", SECRET)
-        redis, operator, socket_, files = logged_in(node, "ann"), logged_in(node, "admin"), Socket(node, ann), ftp.connect(node, "ann", SECRET)
+        redis, operator, socket_, files = (
+            logged_in(node, "ann"),
+            logged_in(node, "admin"),
+            Socket(node, ann),
+            ftp.connect(node, "ann", SECRET),
+        )
         listener = Stream(node, "/t/subscribe/k")
         same(redis("MULTI"), "OK")
         http.expect(200, "GET", f"/_test/leak?n={100 << 20}", token=admin)
@@ -98,8 +116,13 @@ def a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_itsel
         same(listener.next(), ("Updated", "k"))
 
         http.expect(200, "GET", "/_test/leak?n=0", token=admin)
-        until(lambda: http.ask("PUT", "/t/key/a", {"value": 1}, ann).status == 201, "users are still refused", node,
-              seconds=10 if MEASURING else TIMEOUT_S, pause=0.1)
+        until(
+            lambda: http.ask("PUT", "/t/key/a", {"value": 1}, ann).status == 201,
+            "users are still refused",
+            node,
+            seconds=10 if MEASURING else TIMEOUT_S,
+            pause=0.1,
+        )
         same([problems(node, admin), redis("SET", "a", 1), unexplained_bytes(node) < 8 << 20], [[], "OK", True])
         node.drain()
 
@@ -139,7 +162,11 @@ def after_a_long_step_a_user_rests_twice_as_long_on_every_protocol(home):
         ann = Connection(node).token("ann", SECRET)
         http, redis, socket_ = Connection(node), logged_in(node, "ann"), Socket(node, ann)
         other = stranger(node, "127.0.0.3")
-        for next_request in [lambda: http.ask("GET", "/t/count", token=ann), lambda: redis("PING"), lambda: socket_("ping")]:
+        for next_request in [
+            lambda: http.ask("GET", "/t/count", token=ann),
+            lambda: redis("PING"),
+            lambda: socket_("ping"),
+        ]:
             began = time.monotonic()
             http.expect(200, "GET", "/_test/compute?ms=200", token=ann)
             other.expect(200, "GET", "/stats")
@@ -158,6 +185,7 @@ def a_rest_takes_at_most_a_second(home):
             slow.expect(200, "GET", "/_test/compute?ms=900")
             other.expect(200, "GET", "/stats")
             return seconds_of(lambda: slow.expect(200, "GET", "/stats"))
+
         # A busy machine may spoil a try.
         until(lambda: 0.8 < rest_s() < 1.2, "no rest takes about a second", node)
         node.drain()
@@ -171,6 +199,7 @@ def a_client_that_is_alone_does_not_rest(home):
         def rest_s():
             slow.expect(200, "GET", EARNS_A_SECOND)
             return seconds_of(lambda: slow.expect(200, "GET", "/stats"))
+
         until(lambda: rest_s() < 0.2, "it rests after each step", node)
         node.drain()
 
@@ -178,8 +207,13 @@ def a_client_that_is_alone_does_not_rest(home):
 @case
 def a_stranger_rests_by_address_while_others_are_served(home):
     with start(home, shards=1) as node:
+
         def others_pass():
-            slow, same_address, other = stranger(node, "127.0.0.2"), stranger(node, "127.0.0.2"), stranger(node, "127.0.0.3")
+            slow, same_address, other = (
+                stranger(node, "127.0.0.2"),
+                stranger(node, "127.0.0.2"),
+                stranger(node, "127.0.0.3"),
+            )
             began = time.monotonic()
             slow.expect(200, "GET", EARNS_A_SECOND)
             other.expect(200, "GET", "/stats")
@@ -200,6 +234,7 @@ def a_stranger_rests_by_address_while_others_are_served(home):
             for newcomer in newcomers:
                 newcomer.expect(200, "GET", "/stats")
             return not has_rest_ended
+
         # On a busy machine, the rest may end before the others have asked.
         until(others_pass, "the others wait for the end of each rest", node)
         node.drain()
@@ -223,6 +258,7 @@ def time_in_which_the_process_is_stopped_counts_against_nobody(home):
         def ask():
             while not is_over.is_set():
                 node.ask("GET", "/_test/compute?ms=20", token=ann)
+
         asking = threading.Thread(target=ask)
         asking.start()
         for _ in range(2):
@@ -239,7 +275,9 @@ def time_in_which_the_process_is_stopped_counts_against_nobody(home):
 @case
 def the_shards_and_the_default_limits_fit_a_small_machine(home):
     def start_in(mebibytes, *options):
-        pretend = f'mount -t tmpfs none /sys/fs/cgroup && echo {mebibytes << 20} >/sys/fs/cgroup/memory.max && exec "$@"'
+        pretend = (
+            f'mount -t tmpfs none /sys/fs/cgroup && echo {mebibytes << 20} >/sys/fs/cgroup/memory.max && exec "$@"'
+        )
         launcher = ["unshare", "-rm", "sh", "-c", pretend, "-"]
         if subprocess.run([*launcher, "true"], capture_output=True).returncode:
             raise Skipped("it needs the right to mount")
@@ -249,6 +287,7 @@ def the_shards_and_the_default_limits_fit_a_small_machine(home):
         with start_in(*words) as node:
             log = node.wait_listening().log()
             return [int(re.search(rf" {name}=(\d+)", log)[1]) for name in ["shards", "memory", "client_memory"]]
+
     with start_in(512, "--shards", "64") as node:
         same([node.process.wait(TIMEOUT_S) != 0, "use --shards 25 or fewer" in node.log()], [True, True])
     same(chosen(512, "--shards", "8"), [8, 349, 58])

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """`status`, `backup` and `token` find the service by its settings. /metrics has the times of backup and certificate."""
+
 import os
 import re
 import ssl
@@ -33,8 +34,14 @@ def start(home, *options, **variables):
 
 
 def run(home, *words, **variables):
-    return subprocess.run([binary(), *words], cwd=home, env={"NEEDLETAIL_SETTINGS": home + "/settings", **variables},
-                          capture_output=True, text=True, timeout=60)
+    return subprocess.run(
+        [binary(), *words],
+        cwd=home,
+        env={"NEEDLETAIL_SETTINGS": home + "/settings", **variables},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
 
 
 def succeeds(home, *words):
@@ -50,7 +57,8 @@ def fails(ran, words):
 def get(node, path, **headers):
     request = urllib.request.Request(f"https://127.0.0.1:{node.port}{path}", headers=headers)
     opener = urllib.request.build_opener(
-        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=ssl._create_unverified_context()))
+        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=ssl._create_unverified_context())
+    )
     return opener.open(request, timeout=60).read().decode()
 
 
@@ -61,7 +69,11 @@ def metric(node, name):
 @case
 def commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
     succeeds(home, "cert", "live.example.com")
-    tls = {"NEEDLETAIL_TLS_CERT": home + "/tls/cert.pem", "NEEDLETAIL_TLS_KEY": home + "/tls/key.pem", "NEEDLETAIL_TLS_ONLY": "1"}
+    tls = {
+        "NEEDLETAIL_TLS_CERT": home + "/tls/cert.pem",
+        "NEEDLETAIL_TLS_KEY": home + "/tls/key.pem",
+        "NEEDLETAIL_TLS_ONLY": "1",
+    }
     with start(home, **tls) as node:
         for place in [[], ["--dir", node.directory + "/"]]:
             get(node, "/admin/users", Authorization="Bearer " + succeeds(home, "token", "--admin", *place))
@@ -70,7 +82,9 @@ def commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
         succeeds(home, "backup", "night.backup")
         succeeds(home, "restore", "night.backup", "restored")
         until(lambda: began <= metric(node, "last_backup_time_seconds") <= time.time(), "no time of the backup", node)
-        ends = subprocess.check_output(["openssl", "x509", "-noout", "-enddate", "-in", tls["NEEDLETAIL_TLS_CERT"]], text=True)
+        ends = subprocess.check_output(
+            ["openssl", "x509", "-noout", "-enddate", "-in", tls["NEEDLETAIL_TLS_CERT"]], text=True
+        )
         same(metric(node, "certificate_expiry_time_seconds"), ssl.cert_time_to_seconds(ends.strip().partition("=")[2]))
         # A URL that somebody types must still prove its name.
         fails(run(home, "status", f"https://127.0.0.1:{node.port}"), "certificate is refused")
@@ -84,14 +98,20 @@ def the_secrets_of_the_service_are_not_used_for_another_node(home):
     with start(home) as service:
         succeeds(home, "backup", "night.backup")
         fails(run(home, "backup", f"http://127.0.0.1:{service.port}", "other.backup"), "jwt-key")
-        fails(run(home, "backup", f"http://127.0.0.1:{service.port}", "other.backup", NEEDLETAIL_DIR=service.directory), "jwt-key")
+        fails(
+            run(home, "backup", f"http://127.0.0.1:{service.port}", "other.backup", NEEDLETAIL_DIR=service.directory),
+            "jwt-key",
+        )
         fails(run(home, "token", "--admin", "--dir", "elsewhere"), "elsewhere/jwt-key")
         fails(run(home, "token", "--admin", NEEDLETAIL_DIR="elsewhere"), "elsewhere/jwt-key")
         fails(run(home, "token", "--admin", NEEDLETAIL_SETTINGS="unreadable"), "try sudo")
         with Node(binary(), home + "/data", shards=1).wait_ready() as own:
             ran = run(home, "token", "--admin")
             same("not for the service" in ran.stderr, True)
-            same([node.ask("GET", "/admin/users", token=ran.stdout.strip()).status for node in (own, service)], [200, 401])
+            same(
+                [node.ask("GET", "/admin/users", token=ran.stdout.strip()).status for node in (own, service)],
+                [200, 401],
+            )
 
 
 @case

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """needletail-bench and needletail-cli with a service that has the settings of docs/guides/production.md."""
+
 import os
 import re
 import signal
@@ -17,9 +18,14 @@ from harness.run import binary, case, main, need, same
 
 PASSWORD = "the-password-of-the-admin"
 PRODUCTION = {
-    "ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": "0123456789abcdef" * 2, "NEEDLETAIL_RATE": "100/s,200",
-    "NEEDLETAIL_TABLE_READ": "granted", "NEEDLETAIL_TABLE_WRITE": "granted", "NEEDLETAIL_QUOTA_BYTES": "16MiB",
-    "NEEDLETAIL_TLS_ONLY": "1"}
+    "ADMIN_PASSWORD": PASSWORD,
+    "JWT_SECRET": "0123456789abcdef" * 2,
+    "NEEDLETAIL_RATE": "100/s,200",
+    "NEEDLETAIL_TABLE_READ": "granted",
+    "NEEDLETAIL_TABLE_WRITE": "granted",
+    "NEEDLETAIL_QUOTA_BYTES": "16MiB",
+    "NEEDLETAIL_TLS_ONLY": "1",
+}
 BRIEF = ["--listeners", "10", "--duration", "200ms", "--warmup", "0", "--timeout", "60s", "--drain", "60s"]
 
 
@@ -27,8 +33,17 @@ BRIEF = ["--listeners", "10", "--duration", "200ms", "--warmup", "0", "--timeout
 def service(home, *options, **variables):
     subprocess.run(
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost "
-        "-addext subjectAltName=DNS:localhost -out cert.pem -keyout key.pem".split(), cwd=home, check=True, capture_output=True)
-    variables = {**PRODUCTION, "NEEDLETAIL_TLS_CERT": home + "/cert.pem", "NEEDLETAIL_TLS_KEY": home + "/key.pem", **variables}
+        "-addext subjectAltName=DNS:localhost -out cert.pem -keyout key.pem".split(),
+        cwd=home,
+        check=True,
+        capture_output=True,
+    )
+    variables = {
+        **PRODUCTION,
+        "NEEDLETAIL_TLS_CERT": home + "/cert.pem",
+        "NEEDLETAIL_TLS_KEY": home + "/key.pem",
+        **variables,
+    }
     with Node(binary(), home + "/service", *options, env=variables, shards=1).wait_listening() as node:
         variables.update(NEEDLETAIL_DIR=node.directory, NEEDLETAIL_LISTEN=f":{node.port}")
         with open(home + "/settings", "w") as file:
@@ -39,8 +54,14 @@ def service(home, *options, **variables):
 @contextmanager
 def started(home, program, *words, **variables):
     with subprocess.Popen(
-            [binary() + program, *words], cwd=home, env={"NEEDLETAIL_SETTINGS": home + "/settings", **variables},
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        [binary() + program, *words],
+        cwd=home,
+        env={"NEEDLETAIL_SETTINGS": home + "/settings", **variables},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
         try:
             yield process
         finally:
@@ -72,12 +93,19 @@ def one_command_measures_the_service_and_leaves_no_key(home):
         code, output = run(home, "-bench", *BRIEF, "--html", "report.html", SUDO_UID="1234", SUDO_GID="1234")
         # Speed decides between these, and lost work would give another answer.
         verdict = {0: "PASS in part", 2: "NO VERDICT"}.get(code, "(NO VERDICT.*)?FAIL: this node misses")
-        begins((code, output), code, verdict + r".*\nmachine .*Linux.*\nnode +Needletail \d.*, TLS.*\n"
-               r"delays +steal time .*, CPU quota .*, sync .*, wake-up .*\n"
-               r"push p99 +[\d.]+ ms.*10 listeners.*\nGET p99 +[\d.]+ ms.*\nmemory +[\d.]+ MB +PASS")
+        begins(
+            (code, output),
+            code,
+            verdict + r".*\nmachine .*Linux.*\nnode +Needletail \d.*, TLS.*\n"
+            r"delays +steal time .*, CPU quota .*, sync .*, wake-up .*\n"
+            r"push p99 +[\d.]+ ms.*10 listeners.*\nGET p99 +[\d.]+ ms.*\nmemory +[\d.]+ MB +PASS",
+        )
         same(("step 2 of 2" in output, "\x1b" in output), (True, False))
-        begins(run(home, "-bench", "push", "--log", "--table", "bench", "--rate", "300", "--header", "X-A: b", *BRIEF), 0,
-               "(The load generator was the limit.*|Replies were so slow.*)?With 10 listeners")
+        begins(
+            run(home, "-bench", "push", "--log", "--table", "bench", "--rate", "300", "--header", "X-A: b", *BRIEF),
+            0,
+            "(The load generator was the limit.*|Replies were so slow.*)?With 10 listeners",
+        )
         same(ask_table(home, "dbsize\nget key00000000"), ["1", "mine"])
     with open(home + "/report.html") as file:
         page = file.read()
@@ -96,7 +124,7 @@ def an_interrupted_run_removes_its_keys_and_those_of_a_killed_run_expire(home):
                 until(lambda: ask_table(home, "dbsize") == ["1000"], "the keys were not written", node, pause=0.05)
                 bench.send_signal(number)
                 same(bench.wait(60), -number if number == signal.SIGKILL else 1)
-        key, = ask_table(home, "randomkey")
+        (key,) = ask_table(home, "randomkey")
         same(int(ask_table(home, f"ttl {key}")[0]) > 0, True)
 
 
@@ -107,9 +135,15 @@ def refusals_come_first_with_the_reason_of_the_node(home):
 
     with service(home, NEEDLETAIL_RATE="1/s,15") as node:
         token = run(home, "", "token", "--sub", "me", "--read", "bench/*", "--write", "bench/*")[1].strip()
-        begins(run(home, *push(), "--header", "Authorization: Bearer " + token), 1, r"\d+ writes were refused with 429: \w")
+        begins(
+            run(home, *push(), "--header", "Authorization: Bearer " + token), 1, r"\d+ writes were refused with 429: \w"
+        )
     with service(home, NEEDLETAIL_TABLE_WRITE="admin", NEEDLETAIL_SIGNUP="closed") as node:
-        begins(run(home, *push(), "--user", "me", NEEDLETAIL_BENCH_SECRET=PASSWORD), 1, r".*login of me was refused with 401: \w")
+        begins(
+            run(home, *push(), "--user", "me", NEEDLETAIL_BENCH_SECRET=PASSWORD),
+            1,
+            r".*login of me was refused with 401: \w",
+        )
         # A target that somebody types gets no token of the service.
         for kind in ([], ["--ws"], ["--h2", "5"]):
             begins(run(home, *push(), *kind), 1, r".*10 streams were refused with 401: \w")
@@ -138,11 +172,18 @@ def a_run_on_the_service_neither_evicts_nor_overwrites_records(home):
 def a_target_must_prove_its_name(home):
     with service(home) as node:
         for host, trust, code in [
-                ("localhost", [], 1), ("127.0.0.1", ["--cacert", "cert.pem"], 1),
-                ("localhost", ["--cacert", "cert.pem"], 0), ("127.0.0.1", ["--insecure"], 0)]:
+            ("localhost", [], 1),
+            ("127.0.0.1", ["--cacert", "cert.pem"], 1),
+            ("localhost", ["--cacert", "cert.pem"], 0),
+            ("127.0.0.1", ["--insecure"], 0),
+        ]:
             get = ["get", f"https://{host}:{node.port}/health", "--requests", "1", "--connections", "1"]
             begins(run(home, "-bench", *get, *trust), code, ".*not trusted" if code else "")
-            begins(run(home, "-cli", "-u", f"rediss://{host}:{node.port}", *trust, "ping"), code, ".*not trusted" if code else "PONG")
+            begins(
+                run(home, "-cli", "-u", f"rediss://{host}:{node.port}", *trust, "ping"),
+                code,
+                ".*not trusted" if code else "PONG",
+            )
 
 
 @case
@@ -177,7 +218,11 @@ def root_writes_no_report_through_a_link(home):
     need(os.geteuid() == 0, "root")
     os.symlink("victim", home + "/report.html")
     with service(home):
-        begins(run(home, "-bench", "put", "--requests", "1", "--connections", "1", "--html", "report.html"), 1, "(?s).*follows no link")
+        begins(
+            run(home, "-bench", "put", "--requests", "1", "--connections", "1", "--html", "report.html"),
+            1,
+            "(?s).*follows no link",
+        )
     same(os.path.exists(home + "/victim"), False)
 
 
@@ -187,8 +232,12 @@ def the_cli_is_the_admin_of_the_service_and_of_no_other_server(home):
         value = "v" * 500_000
         same(run(home, "-cli", "-x", "set", "long", text=value), (0, "OK\n"))
         same(run(home, "-cli", "get", "long") == (0, value + "\n"), True)
-        begins(run(home, "-cli", "--tls", "--insecure", "-p", str(node.port), "strlen", "long"), 1, "NOAUTH|NOPERM|DENIED")
-        same(run(home, "-cli", "--pipe", text="*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n" * 5000), (0, "5000 replies, 0 errors\n"))
+        begins(
+            run(home, "-cli", "--tls", "--insecure", "-p", str(node.port), "strlen", "long"), 1, "NOAUTH|NOPERM|DENIED"
+        )
+        same(
+            run(home, "-cli", "--pipe", text="*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n" * 5000), (0, "5000 replies, 0 errors\n")
+        )
         with started(home, "-cli", "watch", "default/n") as watch:
             same("5000" in watch.stdout.readline(), True)
 

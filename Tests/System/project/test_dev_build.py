@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Green means tested: how ./dev counts and explains steps that fail, die or cannot run, and what it says while it builds."""
+
 import os
 import subprocess
 import sys
@@ -16,8 +17,14 @@ LACKING = 'echo "skipped browsers: needs Chromium"; echo "2 passed, 0 failed"'
 def dev(script, folder, *words, **variables):
     """Runs a script with the functions of ./dev in an empty folder. Returns its exit code and its lines."""
     others = {name: value for name, value in os.environ.items() if name != "CI" and not name.startswith("NEEDLETAIL_")}
-    done = subprocess.run(["bash", "-c", f'. ./dev; cd "$0"; {script}', folder, *words], cwd=TOP, env={**others, **variables},
-                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    done = subprocess.run(
+        ["bash", "-c", f'. ./dev; cd "$0"; {script}', folder, *words],
+        cwd=TOP,
+        env={**others, **variables},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
     return done.returncode, done.stdout.splitlines()
 
 
@@ -29,7 +36,12 @@ def check(script, ci, counts, folder):
 
 for name, *row in [
     ("a step that fails is counted", "exit 1", "", (1, 1, 0)),
-    ("thousands of failures are not green", 'seq -f "FAIL test %0100g" 5000; echo "0 passed, 5000 failed"; exit 1', "", (1, 5000, 0)),
+    (
+        "thousands of failures are not green",
+        'seq -f "FAIL test %0100g" 5000; echo "0 passed, 5000 failed"; exit 1',
+        "",
+        (1, 5000, 0),
+    ),
     ("a step that is killed has failed", "kill -9 $PPID", "", (1, 1, 0)),
     ("a step that counts no failure but exits with 1 has failed", 'echo "2 passed, 0 failed"; exit 1', "", (3, 1, 0)),
     ("a part that cannot run is skipped", LACKING, "", (3, 0, 1)),
@@ -41,9 +53,18 @@ for name, *row in [
 @case
 def a_red_run_goes_on_and_ends_with_each_failure_and_its_command(folder):
     own = 'echo "FAILED a case"; echo "its reason"; echo "repeat: program case"; exit 1'
-    code, lines = dev('step First bash -c "$1"; step good echo fine; step "the last" ls "no file"; summary', folder, own)
+    code, lines = dev(
+        'step First bash -c "$1"; step good echo fine; step "the last" ls "no file"; summary', folder, own
+    )
     same(code, 1)
-    same(lines[-7:-4], ["== failed: First; its output is in .build/logs/first.log", "FAILED a case: its reason", "repeat: program case"])
+    same(
+        lines[-7:-4],
+        [
+            "== failed: First; its output is in .build/logs/first.log",
+            "FAILED a case: its reason",
+            "repeat: program case",
+        ],
+    )
     same(lines[-2:], ["repeat: ls no\\ file", "1 passed, 2 failed, 0 skipped"])
     same(Path(folder, ".build/logs/good.log").read_text(), "fine\n")
 
@@ -58,9 +79,15 @@ def run_swift_tests(folder, output):
 
 @case
 def a_swift_test_that_fails_gets_a_command_of_its_own(folder):
-    lines = run_swift_tests(folder, """✘ Test "a user's key (old) stays" with 2 test cases failed after 0.1 seconds with 1 issue.
-✘ Test run with 3 tests in 1 suite failed after 0.2 seconds with 1 issue.""")
-    same(lines[-2:], ["repeat: NEEDLETAIL_SEED=7 ./dev test --release 'a user.s key .old. stays'", "2 passed, 1 failed, 0 skipped"])
+    lines = run_swift_tests(
+        folder,
+        """✘ Test "a user's key (old) stays" with 2 test cases failed after 0.1 seconds with 1 issue.
+✘ Test run with 3 tests in 1 suite failed after 0.2 seconds with 1 issue.""",
+    )
+    same(
+        lines[-2:],
+        ["repeat: NEEDLETAIL_SEED=7 ./dev test --release 'a user.s key .old. stays'", "2 passed, 1 failed, 0 skipped"],
+    )
 
 
 @case
@@ -71,14 +98,19 @@ def swift_tests_that_crash_have_failed(folder):
 
 def build(folder, prelude):
     """Builds with a stand-in for SwiftPM."""
-    return dev("""
+    return dev(
+        """
         swift_build() {
             echo "compiling $NEEDLETAIL_TARGETS" >&2
             mkdir -p "$4/release" && echo new >"$4/release/needletail"
         }
         build_memory_mib=1
-        """ + prelude + """
-        build needletail needletail-cli""", folder)
+        """
+        + prelude
+        + """
+        build needletail needletail-cli""",
+        folder,
+    )
 
 
 @case

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Starts each command of ./dev for its shortest run. A command that `./dev help` lists and this file does not know fails."""
+
 import os
 import re
 import shutil
@@ -37,6 +38,7 @@ def serves(home, port, *words):
         same(server.process.poll(), None)
         with suppress(OSError):
             return server.ask("GET", "/ready").status == 200
+
     try:
         until(is_ready, "no node becomes ready", seconds=600, pause=0.2)
     finally:
@@ -60,7 +62,9 @@ def start(command, home):
 
 os.chdir(TOP)
 os.environ.pop("NEEDLETAIL_BINARY", None)
-for command in dict.fromkeys(re.findall(r"^\./dev ([a-z]+)", subprocess.check_output(["./dev", "help"], text=True), re.M)):
+for command in dict.fromkeys(
+    re.findall(r"^\./dev ([a-z]+)", subprocess.check_output(["./dev", "help"], text=True), re.M)
+):
     if command not in LEFT_OUT:
         case(partial(start, command), name=f"./dev {command}")
 

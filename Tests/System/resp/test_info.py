@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """What INFO tells a monitor about errors, channels and memory; and ACL GENPASS."""
+
 import sys
 
 sys.path[0] += "/.."
@@ -40,7 +41,10 @@ def each_error_counts_once_for_its_own_command(home):
         (mixed, {"total": 16, "incr failed": 8, "llen failed": 8}),
         ([("INCR", "k0"), ("SET", "k0", "text"), ("INCR", "k0")], {"total": 2, "incr failed": 2}),
         ([("MULTI",), *mixed, ("EXEC",)], {"total": 16, "incr failed": 8, "llen failed": 8}),
-        ([("CLIENT", "REPLY", "OFF"), *[("INCR", key) for key in KEYS], ("CLIENT", "REPLY", "ON")], {"total": 8, "incr failed": 8}),
+        (
+            [("CLIENT", "REPLY", "OFF"), *[("INCR", key) for key in KEYS], ("CLIENT", "REPLY", "ON")],
+            {"total": 8, "incr failed": 8},
+        ),
         ([("PING",), ("NONSENSE",), ("GET",)], {"total": 2, "get rejected": 1}),
         ([("MULTI",), ("GET",), ("EXEC",)], {"total": 2, "get rejected": 1, "exec failed": 1}),
         ([("SUNION", *KEYS), ("BLPOP", *KEYS, 0)], {"total": 2, "sunion failed": 1, "blpop failed": 1}),
@@ -64,6 +68,7 @@ def a_channel_counts_once_however_many_listen(home):
     def counts():
         info = redis.info()
         return info["pubsub_channels"], info["pubsub_patterns"]
+
     with Node(binary(), home + "/data", shards=2).wait_ready() as node:
         redis = Monitor(node)
         listeners = [Redis(node) for _ in KEYS]

@@ -14,6 +14,7 @@ pass here is named, also if its unit ended before it. A `?` marks those that doc
 
 OBJECT ENCODING answers as in Redis 7.0, so the suites of later versions run with their option --ignore-encoding.
 """
+
 import collections
 import glob
 import html
@@ -37,18 +38,26 @@ UNIT_S_MAX = 600
 SILENCE_S_MAX = 90
 # These fail on a node, and leave a MULTI, a pause or a limit behind, so that later tests fail too. They are not run there;
 # with --beside they count as failed.
-DERAILING = ["Consistent eval error reporting", "exec with read commands and stale replica state change",
-             "MULTI with SHUTDOWN",
-             "Test both active and passive expires are skipped during client pause",
-             "/^SWAPDB", "/ and script timeout$", "Verify Lua performs GC correctly after script loading",
-             "Blocking XREADGROUP for stream key that has clients blocked on list",
-             # It hangs if the second of two clients is faster than the first.
-             "BRPOPLPUSH with multiple blocked clients",
-             # These wait for a notification that a node does not send, or leave one unread.
-             "/^Tracking gets notification on", "Clients can enable the BCAST mode with prefixes",
-             "Adding prefixes to BCAST mode works", "/^Tracking only occurs for scripts",
-             "/^Tracking invalidation message (of eviction|is not interleaved with multiple)",
-             "/^Server is able to evacuate", "Regression test for #11715"]
+DERAILING = [
+    "Consistent eval error reporting",
+    "exec with read commands and stale replica state change",
+    "MULTI with SHUTDOWN",
+    "Test both active and passive expires are skipped during client pause",
+    "/^SWAPDB",
+    "/ and script timeout$",
+    "Verify Lua performs GC correctly after script loading",
+    "Blocking XREADGROUP for stream key that has clients blocked on list",
+    # It hangs if the second of two clients is faster than the first.
+    "BRPOPLPUSH with multiple blocked clients",
+    # These wait for a notification that a node does not send, or leave one unread.
+    "/^Tracking gets notification on",
+    "Clients can enable the BCAST mode with prefixes",
+    "Adding prefixes to BCAST mode works",
+    "/^Tracking only occurs for scripts",
+    "/^Tracking invalidation message (of eviction|is not interleaved with multiple)",
+    "/^Server is able to evacuate",
+    "Regression test for #11715",
+]
 # A unit ends where it fails to set a parameter that a node takes only at its start.
 OPTIONS = {"unit/type/stream-cgroups": ["--fsync", "always"]}
 DIFFERENCES = os.path.join(TOP, "docs/reference/differences-from-redis.md")
@@ -61,8 +70,16 @@ def start(binary, place, unit):
         return server.wait_ready(), server.port
     # Inline commands are read on a listener of RESP's own; some tests send long values.
     port = free_port()
-    return Node(binary, place + "/data", "--resp", f"127.0.0.1:{port}", "--max-value", "48MiB", *OPTIONS.get(unit, []),
-                port=free_port()).wait_ready(), port
+    return Node(
+        binary,
+        place + "/data",
+        "--resp",
+        f"127.0.0.1:{port}",
+        "--max-value",
+        "48MiB",
+        *OPTIONS.get(unit, []),
+        port=free_port(),
+    ).wait_ready(), port
 
 
 def run(unit, tests, binary):
@@ -70,11 +87,28 @@ def run(unit, tests, binary):
     server, port = start(binary, place, unit)
     skipped = [] if os.path.basename(binary) == "redis-server" else DERAILING
     suite = subprocess.Popen(
-        ["tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(port), "--single", unit,
-         "--durable", "--timeout", str(SILENCE_S_MAX), "--baseport", str(11000 + port % 9000),
-         *([] if listed_units(tests) else ["--ignore-encoding"]),
-         *(word for name in skipped for word in ("--skiptest", name))],
-        cwd=tests, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True)
+        [
+            "tclsh",
+            "tests/test_helper.tcl",
+            "--host",
+            "127.0.0.1",
+            "--port",
+            str(port),
+            "--single",
+            unit,
+            "--durable",
+            "--timeout",
+            str(SILENCE_S_MAX),
+            "--baseport",
+            str(11000 + port % 9000),
+            *([] if listed_units(tests) else ["--ignore-encoding"]),
+            *(word for name in skipped for word in ("--skiptest", name)),
+        ],
+        cwd=tests,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        start_new_session=True,
+    )
     try:
         text = suite.communicate(timeout=UNIT_S_MAX)[0]
     except subprocess.TimeoutExpired:
@@ -102,8 +136,11 @@ def listed_units(tests):
 def units_of(tests):
     if listed := listed_units(tests):
         return listed
-    return [path[:-len(".tcl")] for folder in ("unit", "unit/type", "integration")
-            for path in sorted(glob.glob(folder + "/*.tcl", root_dir=tests + "/tests"))]
+    return [
+        path[: -len(".tcl")]
+        for folder in ("unit", "unit/type", "integration")
+        for path in sorted(glob.glob(folder + "/*.tcl", root_dir=tests + "/tests"))
+    ]
 
 
 def output_of(unit, tests, binary, directory):
@@ -121,7 +158,9 @@ def play(unit, tests):
     theirs = passed_in(open(kept(options.beside, unit)).read()) if options.beside else None
     if options.beside and not theirs:
         return
-    server = (shutil.which(options.server) or sys.exit(f"{options.server} is not there")) if options.server else binary()
+    server = (
+        (shutil.which(options.server) or sys.exit(f"{options.server} is not there")) if options.server else binary()
+    )
     text, explained = output_of(unit, tests, server, options.keep), html.unescape(open(DIFFERENCES).read())
     ours = passed_in(text)
     for name in (ours & theirs if theirs else ours).elements():

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Redis' streams, where a transcript is not enough: waiting clients, notifications, kills, and dumps of redis-server."""
+
 import json
 import os
 import re
@@ -48,7 +49,9 @@ def refusal(ask, *words):
 def fill(redis):
     """Streams of many pages, with holes and groups, and an empty one."""
     for key in KEYS:
-        redis.pipeline(*[("XADD", key, f"{n // 3 + 1}-*", "n", n, *["more", "x" * (n % 900)] * (n % 2)) for n in range(3000)])
+        redis.pipeline(
+            *[("XADD", key, f"{n // 3 + 1}-*", "n", n, *["more", "x" * (n % 900)] * (n % 2)) for n in range(3000)]
+        )
         redis("XGROUP", "CREATE", key, "g", 0)
         redis("XGROUP", "CREATE", key, "late", "$")
         redis("XREADGROUP", "GROUP", "g", "ann", "COUNT", 300, "STREAMS", key, ">")
@@ -64,9 +67,22 @@ def contents(redis):
     def without(names, reply):
         if not isinstance(reply, list):
             return reply
-        return [without(names, one) for before, one in zip([None] + reply, reply) if one not in names and before not in names]
-    return [(without(["radix-tree-keys", "radix-tree-nodes", "active-time"], redis("XINFO", "STREAM", key, "FULL", "COUNT", 0)),
-             redis("PEXPIRETIME", key)) for key in KEYS + ["empty"]]
+        return [
+            without(names, one)
+            for before, one in zip([None] + reply, reply)
+            if one not in names and before not in names
+        ]
+
+    return [
+        (
+            without(
+                ["radix-tree-keys", "radix-tree-nodes", "active-time"],
+                redis("XINFO", "STREAM", key, "FULL", "COUNT", 0),
+            ),
+            redis("PEXPIRETIME", key),
+        )
+        for key in KEYS + ["empty"]
+    ]
 
 
 @case
@@ -95,7 +111,9 @@ def a_reader_that_waits_with_a_dollar_gets_only_what_is_new(home):
         redis = Redis(node)
         for key in KEYS:
             redis("XADD", key, 1, "old", 1)
-        readers = [blocked(node, "XREAD", "BLOCK", 0, "STREAMS", *keys, *"$" * len(keys)) for keys in (KEYS, ["s3"], KEYS)]
+        readers = [
+            blocked(node, "XREAD", "BLOCK", 0, "STREAMS", *keys, *"$" * len(keys)) for keys in (KEYS, ["s3"], KEYS)
+        ]
         redis("XADD", "s3", 2, "new", 2)
         assert [reader.reply() for reader in readers] == [[["s3", [["2-0", ["new", "2"]]]]]] * 3
 
@@ -105,8 +123,15 @@ def waiting_consumers_share_the_entries_and_each_group_gets_all(home):
     with start(home) as node:
         redis = Redis(node)
         redis.pipeline(*[("XGROUP", "CREATE", key, group, "$", "MKSTREAM") for key in KEYS for group in "gh"])
-        consumers = {group: [blocked(node, "XREADGROUP", "GROUP", group, name, "COUNT", 1, "BLOCK", 0, "STREAMS", *keys, *">" * len(keys))
-                             for name, keys in enumerate([KEYS, ["s2"], KEYS, KEYS, ["s2"]])] for group in "gh"}
+        consumers = {
+            group: [
+                blocked(
+                    node, "XREADGROUP", "GROUP", group, name, "COUNT", 1, "BLOCK", 0, "STREAMS", *keys, *">" * len(keys)
+                )
+                for name, keys in enumerate([KEYS, ["s2"], KEYS, KEYS, ["s2"]])
+            ]
+            for group in "gh"
+        }
         redis.pipeline(["MULTI"], *[("XADD", "s2", n, "n", n) for n in range(1, 6)], ["EXEC"])
         for clients in consumers.values():
             assert sorted(client.reply()[0][1][0][0] for client in clients) == [f"{n}-0" for n in range(1, 6)]
@@ -116,14 +141,21 @@ def waiting_consumers_share_the_entries_and_each_group_gets_all(home):
 def a_consumer_stops_waiting_when_its_group_or_stream_goes(home):
     with start(home) as node:
         redis = Redis(node)
-        for words, error in [(["XGROUP", "DESTROY", "s2", "g"], "NOGROUP"), (["DEL", "s2"], "NOGROUP"), (["SET", "s2", 1], "WRONGTYPE"),
-                             (["PEXPIRE", "s2", 1], "NOGROUP"), (["FLUSHALL"], "NOGROUP")]:
+        for words, error in [
+            (["XGROUP", "DESTROY", "s2", "g"], "NOGROUP"),
+            (["DEL", "s2"], "NOGROUP"),
+            (["SET", "s2", 1], "WRONGTYPE"),
+            (["PEXPIRE", "s2", 1], "NOGROUP"),
+            (["FLUSHALL"], "NOGROUP"),
+        ]:
             redis("FLUSHALL")
             redis.pipeline(*[("XGROUP", "CREATE", key, "g", "$", "MKSTREAM") for key in KEYS])
             # So many keys are flushed in another way than a few.
             redis("MSET", *range(20_000 if words == ["FLUSHALL"] else 2))
-            clients = [blocked(node, "XREADGROUP", "GROUP", "g", "ann", "BLOCK", 0, "STREAMS", *keys, *">" * len(keys))
-                       for keys in (KEYS, ["s2"], KEYS)]
+            clients = [
+                blocked(node, "XREADGROUP", "GROUP", "g", "ann", "BLOCK", 0, "STREAMS", *keys, *">" * len(keys))
+                for keys in (KEYS, ["s2"], KEYS)
+            ]
             redis(*words)
             assert [refusal(client.reply).split()[0] for client in clients] == [error] * 3, words
 
@@ -134,8 +166,18 @@ def each_change_of_a_stream_is_notified(home):
         redis, listener = Redis(node), Redis(node)
         redis("CONFIG", "SET", "notify-keyspace-events", "Kt")
         listener("SUBSCRIBE", "__keyspace@0__:s")
-        for line in ["XADD s 1 a 1", "XADD s MAXLEN 1 2 a 1", "XGROUP CREATE s g 0", "XREADGROUP GROUP g ann STREAMS s >", "XACK s g 2",
-                     "XGROUP SETID s g 0", "XGROUP DELCONSUMER s g ann", "XGROUP DESTROY s g", "XDEL s 2", "XSETID s 3"]:
+        for line in [
+            "XADD s 1 a 1",
+            "XADD s MAXLEN 1 2 a 1",
+            "XGROUP CREATE s g 0",
+            "XREADGROUP GROUP g ann STREAMS s >",
+            "XACK s g 2",
+            "XGROUP SETID s g 0",
+            "XGROUP DELCONSUMER s g ann",
+            "XGROUP DESTROY s g",
+            "XDEL s 2",
+            "XSETID s 3",
+        ]:
             redis(*line.split())
         events = "xadd xadd xtrim xgroup-create xgroup-createconsumer xgroup-setid xgroup-delconsumer xgroup-destroy xdel xsetid".split()
         assert [listener.reply()[2] for _ in events] == events

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Commands across shards and scripts, sent by users who lack rights or keys."""
+
 import sys
 from contextlib import closing, suppress
 from itertools import takewhile
@@ -31,9 +32,26 @@ def take_snapshot(node):
 
 @case
 def commands_across_shards_on_hidden_records_change_nothing_and_end_no_node(home):
-    commands = ["MOVE A 1", "COPY A B DB 1", "COPY A B REPLACE", "COPY B A REPLACE", "RENAME A B", "RENAME B A",
-                "RENAMENX A B", "LMOVE A B LEFT LEFT", "SMOVE A B 1", "SMOVE B A 1", "SUNIONSTORE A B", "ZUNIONSTORE B 1 A",
-                "SORT A STORE B", "MSET A 2 B 2", "DEL A B", "LMPOP 2 A B LEFT", "XREAD STREAMS A B 0 0", "BITOP OR A B"]
+    commands = [
+        "MOVE A 1",
+        "COPY A B DB 1",
+        "COPY A B REPLACE",
+        "COPY B A REPLACE",
+        "RENAME A B",
+        "RENAME B A",
+        "RENAMENX A B",
+        "LMOVE A B LEFT LEFT",
+        "SMOVE A B 1",
+        "SMOVE B A 1",
+        "SUNIONSTORE A B",
+        "ZUNIONSTORE B 1 A",
+        "SORT A STORE B",
+        "MSET A 2 B 2",
+        "DEL A B",
+        "LMPOP 2 A B LEFT",
+        "XREAD STREAMS A B 0 0",
+        "BITOP OR A B",
+    ]
     with start(home, "--table-read", "owner") as node:
         mallory = log_in(node, "mallory")
         for name in "admin", "alice":
@@ -71,7 +89,9 @@ def a_snapshot_ends_after_a_script_has_named_a_key_that_its_user_may_not_read(ho
 @case
 def a_script_may_have_the_flag_allow_key_locking(home):
     with start(home) as node:
-        same(log_in(node, "admin")("EVAL", "#!lua flags=allow-key-locking\nreturn redis.call('INCR',KEYS[1])", 1, "k"), 1)
+        same(
+            log_in(node, "admin")("EVAL", "#!lua flags=allow-key-locking\nreturn redis.call('INCR',KEYS[1])", 1, "k"), 1
+        )
         node.drain()
 
 
@@ -96,7 +116,10 @@ def save_sleeps_while_the_write_before_it_waits(home):
         for number in range(12):
             same(redis.pipeline(["SET", number, 1], ["SAVE"]), ["OK", "OK"])
         redis("ECHO", "the end")
-        attempts = sum("SAVE" in str(line) for line in takewhile(lambda line: "the end" not in str(line), iter(monitor.reply, None)))
+        attempts = sum(
+            "SAVE" in str(line)
+            for line in takewhile(lambda line: "the end" not in str(line), iter(monitor.reply, None))
+        )
         assert attempts <= 24, f"12 commands were tried {attempts} times"
 
 
@@ -124,8 +147,17 @@ def a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
         redis("SADD", "set", *names)
         redis("HSET", "hash", *(word for name in names for word in (name, name)))
         for key in "set", "hash":
-            for name, *bounds in map(str.split, ["ZRANGEBYSCORE -inf +inf", "ZREVRANGEBYSCORE 5 1", "ZRANGE 1 5 BYSCORE",
-                                                 "ZREMRANGEBYSCORE 1 5", "ZRANGEBYLEX [a [z", "ZREMRANGEBYRANK 1 5"]):
+            for name, *bounds in map(
+                str.split,
+                [
+                    "ZRANGEBYSCORE -inf +inf",
+                    "ZREVRANGEBYSCORE 5 1",
+                    "ZRANGE 1 5 BYSCORE",
+                    "ZREMRANGEBYSCORE 1 5",
+                    "ZRANGEBYLEX [a [z",
+                    "ZREMRANGEBYRANK 1 5",
+                ],
+            ):
                 redis.post([name, key, *bounds])
                 same((name, key, redis.line()[:10]), (name, key, b"-WRONGTYPE"))
 

@@ -3,6 +3,7 @@
 
 --brief runs one join under load instead. --six runs the long tests on six nodes, and prints their metrics.
 """
+
 import itertools
 import json
 import os
@@ -26,14 +27,15 @@ def pipeline(node, requests):
     answers = []
     with closing(Connection(node)) as link:
         for start in range(0, len(requests), 50):
-            link.send(b"".join(requests[start:start + 50]))
-            answers += [link.read() for _ in requests[start:start + 50]]
+            link.send(b"".join(requests[start : start + 50]))
+            answers += [link.read() for _ in requests[start : start + 50]]
     return answers
 
 
 def put_all(cluster, node, table, values):
-    answers = pipeline(node, [request("PUT", f"/{table}/key/{key}", {"value": value}, cluster.token)
-                              for key, value in values.items()])
+    answers = pipeline(
+        node, [request("PUT", f"/{table}/key/{key}", {"value": value}, cluster.token) for key, value in values.items()]
+    )
     same([answer for answer in answers if answer.status > 201], [])
 
 
@@ -80,12 +82,17 @@ def under_load(cluster, nodes, count):
 
     def write(number):
         with closing(Connection(nodes[number], PATIENCE_S)) as link:
-            for key in itertools.takewhile(lambda _: not stop.is_set(), itertools.cycle(list(values)[number::len(nodes)])):
+            for key in itertools.takewhile(
+                lambda _: not stop.is_set(), itertools.cycle(list(values)[number :: len(nodes)])
+            ):
                 values[key] += 1
                 start = time.monotonic()
                 link.expect(201, "PUT", f"/shop/key/{key}", {"value": values[key]}, cluster.token)
                 times.append(time.monotonic() - start)
-                same((key, link.expect(200, "GET", f"/shop/key/{key}", token=cluster.token).json["value"]), (key, values[key]))
+                same(
+                    (key, link.expect(200, "GET", f"/shop/key/{key}", token=cluster.token).json["value"]),
+                    (key, values[key]),
+                )
                 time.sleep(0.005)
 
     with ThreadPoolExecutor(len(nodes)) as pool:
@@ -98,7 +105,12 @@ def under_load(cluster, nodes, count):
         writer.result()
     for node in cluster.living:
         until(lambda: get_all(cluster, node, "shop", values) == values, "a write is lost", node, PATIENCE_S, 0.1)
-    until(lambda: all(listener.state == values for listener in listeners), "a listener ends wrong", seconds=PATIENCE_S, pause=0.1)
+    until(
+        lambda: all(listener.state == values for listener in listeners),
+        "a listener ends wrong",
+        seconds=PATIENCE_S,
+        pause=0.1,
+    )
 
 
 def audit(node):
@@ -122,8 +134,14 @@ def damage_and_mend(cluster, victim_of):
         same(victim_of(key).ask("GET", f"/_test/damage?n={key}&drop={drop}").status, 200)
         until(lambda: get_all(cluster, victim_of(key), "audited", [key]) == {key: found}, "the record is not damaged")
     # An audit compares only what all members have confirmed, which takes some seconds.
-    until(lambda: audit(cluster.nodes[0]) == 0 and all(
-        get_all(cluster, node, "audited", values) == values for node in cluster.nodes), "nothing is mended", pause=1)
+    until(
+        lambda: (
+            audit(cluster.nodes[0]) == 0
+            and all(get_all(cluster, node, "audited", values) == values for node in cluster.nodes)
+        ),
+        "nothing is mended",
+        pause=1,
+    )
     same(cluster.nodes[0].metric("cluster_audit_differences_total"), 2)
     same(cluster.nodes[0].log().count("a copy differs table=audited key="), 2)
 
@@ -141,7 +159,12 @@ def the_audit_finds_no_difference_in_long_collections(folder):
         # Each node lays out by itself a short collection that one command makes long.
         names = [f"member-{number}" for number in range(8000)]
         pairs = [word for pair in enumerate(names) for word in pair]
-        for name, first, rest in [("SADD", ["a"], names), ("ZADD", [1, "a"], pairs), ("HSET", ["a", 1], pairs), ("RPUSH", ["a"], names)]:
+        for name, first, rest in [
+            ("SADD", ["a"], names),
+            ("ZADD", [1, "a"], pairs),
+            ("HSET", ["a", 1], pairs),
+            ("RPUSH", ["a"], names),
+        ]:
             cluster.nodes[0].redis(name, name, *first)
             cluster.nodes[0].redis(name, name, *rest)
         # Once the audit finds this later record, it also compares the collections.
@@ -183,11 +206,16 @@ def every_key_is_read_written_and_heard_through_every_node(folder):
             values = {f"k{key}": number for key in range(2000)}
             put_all(cluster, node, "shop", values)
             same(get_all(cluster, node, "shop", values), values)
-            until(lambda: all(listener.state == values for listener in listeners), "a listener misses a change", pause=0.1)
+            until(
+                lambda: all(listener.state == values for listener in listeners), "a listener misses a change", pause=0.1
+            )
         for node in cluster.nodes:
             until(lambda: get_all(cluster, node, "shop", values) == values, "a write is lost", node, PATIENCE_S)
-        until(lambda: all(900 <= key_count(node) <= 1100 for node in cluster.nodes),
-              "a node does not hold its half", pause=0.5)
+        until(
+            lambda: all(900 <= key_count(node) <= 1100 for node in cluster.nodes),
+            "a node does not hold its half",
+            pause=0.5,
+        )
         print("keys:", *map(key_count, cluster.nodes))
 
         holder, stranger = cluster.holders("k1", "shop")[0], cluster.strangers("k1", "shop")[0]
@@ -223,9 +251,13 @@ def six_nodes_hold_nearly_twice_what_three_hold(folder):
         os.mkdir(f"{folder}/{size}")
         with Spread(binary(), f"{folder}/{size}", size, "--max-memory", "32MiB", replicas=3) as cluster:
             for start in itertools.count(0, 100):
-                answers = pipeline(cluster.nodes[start // 100 % size], [
-                    request("PUT", f"/shop/key/k{key}", {"value": "x" * 3000}, cluster.token)
-                    for key in range(start, start + 100)])
+                answers = pipeline(
+                    cluster.nodes[start // 100 % size],
+                    [
+                        request("PUT", f"/shop/key/k{key}", {"value": "x" * 3000}, cluster.token)
+                        for key in range(start, start + 100)
+                    ],
+                )
                 if any(answer.status != 201 for answer in answers):
                     same({answer.status for answer in answers} - {201}, {507})
                     break
@@ -260,12 +292,16 @@ def a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right
             cluster.settle()
             joined, before = len(places() - before), places()
             cluster.nodes[4].drain()
-            until(lambda: cluster.nodes[0].ask("GET", "/stats").json["cluster"]["alive"] == 5, "it still counts as alive")
+            until(
+                lambda: cluster.nodes[0].ask("GET", "/stats").json["cluster"]["alive"] == 5, "it still counts as alive"
+            )
             cluster.nodes[0].redis("CLUSTER", "FORGET", "node5")
             cluster.settle()
             forgotten = len(places() - before)
-        print(f"{len(times)} writes, the longest {max(times):.2f} s;",
-              f"copies of groups moved: {joined} at the join, {forgotten} at FORGET, of a share of 64")
+        print(
+            f"{len(times)} writes, the longest {max(times):.2f} s;",
+            f"copies of groups moved: {joined} at the join, {forgotten} at FORGET, of a share of 64",
+        )
         same([max(times) <= 3, max(joined, forgotten) <= 1.05 * 64], [True, True])
 
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Only nodes that have caught up get requests, and only one node plans the map."""
+
 import os
 import signal
 import subprocess
@@ -62,15 +63,26 @@ def a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
         store(cluster, "shop", KEYS, "old")
         heard = next(key for key in KEYS if cluster.holders(key, "shop") == [full, second])
         stream = stack.enter_context(closing(Connection(first, PATIENCE_S)))
-        stream.send(f"GET /shop/subscribe/{heard} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {cluster.token}\r\n\r\n".encode())
+        stream.send(
+            f"GET /shop/subscribe/{heard} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {cluster.token}\r\n\r\n".encode()
+        )
         lines = stream.lines(stream.head())
         same(b'"old"' in next_value(lines), True)
 
         disk.fill()
-        wait(lambda: store(cluster, "default", range(8), "x" * 100_000) or not is_ready(full), "the disk does not fill up")
+        wait(
+            lambda: store(cluster, "default", range(8), "x" * 100_000) or not is_ready(full),
+            "the disk does not fill up",
+        )
         until(lambda: full.address not in primaries(first), "the full node stays a primary", None, 30, 0.05)
-        until(lambda: b'problem{name="member_behind"' in first.ask("GET", "/metrics", headers=["Accept: text/plain"]).body,
-              "the others do not report the full disk", None, 15)
+        until(
+            lambda: (
+                b'problem{name="member_behind"' in first.ask("GET", "/metrics", headers=["Accept: text/plain"]).body
+            ),
+            "the others do not report the full disk",
+            None,
+            15,
+        )
         for node in first, full:
             until(lambda: "a node is not storing new writes" in node.status(), "the copies count as complete", None, 15)
         store(cluster, "shop", KEYS + ["added"], "new")
@@ -102,6 +114,7 @@ def miss_writes(home, leave, come_back):
             is_primary = absent.address in primaries(others[0])
             same([read(cluster, node, KEYS) for node in others], [{"new"}] * 2)
             return is_primary and is_ready(absent)
+
         until(is_back, "the node does not return", absent, PATIENCE_S)
         same(read(cluster, absent, KEYS), {"new"})
 
@@ -138,6 +151,7 @@ def the_map_rests_and_reshard_works_while_one_link_is_cut(home):
             number = the_map()["number"]
             time.sleep(2)
             return the_map()["number"] == number
+
         wait(lambda: sorted(held()) == [85, 85, 86], "the map does not settle")
         first.cut([second])
         wait(lambda: [node.hears() for node in nodes] == [2, 2, 3], "the link is not cut")

@@ -3,6 +3,7 @@
 
 Lists, counts, files, hooks, backups and restores. The tests share one cluster, and the later ones add and kill nodes.
 """
+
 import json
 import os
 import re
@@ -69,7 +70,7 @@ class Scene(ExitStack):
 
     def store(self, table, records, token=None):
         for start in range(0, len(records), 1000):
-            batch = dict(list(records.items())[start:start + 1000])
+            batch = dict(list(records.items())[start : start + 1000])
             same(self.nodes[0].ask("POST", f"/{table}/store", batch, token or self.admin).status // 100, 2)
 
     def put(self, table, key, value, token=None, node=None):
@@ -79,7 +80,14 @@ class Scene(ExitStack):
         return ask(node, 200, "GET", f"/{table}/count{query}", token=token).json["count"]
 
     def webhook(self, name, topic):
-        ask(self.nodes[0], 201, "PUT", f"/hooks/{name}", {"topics": [topic], "url": f"{self.receiver.url}/{name}"}, self.admin)
+        ask(
+            self.nodes[0],
+            201,
+            "PUT",
+            f"/hooks/{name}",
+            {"topics": [topic], "url": f"{self.receiver.url}/{name}"},
+            self.admin,
+        )
 
     def sent(self, name):
         return Counter(post.json["key"] for post in self.receiver.at("/" + name, accepted=True))
@@ -93,8 +101,11 @@ class Scene(ExitStack):
 
     def await_bytes_on_holders(self):
         def places():
-            return {name: {node.address for node in self.cluster.living if os.path.exists(f"{node.directory}/files/{id}")}
-                    for name, (id, _) in self.files.items()}
+            return {
+                name: {node.address for node in self.cluster.living if os.path.exists(f"{node.directory}/files/{id}")}
+                for name, (id, _) in self.files.items()
+            }
+
         groups = self.cluster.map["groups"]
         eventually(places, {name: set(groups[int(id, 16) % 128]) for name, (id, _) in self.files.items()}, "the bytes")
 
@@ -103,8 +114,14 @@ class Scene(ExitStack):
             same(ask(node, 200, "GET", f"/file/ada/{name}", token=token).body == content, True)
 
     def run(self, *words, code=0, says=""):
-        ended = subprocess.run([binary(), *words], cwd=self.home, env={"ADMIN_PASSWORD": ADMIN, "TMPDIR": self.home},
-                               capture_output=True, text=True, timeout=600)
+        ended = subprocess.run(
+            [binary(), *words],
+            cwd=self.home,
+            env={"ADMIN_PASSWORD": ADMIN, "TMPDIR": self.home},
+            capture_output=True,
+            text=True,
+            timeout=600,
+        )
         if ended.returncode != code or says not in ended.stderr:
             raise Failure(f"{words[0]} ended with {ended.returncode}: {ended.stderr}")
 
@@ -145,8 +162,10 @@ def a_node_finds_a_table_of_which_it_has_never_had_a_record(s):
     ask(stranger("rare5"), 200, "GET", "/rare5")
     ask(stranger("rare6"), 409, "PUT", "/rare6", {"consistency": "strong"}, s.admin)
     tables = ask(stranger("rare7"), 200, "GET", "/admin/tables", token=s.admin).json["tables"]
-    same({table["name"]: table["keys"] for table in tables if table["name"] in ("books", "rare3", "rare7")},
-         {"books": len(BOOKS), "rare7": 1})
+    same(
+        {table["name"]: table["keys"] for table in tables if table["name"] in ("books", "rare3", "rare7")},
+        {"books": len(BOOKS), "rare7": 1},
+    )
     ask(s.nodes[0], 404, "GET", "/never/keys")
     same(s.count(s.nodes[0], "never"), 0)
 
@@ -157,13 +176,18 @@ def lists_and_deletions_keep_to_the_rules_on_every_holder(s):
     s.store("notes", {f"n/ada{n:02}": n for n in range(40)}, s.ada)
     s.store("notes", {f"n/bob{n:02}": n for n in range(40)}, s.bob)
     narrow = subprocess.check_output(
-        [binary(), "token", "--dir", s.nodes[0].directory, "--sub", "app", "--read", "shelf/a*"], text=True).strip()
+        [binary(), "token", "--dir", s.nodes[0].directory, "--sub", "app", "--read", "shelf/a*"], text=True
+    ).strip()
     ask(s.nodes[0], 200, "PUT", "/shelf", {"read": "granted"}, s.admin)
     s.store("shelf", {f"{letter}{n}": n for letter in "ab" for n in range(20)})
     for n in range(20):
         ask(s.nodes[n % 4], 200, "PUT", f"/v1/kv/k{n:02}", b"1", s.ada)
     for node in s.nodes:
-        eventually(lambda: ask(node, 200, "GET", "/notes/keys", token=s.ada).json, [f"n/ada{n:02}" for n in range(40)], "a list")
+        eventually(
+            lambda: ask(node, 200, "GET", "/notes/keys", token=s.ada).json,
+            [f"n/ada{n:02}" for n in range(40)],
+            "a list",
+        )
         eventually(lambda: s.count(node, "shelf", token=narrow), 20, "a count")
         eventually(lambda: len(ask(node, 200, "GET", "/v1/kv", token=s.ada).json), 20, "a private list")
         same(ask(node, 200, "GET", "/v1/kv", token=s.bob).json, [])
@@ -179,7 +203,10 @@ def a_list_shows_a_strong_write_and_the_write_that_a_token_names(s):
         s.put("ledger", f"k{n}", n, node=s.nodes[n % 4])
         same(len(values(s.nodes[(n + 1) % 4], "ledger")), n + 1)
         token = s.put("drafts", f"k{n}", n, node=s.nodes[n % 4]).headers["x-needletail-token"]
-        same(len(ask(s.nodes[(n + 2) % 4], 200, "GET", "/drafts/keys", headers=["X-Needletail-Token: " + token]).json), n + 1)
+        same(
+            len(ask(s.nodes[(n + 2) % 4], 200, "GET", "/drafts/keys", headers=["X-Needletail-Token: " + token]).json),
+            n + 1,
+        )
 
 
 @case
@@ -249,7 +276,11 @@ def check_restored(s, node, admin, expected):
     same([json.loads(entry) for entry in entries(node)], [f"{n:03}" * 700 for n in range(120)])
     for table in ("everywhere", "ledger"):
         eventually(lambda: entries(node, table), entries(node), "a log with an age limit")
-        eventually(lambda: ask(node, 200, "GET", f"/{table}/key/room").json["value"].get("keep_for_ms"), 7 * 86_400_000, "its limit")
+        eventually(
+            lambda: ask(node, 200, "GET", f"/{table}/key/room").json["value"].get("keep_for_ms"),
+            7 * 86_400_000,
+            "its limit",
+        )
     s.check_files(node, ada)
 
 
@@ -288,7 +319,7 @@ def a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_
     with open(s.home + "/all.backup", "rb") as file, open(s.home + "/cut.backup", "wb") as cut:
         whole = file.read()
         # All that is left is sound: only the last part is missing.
-        cut.write(whole[:whole.rindex(b"ntl-bak\n")])
+        cut.write(whole[: whole.rindex(b"ntl-bak\n")])
     s.run("restore", "cut.backup", "cut", code=1, says="truncated")
     s.run("restore", "all.backup", f"http://{s.nodes[0].address}", code=1, says="without records")
 
@@ -381,7 +412,14 @@ def after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_answe
     same({count for key, count in s.sent("death").items() if key.startswith("old")}, {1})
 
     second.kill()
-    for path in ("/books/keys", "/books/store?limit=5", "/books/count", "/never/keys", "/admin/tables", "/admin/backup"):
+    for path in (
+        "/books/keys",
+        "/books/store?limit=5",
+        "/books/count",
+        "/never/keys",
+        "/admin/tables",
+        "/admin/backup",
+    ):
         ask(node, 503, "GET", path, token=s.admin)
     ask(node, 503, "DELETE", "/books/keys?prefix=a/", token=s.admin)
     s.run("backup", first.directory, "share.backup", code=1, says="only its part")

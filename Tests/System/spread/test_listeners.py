@@ -4,6 +4,7 @@
 Four nodes with two copies and different numbers of shards serve all tests.
 --time prints instead how long a push takes from a holder to another holder, and to a node without the key.
 """
+
 import itertools
 import signal
 import statistics
@@ -38,7 +39,9 @@ class Cluster(Spread):
         node = next(node for node in self.holders(key, table) if node.is_running)
         if node not in self.connections:
             self.connections[node] = Connection(node)
-        answer = self.connections[node].ask(method, f"/{table}/{verb}/{key}", None if value is None else {"value": value}, token)
+        answer = self.connections[node].ask(
+            method, f"/{table}/{verb}/{key}", None if value is None else {"value": value}, token
+        )
         same((key, answer.status // 100), (key, 2))
 
     def put(self, table, key, value, token=alice):
@@ -50,7 +53,10 @@ class Cluster(Spread):
             self.put(table, key, value, token)
         for key, value in values.items():
             for node in self.holders(key, table):
-                until(lambda: node.ask("GET", f"/{table}/key/{key}", None, self.token).status == 200, "a holder lacks a record")
+                until(
+                    lambda: node.ask("GET", f"/{table}/key/{key}", None, self.token).status == 200,
+                    "a holder lacks a record",
+                )
 
     def rules(self, table, **rules):
         same(self.nodes[0].ask("PUT", f"/{table}", rules, self.token).status, 200)
@@ -230,7 +236,9 @@ def a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
     node.process.send_signal(signal.SIGSTOP)
     try:
         for value in range(1, 400):
-            writer.send(b"".join(request("PUT", f"/burst/key/{key}", {"value": [value, "x" * 3000]}, alice) for key in truth))
+            writer.send(
+                b"".join(request("PUT", f"/burst/key/{key}", {"value": [value, "x" * 3000]}, alice) for key in truth)
+            )
             same({writer.read().status for _ in truth}, {201})
     finally:
         node.process.send_signal(signal.SIGCONT)
@@ -246,7 +254,11 @@ def nobody_hears_of_a_record_that_the_rules_hide(cluster):
     mine, theirs = KEYS[::2], KEYS[1::2]
     cluster.fill("own", dict.fromkeys(mine, 1))
     cluster.fill("own", dict.fromkeys(theirs, 1), bob)
-    streams = [(Stream(node, "/own/subscribe", token), keys) for node in cluster.nodes for token, keys in ((alice, mine), (bob, theirs))]
+    streams = [
+        (Stream(node, "/own/subscribe", token), keys)
+        for node in cluster.nodes
+        for token, keys in ((alice, mine), (bob, theirs))
+    ]
     for stream, keys in streams:
         same(changes(stream, len(keys)), updates(keys, 1))
     for key in KEYS:
@@ -402,7 +414,9 @@ def listeners_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is
     cluster.fill("death", {"k": 1, "{k}log": 0})
     cluster.write("DELETE", "death", "{k}log")
     cluster.write("POST", "death", "{k}log", 1, verb="append")
-    other = next(key for key in KEYS if first not in cluster.holders(key, "death") and node not in cluster.holders(key, "death"))
+    other = next(
+        key for key in KEYS if first not in cluster.holders(key, "death") and node not in cluster.holders(key, "death")
+    )
     cluster.fill("death", {other: 1})
     stream, calm, log = (Stream(node, f"/death/subscribe/{rest}") for rest in ("k", other, "%7Bk%7Dlog?from=start"))
     same([change(stream), change(calm)], [("Updated", "k", 1), ("Updated", other, 1)])

@@ -3,6 +3,7 @@
 
 --long adds the slow tests.
 """
+
 import os
 import random
 import shutil
@@ -33,8 +34,8 @@ def pipeline(node, requests):
     answers = []
     with closing(Connection(node, PATIENCE_S)) as link:
         for start in range(0, len(requests), 50):
-            link.send(b"".join(requests[start:start + 50]))
-            answers += [link.read() for _ in requests[start:start + 50]]
+            link.send(b"".join(requests[start : start + 50]))
+            answers += [link.read() for _ in requests[start : start + 50]]
     return answers
 
 
@@ -47,7 +48,10 @@ def refusal(node, *words):
 
 def wait_dead(cluster):
     for node in cluster.living:
-        eventually(lambda: node.ask("GET", "/stats").json["cluster"]["alive"] == len(cluster.living), "a dead node counts as alive")
+        eventually(
+            lambda: node.ask("GET", "/stats").json["cluster"]["alive"] == len(cluster.living),
+            "a dead node counts as alive",
+        )
 
 
 class Scene:
@@ -68,9 +72,15 @@ class Scene:
         """None deletes."""
         for node in self.cluster.living:
             own = [key for key in values if self.holders(table, key)[0] is node]
-            answers = pipeline(node, [
-                request("DELETE", f"/{table}/key/{key}", token=self.cluster.token) if values[key] is None
-                else request("PUT", f"/{table}/key/{key}", {"value": values[key]}, self.cluster.token) for key in own])
+            answers = pipeline(
+                node,
+                [
+                    request("DELETE", f"/{table}/key/{key}", token=self.cluster.token)
+                    if values[key] is None
+                    else request("PUT", f"/{table}/key/{key}", {"value": values[key]}, self.cluster.token)
+                    for key in own
+                ],
+            )
             same([answer for answer in answers if answer.status > 204], [])
         self.records.update({(table, key): value for key, value in values.items()})
 
@@ -94,13 +104,23 @@ class Scene:
 
     def copies_on(self, nodes, paths=None):
         """How many of these nodes' disks have each file, at least."""
-        return min(sum(os.path.exists(f"{node.directory}/files/{self.versions[path]}") for node in nodes) for path in paths or self.files)
+        return min(
+            sum(os.path.exists(f"{node.directory}/files/{self.versions[path]}") for node in nodes)
+            for path in paths or self.files
+        )
 
     def read_all(self):
         """Every living node gives every record, log and file."""
         self.check_through_every_node()
         for node in self.cluster.living:
-            same([path for path, body in self.files.items() if node.ask("GET", path, None, self.cluster.token).body != body], [])
+            same(
+                [
+                    path
+                    for path, body in self.files.items()
+                    if node.ask("GET", path, None, self.cluster.token).body != body
+                ],
+                [],
+            )
             with closing(node.connect()) as redis:
                 redis("READONLY")
                 for (table, key), count in self.logs.items():
@@ -114,8 +134,13 @@ class Scene:
         return self
 
     def wrong_record(self, node, names):
-        answers = pipeline(node, [request("GET", f"/{table}/key/{key}", None, self.cluster.token, ["X-Consistency: eventual"])
-                                  for table, key in names])
+        answers = pipeline(
+            node,
+            [
+                request("GET", f"/{table}/key/{key}", None, self.cluster.token, ["X-Consistency: eventual"])
+                for table, key in names
+            ],
+        )
         for name, answer in zip(names, answers):
             if (answer.json["value"] if answer.status == 200 else answer.status) != (self.records[name] or 404):
                 return f"{name} is {answer}, not {self.records[name]}"
@@ -147,7 +172,9 @@ class Scene:
             names = [name for name, value in self.records.items() if value] + list(self.logs)
             count = sum(node in self.holders(*name) for name in names)
             if is_swept:
-                eventually(lambda: node.ask("GET", "/stats").json["total_keys"] == count, f"it should have {count} keys", node)
+                eventually(
+                    lambda: node.ask("GET", "/stats").json["total_keys"] == count, f"it should have {count} keys", node
+                )
 
     def check_through_every_node(self):
         """Also the nodes that do not hold a record answer with it."""
@@ -158,6 +185,7 @@ class Scene:
         def is_there():
             maps = [node.map() for node in self.cluster.living]
             return all(one == maps[0] for one in maps) and not maps[0]["moving"] and holds(maps[0]) and maps[0]
+
         self.cluster.map = eventually(is_there, what, self.cluster.living[0])
 
     def set_replicas(self, value, count):
@@ -225,9 +253,15 @@ def a_new_node_copies_only_its_share_and_the_others_free_it(scene):
     before = scene.cluster.map
     node = scene.cluster.add()
     scene.cluster.settle()
-    same([set(new) - set(old) - {node.address} for old, new in zip(before["groups"], scene.cluster.map["groups"])], [set()] * 128)
-    share = (sum(len(str(value)) + 100 for name, value in scene.records.items() if name[0] != "default" and node in scene.holders(*name))
-             + sum(3100 * count for name, count in scene.logs.items() if name[0] != "default" and node in scene.holders(*name)))
+    same(
+        [set(new) - set(old) - {node.address} for old, new in zip(before["groups"], scene.cluster.map["groups"])],
+        [set()] * 128,
+    )
+    share = sum(
+        len(str(value)) + 100
+        for name, value in scene.records.items()
+        if name[0] != "default" and node in scene.holders(*name)
+    ) + sum(3100 * count for name, count in scene.logs.items() if name[0] != "default" and node in scene.holders(*name))
     moved = node.metric("cluster_moved_bytes_total")
     print(f"it copied {moved:.0f} bytes for a share of about {share}")
     same(0 < moved <= 1.05 * share, True)
@@ -256,8 +290,11 @@ def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
     scene.change(2)
     scene.check()
     # Only a snapshot counts the pages of logs. Those of `default` stay.
-    eventually(lambda: node.ask("POST", "/admin/snapshot", token=scene.cluster.token).json.get("records", 999) <= 130,
-               "pages of logs stay behind", node)
+    eventually(
+        lambda: node.ask("POST", "/admin/snapshot", token=scene.cluster.token).json.get("records", 999) <= 130,
+        "pages of logs stay behind",
+        node,
+    )
     same(first.redis("CLUSTER", "RESHARD", "node1", 1), "OK")
     scene.cluster.settle()
     scene.check()
@@ -333,6 +370,7 @@ def await_status(node, *texts):
     def find():
         said = node.status()
         return all(text in said for text in texts) and said
+
     try:
         return until(find, "", seconds=PATIENCE_S, pause=0.2)
     except Failure:
@@ -350,7 +388,9 @@ def remove(cluster, node):
     node.drain()
     await_reply(cluster.living[0], "OK", "CLUSTER", "FORGET", os.path.basename(node.directory))
     shutil.rmtree(node.directory)
-    eventually(lambda: node.address not in cluster.living[0].ask("GET", "/membership").json, "the node is not forgotten")
+    eventually(
+        lambda: node.address not in cluster.living[0].ask("GET", "/membership").json, "the node is not forgotten"
+    )
 
 
 @case
@@ -368,7 +408,7 @@ def going_back_to_one_node_keeps_every_file(folder):
             node.drain()
         await_reply(one, "FORGET needs a majority", "CLUSTER", "FORGET", "node2")
         same(one.redis("CLUSTER", "FORGET", "node2", "FORCE"), "OK")
-        eventually(lambda: "single node" in one.log()[one.run_start:], "it does not go on alone", one)
+        eventually(lambda: "single node" in one.log()[one.run_start :], "it does not go on alone", one)
         scene.read_all()
         await_status(one, "All is well.")
 
@@ -415,6 +455,7 @@ def an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_o
         def upload():
             while not ends.is_set():
                 others[0].ask("PUT", f"/file/admin/steady{time.monotonic_ns() % 8}", bytes(1 << 20), cluster.token)
+
         uploader = threading.Thread(target=upload)
         uploader.start()
         try:
@@ -428,7 +469,10 @@ def an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_o
             uploader.join()
         scene.read_all()
         del receiver.answers["/shop"]
-        eventually(lambda: len({post.json["key"] for post in receiver.at("/shop", accepted=True)}) == 300, "a hook's change is lost")
+        eventually(
+            lambda: len({post.json["key"] for post in receiver.at("/shop", accepted=True)}) == 300,
+            "a hook's change is lost",
+        )
 
 
 @case(added_by="long")
@@ -443,7 +487,9 @@ def a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(folder):
             cluster.folder = disk.path
             node, small = cluster.nodes[0], cluster.add()
             cluster.folder = folder
-            eventually(lambda: "no room for more groups" in small.log()[small.run_start:], "it takes all groups", small)
+            eventually(
+                lambda: "no room for more groups" in small.log()[small.run_start :], "it takes all groups", small
+            )
             same(node.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
             same("holds 0 " in await_status(node, "no progress"), False)
             cluster.add()
@@ -481,8 +527,13 @@ def with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_h
         for zone in "bcab":
             cluster.add("--zone", zone)
         scene, zones = Scene(cluster), dict(zip((node.address for node in cluster.nodes), "abcab"))
-        scene.wait_map(lambda map: all(sorted(zones[one] for one in group) == list("abc") for group in map["groups"])
-                       and min(held(map, node) for node in cluster.nodes) == 64, "a group lacks a zone")
+        scene.wait_map(
+            lambda map: (
+                all(sorted(zones[one] for one in group) == list("abc") for group in map["groups"])
+                and min(held(map, node) for node in cluster.nodes) == 64
+            ),
+            "a group lacks a zone",
+        )
         same({address: one["zone"] for address, one in scene.ask("GET", "/membership?detail=1").json.items()}, zones)
         eventually(lambda: scene.ask("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
         scene.write("bank", {f"k{key}": key + 1 for key in range(20)})
@@ -558,11 +609,14 @@ def force_without_holders(folder, survivor_count):
 
         def listed():
             """A table without records may be unknown."""
-            eventually(lambda: scene.ask("GET", "/shop/keys").status != 503, "the lost groups do not begin again", emptied)
+            eventually(
+                lambda: scene.ask("GET", "/shop/keys").status != 503, "the lost groups do not begin again", emptied
+            )
             answer = scene.ask("GET", "/shop/keys")
             return [] if answer.status == 404 else answer.json
+
         same(listed(), [])
-        same(f"groups lost count={lost} " in emptied.log()[emptied.run_start:], True)
+        same(f"groups lost count={lost} " in emptied.log()[emptied.run_start :], True)
         emptied.kill()
         emptied.start()
         emptied.wait_ready()
@@ -599,8 +653,10 @@ def the_copies_of_a_record_lie_in_different_zones(folder):
         for zone in "abb":
             cluster.add("--zone", zone)
         zone_a = {node.address for node in cluster.nodes[:2]}
-        Scene(cluster).wait_map(lambda map: all((len(group), len(zone_a & set(group))) == (2, 1) for group in map["groups"]),
-                                "a group lies in one zone")
+        Scene(cluster).wait_map(
+            lambda map: all((len(group), len(zone_a & set(group))) == (2, 1) for group in map["groups"]),
+            "a group lies in one zone",
+        )
 
 
 @case(added_by="long")
@@ -609,8 +665,11 @@ def a_node_without_room_refuses_groups_and_they_stay_where_they_are(folder):
         scene = Scene(cluster)
         scene.write("shop", {f"k{key}": "x" * 20000 for key in range(2000)})
         node = cluster.add("--max-memory", "8MiB")
-        eventually(lambda: "no room for more groups" in node.log()[node.run_start:], "it takes all groups", node)
-        scene.wait_map(lambda map: held(map, node) < 32 and all(len(group) == 2 for group in map["groups"]), "the move does not end")
+        eventually(lambda: "no room for more groups" in node.log()[node.run_start :], "it takes all groups", node)
+        scene.wait_map(
+            lambda map: held(map, node) < 32 and all(len(group) == 2 for group in map["groups"]),
+            "the move does not end",
+        )
         scene.check()
 
 

@@ -4,6 +4,7 @@
 All tests share four nodes with two copies, and the last ones stop some of them.
 --time measures a passed GET instead, and fails if its median is above 1 ms.
 """
+
 import itertools
 import random
 import signal
@@ -67,9 +68,16 @@ def a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_it(cl
 
 @case
 def a_node_that_has_never_seen_a_table_finds_its_records(cluster):
-    for table, read in [("new1", lambda node: node.ask("GET", "/new1/key/k").json),
-                        ("new2", lambda node: node.ask("POST", "/new2/keys", ["k", "absent"]).json["k"]),
-                        ("new3", lambda node: Socket(node, timeout=PATIENCE_S).pipeline({"op": "get", "table": "new3", "key": "k"})[0]["record"])]:
+    for table, read in [
+        ("new1", lambda node: node.ask("GET", "/new1/key/k").json),
+        ("new2", lambda node: node.ask("POST", "/new2/keys", ["k", "absent"]).json["k"]),
+        (
+            "new3",
+            lambda node: Socket(node, timeout=PATIENCE_S).pipeline({"op": "get", "table": "new3", "key": "k"})[0][
+                "record"
+            ],
+        ),
+    ]:
         same(cluster.holders("k", table)[0].ask("PUT", f"/{table}/key/k", {"value": 5}, cluster.token).status, 201)
         found = read(stranger(cluster, table))
         same(found["value"], 5)
@@ -89,8 +97,11 @@ def a_pipeline_keeps_its_order(cluster):
     requests, expected = [], []
     for number in range(60):
         path = f"/order/key/k{number % 7}"
-        requests += [request("PUT", path, {"value": {"a": number}}, cluster.token),
-                     request("PATCH", path, {"b": number}, cluster.token), request("GET", path)]
+        requests += [
+            request("PUT", path, {"value": {"a": number}}, cluster.token),
+            request("PATCH", path, {"b": number}, cluster.token),
+            request("GET", path),
+        ]
         expected += [{"a": number}, {"a": number, "b": number}, {"a": number, "b": number}]
     same([answer.json.get("value", answer) for answer in pipeline(cluster.nodes[1], requests)], expected)
 
@@ -113,6 +124,7 @@ def patches_through_all_nodes_lose_nothing(cluster):
         with link(node) as client:
             for number in range(15):
                 client.expect(200, "PATCH", "/sum/key/k", {f"{node.port} {number}": 1}, cluster.token)
+
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(patch, cluster.nodes))
     until(lambda: len(cluster.nodes[0].ask("GET", "/sum/key/k").json["value"]) == 60, "a patch is lost")
@@ -125,14 +137,20 @@ def the_holder_checks_rules_owners_and_topic_lists(cluster):
     with link(stranger(cluster, "mine")) as client:
         client.expect(201, "PUT", "/mine/key/k", {"value": 1}, granted("alice"))
         for path in ["/mine/key/k", "/mine/subscribers/k"]:
-            same([client.ask("GET", path, token=token).status for token in (None, granted("bob"), granted("alice"))],
-                 [401, 403, 200])
+            same(
+                [client.ask("GET", path, token=token).status for token in (None, granted("bob"), granted("alice"))],
+                [401, 403, 200],
+            )
         client.expect(401, "POST", "/mine/publish/k", {"value": 1}, granted("bob"))
         client.expect(202, "POST", "/mine/publish/k", {"value": 1}, granted("alice"))
     with link(stranger(cluster, "rooms")) as client:
-        for method, path, body, status in [("PUT", "key/k", {"value": 1}, 201), ("GET", "key/k", None, 200),
-                                           ("DELETE", "key/k", None, 200), ("PUT", "log/k", [], 201),
-                                           ("GET", "log/k", None, 200)]:
+        for method, path, body, status in [
+            ("PUT", "key/k", {"value": 1}, 201),
+            ("GET", "key/k", None, 200),
+            ("DELETE", "key/k", None, 200),
+            ("PUT", "log/k", [], 201),
+            ("GET", "log/k", None, 200),
+        ]:
             client.expect(403, method, "/rooms/" + path, body, granted("eve", read=["rooms/j"], write=["rooms/j"]))
             client.expect(status, method, "/rooms/" + path, body, granted("eve", read=["rooms/k"], write=["rooms/k"]))
 
@@ -144,8 +162,11 @@ def subscribers_are_counted_once_on_every_node(cluster):
     for listener in listeners:
         listener.send(request("GET", "/crowd/subscribe/k"))
         same(listener.head().status, 200)
-    until(lambda: [node.ask("GET", "/crowd/subscribers/k").json for node in cluster.nodes] == [{"count": 4}] * 4,
-          "the counts are not 4", pause=0.1)
+    until(
+        lambda: [node.ask("GET", "/crowd/subscribers/k").json for node in cluster.nodes] == [{"count": 4}] * 4,
+        "the counts are not 4",
+        pause=0.1,
+    )
 
 
 @case
@@ -163,8 +184,13 @@ def a_private_value_keeps_its_bytes_and_its_type_and_stays_private(cluster):
 
 @case
 def a_quota_holds_on_the_holder(cluster):
-    answers = pipeline(stranger(cluster, "quota", "{q}"), [
-        request("PUT", f"/quota/key/%7Bq%7D{number}", {"value": 1}, granted("greedy")) for number in range(QUOTA_KEYS + 2)])
+    answers = pipeline(
+        stranger(cluster, "quota", "{q}"),
+        [
+            request("PUT", f"/quota/key/%7Bq%7D{number}", {"value": 1}, granted("greedy"))
+            for number in range(QUOTA_KEYS + 2)
+        ],
+    )
     same(sorted(answer.status for answer in answers), [201] * QUOTA_KEYS + [507] * 2)
     same(min(int(answer.headers["quota-keys-remaining"]) for answer in answers), 0)
 
@@ -185,8 +211,9 @@ def a_batch_stores_and_reads_keys_of_all_nodes_or_none(cluster):
 def appends_on_a_websocket_keep_their_order(cluster):
     node = stranger(cluster, "chat")
     with closing(Socket(node, cluster.token, timeout=PATIENCE_S)) as socket:
-        answers = socket.pipeline(*[{"op": "append", "table": "chat", "key": "k", "value": number, "keep": 150}
-                                    for number in range(200)])
+        answers = socket.pipeline(
+            *[{"op": "append", "table": "chat", "key": "k", "value": number, "keep": 150} for number in range(200)]
+        )
     same({answer["status"] for answer in answers}, {201})
     same(node.ask("GET", "/chat/log/k").json, list(range(50, 200)))
 
@@ -246,6 +273,7 @@ def no_request_fails_while_a_holder_stops(cluster):
                 client.expect(201, "PUT", "/calm/key/k", {"value": counts[0]}, cluster.token)
                 same(client.expect(200, "GET", "/calm/key/k").json["value"], counts[0])
                 counts[0] += 1
+
     with ThreadPoolExecutor(1) as pool:
         writer = pool.submit(write)
         try:
@@ -290,8 +318,13 @@ def a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
     # Until then a write is sent to a holder, and the node can't promise that it did not run.
     until(lambda: node.hears() == len(cluster.living), "the holders do not count as dead", node, PATIENCE_S)
     with link(node) as client:
-        for method, path, body in [("GET", "key/k", None), ("PUT", "key/k", {"value": 1}), ("GET", "log/k", None),
-                                   ("POST", "keys", ["k"]), ("POST", "store", {"k": 1})]:
+        for method, path, body in [
+            ("GET", "key/k", None),
+            ("PUT", "key/k", {"value": 1}),
+            ("GET", "log/k", None),
+            ("POST", "keys", ["k"]),
+            ("POST", "store", {"k": 1}),
+        ]:
             error = client.expect(503, method, "/quiet/" + path, body, cluster.token).json["error"]
             if "nothing was changed" not in error:
                 raise Failure(f"{method} {path}: {error}")
@@ -313,4 +346,8 @@ def a_passed_get_takes_at_most_a_millisecond(cluster):
     same(medians["passed"] <= 1, True)
 
 
-main(shared=lambda home: Spread(binary(), home, 4, "--quota-keys", str(QUOTA_KEYS), "--ttl", f"{TTL_S}s", env={"JWT_SECRET": SIGNING_KEY}))
+main(
+    shared=lambda home: Spread(
+        binary(), home, 4, "--quota-keys", str(QUOTA_KEYS), "--ttl", f"{TTL_S}s", env={"JWT_SECRET": SIGNING_KEY}
+    )
+)

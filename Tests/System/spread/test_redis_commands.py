@@ -3,6 +3,7 @@
 
 --clients adds redis-py, valkey-glide, Celery and redis-cli, and installs them into .build/cluster-clients.
 """
+
 import asyncio
 import itertools
 import os
@@ -29,7 +30,7 @@ def refused(start, call, *words):
     try:
         reply = call(*words)
     except Refusal as error:
-        return same(str(error)[:len(start)], start)
+        return same(str(error)[: len(start)], start)
     raise Failure(f"{words} got {reply!r}, not {start}")
 
 
@@ -50,7 +51,9 @@ def foreign(cluster, node, table="shop"):
 
 
 def led_by(cluster, primary, stranger):
-    return key_where(lambda key: cluster.holders(key, "shop")[0] is primary and stranger not in cluster.holders(key, "shop"))
+    return key_where(
+        lambda key: cluster.holders(key, "shop")[0] is primary and stranger not in cluster.holders(key, "shop")
+    )
 
 
 def set_rules(cluster, table, **rules):
@@ -68,8 +71,16 @@ def scan(redis, *options):
 
 
 def await_blocked(cluster, count):
-    until(lambda: count == sum(int(node.redis("INFO", "clients").split("blocked_clients:")[1].split()[0])
-                               for node in cluster.living), f"not {count} blocked clients", pause=0.05)
+    until(
+        lambda: (
+            count
+            == sum(
+                int(node.redis("INFO", "clients").split("blocked_clients:")[1].split()[0]) for node in cluster.living
+            )
+        ),
+        f"not {count} blocked clients",
+        pause=0.05,
+    )
 
 
 @contextmanager
@@ -81,6 +92,7 @@ def emptied(cluster, node):
     def is_empty():
         maps = [one.map() for one in cluster.living]
         return all(not one["moving"] and not any(node.address in group for group in one["groups"]) for one in maps)
+
     try:
         until(is_empty, "the node keeps groups", node, PATIENCE_S, 0.2)
         yield
@@ -102,6 +114,7 @@ def looping(*steps):
                     return
         except Exception:
             errors.append(traceback.format_exc())
+
     threads = [threading.Thread(target=loop, args=[step], daemon=True) for step in steps]
     for thread in threads:
         thread.start()
@@ -120,8 +133,15 @@ def every_key_is_written_and_read_through_every_node(cluster):
     keys = [f"plain{number}" for number in range(200)]
     for node in cluster.nodes:
         redis = connect(node)
-        commands = [command for key in keys for command in [("SET", key, node.port), ("GET", key), ("ECHO", key)][:2 + (key[-1] == "0")]]
-        same(redis.pipeline(*commands), [{"SET": "OK", "GET": str(node.port), "ECHO": key}[name] for name, key, *_ in commands])
+        commands = [
+            command
+            for key in keys
+            for command in [("SET", key, node.port), ("GET", key), ("ECHO", key)][: 2 + (key[-1] == "0")]
+        ]
+        same(
+            redis.pipeline(*commands),
+            [{"SET": "OK", "GET": str(node.port), "ECHO": key}[name] for name, key, *_ in commands],
+        )
     key = foreign(cluster, cluster.nodes[0])
     same([connect(node)("INCR", key) for node in cluster.nodes], [1, 2, 3, 4])
 
@@ -131,8 +151,14 @@ def replies_of_every_shape_and_size_come_back(cluster):
     redis, key = connect(cluster.nodes[0], version=3), foreign(cluster, cluster.nodes[0])
     value = "\r\n@elsewhere\r\n" * 60_000
     same(redis.pipeline(("SET", key, value), ("GET", key), ("GET", key + "none")), ["OK", value, None])
-    same(redis.pipeline(("HSET", key + "h", "a", 1), ("HGETALL", key + "h"), ("OBJECT", "ENCODING", key + "h")), [1, {"a": "1"}, "listpack"])
-    same(redis.pipeline(("XADD", key + "s", "1-1", "a", "b"), ("XRANGE", key + "s", "-", "+")), ["1-1", [["1-1", ["a", "b"]]]])
+    same(
+        redis.pipeline(("HSET", key + "h", "a", 1), ("HGETALL", key + "h"), ("OBJECT", "ENCODING", key + "h")),
+        [1, {"a": "1"}, "listpack"],
+    )
+    same(
+        redis.pipeline(("XADD", key + "s", "1-1", "a", "b"), ("XRANGE", key + "s", "-", "+")),
+        ["1-1", [["1-1", ["a", "b"]]]],
+    )
     refused("WRONGTYPE", redis, "LPUSH", key, 1)
     redis.post(("CLIENT", "REPLY", "SKIP"), ("SET", key, "quiet"))
     same(redis("GET", key), "quiet")
@@ -154,7 +180,15 @@ def a_client_that_reads_long_replies_late_gets_them_all_and_costs_its_node_littl
 def keys_of_two_slots_are_refused_on_every_node(cluster):
     for node in cluster.nodes:
         redis = connect(node)
-        for words in ("RENAME a b", "SUNION a b", "MSETNX a 1 b 2", "BLPOP a b 1", "WATCH a b", "COPY a a DB 1", "MOVE a 1"):
+        for words in (
+            "RENAME a b",
+            "SUNION a b",
+            "MSETNX a 1 b 2",
+            "BLPOP a b 1",
+            "WATCH a b",
+            "COPY a a DB 1",
+            "MOVE a 1",
+        ):
             refused("CROSSSLOT", redis, *words.split())
         refused("CROSSSLOT", redis, "EVAL", "return 1", 2, "a", "b")
         refused("CROSSSLOT", redis.pipeline, ("MULTI",), ("SET", "a", 1), ("SET", "b", 1), ("EXEC",))
@@ -169,9 +203,18 @@ def mget_and_its_like_take_any_keys(cluster):
     set_rules(cluster, "ledger", consistency="strong")
     for node, table in zip(cluster.nodes, ["shop", "ledger"]):
         redis, keys = connect(node, table), [f"many{number}" for number in range(150)]
-        same(redis.pipeline(("MSET", *[word for key in keys for word in (key, key.upper())]), ("MGET", "none", *keys, keys[0]),
-                            ("EXISTS", *keys, "none"), ("TOUCH", *keys), ("DEL", *keys[:100]), ("UNLINK", *keys), ("GET", keys[-1])),
-             ["OK", [None, *map(str.upper, keys), "MANY0"], 150, 150, 100, 50, None])
+        same(
+            redis.pipeline(
+                ("MSET", *[word for key in keys for word in (key, key.upper())]),
+                ("MGET", "none", *keys, keys[0]),
+                ("EXISTS", *keys, "none"),
+                ("TOUCH", *keys),
+                ("DEL", *keys[:100]),
+                ("UNLINK", *keys),
+                ("GET", keys[-1]),
+            ),
+            ["OK", [None, *map(str.upper, keys), "MANY0"], 150, 150, 100, 50, None],
+        )
         refused("ERR wrong number", redis, "MSET", "a", 1, "b")
 
 
@@ -284,7 +327,9 @@ def commands_on_the_whole_table_see_each_key_once(cluster):
 @case
 def the_table_default_takes_any_keys_as_before(cluster):
     redis = connect(cluster.nodes[0], 0)
-    same(redis.pipeline(("MULTI",), ("SET", "a", 1), ("RENAME", "a", "b"), ("DEL", "b"), ("EXEC",))[-1], ["OK", "OK", 1])
+    same(
+        redis.pipeline(("MULTI",), ("SET", "a", 1), ("RENAME", "a", "b"), ("DEL", "b"), ("EXEC",))[-1], ["OK", "OK", 1]
+    )
     same([one[:2] for one in redis("CLUSTER", "SLOTS")], [[0, 16383]])
 
 
@@ -293,12 +338,14 @@ def celery_runs_a_task_that_another_node_took(cluster):
     from celery import Celery
     from celery.contrib.testing.worker import start_worker
     from urllib.parse import quote
+
     urls = [f"redis://:{quote(ADMIN)}@{node.address}/0" for node in cluster.nodes]
     worker, caller = (Celery("jobs", broker=url, backend=url) for url in urls[:2])
 
     @worker.task(name="add")
     def add(one, other):
         return one + other
+
     with start_worker(worker, perform_ping_check=False, loglevel="error"):
         results = [caller.send_task("add", (number, 1)) for number in range(10)]
         same([result.get(timeout=PATIENCE_S) for result in results], list(range(1, 11)))
@@ -312,9 +359,14 @@ def no_command_fails_or_runs_twice_while_groups_move(cluster):
         redis, keys = connect(node), [f"count{node.port}-{number}" for number in range(8)]
 
         def step(number):
-            same(redis.pipeline(*[(name, key) for key in keys for name in ("INCR", "GET")]), [number, str(number)] * len(keys))
+            same(
+                redis.pipeline(*[(name, key) for key in keys for name in ("INCR", "GET")]),
+                [number, str(number)] * len(keys),
+            )
             same(redis("MGET", *keys), [str(number)] * len(keys))
+
         return step
+
     keys = sorted(f"k{number}" for number in range(300))
     lister = connect(stranger, "steady")
     lister("MSET", *[word for key in keys for word in (key, 1)])
@@ -322,6 +374,7 @@ def no_command_fails_or_runs_twice_while_groups_move(cluster):
     def listing(_):
         same(lister("DBSIZE"), len(keys))
         same(sorted(set(scan(lister, "COUNT", 100))), keys)
+
     waiting = {led_by(cluster, source, stranger): connect(node) for node in (source, stranger)}
     for key, redis in waiting.items():
         redis.post(("BLPOP", key, 0))
@@ -350,7 +403,9 @@ def no_watched_update_is_lost_while_groups_move(cluster):
             value = redis.pipeline(("WATCH", key), ("GET", key))[1]
             if redis.pipeline(("MULTI",), ("SET", key, int(value or 0) + 1), ("EXEC",))[-1]:
                 added.append(key)
+
         return step
+
     with looping(*map(adder, keys * 2)), emptied(cluster, source):
         pass
     redis = connect(cluster.nodes[0])
@@ -360,9 +415,17 @@ def no_watched_update_is_lost_while_groups_move(cluster):
 def spread_default(cluster, mode):
     set_rules(cluster, "default", spread=True)
     cluster.nodes[0].redis("CONFIG", "SET", "resp-cluster", "redirect")
-    until(lambda: all("cluster_enabled:1" in node.redis("INFO", "cluster") for node in cluster.living), "no redirects", pause=0.1)
+    until(
+        lambda: all("cluster_enabled:1" in node.redis("INFO", "cluster") for node in cluster.living),
+        "no redirects",
+        pause=0.1,
+    )
     cluster.nodes[0].redis("CONFIG", "SET", "resp-cluster", mode)
-    until(lambda: all(node.redis("CONFIG", "GET", "resp-cluster")[1] == mode for node in cluster.living), f"no {mode}", pause=0.1)
+    until(
+        lambda: all(node.redis("CONFIG", "GET", "resp-cluster")[1] == mode for node in cluster.living),
+        f"no {mode}",
+        pause=0.1,
+    )
     cluster.settle()
 
 
@@ -390,6 +453,7 @@ def a_cluster_client_is_sent_to_the_primary(cluster):
                 redis("GET", key)
             except Refusal as error:
                 return str(error) == moved
+
         until(redirects, "no MOVED", pause=0.1)
     same(redis.pipeline(("READONLY",), ("GET", key)), ["OK", None])
     refused(moved, redis, "SET", key, 1)
@@ -397,11 +461,21 @@ def a_cluster_client_is_sent_to_the_primary(cluster):
     refused(moved, redis, "SET", key, 1)
     refused("EXECABORT", redis, "EXEC")
     primaries = [group[0] for group in cluster.map["groups"]]
-    same([f"{host}:{port}" for first, last, (host, port, *_) in redis("CLUSTER", "SLOTS") for _ in range(first, last, 128)], primaries)
+    same(
+        [
+            f"{host}:{port}"
+            for first, last, (host, port, *_) in redis("CLUSTER", "SLOTS")
+            for _ in range(first, last, 128)
+        ],
+        primaries,
+    )
     same(len(redis("CLUSTER", "SHARDS")), 4)
     same([line.split()[2][-6:] for line in redis("CLUSTER", "NODES").splitlines()], ["master"] * 4)
     keys = [f"own{number}" for number in range(200)]
-    same(connect(primary, 0).pipeline(("FLUSHALL",), ("MSET", *[word for key in keys for word in (key, 1)])), ["OK", "OK"])
+    same(
+        connect(primary, 0).pipeline(("FLUSHALL",), ("MSET", *[word for key in keys for word in (key, 1)])),
+        ["OK", "OK"],
+    )
     for node in cluster.nodes:
         redis, own = connect(node, 0), sorted(key for key in keys if primaries[group_of(key)] == node.address)
         until(lambda: redis("DBSIZE") == len(own), "DBSIZE is not the node's own", pause=0.1)
@@ -416,12 +490,20 @@ def cluster_clients_work_through_a_move(cluster):
     need(shutil.which("redis-cli"), "redis-cli")
     import glide
     from redis.cluster import RedisCluster
+
     spread_default(cluster, "redirect")
     node, loop = cluster.nodes[0], asyncio.new_event_loop()
     python = RedisCluster(node.host, node.port, password=ADMIN, socket_timeout=PATIENCE_S)
-    valkey = loop.run_until_complete(glide.GlideClusterClient.create(glide.GlideClusterClientConfiguration(
-        [glide.NodeAddress(node.host, node.port)], credentials=glide.ServerCredentials(ADMIN), request_timeout=PATIENCE_S * 1000,
-        advanced_config=glide.AdvancedGlideClusterClientConfiguration(connection_timeout=PATIENCE_S * 1000))))
+    valkey = loop.run_until_complete(
+        glide.GlideClusterClient.create(
+            glide.GlideClusterClientConfiguration(
+                [glide.NodeAddress(node.host, node.port)],
+                credentials=glide.ServerCredentials(ADMIN),
+                request_timeout=PATIENCE_S * 1000,
+                advanced_config=glide.AdvancedGlideClusterClientConfiguration(connection_timeout=PATIENCE_S * 1000),
+            )
+        )
+    )
 
     def by_redis_py(number):
         same([python.incr(f"py{place}") for place in range(8)], [number] * 8)
@@ -432,13 +514,21 @@ def cluster_clients_work_through_a_move(cluster):
         same(loop.run_until_complete(valkey.mget([f"glide{place}" for place in range(8)])), [b"%d" % number] * 8)
 
     def by_redis_cli(number):
-        lines = subprocess.run(["redis-cli", "-c", "-p", str(node.port)], env={**os.environ, "REDISCLI_AUTH": ADMIN}, text=True,
-                               input="".join(f"INCR cli{place}\n" for place in range(8)), capture_output=True).stdout.splitlines()
+        lines = subprocess.run(
+            ["redis-cli", "-c", "-p", str(node.port)],
+            env={**os.environ, "REDISCLI_AUTH": ADMIN},
+            text=True,
+            input="".join(f"INCR cli{place}\n" for place in range(8)),
+            capture_output=True,
+        ).stdout.splitlines()
         same([line for line in lines if not line.startswith("-> Redirected")], [str(number)] * 8)
+
     topology = connect(node, 0)
     topology("SUBSCRIBE", "__cluster__:topology")
     with looping(by_redis_py, by_glide, by_redis_cli), emptied(cluster, cluster.nodes[2]):
-        while not any(cluster.nodes[2].address in line and line.endswith("connected") for line in topology.reply()[2].splitlines()):
+        while not any(
+            cluster.nodes[2].address in line and line.endswith("connected") for line in topology.reply()[2].splitlines()
+        ):
             pass
     python.nodes_manager.initialize()
     same(sorted(python.scan_iter("py*")), [b"py%d" % place for place in range(8)])
@@ -464,6 +554,7 @@ def a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
     def confirms():
         with suppress(Refusal):
             return redis("SET", key, "again")
+
     until(confirms, "no write is confirmed", pause=0.1)
     same(redis("INCR", key + "n") in (1, 2), True)
 
@@ -482,14 +573,22 @@ def a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its_node
     connect(node)("EXISTS", tag)
     node.process.send_signal(signal.SIGSTOP)
     try:
-        until(lambda: "blocked_clients:0" in holder.redis("INFO", "clients"), "the readers stay", seconds=PATIENCE_S, pause=0.05)
+        until(
+            lambda: "blocked_clients:0" in holder.redis("INFO", "clients"),
+            "the readers stay",
+            seconds=PATIENCE_S,
+            pause=0.05,
+        )
         for name, id in [("old", "2-1"), ("new", "2-1"), ("new", "2-2")]:
             writer("XADD", tag + name, id, "n", 1)
         same(writer("WAIT", 2, 20_000), 2)
     finally:
         node.process.send_signal(signal.SIGCONT)
     # A replica that is catching up may wake a reader before it has the second entry.
-    same([[id for _, entries in reader.reply() or [] for id, _ in entries][:1] for reader in readers], [["2-1"]] * len(reads))
+    same(
+        [[id for _, entries in reader.reply() or [] for id, _ in entries][:1] for reader in readers],
+        [["2-1"]] * len(reads),
+    )
     cluster.settle()
 
 
@@ -499,7 +598,9 @@ def a_node_that_stops_hands_its_blocked_clients_back(cluster):
     redis, other, key = connect(node), connect(node), led_by(cluster, stopping, node)
     redis.post(("BLPOP", key, 0))
     await_blocked(cluster, 1)
-    with looping(lambda number: same(other.pipeline(("SET", key + "n", number), ("GET", key + "n")), ["OK", str(number)])):
+    with looping(
+        lambda number: same(other.pipeline(("SET", key + "n", number), ("GET", key + "n")), ["OK", str(number)])
+    ):
         stopping.process.terminate()
         stopping.process.wait()
     other("RPUSH", key, "job")

@@ -4,6 +4,7 @@
 `--memory 1024` runs no test: it fills a node with that many MiB of random values, and measures the further memory
 that a backup takes.
 """
+
 import os
 import pty
 import random
@@ -59,11 +60,18 @@ class Place(ExitStack):
 
     def node(self, name, *options, shards=2):
         environment = {"ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000"}
-        return self.enter_context(Node(binary(), self.path(name), *options, env=environment, shards=shards)).wait_ready()
+        return self.enter_context(
+            Node(binary(), self.path(name), *options, env=environment, shards=shards)
+        ).wait_ready()
 
     def run(self, *words, env=None, **more):
-        return subprocess.run([binary(), *words], cwd=self.folder, env=env or {}, timeout=600,
-                              **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **more})
+        return subprocess.run(
+            [binary(), *words],
+            cwd=self.folder,
+            env=env or {},
+            timeout=600,
+            **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **more},
+        )
 
     def do(self, *words, **more):
         ended = self.run(*words, **more)
@@ -89,8 +97,12 @@ class Writer(threading.Thread):
             while not self.stops:
                 step = self.acknowledged + 1
                 replies = self.redis.pipeline(
-                    ("MULTI",), *[("INCR", key) for key in self.counters], ("SET", f"{self.name}:{step}", step),
-                    ("RPUSH", f"{self.name}:list", step), ("EXEC",))
+                    ("MULTI",),
+                    *[("INCR", key) for key in self.counters],
+                    ("SET", f"{self.name}:{step}", step),
+                    ("RPUSH", f"{self.name}:list", step),
+                    ("EXEC",),
+                )
                 same(replies[-1][0], step)
                 self.acknowledged = step
         except Exception as error:
@@ -114,7 +126,9 @@ class Writer(threading.Thread):
         """Replication goes key by key, so another node's backup may have a part of a later transaction."""
         with closing(Redis(node)) as redis:
             same([int(value) >= steps for value in redis("MGET", *self.counters)], [True] * len(self.counters))
-            same([int(value) for value in redis("LRANGE", f"{self.name}:list", 0, steps - 1)], list(range(1, steps + 1)))
+            same(
+                [int(value) for value in redis("LRANGE", f"{self.name}:list", 0, steps - 1)], list(range(1, steps + 1))
+            )
             same(sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 1)])), steps)
 
 
@@ -178,19 +192,29 @@ def a_damaged_or_cut_backup_is_refused_with_the_place(place):
     whole = place.read("backup")
     starts = [0, 24]
     while starts[-1] < len(whole):
-        starts.append(starts[-1] + 12 + int.from_bytes(whole[starts[-1] + 4:starts[-1] + 8], "little"))
+        starts.append(starts[-1] + 12 + int.from_bytes(whole[starts[-1] + 4 : starts[-1] + 8], "little"))
     same(starts.pop(), len(whole))
 
     def refuses(data, words):
         refused(place.run("restore", "-", "new", input=data), words)
         same(os.listdir(place.path("new")), ["lock"])
 
-    for at in [0, 9, 13, 23, 24, 28, starts[3] + 99, len(whole) - 1, *random.Random(SEED).sample(range(starts[2] + 8, starts[3]), 3)]:
+    for at in [
+        0,
+        9,
+        13,
+        23,
+        24,
+        28,
+        starts[3] + 99,
+        len(whole) - 1,
+        *random.Random(SEED).sample(range(starts[2] + 8, starts[3]), 3),
+    ]:
         start = max(start for start in starts if start <= at)
-        refuses(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1:], f"at byte {start}:")
+        refuses(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :], f"at byte {start}:")
     for at in [23, *starts[1:], starts[3] + 99, len(whole) - 1]:
         refuses(whole[:at], f"at byte {at}: the backup is truncated")
-    refuses(whole[:starts[3]] + whole[starts[4]:], f"at byte {starts[3]}:")
+    refuses(whole[: starts[3]] + whole[starts[4] :], f"at byte {starts[3]}:")
     refuses(whole + b"x", f"at byte {len(whole)}: there is extra data")
     refuses(b"", "not a Needletail backup")
     place.do("restore", "backup", "new")
@@ -209,8 +233,12 @@ def a_restore_does_not_touch_a_directory_that_has_data(place):
     open(place.path("home/letter"), "w").close()
 
     def state():
-        return sorted((top, name, os.stat(f"{top}/{name}").st_mtime_ns)
-                      for top, folders, files in os.walk(place.folder) for name in folders + files)
+        return sorted(
+            (top, name, os.stat(f"{top}/{name}").st_mtime_ns)
+            for top, folders, files in os.walk(place.folder)
+            for name in folders + files
+        )
+
     before = state()
     for directory in ["old", "home"]:
         refused(place.run("restore", "backup", directory), "is not empty")
@@ -225,12 +253,16 @@ def a_backup_that_fails_keeps_the_file_of_the_last_one(place):
     refused(place.run("backup", f"http://127.0.0.1:{node.port}", "backup", env={"JWT_SECRET": "x" * 32}), "401")
     refused(place.run("backup", f"http://127.0.0.1:{node.port}", "/dev/full", "--dir", "old"), "No space left")
     with socket.create_server(("127.0.0.1", 0)) as listener:
+
         def break_off():
             with listener.accept()[0] as client:
                 client.recv(65536)
                 client.sendall(b"HTTP/1.1 200 OK\r\n\r\n" + whole[:-1])
+
         threading.Thread(target=break_off, daemon=True).start()
-        refused(place.run("backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"), "truncated")
+        refused(
+            place.run("backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"), "truncated"
+        )
     same(place.read("backup"), whole)
     same([name for name in os.listdir(place.folder) if name.startswith("backup")], ["backup"])
 
@@ -240,7 +272,9 @@ def a_restore_follows_no_planted_link(place):
     place.back_up(place.node("old"))
     os.mkdir(place.path("home"))
     open(place.path("home/letter"), "w").close()
-    for number, (name, target) in enumerate([("restore.new", "home"), ("restore.new/journal", "home"), ("lock", "home/made")]):
+    for number, (name, target) in enumerate(
+        [("restore.new", "home"), ("restore.new/journal", "home"), ("lock", "home/made")]
+    ):
         link = place.path(f"new{number}/{name}")
         os.makedirs(os.path.dirname(link))
         os.symlink(place.path(target), link)
@@ -278,8 +312,11 @@ def an_interrupted_backup_leaves_no_file(place):
 
             def has_written():
                 with suppress(FileNotFoundError):
-                    return any(file.name not in "012" and file.is_file() and file.stat().st_size > 500_000
-                               for file in os.scandir(f"/proc/{command.pid}/fd"))
+                    return any(
+                        file.name not in "012" and file.is_file() and file.stat().st_size > 500_000
+                        for file in os.scandir(f"/proc/{command.pid}/fd")
+                    )
+
             until(has_written, "the backup writes nothing")
             command.terminate()
     same([name for name in os.listdir(place.folder) if name.startswith("backup")], [])
@@ -328,7 +365,10 @@ def a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_p
         """Pending changes reach the journal up to a quarter of a second after their writes. Only a restore shows them."""
         place.back_up(old)
         with place.node(os.path.basename(tempfile.mkdtemp(dir=place.folder))) as probe:
-            return b" 2 pending changes" in place.do("restore", "backup", f"http://127.0.0.1:{probe.port}", "--dir", probe.directory)
+            return b" 2 pending changes" in place.do(
+                "restore", "backup", f"http://127.0.0.1:{probe.port}", "--dir", probe.directory
+            )
+
     until(has_stored_them, "no restore counts the pending changes", old, pause=0.25)
     for hold in "t/doc&linger=1h", "t/online&linger=1ms":
         page = place.enter_context(closing(Connection(old)))
@@ -379,6 +419,7 @@ def a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(place)
         head = connection.head()
         same(head.status, 200)
         return connection, int(head.headers["content-length"])
+
     slow, length = begin()
     same(node.ask("GET", "/admin/backup", None, admin).status, 409)
     with closing(Redis(node)) as redis, closing(slow):
@@ -418,10 +459,13 @@ def a_cluster_of_three_comes_back_from_one_backup(place):
             if node is not first:
                 node.start(first).wait_ready()
         eventually(lambda: all(node.hears() == 3 for node in nodes), "the nodes do not hear each other")
+
     grow(one.start(None, "--table-read", "admin").wait_ready())
     admin = log_in(one)
     log_in(one, "alice", "her own secret")
-    eventually(lambda: one.ask("PUT", "/bank", {"consistency": "strong"}, admin).status == 200, "the table is not strong")
+    eventually(
+        lambda: one.ask("PUT", "/bank", {"consistency": "strong"}, admin).status == 200, "the table is not strong"
+    )
     one.expect(201, "PUT", "/bank/key/balance", {"value": 1}, admin)
     writer = Writer(one, "writer")
     until(lambda: writer.acknowledged > 20, "the writer does not write", one)
@@ -446,7 +490,7 @@ def a_cluster_of_three_comes_back_from_one_backup(place):
 def in_first_format(cluster_file, shards):
     """The file `cluster` as 1.2.0 wrote it: without the last fields, and without the checksum that would refuse a change."""
     # Before its first sync, a node has no ends of journals to save.
-    has_ends = cluster_file[-8 - 8 * shards:][:4] == shards.to_bytes(4, "little")
+    has_ends = cluster_file[-8 - 8 * shards :][:4] == shards.to_bytes(4, "little")
     added_bytes = 28 + (8 * shards if has_ends else 0)
     return b"NTLCLUS1" + cluster_file[8:-added_bytes]
 
@@ -465,11 +509,12 @@ def a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(place):
         with open(path, "wb") as file:
             file.write(contents)
         return place.run("backup", one.directory, "backup")
+
     # ClusterFile.packed has the layout: three fields with a length, each followed by fixed ones, and then isNew.
     at = 8
     for fixed in [1, 0, 12]:
-        at += 4 + int.from_bytes(saved[at:at + 4], "little") + fixed
-    refused(back_up_with(saved[:at] + b"\1" + saved[at + 1:]), "has not received all records")
+        at += 4 + int.from_bytes(saved[at : at + 4], "little") + fixed
+    refused(back_up_with(saved[:at] + b"\1" + saved[at + 1 :]), "has not received all records")
     refused(back_up_with(saved[:-5] + b"\3\0\0\0why" + saved[-1:]), "may be out of date", 0)
 
 
@@ -493,6 +538,7 @@ def a_backup_takes_little_memory(place):
                 time.sleep(0.02)
         same(command.returncode, 0)
         return peak
+
     # The node gives the buffers of the filling back within seconds. They would hide what the backup takes.
     time.sleep(5)
     with open(f"/proc/{node.process.pid}/clear_refs", "w") as peaks:
@@ -502,8 +548,10 @@ def a_backup_takes_little_memory(place):
     further, seconds = resident(node.process.pid, "VmHWM") - before, time.monotonic() - began
     node.kill()
     restore = peak_of("restore", "backup", "new")
-    print(f"a backup of {os.path.getsize(place.path('backup')) / 1e6:.0f} MB in {seconds:.1f} s: the node took "
-          f"{further / 1e6:.1f} MB more; in all, backup took {client / 1e6:.1f} MB and restore {restore / 1e6:.1f} MB")
+    print(
+        f"a backup of {os.path.getsize(place.path('backup')) / 1e6:.0f} MB in {seconds:.1f} s: the node took "
+        f"{further / 1e6:.1f} MB more; in all, backup took {client / 1e6:.1f} MB and restore {restore / 1e6:.1f} MB"
+    )
     if max(further, client) >= FURTHER_MEMORY_MAX:
         raise Failure(f"a backup may take {FURTHER_MEMORY_MAX / 1e6:.0f} MB")
 

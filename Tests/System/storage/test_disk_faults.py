@@ -4,6 +4,7 @@
 Real file systems on small loop mounts and tmpfs, where root runs this. Failing calls come from a preloaded library,
 harness/disk_faults.c.
 """
+
 import errno
 import os
 import shutil
@@ -80,8 +81,13 @@ class Client:
             raise Failure(f"a write was answered {answer}, not 503 {sentence!r}")
 
     def until_accepted(self):
-        until(lambda: (answer := self.put()) and answer.status == 201,
-              "writes are not accepted again", self.node, seconds=10, pause=0.05)
+        until(
+            lambda: (answer := self.put()) and answer.status == 201,
+            "writes are not accepted again",
+            self.node,
+            seconds=10,
+            pause=0.05,
+        )
 
     def verify(self, node=None):
         """Everything acknowledged is there."""
@@ -91,8 +97,9 @@ class Client:
         found = answer.json if answer.status == 200 else {}
         for key, value in self.acknowledged.items():
             if key not in found:
-                raise Failure(f"{key} was acknowledged, and is gone ({len(self.acknowledged)} "
-                              f"acknowledged, {len(found)} there)")
+                raise Failure(
+                    f"{key} was acknowledged, and is gone ({len(self.acknowledged)} acknowledged, {len(found)} there)"
+                )
             if found[key]["value"] != value:
                 raise Failure(f"{key} is not what was acknowledged")
 
@@ -105,8 +112,12 @@ def ask(client, *words):
 
 def expect_ready(node, status, word=""):
     connection = Connection(node)
-    until(lambda: (answer := connection.ask("GET", "/ready")).status == status
-          and word in answer.body.decode(), f"/ready is not {status} {word}", node, seconds=10)
+    until(
+        lambda: (answer := connection.ask("GET", "/ready")).status == status and word in answer.body.decode(),
+        f"/ready is not {status} {word}",
+        node,
+        seconds=10,
+    )
     connection.close()
 
 
@@ -129,7 +140,9 @@ class Scene(ExitStack):
         return mount
 
     def node(self, directory, *options, env=None, shards=1):
-        return self.enter_context(Node(binary(), directory, *options, env=env, shards=shards, log=self.work + "/node.log")).wait_ready()
+        return self.enter_context(
+            Node(binary(), directory, *options, env=env, shards=shards, log=self.work + "/node.log")
+        ).wait_ready()
 
     def restarted(self, directory, *clients, shards=1, **other):
         """The directory after a kill: everything acknowledged is there, and writes are taken."""
@@ -141,6 +154,7 @@ class Scene(ExitStack):
 
 
 # Full.
+
 
 def fills_up(s, kind, level):
     mount = s.mount(kind, 24)
@@ -173,11 +187,14 @@ def fills_up(s, kind, level):
     mount.fill()
 
     def start_without_space():
-        node = s.enter_context(Node(binary(), directory, "--fsync", level, shards=2, log=s.work + "/node.log")).wait_listening()
+        node = s.enter_context(
+            Node(binary(), directory, "--fsync", level, shards=2, log=s.work + "/node.log")
+        ).wait_listening()
         expect_ready(node, 503, "full")
         alice.verify(node)
         alice.expect_refused(FULL)
         return node
+
     node = start_without_space()
     node.drain()
     node.refuse_lines("cut short", "the stop waited for space")
@@ -291,8 +308,11 @@ def a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(s):
     answer = alice.put_until_refused()
     if answer is not None and answer.status != 503:
         raise Failure(f"a write without space was answered {answer}")
-    until(lambda: "full" in Connection(node).ask("GET", "/ready").body.decode(),
-          "/ready does not say that the disk is full", node)
+    until(
+        lambda: "full" in Connection(node).ask("GET", "/ready").body.decode(),
+        "/ready does not say that the disk is full",
+        node,
+    )
     alice.verify()
     faults.disarm("pwrite")
     alice.until_accepted()
@@ -303,6 +323,7 @@ def a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(s):
 
 
 # Failing.
+
 
 def fails(s, call, code, level, shards=2):
     faults = Faults(s.work)
@@ -321,6 +342,7 @@ def fails(s, call, code, level, shards=2):
             answer = bob.put("small")
             if answer is not None and answer.status not in (201, 503):
                 strange.append(answer)
+
     thread = threading.Thread(target=write)
     thread.start()
     faults.arm(call, code, nth=7)
@@ -390,9 +412,9 @@ def a_failed_sync_gives_no_account(s):
         pass
     node.kill()
     node = s.node(directory)
-    Connection(node).expect(200, "POST", "/auth/alice", {"secret": "another's"}) \
-        if Connection(node).ask("POST", "/auth/alice", {"secret": "alice's"}).status != 200 \
-        else None
+    Connection(node).expect(200, "POST", "/auth/alice", {"secret": "another's"}) if Connection(node).ask(
+        "POST", "/auth/alice", {"secret": "alice's"}
+    ).status != 200 else None
     node.drain()
 
 
@@ -441,8 +463,7 @@ def a_file_system_that_goes_read_only_ends_writes(s):
     alice = Client(node)
     for _ in range(20):
         alice.put()
-    device = os.path.basename(subprocess.check_output(
-        ["findmnt", "-n", "-o", "SOURCE", mount.path], text=True).strip())
+    device = os.path.basename(subprocess.check_output(["findmnt", "-n", "-o", "SOURCE", mount.path], text=True).strip())
     with open(f"/sys/fs/ext4/{device}/trigger_fs_error", "w") as file:
         file.write("a test")
     answer = alice.put_until_refused()
@@ -452,8 +473,7 @@ def a_file_system_that_goes_read_only_ends_writes(s):
     alice.verify()
     node.kill()
     mount.unmount()
-    subprocess.run(["e2fsck", "-fy", mount.image], stdout=subprocess.DEVNULL,
-                   stderr=subprocess.DEVNULL)
+    subprocess.run(["e2fsck", "-fy", mount.image], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     mount.mount()
     # Nothing before the last sync is gone; what the error took after it may be.
     node = s.node(directory)
@@ -477,6 +497,7 @@ def a_read_only_directory_refuses_the_start(s):
 
 # Gone.
 
+
 def deleted(s, level):
     directory = s.work + "/data"
     node = s.node(directory, "--fsync", level)
@@ -489,9 +510,13 @@ def deleted(s, level):
         raise Failure(f"without its directory a write is answered {answer}")
     expect_ready(node, 503)
     # That a new segment can't be made may be found out first; the next sync ends it for good.
-    until(lambda: (answer := alice.put()) and answer.status == 503
-          and answer.json["error"] == FAILED,
-          "writes are not refused for good", node, seconds=10, pause=0.05)
+    until(
+        lambda: (answer := alice.put()) and answer.status == 503 and answer.json["error"] == FAILED,
+        "writes are not refused for good",
+        node,
+        seconds=10,
+        pause=0.05,
+    )
     alice.verify()
     node.kill()
 
@@ -523,6 +548,7 @@ def a_moved_directory_goes_on(s):
 
 # Without power.
 
+
 def loses_power(s, level, shards):
     mount = s.mount("ext4", 96)
     directory = mount.path + "/data"
@@ -532,8 +558,7 @@ def loses_power(s, level, shards):
         clients = [Load(node, f"round{number}-{place}") for place in range(4)]
         for client in clients:
             client.start()
-        until(lambda: sum(len(client.times) for client in clients) >= 300, "no writes",
-              node, seconds=60)
+        until(lambda: sum(len(client.times) for client in clients) >= 300, "no writes", node, seconds=60)
         time.sleep(0.5 if level == "always" else 1.3 + 0.3 * number)
         cut = time.monotonic()
         mount.cut_power()
@@ -547,8 +572,7 @@ def loses_power(s, level, shards):
             total += len(client.times)
             lost += client.verify(node, cut, level)
         node.drain()
-    print(f"    --fsync {level}, {shards} shards: {power_cuts} power cuts, {total} "
-          f"acknowledged, {lost} of them lost")
+    print(f"    --fsync {level}, {shards} shards: {power_cuts} power cuts, {total} acknowledged, {lost} of them lost")
 
 
 @case
@@ -559,18 +583,25 @@ def a_power_cut_loses_nothing_acknowledged_with_fsync_always(s):
 @case
 def a_power_cut_loses_no_strong_write(s):
     mount = s.mount("ext4", 96)
+
     def start():
         return s.node(mount.path + "/data", "--fsync", "no", env={"ADMIN_PASSWORD": ADMIN}, shards=2)
+
     node = start()
     http = Connection(node)
     admin = make_strong(http)
-    for value, (table, keys, write) in enumerate([
+    for value, (table, keys, write) in enumerate(
+        [
             ("db9", "ab", lambda: Strong(node).pipeline(("SET", "a", value), ("SET", "b", value))),
             ("db9", "abcd", lambda: Strong(node)("MSET", *[word for key in keys for word in [key, value]])),
-            *[("db9", key, lambda: Strong(node)("EVAL", "redis.call('SET', KEYS[1], ARGV[1])", 1, keys, value))
-              for key in "abcd"],
+            *[
+                ("db9", key, lambda: Strong(node)("EVAL", "redis.call('SET', KEYS[1], ARGV[1])", 1, keys, value))
+                for key in "abcd"
+            ],
             ("db9", "abcd", lambda: http.expect(200, "POST", "/db9/store", dict.fromkeys(keys, value), admin)),
-            ("t", "abcd", lambda: http.expect(200, "POST", "/t/store", dict.fromkeys(keys, value), admin, STRONG))]):
+            ("t", "abcd", lambda: http.expect(200, "POST", "/t/store", dict.fromkeys(keys, value), admin, STRONG)),
+        ]
+    ):
         write()
         mount.cut_power()
         node.kill()

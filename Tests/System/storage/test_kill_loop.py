@@ -12,6 +12,7 @@ not answered, on one shard or more, all is there or nothing.
 A log has every acknowledged append once, although its producers repeat what was not answered, and no offset names two entries.
 Each level of --fsync is a case.
 """
+
 import itertools
 import json
 import os
@@ -55,6 +56,7 @@ class Key:
     not answered and the record is gone, so that only the next write tells. `maybe` are the effects
     of requests that were sent and not answered, in their order.
     """
+
     ABSENT = object()
 
     def __init__(self, table, name):
@@ -213,8 +215,7 @@ class Writer(threading.Thread):
 
     def put(self, key, ahead, brief=False):
         value = self.value()
-        ttl = self.random.choice(["1", "2s", "3s"]) if brief else (
-            "1h" if self.random.random() < 0.2 else None)
+        ttl = self.random.choice(["1", "2s", "3s"]) if brief else ("1h" if self.random.random() < 0.2 else None)
         effect = Effect(key, "put", value, has_ttl=ttl is not None)
         self.foresee(effect, ahead)
         path = key.path + (f"?ttl={ttl}" if ttl else "")
@@ -236,9 +237,7 @@ class Writer(threading.Thread):
     def store(self, ahead):
         table = self.random.choice(TABLES)
         keys = [key for key in self.keys if key.table == table]
-        effects = [
-            Effect(key, "put", self.value())
-            for key in self.random.sample(keys, self.random.randint(1, 8))]
+        effects = [Effect(key, "put", self.value()) for key in self.random.sample(keys, self.random.randint(1, 8))]
         for effect in effects:
             self.foresee(effect, ahead)
         body = {effect.key.name: effect.value for effect in effects}
@@ -247,12 +246,14 @@ class Writer(threading.Thread):
     def refusal(self, key):
         """A write that has to be refused, whatever is there."""
         path = f"/{key.table}/key/never-{self.number}"
-        return self.random.choice([
-            Write(request("PUT", path, {"value": 1}, "no.such.token"), [], [401]),
-            Write(self.request("PUT", path, b'{"value":'), [], [400]),
-            Write(self.request("PUT", path, {"value": 1}, ['If-Match: "7"']), [], [412]),
-            Write(self.request("PUT", path + "?ttl=soon", {"value": 1}), [], [400]),
-        ])
+        return self.random.choice(
+            [
+                Write(request("PUT", path, {"value": 1}, "no.such.token"), [], [401]),
+                Write(self.request("PUT", path, b'{"value":'), [], [400]),
+                Write(self.request("PUT", path, {"value": 1}, ['If-Match: "7"']), [], [412]),
+                Write(self.request("PUT", path + "?ttl=soon", {"value": 1}), [], [400]),
+            ]
+        )
 
     def request(self, method, path, body=None, headers=()):
         return request(method, path, body, self.world.tokens[self.user], headers)
@@ -382,7 +383,7 @@ class RedisWriter(threading.Thread):
             return ["LSET", name, place, value]
         if choice == 10:
             first, last = sorted(self.random.randrange(len(have)) for _ in range(2))
-            after[name] = have[first:last + 1]
+            after[name] = have[first : last + 1]
             return ["LTRIM", name, first, last]
         if choice == 11:
             pivot = self.random.randrange(len(have))
@@ -432,8 +433,8 @@ class RedisState:
                 f"{key} is {str(found.get(key))[:80]}, was {str(self.keys.get(key))[:80]}, "
                 f"perhaps {str((self.maybe or {}).get(key))[:80]}"
                 for key in self.strings + self.lists + self.collections
-                if self.keys.get(key) != found.get(key)
-                or (self.maybe or self.keys).get(key) != found.get(key)]
+                if self.keys.get(key) != found.get(key) or (self.maybe or self.keys).get(key) != found.get(key)
+            ]
             raise Failure("neither all nor nothing of a write is there: " + "; ".join(wrong))
         self.keys, self.maybe = found, None
 
@@ -544,7 +545,9 @@ class World:
             for kind in ["k", "brief"]:
                 keys = [
                     Key(table, f"{kind}-{writer}-{number}")
-                    for number in range(12 if kind == "k" else 3) for table in TABLES]
+                    for number in range(12 if kind == "k" else 3)
+                    for table in TABLES
+                ]
                 self.by_writer[writer, kind] = keys
                 for key in keys:
                     self.keys[key.table, key.name] = key
@@ -615,8 +618,9 @@ class World:
                 key.versions = set().union(*absent)
         else:
             version = record["version"]
-            if not any(value == record["value"] and (version in versions or key.is_brief)
-                       for value, versions in possible):
+            if not any(
+                value == record["value"] and (version in versions or key.is_brief) for value, versions in possible
+            ):
                 shown = [(str(value)[:60], versions) for value, versions in possible]
                 raise Failure(f"{key.path} is {str(record)[:120]}, and not one of {shown}")
             if record["timestamp"] < key.timestamp:
@@ -723,11 +727,14 @@ class Returner:
             if version > max(left):
                 raise Failure(f"{self.path}: {name} was heard at {version}, and {left} is left")
         truth = {
-            key.name: (max(key.versions), key.value) for key in self.world.keys.values()
-            if key.table == self.table and key.name.startswith("k-") and key.value is not Key.ABSENT}
+            key.name: (max(key.versions), key.value)
+            for key in self.world.keys.values()
+            if key.table == self.table and key.name.startswith("k-") and key.value is not Key.ABSENT
+        }
 
         def is_true():
             return {key: one for key, one in self.newer.items() if one[1] is not None} == truth
+
         try:
             self.listen(node, is_true)
         except OSError:
@@ -736,7 +743,9 @@ class Returner:
             found = {key: one for key, one in self.newer.items() if one[1] is not None}
             wrong = {
                 key: (str(found.get(key))[:60], str(truth.get(key))[:60])
-                for key in found.keys() | truth.keys() if found.get(key) != truth.get(key)}
+                for key in found.keys() | truth.keys()
+                if found.get(key) != truth.get(key)
+            }
             raise Failure(f"{self.path} ended with (heard, true) {wrong}")
 
 
@@ -758,11 +767,24 @@ class Stay(threading.Thread):
 
 class Counts:
     NAMES = [
-        "rounds", "acknowledged writes", "refused writes", "unanswered writes", "acknowledged writes of Redis clients",
-        "transactions of theirs", "unanswered writes of theirs", "acknowledged appends", "accounts and rules",
-        "snapshots", "events heard", "returns of listeners", "of these begun anew", "kills after a rotation",
+        "rounds",
+        "acknowledged writes",
+        "refused writes",
+        "unanswered writes",
+        "acknowledged writes of Redis clients",
+        "transactions of theirs",
+        "unanswered writes of theirs",
+        "acknowledged appends",
+        "accounts and rules",
+        "snapshots",
+        "events heard",
+        "returns of listeners",
+        "of these begun anew",
+        "kills after a rotation",
         "kills with a segment being made or a spare waiting",
-        "kills with a full segment not yet cut", "kills during a snapshot", "kills while reading",
+        "kills with a full segment not yet cut",
+        "kills during a snapshot",
+        "kills while reading",
     ]
 
     def __init__(self):
@@ -816,9 +838,20 @@ class Loop:
 
     def start(self, directory, level):
         self.node = Node(
-            binary(), directory, "--fsync", level, "--io", self.random.choice(self.drivers),
-            "--log-level", "info", "--scripts", "everyone", env={"ADMIN_PASSWORD": ADMIN},
-            shards=self.random.choice([1, 2, 3]), log=directory + ".log")
+            binary(),
+            directory,
+            "--fsync",
+            level,
+            "--io",
+            self.random.choice(self.drivers),
+            "--log-level",
+            "info",
+            "--scripts",
+            "everyone",
+            env={"ADMIN_PASSWORD": ADMIN},
+            shards=self.random.choice([1, 2, 3]),
+            log=directory + ".log",
+        )
         return self.node
 
     def run(self, level):
@@ -865,6 +898,7 @@ class Loop:
         def is_over():
             has_failed = node.process.poll() is not None or any(thread.failure for thread in threads)
             return has_failed or sum(writer.acknowledged for writer in writers) >= target
+
         until(is_over, f"{target} writes are not acknowledged", node, ROUND_S_MAX)
         if node.process.poll() is not None:
             raise Failure(f"the node ended by itself:\n{node.log()}")
@@ -879,11 +913,9 @@ class Loop:
         counts.add("acknowledged writes", sum(writer.acknowledged for writer in writers))
         counts.add("refused writes", sum(writer.refused for writer in writers))
         counts.add("unanswered writes", sum(len(key.maybe) for key in world.keys.values()))
-        counts.add(
-            "acknowledged writes of Redis clients", sum(client.acknowledged for client in clients))
+        counts.add("acknowledged writes of Redis clients", sum(client.acknowledged for client in clients))
         counts.add("transactions of theirs", sum(client.transactions for client in clients))
-        counts.add(
-            "unanswered writes of theirs", sum(state.maybe is not None for state in world.redis))
+        counts.add("unanswered writes of theirs", sum(state.maybe is not None for state in world.redis))
         counts.add("acknowledged appends", sum(appender.acknowledged for appender in appenders))
         counts.add("accounts and rules", registrar.acknowledged)
         counts.add("snapshots", registrar.snapshots)

@@ -7,6 +7,7 @@ are too long, wrong types); the strangers of Tests/System/attacks/attack.py; an 
 restart. The node has to start, every key has to be what its acknowledged commands made of it, and of
 those that were not answered a first part may have been carried out. Needs root.
 """
+
 import concurrent.futures
 import json
 import os
@@ -35,6 +36,7 @@ TOO_LONG = b"k" * 1025
 
 class BinaryRedis(Redis):
     """Values stay bytes, and an error is returned."""
+
     string = staticmethod(bytes)
 
     def simple(self, kind, text):
@@ -47,7 +49,7 @@ def append(value, piece):
 
 def set_range(value, place, piece):
     value = (value or b"").ljust(place, b"\0")
-    return value[:place] + piece + value[place + len(piece):]
+    return value[:place] + piece + value[place + len(piece) :]
 
 
 class Client(threading.Thread):
@@ -122,8 +124,7 @@ class Client(threading.Thread):
             return self.made([b"APPEND", text, word], [(text, append(old, word))])
         if kind == 6:
             place = self.random.randrange(len(old or b"") + 20)
-            return self.made(
-                [b"SETRANGE", text, b"%d" % place, word], [(text, set_range(old, place, word))])
+            return self.made([b"SETRANGE", text, b"%d" % place, word], [(text, set_range(old, place, word))])
         if kind == 7:
             return self.made([b"MSET", text, word, other, word], [(text, word), (other, word)])
         if kind == 8:
@@ -135,10 +136,16 @@ class Client(threading.Thread):
             row = self.values.get(rows) or []
             return self.made([b"LPOP", rows], [(rows, row[1:] or None)])
         key = self.random.choice([b"", TOO_LONG])
-        return self.random.choice([
-            ([b"SET", key, word], [], True), ([b"APPEND", key, word], [], True),
-            ([b"RPUSH", key, word], [], True), ([b"MSET", text, word, key, word], [], True),
-            ([b"GET", key], [], False), ([b"DEL", key], [], False)])
+        return self.random.choice(
+            [
+                ([b"SET", key, word], [], True),
+                ([b"APPEND", key, word], [], True),
+                ([b"RPUSH", key, word], [], True),
+                ([b"MSET", text, word, key, word], [], True),
+                ([b"GET", key], [], False),
+                ([b"DEL", key], [], False),
+            ]
+        )
 
     def made(self, words, effects, is_error=False):
         self.values.update(effects)
@@ -200,10 +207,21 @@ def no_acknowledged_write_is_lost(work):
 
             def start():
                 return Node(
-                    binary(), os.path.join(disk.path, "data"), "--fsync", "always", "--io",
-                    dice.choice(drivers), "--snapshot-after", dice.choice(["1MiB", "64MiB"]),
-                    "--scripts", "everyone", env={"ADMIN_PASSWORD": ADMIN},
-                    log=os.path.join(work, "node.log"), shards=dice.randint(1, 3)).wait_ready()
+                    binary(),
+                    os.path.join(disk.path, "data"),
+                    "--fsync",
+                    "always",
+                    "--io",
+                    dice.choice(drivers),
+                    "--snapshot-after",
+                    dice.choice(["1MiB", "64MiB"]),
+                    "--scripts",
+                    "everyone",
+                    env={"ADMIN_PASSWORD": ADMIN},
+                    log=os.path.join(work, "node.log"),
+                    shards=dice.randint(1, 3),
+                ).wait_ready()
+
             node = start()
             is_cut = threading.Event()
             attacking = attacker.submit(attack, node, commands_of(node), random.Random(dice.random()), is_cut)
@@ -231,8 +249,10 @@ def no_acknowledged_write_is_lost(work):
             node.kill()
         if disk:
             disk.unmount()
-    print(f"{options.rounds} power cuts in {time.monotonic() - began:.0f} s: all of {acknowledged} "
-          f"acknowledged writes are there, after {attacks} requests of an attacker")
+    print(
+        f"{options.rounds} power cuts in {time.monotonic() - began:.0f} s: all of {acknowledged} "
+        f"acknowledged writes are there, after {attacks} requests of an attacker"
+    )
 
 
 option("--rounds", type=int, default=50)

@@ -2,6 +2,7 @@
 
 Programs run ten to several hundred times slower there than on the host, so its times mean nothing.
 """
+
 import hashlib
 import json
 import pathlib
@@ -20,7 +21,9 @@ KEPT = pathlib.Path(TOP, ".build/vps")
 PATIENCE_S = 600
 COMMAND_S_MAX = 1800
 #: The second half only saves time: the emulator translates code again at each new address, and clears memory slowly.
-KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 quiet norandmaps init_on_alloc=0 transparent_hugepage=never"
+KERNEL_OPTIONS = (
+    "root=/dev/vda rw console=ttyS0 net.ifnames=0 quiet norandmaps init_on_alloc=0 transparent_hugepage=never"
+)
 #: The variables that a guide sets in one command, and uses in a later one.
 PROLOGUE = """set -eo pipefail
 [ ! -e ~/.variables ] || . ~/.variables
@@ -29,7 +32,9 @@ trap 'declare -p BACKEND ADMIN_PASSWORD CLUSTER_SECRET >~/.variables 2>/dev/null
 
 
 def run(*words, stdin=subprocess.DEVNULL, name=None, **more):
-    ran = subprocess.run(words, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **more)
+    ran = subprocess.run(
+        words, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **more
+    )
     if ran.returncode:
         raise Failure(f"{name or words[0]}\nended with {ran.returncode}:\n{ran.stdout[-3000:]}")
     return ran.stdout.strip()
@@ -61,9 +66,28 @@ class Guest:
         self.home, self.monitor = home, monitor
         self.states = {}
         # A login costs a second of processor time, so commands share one connection.
-        settings = ["BatchMode=yes", "LogLevel=error", "ConnectTimeout=20", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null",
-                    "ControlMaster=auto", f"ControlPath={home}/ssh", "ControlPersist=10m", "KexAlgorithms=curve25519-sha256"]
-        self.ssh = ["ssh", "-F", "none", "-i", key, "-p", str(port), *("-o" + each for each in settings), "debian@127.0.0.1"]
+        settings = [
+            "BatchMode=yes",
+            "LogLevel=error",
+            "ConnectTimeout=20",
+            "StrictHostKeyChecking=no",
+            "UserKnownHostsFile=/dev/null",
+            "ControlMaster=auto",
+            f"ControlPath={home}/ssh",
+            "ControlPersist=10m",
+            "KexAlgorithms=curve25519-sha256",
+        ]
+        self.ssh = [
+            "ssh",
+            "-F",
+            "none",
+            "-i",
+            key,
+            "-p",
+            str(port),
+            *("-o" + each for each in settings),
+            "debian@127.0.0.1",
+        ]
 
     def do(self, command, stdin=subprocess.DEVNULL):
         """Runs in the home of a user who may use sudo and Docker. Any command that fails is a failure."""
@@ -82,6 +106,7 @@ class Guest:
                 return not wanted or is_alike(last, wanted)
             except Failure as failure:
                 last = failure
+
         try:
             until(holds, "", seconds=PATIENCE_S, pause=2)
         except Failure:
@@ -146,12 +171,39 @@ def booted(home, *qemu_options):
     run("qemu-img", "create", "-f", "qcow2", "-F", "raw", "-b", base / "disk", home + "/overlay")
     ours, theirs = socket.socketpair()
     command = [
-        "setpriv", "--pdeathsig", "KILL",
-        "qemu-system-x86_64", "-accel", "tcg", "-cpu", "qemu64", "-m", "1024", "-nodefaults", "-display", "none", *qemu_options,
-        "-kernel", base / "vmlinuz", "-initrd", base / "initrd.img", "-append", KERNEL_OPTIONS,
-        "-drive", f"file={home}/overlay,if=virtio,cache=unsafe", "-device", "virtio-rng-pci",
-        "-nic", f"user,model=virtio-net-pci,restrict=on,hostfwd=tcp:127.0.0.1:{port}-:22", "-serial", f"file:{home}/console.log",
-        "-chardev", f"socket,id=monitor,fd={theirs.fileno()}", "-mon", "monitor,mode=control"]
+        "setpriv",
+        "--pdeathsig",
+        "KILL",
+        "qemu-system-x86_64",
+        "-accel",
+        "tcg",
+        "-cpu",
+        "qemu64",
+        "-m",
+        "1024",
+        "-nodefaults",
+        "-display",
+        "none",
+        *qemu_options,
+        "-kernel",
+        base / "vmlinuz",
+        "-initrd",
+        base / "initrd.img",
+        "-append",
+        KERNEL_OPTIONS,
+        "-drive",
+        f"file={home}/overlay,if=virtio,cache=unsafe",
+        "-device",
+        "virtio-rng-pci",
+        "-nic",
+        f"user,model=virtio-net-pci,restrict=on,hostfwd=tcp:127.0.0.1:{port}-:22",
+        "-serial",
+        f"file:{home}/console.log",
+        "-chardev",
+        f"socket,id=monitor,fd={theirs.fileno()}",
+        "-mon",
+        "monitor,mode=control",
+    ]
     with ours, subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]) as qemu:
         theirs.close()
         try:

@@ -3,6 +3,7 @@
 While the command runs, it sends a GET on a new connection every 10 ms, whether or not earlier ones were answered.
 Its last line counts the outcomes, as JSON.
 """
+
 import collections
 import json
 import resource

@@ -3,6 +3,7 @@
 
 Each case starts from a snapshot of the guest, so each can run alone. The three programs come from the folder of NEEDLETAIL_BINARY.
 """
+
 import json
 import os
 import pathlib
@@ -102,7 +103,10 @@ def backups(guest):
 
 def rented(home, *qemu_options):
     need(os.geteuid() == 0 and platform.machine() == "x86_64", "root on x86-64")
-    need(all(map(shutil.which, ["qemu-system-x86_64", "qemu-img", "mmdebstrap", "ssh"])), "the programs that ./dev vps installs")
+    need(
+        all(map(shutil.which, ["qemu-system-x86_64", "qemu-img", "mmdebstrap", "ssh"])),
+        "the programs that ./dev vps installs",
+    )
     return booted(home, *qemu_options)
 
 
@@ -113,10 +117,15 @@ def with_a_slow_clock(home):
 
 # --- The states that cases start from ---------------------------------------------------------
 
+
 def empty(guest):
-    run(TOP + "/deploy/package", guest.home, os.path.dirname(binary()),
-        env={**os.environ, "ONLY_DEB": "1", "DPKG_DEB_COMPRESSOR_TYPE": "none"})
-    package, = pathlib.Path(guest.home).glob("*.deb")
+    run(
+        TOP + "/deploy/package",
+        guest.home,
+        os.path.dirname(binary()),
+        env={**os.environ, "ONLY_DEB": "1", "DPKG_DEB_COMPRESSOR_TYPE": "none"},
+    )
+    (package,) = pathlib.Path(guest.home).glob("*.deb")
     guest.eventually("systemctl is-system-running --wait")
     guest.put(package, package.name)
     guest.put(HERE / "knock.py", "knock.py")
@@ -156,7 +165,9 @@ def in_a_cluster(guest):
     guest.become(installed)
     settings = dict(section("docs/guides/cluster.md", "Start"))[""]
     add_settings(guest, re.sub(r"(\w+)=…", r"\1=\1-of-this-test-and-of-no-other", settings))
-    guest.do("sudo bash -ec " + shlex.quote("""
+    guest.do(
+        "sudo bash -ec "
+        + shlex.quote("""
         ip link add lan up type bridge
         ip address add 10.0.0.1/24 dev lan
         for n in 2 3; do
@@ -168,7 +179,8 @@ def in_a_cluster(guest):
             sed -E -e "/^(StateDirectory|Environment=NEEDLETAIL_DIR)=/ s/$/$n/" \
                 -e "/^ExecStart=/ a NetworkNamespacePath=/run/netns/machine$n" \
                 /usr/lib/systemd/system/needletail.service >/etc/systemd/system/needletail$n.service
-        done"""))
+        done""")
+    )
     # Each start returns although the later nodes are still missing.
     for name in "needletail", "needletail2", "needletail3":
         guest.do(f"sudo systemctl start {name}")
@@ -187,14 +199,17 @@ def with_docker(guest):
     run("tar", "-C", guest.home, "-cf", guest.home + "/image.tar", "image")
     # Docker would need minutes here to import the stand-ins. So it gets empty layers, and tar fills their folders.
     with open(guest.home + "/image.tar", "rb") as image:
-        guest.do(f"""sudo systemctl start docker
+        guest.do(
+            f"""sudo systemctl start docker
             fill() {{ sudo tar -xf $2 -C "$(docker inspect -f '{{{{.GraphDriver.Data.UpperDir}}}}' $1)"; }}
             tar -C / -c srv | docker import - debian:bookworm-slim
             swift={printed("Dockerfile", "^FROM (.*) AS build")}
             docker create --name swift --workdir /image debian:bookworm-slim true
             docker commit swift $swift
             fill debian:bookworm-slim /opt/slim.tar
-            fill $swift -""", stdin=image)
+            fill $swift -""",
+            stdin=image,
+        )
     guest.do("""rm *.deb
         mkdir deploy
         echo 'mkdir -p .build/packages; touch .build/packages/needletail.deb' >dev
@@ -211,6 +226,7 @@ def in_a_container(guest):
 
 
 # --- The production guide ---------------------------------------------------------------------
+
 
 @case
 def guide_leads_to_https_without_a_warning(guest):
@@ -284,7 +300,9 @@ def backups_are_made_at_night_in_a_sandbox_and_only_the_oldest_go(guest):
     from_a_wrong_clock = [f"2999-01-0{day}T030000Z.backup" for day in range(1, 8)]
     others = [*from_a_wrong_clock, "mine.backup"]
     # The timer's random delay would begin anew when the clock jumps.
-    guest.do("sudo sed -i /^RandomizedDelaySec/d /usr/lib/systemd/system/needletail-backup.timer; sudo systemctl daemon-reload")
+    guest.do(
+        "sudo sed -i /^RandomizedDelaySec/d /usr/lib/systemd/system/needletail-backup.timer; sudo systemctl daemon-reload"
+    )
     guest.do(f"sudo env -C {BACKUPS} touch {' '.join(old + others)}; sudo date -s 'tomorrow 04:00'")
     guest.eventually("sudo journalctl -u needletail-backup", "…Finished…")
     kept = backups(guest)
@@ -322,6 +340,7 @@ def purge_leaves_only_backups_and_old_data_and_gives_them_to_root(guest):
 
 
 # --- systemd ----------------------------------------------------------------------------------
+
 
 @case
 def idle_node_with_io_uring_causes_no_iowait(guest):
@@ -414,6 +433,7 @@ def full_disk_lets_the_node_restart_and_boot(guest):
         is_served(guest)
         has(guest.do("needletail-cli SET late refused || true"), "MISCONF")
         has(guest.fails("sudo needletail status"), "disk")
+
     guest.do("sudo systemctl restart needletail")
     only_reads()
     guest.do("sudo systemctl stop needletail")
@@ -431,7 +451,7 @@ def full_disk_lets_the_node_restart_and_boot(guest):
 @case
 def upgrade_refuses_no_connection(guest):
     guest.become(serving)
-    (_, commands), = section(PRODUCTION, "Upgrade")
+    ((_, commands),) = section(PRODUCTION, "Upgrade")
     is_served_during(guest, "bash -ec " + shlex.quote(commands))
 
 
@@ -473,6 +493,7 @@ def unit_of_the_tarball_runs_with_a_dynamic_user(guest):
 
 # --- A cluster --------------------------------------------------------------------------------
 
+
 @case(shared=with_a_slow_clock)
 def cluster_forms_from_the_package_alone(guest):
     guest.become(in_a_cluster)
@@ -507,6 +528,7 @@ def cluster_node_survives_an_oom_kill_of_nats(guest):
 
 
 # --- Docker -----------------------------------------------------------------------------------
+
 
 def commands_in_comments(name):
     return re.findall(r"^#   (.*)", pathlib.Path(TOP, name).read_text(), re.M)

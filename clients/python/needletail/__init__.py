@@ -10,6 +10,7 @@
 It needs httpx. It is one file, so that every node can serve it as /assets/needletail.py.
 `Client` and `AsyncClient` only do the I/O. They share what is above them: requests, retries and the state of a stream.
 """
+
 from __future__ import annotations
 
 import asyncio
@@ -32,7 +33,18 @@ from urllib.parse import quote, urlencode
 import httpx
 
 __all__ = [
-    "AsyncClient", "BatchError", "BatchResult", "Change", "Client", "Entry", "File", "Page", "PageEntry", "Record", "Refused", "Rule",
+    "AsyncClient",
+    "BatchError",
+    "BatchResult",
+    "Change",
+    "Client",
+    "Entry",
+    "File",
+    "Page",
+    "PageEntry",
+    "Record",
+    "Refused",
+    "Rule",
     "sign_token",
 ]
 
@@ -55,7 +67,10 @@ _CONCURRENT_REQUESTS_MAX = 8
 _SLOT_SECONDS_MAX = 0.25
 # Slow requests open more connections. If those stayed, they would slow down each later request.
 _ASYNC_LIMITS = httpx.Limits(
-    max_connections=None, max_keepalive_connections=2 * _CONCURRENT_REQUESTS_MAX, keepalive_expiry=_LIMITS.keepalive_expiry)
+    max_connections=None,
+    max_keepalive_connections=2 * _CONCURRENT_REQUESTS_MAX,
+    keepalive_expiry=_LIMITS.keepalive_expiry,
+)
 _RETRY_SECONDS = 10
 _APPEND_RETRY_SECONDS = 60
 # A node remembers an idempotency key for five minutes. A later retry could append again.
@@ -146,7 +161,9 @@ class File(TypedDict):
 class Refused(Exception):
     """An error reply. Its text is the node's sentence."""
 
-    def __init__(self, message: str, status: int = 0, record: Record | None = None, retry_after: int | None = None) -> None:
+    def __init__(
+        self, message: str, status: int = 0, record: Record | None = None, retry_after: int | None = None
+    ) -> None:
         super().__init__(message)
         self.status = status
         #: The present record, if a condition did not hold.
@@ -156,8 +173,14 @@ class Refused(Exception):
 
 
 def sign_token(
-    secret: str, sub: str | int, *, read: list[str] | None = None, write: list[str] | None = None,
-    sid: str | None = None, role: Literal["backend", "admin"] | None = None, seconds: int = 3600,
+    secret: str,
+    sub: str | int,
+    *,
+    read: list[str] | None = None,
+    write: list[str] | None = None,
+    sid: str | None = None,
+    role: Literal["backend", "admin"] | None = None,
+    seconds: int = 3600,
 ) -> str:
     """A token for the user `sub`, signed with the node's JWT_SECRET.
 
@@ -166,7 +189,15 @@ def sign_token(
     if str(sub).endswith("*"):
         raise ValueError(f"the topics of the user {sub!r} would open those of others: name users by their ids")
     now = int(time.time())
-    claims = {"sub": str(sub), "iat": now, "exp": now + seconds, "read": read, "write": write, "sid": sid, "needletail": role}
+    claims = {
+        "sub": str(sub),
+        "iat": now,
+        "exp": now + seconds,
+        "read": read,
+        "write": write,
+        "sid": sid,
+        "needletail": role,
+    }
     text = b".".join(_base64(_json(part)) for part in [{"alg": "HS256", "typ": "JWT"}, _given(claims)])
     return (text + b"." + _base64(hmac.digest(secret.encode(), text, "sha256"))).decode()
 
@@ -188,7 +219,9 @@ def _given(fields: Mapping[str, object]) -> dict[str, object]:
 
 def _path(*segments: str, **query: object) -> str:
     # httpx would resolve "." and "..", and so reach another route.
-    path = "".join("/" + (part.replace(".", "%2E") if part in (".", "..") else quote(str(part), safe="")) for part in segments)
+    path = "".join(
+        "/" + (part.replace(".", "%2E") if part in (".", "..") else quote(str(part), safe="")) for part in segments
+    )
     return path + ("?" + urlencode(given, quote_via=quote) if (given := _given(query)) else "")
 
 
@@ -207,8 +240,11 @@ class _Call:
     is_append: bool = False
 
     def build(
-        self, http: httpx.Client | httpx.AsyncClient, token: str | None,
-        read: Callable[[Path], Iterator[bytes] | AsyncIterator[bytes]], timeout: float | None = None,
+        self,
+        http: httpx.Client | httpx.AsyncClient,
+        token: str | None,
+        read: Callable[[Path], Iterator[bytes] | AsyncIterator[bytes]],
+        timeout: float | None = None,
     ) -> httpx.Request:
         headers = httpx.Headers()
         content: bytes | Iterator[bytes] | AsyncIterator[bytes] | None
@@ -221,7 +257,9 @@ class _Call:
         if token:
             headers.update({"X-API-Key": token} if token.startswith("ntl_") else {"Authorization": "Bearer " + token})
         headers.update(self.headers)
-        return http.build_request(self.method, self.path, content=content, headers=headers, timeout=timeout or http.timeout)
+        return http.build_request(
+            self.method, self.path, content=content, headers=headers, timeout=timeout or http.timeout
+        )
 
 
 def _get(table: str, key: str, **query: object) -> _Call:
@@ -238,11 +276,19 @@ def _delete(table: str, key: str) -> _Call:
 
 
 def _append(
-    table: str, key: str, value: object, keep: int | None, keep_for: str | None, ttl: str | None, idempotency_key: str | None,
+    table: str,
+    key: str,
+    value: object,
+    keep: int | None,
+    keep_for: str | None,
+    ttl: str | None,
+    idempotency_key: str | None,
 ) -> _Call:
     path = _path(table, "append", key, keep=keep, keep_for=keep_for, ttl=ttl)
     # Each attempt sends the same bytes, even if the caller changes the value meanwhile.
-    return _Call("POST", path, _json({"value": value}), _append_headers(idempotency_key), is_repeatable=True, is_append=True)
+    return _Call(
+        "POST", path, _json({"value": value}), _append_headers(idempotency_key), is_repeatable=True, is_append=True
+    )
 
 
 def _append_headers(idempotency_key: str | None) -> dict[str, str]:
@@ -250,7 +296,9 @@ def _append_headers(idempotency_key: str | None) -> dict[str, str]:
 
 
 def _entries(table: str, key: str, before: str | None, limit: int | None) -> _Call:
-    return _Call("GET", _path(table, "entries", key, before=before, limit=limit), is_repeatable=True, may_be_absent=True)
+    return _Call(
+        "GET", _path(table, "entries", key, before=before, limit=limit), is_repeatable=True, may_be_absent=True
+    )
 
 
 def _delete_entry(table: str, key: str, offset: str) -> _Call:
@@ -271,7 +319,9 @@ def _set_rules(table: str, read: Rule | None, write: Rule | None) -> _Call:
 
 
 def _revoke(sub: str | int, sid: str | None, iss: str | None, keep: str | None) -> _Call:
-    return _Call("POST", "/token/revoke", _given({"sub": str(sub), "sid": sid, "iss": iss, "keep": keep}), is_repeatable=True)
+    return _Call(
+        "POST", "/token/revoke", _given({"sub": str(sub), "sid": sid, "iss": iss, "keep": keep}), is_repeatable=True
+    )
 
 
 def _upload(path: str, content: bytes | os.PathLike[str], content_type: str | None, ttl: str | None) -> _Call:
@@ -333,8 +383,11 @@ def _refusal(reply: httpx.Response, body: bytes) -> Refused:
         said = {}
     wait = reply.headers.get("Retry-After", "")
     return Refused(
-        said.get("error", f"HTTP status {reply.status_code}"), reply.status_code,
-        cast(Record, said) if "version" in said else None, int(wait) if wait.isdecimal() else None)
+        said.get("error", f"HTTP status {reply.status_code}"),
+        reply.status_code,
+        cast(Record, said) if "version" in said else None,
+        int(wait) if wait.isdecimal() else None,
+    )
 
 
 def _was_not_executed(call: _Call, error: Exception) -> bool:
@@ -388,14 +441,22 @@ def _retry_after(error: Exception | None) -> int:
 
 def _is_permanent(error: Exception) -> bool:
     """Whether the client's own settings are wrong, so that waiting would only hide it."""
-    return isinstance(error, (httpx.UnsupportedProtocol, httpx.LocalProtocolError)) or "CERTIFICATE_VERIFY_FAILED" in str(error)
+    return isinstance(
+        error, (httpx.UnsupportedProtocol, httpx.LocalProtocolError)
+    ) or "CERTIFICATE_VERIFY_FAILED" in str(error)
 
 
 class _Batch:
     """One value for many logs. It splits the keys into requests, and repeats the keys whose outcome is unknown."""
 
     def __init__(
-        self, path: str, keys: Iterable[str | int], value: object, idempotency_key: str | None, retry_for: float | None, timeout: float,
+        self,
+        path: str,
+        keys: Iterable[str | int],
+        value: object,
+        idempotency_key: str | None,
+        retry_for: float | None,
+        timeout: float,
     ) -> None:
         if isinstance(keys, (str, bytes)):
             raise TypeError(f"keys must be a list: each character of {keys!r} would name a log")
@@ -412,8 +473,8 @@ class _Batch:
 
     def begin_request(self) -> None:
         #: The keys of the next attempt. The batch is done when there are none.
-        self.keys = self.unsent[:self.keys_max]
-        del self.unsent[:self.keys_max]
+        self.keys = self.unsent[: self.keys_max]
+        del self.unsent[: self.keys_max]
         self.retries = _Retries(self.call(), self.retry_for, self.timeout)
 
     def call(self) -> _Call:
@@ -512,7 +573,11 @@ class _Stream(Generic[_T]):
     def pause_after(self, error: Exception | None) -> float:
         """The seconds until the next connection. Raises an error that another connection would meet too."""
         if isinstance(error, Refused):
-            if error.status < 500 and error.status not in (408, 429) and not (error.status == 401 and self.is_renewable):
+            if (
+                error.status < 500
+                and error.status not in (408, 429)
+                and not (error.status == 401 and self.is_renewable)
+            ):
                 raise error
         elif error and _is_permanent(error):
             raise error
@@ -627,8 +692,14 @@ class Client:
     """
 
     def __init__(
-        self, url: str = _LOCAL_NODE, token: str | Callable[[], str | None] | None = None, *,
-        timeout: float = 30, retry_for: float | None = None, silence: float = 45, verify: ssl.SSLContext | bool = True,
+        self,
+        url: str = _LOCAL_NODE,
+        token: str | Callable[[], str | None] | None = None,
+        *,
+        timeout: float = 30,
+        retry_for: float | None = None,
+        silence: float = 45,
+        verify: ssl.SSLContext | bool = True,
     ) -> None:
         self.token, self.timeout, self.retry_for, self.silence = token, timeout, retry_for, silence
         verify = httpx.create_ssl_context(verify=verify)
@@ -649,7 +720,9 @@ class Client:
         """The record, or None if there is none."""
         return cast("Record | None", self._ask(_get(table, key)))
 
-    def put(self, table: str, key: str, value: object, *, ttl: str | None = None, if_version: int | None = None) -> Record:
+    def put(
+        self, table: str, key: str, value: object, *, ttl: str | None = None, if_version: int | None = None
+    ) -> Record:
         """Writes a record. With `if_version` it is refused with 412 if the record has another one; 0 means no record."""
         return cast(Record, self._ask(_put(table, key, value, ttl, if_version)))
 
@@ -666,7 +739,14 @@ class Client:
         self._ask(_Call("POST", _path(table, "publish", key), {"value": value}))
 
     def append(
-        self, table: str, key: str, value: object, *, keep: int | None = None, keep_for: str | None = None, ttl: str | None = None,
+        self,
+        table: str,
+        key: str,
+        value: object,
+        *,
+        keep: int | None = None,
+        keep_for: str | None = None,
+        ttl: str | None = None,
         idempotency_key: str | None = None,
     ) -> str:
         """Appends an entry and returns its offset. It makes the log if there is none.
@@ -677,8 +757,15 @@ class Client:
         return cast(str, self._ask(_append(table, key, value, keep, keep_for, ttl, idempotency_key))["offset"])
 
     def append_many(
-        self, table: str, keys: Iterable[str | int], value: object, *, keep: int | None = None, keep_for: str | None = None,
-        ttl: str | None = None, idempotency_key: str | None = None,
+        self,
+        table: str,
+        keys: Iterable[str | int],
+        value: object,
+        *,
+        keep: int | None = None,
+        keep_for: str | None = None,
+        ttl: str | None = None,
+        idempotency_key: str | None = None,
     ) -> BatchResult:
         """Appends one entry to each of any number of logs. It retries as `append` does.
 
@@ -721,7 +808,9 @@ class Client:
         record = self._ask(_get(table, key, after=offset or "start"))
         return cast(int, record["after"]) if record else 0
 
-    def upload(self, path: str, content: bytes | os.PathLike[str], *, content_type: str | None = None, ttl: str | None = None) -> File:
+    def upload(
+        self, path: str, content: bytes | os.PathLike[str], *, content_type: str | None = None, ttl: str | None = None
+    ) -> File:
         """Stores bytes, or a file of any size, as USER/NAME."""
         return cast(File, self._ask(_upload(path, content, content_type, ttl)))
 
@@ -735,7 +824,9 @@ class Client:
         self.token = token = cast(str, self._ask(_Call("POST", _path("auth", user), {"secret": secret}))["token"])
         return token
 
-    def revoke(self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None) -> None:
+    def revoke(
+        self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None
+    ) -> None:
         """Ends a user's tokens, streams and pushes, or only those of one sign-in. It takes up to a second."""
         self._ask(_revoke(sub, sid, iss, keep))
 
@@ -756,7 +847,12 @@ class Client:
         return self._listen(_Changes(path))
 
     def follow(
-        self, table: str, key: str, start: str | int = "end", *, on_reset: Callable[[], object] | None = None,
+        self,
+        table: str,
+        key: str,
+        start: str | int = "end",
+        *,
+        on_reset: Callable[[], object] | None = None,
     ) -> Generator[Entry, None, None]:
         """Yields each entry of a log, once and in order, until the log is closed.
 
@@ -785,7 +881,12 @@ class Client:
         return self._send_once(http, retries.call, token, stream, retries.timeout)
 
     def _send_once(
-        self, http: httpx.Client, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None,
+        self,
+        http: httpx.Client,
+        call: _Call,
+        token: str | None,
+        stream: bool = False,
+        timeout: float | None = None,
     ) -> httpx.Response:
         reply = http.send(call.build(http, token, _pieces, timeout), stream=True)
         if reply.is_success and stream:
@@ -824,6 +925,7 @@ class Client:
 @asynccontextmanager
 async def _holding_slot(slots: asyncio.Semaphore) -> AsyncIterator[None]:
     """Holds a slot until the block ends, or for `_SLOT_SECONDS_MAX`."""
+
     def release() -> None:
         if not timer.cancelled():
             timer.cancel()
@@ -841,8 +943,14 @@ class AsyncClient:
     """`Client` for asyncio, with the same methods. `token` may also be an async function. Make one for each event loop."""
 
     def __init__(
-        self, url: str = _LOCAL_NODE, token: str | Callable[[], str | None | Awaitable[str | None]] | None = None, *,
-        timeout: float = 30, retry_for: float | None = None, silence: float = 45, verify: ssl.SSLContext | bool = True,
+        self,
+        url: str = _LOCAL_NODE,
+        token: str | Callable[[], str | None | Awaitable[str | None]] | None = None,
+        *,
+        timeout: float = 30,
+        retry_for: float | None = None,
+        silence: float = 45,
+        verify: ssl.SSLContext | bool = True,
     ) -> None:
         self.token, self.timeout, self.retry_for, self.silence = token, timeout, retry_for, silence
         verify = httpx.create_ssl_context(verify=verify)
@@ -863,7 +971,9 @@ class AsyncClient:
     async def get(self, table: str, key: str) -> Record | None:
         return cast("Record | None", await self._ask(_get(table, key)))
 
-    async def put(self, table: str, key: str, value: object, *, ttl: str | None = None, if_version: int | None = None) -> Record:
+    async def put(
+        self, table: str, key: str, value: object, *, ttl: str | None = None, if_version: int | None = None
+    ) -> Record:
         return cast(Record, await self._ask(_put(table, key, value, ttl, if_version)))
 
     async def patch(self, table: str, key: str, changes: Mapping[str, object]) -> Record:
@@ -876,14 +986,28 @@ class AsyncClient:
         await self._ask(_Call("POST", _path(table, "publish", key), {"value": value}))
 
     async def append(
-        self, table: str, key: str, value: object, *, keep: int | None = None, keep_for: str | None = None, ttl: str | None = None,
+        self,
+        table: str,
+        key: str,
+        value: object,
+        *,
+        keep: int | None = None,
+        keep_for: str | None = None,
+        ttl: str | None = None,
         idempotency_key: str | None = None,
     ) -> str:
         return cast(str, (await self._ask(_append(table, key, value, keep, keep_for, ttl, idempotency_key)))["offset"])
 
     async def append_many(
-        self, table: str, keys: Iterable[str | int], value: object, *, keep: int | None = None, keep_for: str | None = None,
-        ttl: str | None = None, idempotency_key: str | None = None,
+        self,
+        table: str,
+        keys: Iterable[str | int],
+        value: object,
+        *,
+        keep: int | None = None,
+        keep_for: str | None = None,
+        ttl: str | None = None,
+        idempotency_key: str | None = None,
     ) -> BatchResult:
         path = _path(table, "append", keep=keep, keep_for=keep_for, ttl=ttl)
         batch = _Batch(path, keys, value, idempotency_key, self.retry_for, self.timeout)
@@ -916,7 +1040,12 @@ class AsyncClient:
         return cast(int, record["after"]) if record else 0
 
     async def upload(
-        self, path: str, content: bytes | os.PathLike[str], *, content_type: str | None = None, ttl: str | None = None,
+        self,
+        path: str,
+        content: bytes | os.PathLike[str],
+        *,
+        content_type: str | None = None,
+        ttl: str | None = None,
     ) -> File:
         return cast(File, await self._ask(_upload(path, content, content_type, ttl)))
 
@@ -927,16 +1056,22 @@ class AsyncClient:
                     await asyncio.to_thread(file.write, piece)
 
     async def log_in(self, user: str, secret: str) -> str:
-        self.token = token = cast(str, (await self._ask(_Call("POST", _path("auth", user), {"secret": secret})))["token"])
+        self.token = token = cast(
+            str, (await self._ask(_Call("POST", _path("auth", user), {"secret": secret})))["token"]
+        )
         return token
 
-    async def revoke(self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None) -> None:
+    async def revoke(
+        self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None
+    ) -> None:
         await self._ask(_revoke(sub, sid, iss, keep))
 
     async def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
         await self._ask(_set_rules(table, read, write))
 
-    async def request(self, method: str, path: str, body: object = None, *, headers: Mapping[str, str] | None = None) -> Any:
+    async def request(
+        self, method: str, path: str, body: object = None, *, headers: Mapping[str, str] | None = None
+    ) -> Any:
         return await self._ask(_Call(method, path, body, headers or {}, is_repeatable=method == "GET"))
 
     def watch(self, table: str, key: str | None = None, *, prefix: str | None = None) -> AsyncGenerator[Change, None]:
@@ -946,7 +1081,12 @@ class AsyncClient:
         return self._listen(_Changes(path))
 
     def follow(
-        self, table: str, key: str, start: str | int = "end", *, on_reset: Callable[[], object] | None = None,
+        self,
+        table: str,
+        key: str,
+        start: str | int = "end",
+        *,
+        on_reset: Callable[[], object] | None = None,
     ) -> AsyncGenerator[Entry, None]:
         return self._listen(_Log(table, key, start, on_reset))
 
@@ -975,7 +1115,12 @@ class AsyncClient:
             return await self._send_once(self._http, retries.call, token, stream, retries.timeout)
 
     async def _send_once(
-        self, http: httpx.AsyncClient, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None,
+        self,
+        http: httpx.AsyncClient,
+        call: _Call,
+        token: str | None,
+        stream: bool = False,
+        timeout: float | None = None,
     ) -> httpx.Response:
         reply = await http.send(call.build(http, token, _pieces_in_thread, timeout), stream=True)
         if reply.is_success and stream:
@@ -999,7 +1144,9 @@ class AsyncClient:
                 stream.begin(is_renewable=callable(self.token) and bool(token))
                 if lookup := stream.lookup():
                     stream.found(_content(await self._send_once(self._fresh, lookup, token)))
-                async with aclosing(await self._send_once(self._fresh, stream.call(), token, True, self.silence)) as reply:
+                async with aclosing(
+                    await self._send_once(self._fresh, stream.call(), token, True, self.silence)
+                ) as reply:
                     async for piece in reply.aiter_bytes():
                         for event in stream.receive(piece):
                             yield event
