@@ -101,7 +101,7 @@ def load(kind, node, *options, launcher=()):
     found = json.loads(
         subprocess.check_output([str(word) for word in [*command, *options]], env={"NEEDLETAIL_BENCH_SECRET": ADMIN})
     )
-    same(found["figures"].keys() & {"replies_4xx", "replies_5xx"}, set())
+    assert found["figures"].keys() & {"replies_4xx", "replies_5xx"} == set()
     return found
 
 
@@ -151,7 +151,7 @@ def delays_ms(nodes, admin, listeners, rate, seconds):
                     heard += 1
                     yield 1000 * (arrived - sent[number])
             if now() > began + seconds + 30:
-                same(heard, count)
+                assert heard == count
 
 
 def heard():
@@ -197,7 +197,7 @@ def home():
     def set_ms(home, writer):
         home("INCR", "n")
         began = now()
-        same(writer("SET", "k", VALUE), "OK")
+        assert writer("SET", "k", VALUE) == "OK"
         return 1000 * (now() - began)
 
     with cluster() as nodes:
@@ -263,7 +263,7 @@ def times_ms(write, clients):
     for client in clients:
         end = now() + SECONDS / len(clients)
         while (began := now()) < end:
-            same(bool(write(client)), True)
+            assert write(client)
             yield 1000 * (now() - began)
 
 
@@ -366,7 +366,7 @@ def strong():
         for _ in range(63):
             engine.post()
         rate = len(list(times_ms(Engine.__call__, [engine]))) / SECONDS
-        same(all(engine.is_done() for _ in range(63)), True)
+        assert all(engine.is_done() for _ in range(63))
         return rate
 
     def own_rate(node, depth):
@@ -573,7 +573,7 @@ class Audience:
         self.all = [SimpleNamespace(key=key, place=key, id=None, value=None, retry=1) for key in range(count)]
         self.away, self.unanswered = [], set()
         for one in self.all:
-            same(self.connect(one), True)
+            assert self.connect(one) is True
         while self.unanswered:
             self.turn()
         self.away_max = 0
@@ -701,7 +701,7 @@ def join():
             report(f"a node joins {count} records and is ready, s", now() - began, bar)
             short, total = (after - earlier for after, earlier in zip(turns(others), before))
             report(f"  of {total} turns of the others, longer than 2.1 ms", total - short, "= 0")
-            same(node.redis("DBSIZE"), count)
+            assert node.redis("DBSIZE") == count
 
 
 def start():

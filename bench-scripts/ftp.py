@@ -26,7 +26,7 @@ from contextlib import closing, suppress
 from statistics import median
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
-from harness import Failure, until  # noqa: E402
+from harness import until
 from harness.ftp import OPTIONS, make_certificate, port_of  # noqa: E402
 from harness.http1 import Connection  # noqa: E402
 from harness.node import Node, Server, find_binary  # noqa: E402
@@ -134,7 +134,7 @@ def compare(home, node, vsftpd, is_secure, digest):
                 found.setdefault((way, name), []).append(measure(node, command + more))
     with subprocess.Popen(servers["needletail"], stdout=subprocess.PIPE) as download:
         if hashlib.file_digest(download.stdout, "sha256").digest() != digest:
-            raise Failure("the file came back with other bytes")
+            raise AssertionError("the file came back with other bytes")
     grown = memory_mb(node, "VmHWM") - resting
     holds = grown < MEMORY_MB_MAX
     print(

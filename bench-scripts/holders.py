@@ -11,7 +11,7 @@ import tempfile
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
-from harness import until  # noqa: E402
+from harness import until
 from harness.http1 import Connection, request  # noqa: E402
 from harness.node import Node, find_binary  # noqa: E402
 

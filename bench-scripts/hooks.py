@@ -19,7 +19,7 @@ import tempfile
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
-from harness import Failure, until  # noqa: E402
+from harness import until
 from harness.http1 import Connection, request  # noqa: E402
 from harness.node import Node, find_binary  # noqa: E402
 from harness.receiver import PUSH_KEYS  # noqa: E402
@@ -72,7 +72,7 @@ def ask_all(node, status, requests):
             link.send(requests(number))
         for _, link in zip(range(first, COUNT), links):
             if (answer := link.read()).status != status:
-                raise Failure(f"the node answered {answer}")
+                raise AssertionError(f"the node answered {answer}")
     for link in links:
         link.close()
 
@@ -91,7 +91,7 @@ def webhooks(node, admin):
             writer.send(b"".join(request("PUT", f"/orders/key/{n}", {"value": "x" * 200}, admin) for n in batch))
             written += sum(writer.read().status == 201 for _ in batch)
         if not (events := ready.select(30)):
-            raise Failure(f"only {received} of {count} webhooks came")
+            raise AssertionError(f"only {received} of {count} webhooks came")
         for key, _ in events:
             if key.fileobj is listener:
                 ready.register(listener.accept()[0], selectors.EVENT_READ)
@@ -116,7 +116,7 @@ def write_ns(node, prefix):
     for _ in range(rounds):
         redis.send(batch)
         if redis.take(5000) != b"+OK\r\n" * 1000:
-            raise Failure("a SET was refused")
+            raise AssertionError("a SET was refused")
     return (busy_s(node) - busy) / rounds * 1e6
 
 

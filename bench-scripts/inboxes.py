@@ -20,7 +20,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
-from harness import Failure  # noqa: E402
+
 from harness.http1 import Connection  # noqa: E402
 from harness.limits import limited  # noqa: E402
 from harness.listeners import SIGNING_KEY, granted  # noqa: E402
@@ -84,7 +84,7 @@ def notify_all(node, users, keep, headers=()):
                 200, "POST", "/inbox/append" + retention(keep), {"keys": keys, "value": NOTIFICATION}, BACKEND, headers
             )
             if b'"errors":{}' not in answer.body:
-                raise Failure(f"the node refused a notification: {next(iter(answer.json['errors'].values()))}")
+                raise AssertionError(f"the node refused a notification: {next(iter(answer.json['errors'].values()))}")
 
 
 def fill(node, users, keep):

@@ -14,7 +14,7 @@ from contextlib import suppress
 from attacks import http2_talk, http_talk, redis_talk, socket_talk
 from attacks.crowds import Crowds
 from attacks.peer import Closed, Peer, carry_out, resident_bytes, unless_disconnected
-from harness import Failure, scarcity, until
+from harness import scarcity, until
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Connection, request
 from harness.node import Node
@@ -194,7 +194,7 @@ class Battle:
         if answer.status == 201:
             self.ledger[table, key] = value
         elif answer.status not in (429, 503, 507):
-            raise Failure(f"the owner's PUT of {table}/{key} was answered {answer}")
+            raise AssertionError(f"the owner's PUT of {table}/{key} was answered {answer}")
 
     def bystander(self):
         # The attackers change the protocols of their own context.
@@ -267,11 +267,13 @@ class Battle:
 
     def measure(self):
         if self.node.process.poll() is not None:
-            raise Failure(f"the node ended with {self.node.process.returncode}")
+            raise AssertionError(f"the node ended with {self.node.process.returncode}")
         self.bytes_most = max(self.bytes_most, resident_bytes(self.node.process))
         limit = self.max_memory + self.client_memory_bytes + FIXED_BYTES
         if self.bytes_most > limit and not self.has_sanitizer:
-            raise Failure(f"the node holds {self.bytes_most // MIB} MiB; --max-memory is {self.max_memory // MIB}")
+            raise AssertionError(
+                f"the node holds {self.bytes_most // MIB} MiB; --max-memory is {self.max_memory // MIB}"
+            )
 
     def note(self, path, text):
         self.log.append(".".join(map(str, path)) + "  " + text)
@@ -350,7 +352,7 @@ class Battle:
 
     def expect_login(self, peer):
         if (answer := (yield from peer.line())) != b"+OK":
-            raise Failure(f"the login of {GLUTTON} was answered {answer}")
+            raise AssertionError(f"the login of {GLUTTON} was answered {answer}")
 
     def look(self, rng, path, choice, taken):
         """Reads a little of what the held connections were sent."""
@@ -385,7 +387,9 @@ class Battle:
         self.node.drain() if self.drains else self.node.kill()
         sound = subprocess.run([self.binary, "check", self.directory], capture_output=True, text=True)
         if sound.returncode != 0:
-            raise Failure(f"after a kill `needletail check` exits {sound.returncode}: {sound.stdout}{sound.stderr}")
+            raise AssertionError(
+                f"after a kill `needletail check` exits {sound.returncode}: {sound.stdout}{sound.stderr}"
+            )
         self.start()
         self.honest = Connection(self.node)
         for (table, key), value in self.ledger.items():
@@ -394,11 +398,13 @@ class Battle:
             if answer.status in (403, 404) and self.evicts:
                 continue
             if answer.status != 200 or answer.json["value"] != value:
-                raise Failure(f"{table}/{key} was acknowledged as {str(value)[:100]}; after a kill it is {answer}")
+                raise AssertionError(
+                    f"{table}/{key} was acknowledged as {str(value)[:100]}; after a kill it is {answer}"
+                )
         for table in CLOSED:
             answer = self.honest.ask("GET", f"/{table}/key/owned1")
             if answer.status not in (401, 403):
-                raise Failure(f"{table} was closed; after a kill a stranger's GET is answered {answer}")
+                raise AssertionError(f"{table} was closed; after a kill a stranger's GET is answered {answer}")
         self.honest.expect(401, "POST", f"/auth/{OWNER}", {"secret": "a guess"})
         self.node.drain()
 
@@ -493,7 +499,7 @@ def fight(battle, places=None, verifies=True):
         if verifies:
             battle.verify()
         return None
-    except (Failure, OSError, ValueError, KeyError) as failure:
+    except (AssertionError, OSError, ValueError, KeyError) as failure:
         return failure
     finally:
         battle.end()

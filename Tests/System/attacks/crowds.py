@@ -12,7 +12,7 @@ from collections import Counter
 from attacks import http2_talk, http_talk, socket_talk
 from attacks.peer import Closed, Peer, carry_out, unless_disconnected
 from attacks.redis_talk import Error, RedisPeer
-from harness import Failure
+
 from harness.http1 import request
 from harness.listeners import granted
 from harness.resp import encoded
@@ -64,7 +64,7 @@ class Crowds:
     def require(self, method, path, body=None, token=None):
         answer = insist(self.node, method, path, body, token or self.admin_token)
         if answer.status >= 300:
-            raise Failure(f"{method} {path} was answered {answer}")
+            raise AssertionError(f"{method} {path} was answered {answer}")
         return answer
 
     def log_in(self, role):
@@ -211,7 +211,7 @@ class Broadcast:
             elif channel and reply[-2] == channel.encode():
                 name = re.search(rb"crowd\d+\.", reply[-1])[0].decode()
                 if name in names:
-                    raise Failure(f"{redis.peer.name} got a message twice")
+                    raise AssertionError(f"{redis.peer.name} got a message twice")
                 names.add(name)
             elif isinstance(reply, bytes):
                 self.check_monitor_line(reply, lines)
@@ -223,7 +223,7 @@ class Broadcast:
         lines[command] += 1
         is_unique = re.search(rb'"(M?SET|S?PUBLISH|EVAL)" .*"crowd\d+\.', command)
         if lines[command] > (1 if is_unique else REPEATS_MAX):
-            raise Failure(f"MONITOR shows a command twice: {command!r}")
+            raise AssertionError(f"MONITOR shows a command twice: {command!r}")
 
     def write(self, writer):
         """The last writer that ends makes the readers end."""
@@ -268,7 +268,7 @@ class Broadcast:
 
     def note(self, peer, name, status):
         if status not in (200, 201, 202, 429, 503, 507):
-            raise Failure(f"{peer.name} was answered {status}")
+            raise AssertionError(f"{peer.name} was answered {status}")
         if status == 202:
             self.accepted[TOPIC].add(name)
 
@@ -359,7 +359,7 @@ class LongPolls:
     def read_answer(self, peer):
         status, _, body = yield from http_talk.answer(peer, "GET")
         if status == 500:
-            raise Failure(f"{peer.name} was answered 500 {body!r}")
+            raise AssertionError(f"{peer.name} was answered 500 {body!r}")
         self.statuses.append(status)
 
     def read_frame(self, peer, pending):

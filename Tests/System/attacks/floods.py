@@ -21,7 +21,7 @@ from functools import partial
 from typing import NamedTuple
 
 from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM, frame, head, literal, preface
-from harness import Failure, until
+from harness import until
 from harness.http1 import Connection, Origin, request
 from harness.listeners import granted
 from harness.run import same
@@ -97,7 +97,7 @@ class Shards:
         self.process = node.process
         tasks = pathlib.Path(f"/proc/{node.process.pid}/task").iterdir()
         self.tasks = [task for task in tasks if (task / "comm").read_text().startswith("shard")]
-        same(len(self.tasks), len(SHARDS))
+        assert len(self.tasks) == len(SHARDS)
         self.schedstats = [open(task / "schedstat", "rb") for task in self.tasks]
         self.stats = [open(task / "stat", "rb") for task in self.tasks]
 
@@ -314,7 +314,7 @@ class HTTP2Session:
             payload = self.link.take(int.from_bytes(front[:3], "big"))
             kind, flags, stream = struct.unpack(">BBI", front[3:])
             if kind == GOAWAY or kind == RST_STREAM and stream == self.stream:
-                raise Failure(f"its stream has ended with {payload!r}")
+                raise AssertionError(f"its stream has ended with {payload!r}")
             if stream == self.stream and kind == DATA:
                 self.body += payload
             if stream == self.stream and kind in (DATA, HEADERS) and flags & END_STREAM:
@@ -341,7 +341,7 @@ class Bystander:
         for shard in SHARDS:
             self.writers[shard].expect(201, "PUT", self.paths[shard], {"value": VALUE}, self.backend_token)
             self.listeners[shard].send(request("GET", f"/default/subscribe/{self.logs[shard]}", token=self.token))
-            same(self.listeners[shard].head().status, 200)
+            assert self.listeners[shard].head().status == 200
 
     def reads(self):
         """Functions that each begin a step, by their names."""
@@ -357,7 +357,7 @@ class Bystander:
         wait = yield from self.shards.wait_for(link, lambda: received(link))
         answer = link.read()
         if VALUE.encode() not in answer.body:
-            raise Failure(f"it got {answer}")
+            raise AssertionError(f"it got {answer}")
         return wait
 
     def append(self, shard):
@@ -368,7 +368,7 @@ class Bystander:
         def has_arrived():
             reply = received(writer)
             if reply and not reply.startswith(b"HTTP/1.1 201"):
-                raise Failure(f"it got {writer.read()}")
+                raise AssertionError(f"it got {writer.read()}")
             return reply and text.encode() in received(listener)
 
         wait = yield from self.shards.wait_for(writer, has_arrived)
@@ -380,7 +380,7 @@ class Bystander:
         session.ask(self.paths[shard], fields)
         wait = yield from self.shards.wait_for(session.link, session.has_reply)
         if VALUE.encode() not in session.body:
-            raise Failure(f"it got {session.body!r}")
+            raise AssertionError(f"it got {session.body!r}")
         return wait
 
     def connect_and_read(self, tls):
@@ -456,5 +456,5 @@ class Watch:
             self.awaited.pop(name, None)
             self.rounds[name] += 1
             self.longest[name] = self.longest[name].at_least(end.value)
-        except (Failure, OSError) as error:
-            raise Failure(f"the bystander's {name} has failed: {error}") from None
+        except (AssertionError, OSError) as error:
+            raise AssertionError(f"the bystander's {name} has failed: {error}") from None

@@ -4,7 +4,7 @@ client of good will would send."""
 import struct
 
 from attacks import http_talk
-from harness import Failure
+
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 END_STREAM, END_HEADERS = 1, 4
@@ -67,9 +67,11 @@ def streams(peer, batch):
         kind, flags, stream = struct.unpack(">BBI", start[3:])
         payload = yield from peer.take(int.from_bytes(start[:3], "big"))
         if kind == GOAWAY:
-            raise Failure(f"{peer.name}: GOAWAY {payload!r} instead of {[*map(http_talk.shown, pending.values())]}")
+            raise AssertionError(
+                f"{peer.name}: GOAWAY {payload!r} instead of {[*map(http_talk.shown, pending.values())]}"
+            )
         if kind in (DATA, HEADERS) and stream not in pending:
-            raise Failure(f"{peer.name}: more on stream {stream} after its end: {payload[:200]!r}")
+            raise AssertionError(f"{peer.name}: more on stream {stream} after its end: {payload[:200]!r}")
         if kind == RST_STREAM or kind in (DATA, HEADERS) and flags & END_STREAM:
             pending.pop(stream, None)
     peer.close()

@@ -4,7 +4,7 @@ client of good will would send."""
 import json
 
 from attacks.peer import Closed
-from harness import Failure
+
 
 # Records that everybody may read and nobody else may change: their values show which request was answered.
 MARKS = 20
@@ -148,7 +148,7 @@ def head(peer):
     """The status and the fields of the next answer."""
     first = yield from peer.line()
     if not first.startswith(b"HTTP/1.1 "):
-        raise Failure(f"{peer.name}: no answer begins like this: {first[:200]!r}")
+        raise AssertionError(f"{peer.name}: no answer begins like this: {first[:200]!r}")
     fields = {}
     while line := (yield from peer.line()):
         name, _, value = line.decode("latin-1").partition(":")
@@ -198,11 +198,11 @@ def pipeline(peer, batch):
         if data.startswith(b"GET /marks/key/"):
             number = int(data[15:].split(b" ")[0])
             if status not in (200, 404, 429, 503) or status == 200 and json.loads(body)["value"] != number:
-                raise Failure(f"{peer.name}: {asked} was answered {status} {body[:200]!r}")
+                raise AssertionError(f"{peer.name}: {asked} was answered {status} {body[:200]!r}")
         if fields.get("connection", "").lower() == "close":
             return (yield from peer.end())
     if peer.unread:
-        raise Failure(f"{peer.name}: more than was asked for: {bytes(peer.unread[:300])!r}")
+        raise AssertionError(f"{peer.name}: more than was asked for: {bytes(peer.unread[:300])!r}")
     peer.close()
 
 
@@ -224,7 +224,7 @@ def check_error(peer, asked, status, fields, body):
     except (ValueError, KeyError, TypeError):
         sentence = None
     if not isinstance(sentence, str) or not fields.get("content-type", "").startswith("application/json"):
-        raise Failure(f"{peer.name}: {asked[:200]} was answered {status} {body[:300]!r}, not an error in JSON")
+        raise AssertionError(f"{peer.name}: {asked[:200]} was answered {status} {body[:300]!r}, not an error in JSON")
 
 
 def subscribe(peer, random, tokens):

@@ -12,14 +12,13 @@ import struct
 import time
 from contextlib import suppress
 
-from harness import Failure
 
 # Nothing a node answers takes this long, on whatever machine; a wait that does is a finding.
 SILENCE_S_MAX = 60
 PIECE_BYTES = 1 << 18
 
 
-class Closed(Failure):
+class Closed(AssertionError):
     """The node ended a connection whose client was waiting for more."""
 
 
@@ -98,7 +97,7 @@ class Peer:
         while self.is_open:
             yield self
         if self.unread:
-            raise Failure(f"{self.name}: more than was asked for: {bytes(self.unread[:300])!r}")
+            raise AssertionError(f"{self.name}: more than was asked for: {bytes(self.unread[:300])!r}")
 
     # What the driver and those who do not wait use.
 
@@ -136,7 +135,7 @@ class Peer:
             place = self.unread.find(secret, start)
             if place >= 0:
                 around = bytes(self.unread[max(0, place - 200) : place + 60])
-                raise Failure(f"{self.name} sees what is private: {around!r}")
+                raise AssertionError(f"{self.name} sees what is private: {around!r}")
         return True
 
     def close(self, abruptly=False):
@@ -183,10 +182,10 @@ def carry_out(node, talks):
                 selector.unregister(peer.socket)
                 go_on(talk)
             if node.process.poll() is not None:
-                raise Failure(f"the node ended with {node.process.returncode}")
+                raise AssertionError(f"the node ended with {node.process.returncode}")
             if time.monotonic() - heard_at > SILENCE_S_MAX:
                 names = ", ".join(peer.name for peer in waiting)
-                raise Failure(f"no answer for {SILENCE_S_MAX} s: {names}")
+                raise AssertionError(f"no answer for {SILENCE_S_MAX} s: {names}")
 
 
 def resident_bytes(process):

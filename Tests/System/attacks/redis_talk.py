@@ -6,7 +6,7 @@ The node says what its commands look like (COMMAND DOCS), so a new command is at
 from itertools import starmap
 
 from attacks.peer import Closed
-from harness import Failure
+
 from harness.resp import encoded
 
 # Names that strangers may write, that belong to another user, and that no key may have or that are odd.
@@ -130,7 +130,7 @@ class RedisPeer:
         if kind == b"_":
             return None
         if kind not in (b"+", b":", b",", b"#", b"("):
-            raise Failure(f"{self.peer.name}: no reply begins like this: {line[:200]!r}")
+            raise AssertionError(f"{self.peer.name}: no reply begins like this: {line[:200]!r}")
         return rest
 
     def answer(self):
@@ -168,7 +168,7 @@ class RedisPeer:
                 queued = 0
             elif name == b"exec":
                 if answer is not None and len(answer) != queued:
-                    raise Failure(f"{self.peer.name}: EXEC of {queued} commands has {len(answer)} replies")
+                    raise AssertionError(f"{self.peer.name}: EXEC of {queued} commands has {len(answer)} replies")
                 queued = None
             elif name == b"discard":
                 queued = None
@@ -180,11 +180,11 @@ class RedisPeer:
             elif name == b"quit":
                 return (yield from self.peer.end())
             elif name == b"echo" and answer != words[1]:
-                raise Failure(f"{self.peer.name}: {shown(words)} was answered {str(answer)[:200]}")
+                raise AssertionError(f"{self.peer.name}: {shown(words)} was answered {str(answer)[:200]}")
         yield from self.answer()
         answer = yield from self.answer()
         if answer not in (mark, [b"pong", mark]):
-            raise Failure(
+            raise AssertionError(
                 f"{self.peer.name}: PING {mark!r} was answered {str(answer)[:200]}: a reply too many, or too few"
             )
 
@@ -206,7 +206,7 @@ class RedisPeer:
             if isinstance(answer, list) and len(answer) == 3 and answer[0] == name:
                 (names.discard if name.endswith(b"unsubscribe") else names.add)(answer[1])
             elif not refuses_channel(name, answer):
-                raise Failure(f"{self.peer.name}: {shown(words)} was answered {str(answer)[:200]}")
+                raise AssertionError(f"{self.peer.name}: {shown(words)} was answered {str(answer)[:200]}")
             count -= 1
             if count == 0:
                 return

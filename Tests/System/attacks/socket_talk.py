@@ -6,7 +6,7 @@ import struct
 
 from attacks import http_talk
 from attacks.peer import Closed
-from harness import Failure
+
 
 # Those of a minute.
 HEARTBEATS_MAX = 4
@@ -74,7 +74,7 @@ def message(peer):
         peer.say(frame(payload, opcode=10))
         peer.heartbeats += 1
         if peer.heartbeats > HEARTBEATS_MAX:
-            raise Failure(f"{peer.name}: heartbeats come, but no answer")
+            raise AssertionError(f"{peer.name}: heartbeats come, but no answer")
     return opcode, payload
 
 
@@ -102,13 +102,13 @@ def operations(peer, random, tokens):
         if opcode == 8 and payload[:2] == (1013).to_bytes(2, "big"):
             return peer.close()
         if opcode == 8:
-            raise Failure(f"{peer.name}: closed with {payload!r}; no answer to {str(open_ids)[:300]}")
+            raise AssertionError(f"{peer.name}: closed with {payload!r}; no answer to {str(open_ids)[:300]}")
         if opcode != 1:
             continue
         said = json.loads(payload)
         # An event may have an id too, a text to come back with.
         if "status" in said and open_ids.pop(said["id"], None) is None:
-            raise Failure(f"{peer.name}: an answer that nobody waits for: {payload[:300]!r}")
+            raise AssertionError(f"{peer.name}: an answer that nobody waits for: {payload[:300]!r}")
 
 
 def rude(random, tokens):

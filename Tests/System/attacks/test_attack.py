@@ -29,7 +29,7 @@ import traceback
 
 sys.path[0] += "/.."
 from attacks.battle import Battle, Cast, ScarceBattle, fight
-from harness import SEED, TOP, Failure
+from harness import SEED, TOP
 from harness.run import binary, case, main, option, options
 
 # How long a failure may be made smaller.
@@ -138,9 +138,9 @@ def result(battle, failure, places=None):
     if not failure:
         return name, None
     lines = [str(failure), " ".join(["node", *map(str, battle.options)]), *(line[:2000] for line in battle.log[-40:])]
-    if not isinstance(failure, Failure):
+    if not isinstance(failure, AssertionError):
         lines.insert(1, "in " + ", ".join(frame.name for frame in traceback.extract_tb(failure.__traceback__)))
-    error = Failure("\n  ".join(lines))
+    error = AssertionError("\n  ".join(lines))
     error.repeat_with = ["--battle", str(battle.number)]
     if places:
         error.repeat_with += ["--only", ",".join(".".join(map(str, place)) for place in places)]

@@ -56,15 +56,15 @@ def subscribe(crowds, channel):
 def receive(redis, channel, messages):
     """Gets exactly these messages, and is still connected afterwards."""
     for message in messages:
-        same((yield from redis.reply()), [b"message", channel.encode(), message])
+        assert (yield from redis.reply() == [b"message", channel.encode(), message])
     redis.peer.say(encoded("PING"))
-    same((yield from redis.reply()), [b"pong", b""])
+    assert (yield from redis.reply() == [b"pong", b""])
 
 
 def check_publish(crowds, messages):
     def publish(redis):
         replies = yield from exchange(redis, [("PUBLISH", CHANNEL, message) for message in messages])
-        same(replies, [b"%d" % SUBSCRIBERS] * len(messages))
+        assert replies == [b"%d" % SUBSCRIBERS] * len(messages)
 
     readers = [receive(redis, CHANNEL, messages) for redis in subscribe(crowds, CHANNEL)]
     carry_out(crowds.node, [*readers, publish(crowds.redis("writer", "publisher"))])
@@ -73,10 +73,10 @@ def check_publish(crowds, messages):
 @scarce_case
 def publishes_over_http_and_websocket_reach_all_redis_subscribers(crowds):
     subscribers, token = subscribe(crowds, TOPIC), crowds.tokens["writer"]
-    same(crowds.node.ask("POST", f"/{TABLE}/publish/a", {"value": 1}, token).status, 202)
+    assert crowds.node.ask("POST", f"/{TABLE}/publish/a", {"value": 1}, token).status == 202
     carry_out(crowds.node, [receive(redis, TOPIC, [b"1"]) for redis in subscribers])
     with closing(Socket(crowds.node, token)) as socket:
-        same(socket("publish", table=TABLE, key="a", value=2), 202)
+        assert socket("publish", table=TABLE, key="a", value=2) == 202
     carry_out(crowds.node, [receive(redis, TOPIC, [b"2"]) for redis in subscribers])
 
 
@@ -85,7 +85,7 @@ def a_put_reaches_all_subscribers_of_keyspace_notifications(crowds):
     channel = f"__keyevent@{DATABASE}__:set"
     subscribers = subscribe(crowds, channel)
     for key in "abcd":
-        same(crowds.node.ask("PUT", f"/{TABLE}/key/{key}", {"value": 1}, crowds.tokens["writer"]).status, 201)
+        assert crowds.node.ask("PUT", f"/{TABLE}/key/{key}", {"value": 1}, crowds.tokens["writer"]).status == 201
         carry_out(crowds.node, [receive(redis, channel, [key.encode()]) for redis in subscribers])
 
 
@@ -116,12 +116,12 @@ def blocked_subscribers_get_all_messages_after_their_reply(crowds):
         admin.pipeline(("AUTH", "admin", PASSWORD), ("SELECT", DATABASE))
         until(lambda: "blocked_clients:16" in admin("INFO", "clients"), "the subscribers do not block")
         messages = [b"l" * 20_000] + [b"%03d," % number * 100 for number in range(200)]
-        same({admin("PUBLISH", CHANNEL, message) for message in messages}, {16})
+        assert {admin("PUBLISH", CHANNEL, message) for message in messages} == {16}
 
     def read(redis):
-        same((yield from redis.reply()), [b"queue", b"go"])
+        assert (yield from redis.reply() == [b"queue", b"go"])
         for message in messages:
-            same((yield from redis.reply()), [b"message", CHANNEL.encode(), message])
+            assert (yield from redis.reply() == [b"message", CHANNEL.encode(), message])
 
     push = exchange(crowds.redis("reader", "pusher"), [("RPUSH", "queue", *["go"] * 16)])
     carry_out(crowds.node, [*map(read, subscribers), push])
@@ -133,9 +133,9 @@ def check_long_polls(crowds, ending):
     polls.open_sockets(100)
     until(lambda: scarcity.metric(crowds.node, "streams_open") == 200, "not all polls wait", pause=0.01)
     carry_out(crowds.node, polls.talks(lockers=2, appends=False))
-    same(polls.resets, 0)
+    assert polls.resets == 0
     expected = {"append": {200}, "timeout": {204}}.get(ending, {401})
-    same(set(polls.statuses) - expected - {503}, set())
+    assert set(polls.statuses) - expected - {503} == set()
 
 
 for ending in ENDINGS:
@@ -156,13 +156,13 @@ def in_512_mib_one_publish_reaches_10000_subscribers(home):
             for redis in group:
                 redis.post(("SUBSCRIBE", "news"))
             for redis in group:
-                same(redis.reply(), ["subscribe", "news", 1])
+                assert redis.reply() == ["subscribe", "news", 1]
             subscribers += group
         publisher = stack.enter_context(closing(Redis(node)))
-        same(publisher("PUBLISH", "news", "hello"), 10_000)
+        assert publisher("PUBLISH", "news", "hello") == 10_000
         for redis in subscribers:
-            same(redis.reply(), ["message", "news", "hello"])
-        same(publisher("PUBSUB", "NUMSUB", "news"), ["news", 10_000])
+            assert redis.reply() == ["message", "news", "hello"]
+        assert publisher("PUBSUB", "NUMSUB", "news") == ["news", 10_000]
 
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)

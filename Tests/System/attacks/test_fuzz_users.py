@@ -37,7 +37,7 @@ from attacks.crowds import Crowds
 from attacks.peer import SILENCE_S_MAX, Closed, Peer, carry_out
 from attacks.redis_talk import Error, RedisPeer, shown
 from attacks.tables import FIELDS, SCRIPTS, STRINGS, command_forms, route_forms
-from harness import SEED, Failure, channels, ftp, scarcity, until
+from harness import SEED, channels, ftp, scarcity, until
 from harness.bystander import Bystander
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, UPGRADE, Socket, granted
@@ -211,7 +211,7 @@ class Fuzzer:
         routes = route_forms(self.http.expect(200, "GET", "/openapi.json").json)
         self.names = {form.name for form in commands + routes}
         if unknown := ({*LEFT_OUT, *options.without} | NOT_BY_ADMIN | OPEN_TO_ALL | ENDS_LOGIN) - self.names:
-            raise Failure(f"the node has no {sorted(unknown)}")
+            raise AssertionError(f"the node has no {sorted(unknown)}")
         self.names -= {*LEFT_OUT, *options.without}
         self.commands, self.routes = (
             [form for form in forms if form.name in self.names] for forms in (commands, routes)
@@ -219,7 +219,7 @@ class Fuzzer:
         with closing(ftp.connect(node, "any", self.tokens["alice"])) as client:
             self.verbs = re.findall(r"\b[A-Z]{3,4}\b", " ".join(client.sendcmd("HELP").splitlines()[1:-1]))
         if "RETR" not in self.verbs:
-            raise Failure(f"HELP lists only {self.verbs}")
+            raise AssertionError(f"HELP lists only {self.verbs}")
 
     def api_key(self, user, **more):
         return self.http.expect(201, "POST", "/apikeys", {"name": "key", **more}, self.tokens[user]).json
@@ -227,7 +227,7 @@ class Fuzzer:
     def object_to(self, what):
         """Fails for what is neither a crash nor a hang."""
         if not options.sanitized:
-            raise Failure(what)
+            raise AssertionError(what)
 
     def note(self, user, form, is_accepted):
         self.answered[form.name] += 1
@@ -266,7 +266,7 @@ class Fuzzer:
         need(not options.rounds, "a whole run")
         print(f"{len(self.names)} commands and routes; always refused: {', '.join(sorted(self.names - self.accepted))}")
         if missing := self.names - set(self.answered):
-            raise Failure(f"neither sent nor in LEFT_OUT: {sorted(missing)}")
+            raise AssertionError(f"neither sent nor in LEFT_OUT: {sorted(missing)}")
 
     def check_snapshot(self):
         def ends():
@@ -396,7 +396,7 @@ class Round:
         while fuzzer.receiver.posts:
             post = fuzzer.receiver.posts.pop()
             if post.path != "/admin" and any(secret in post.body for secret in self.hidden):
-                raise Failure(f"the hook {post.path} shows what is private: {post.body[:300]!r}")
+                raise AssertionError(f"the hook {post.path} shows what is private: {post.body[:300]!r}")
 
     def fill_channels(self):
         for channel in CLOSED_CHANNELS:
@@ -416,7 +416,7 @@ class Round:
                 )
                 # A user may have filled their quota.
                 if owner in OWNERS and any(isinstance(reply, Error) for reply in replies):
-                    raise Failure(f"{owner} can't write: {replies}")
+                    raise AssertionError(f"{owner} can't write: {replies}")
                 for route, kind in (("PUT /%s/key/%s", "json"), ("POST /%s/append/%s", "log")):
                     http.ask(
                         *(route % (table, self.key(owner, kind))).split(), {"value": {"a": secret}}, tokens[account]

@@ -40,7 +40,7 @@ from attacks.forms import (
     short_forms,
 )
 from attacks.socket_talk import frame
-from harness import MEASURING, Failure, channels, until
+from harness import MEASURING, channels, until
 from harness.http1 import Connection, request
 from harness.listeners import UPGRADE
 from harness.node import Node
@@ -160,7 +160,7 @@ class Arena:
             )
             self.http.send(head.encode() + b"\n" * VALUE_BYTES)
             if self.http.read().status != 201:
-                raise Failure("the log of text was refused")
+                raise AssertionError("the log of text was refused")
         elif kind == "stream with an entry of zeros":
             self.redis("XADD", KEY, "*", "f", bytes(VALUE_BYTES))
         elif kind == "stream of many groups":
@@ -206,7 +206,7 @@ class Arena:
         start, is_open = time.monotonic(), True
         while is_open or asked:
             if time.monotonic() > start + PATIENCE_S:
-                raise Failure(f"no end after {PATIENCE_S} s")
+                raise AssertionError(f"no end after {PATIENCE_S} s")
             for bystander in self.bystanders if is_open else []:
                 if bystander.socket not in asked:
                     bystander.send(request("GET", "/health"))
@@ -252,7 +252,7 @@ class Arena:
         listener = Connection(self.node)
         listener.send(request("GET", f"/default/subscribe?key={KEY}&key={TARGET}&initial=false"))
         if listener.head().status != 200:
-            raise Failure("the listener was refused")
+            raise AssertionError("the listener was refused")
         before, slow_turns = self.metric("log_written_bytes_total"), self.node.log().count(" warn slow turn ")
         (self.proc / "clear_refs").write_text("5")
         reply, stall = self.watch(link.socket, text, is_over)
@@ -297,7 +297,7 @@ class Walk:
                 reply, broken = self.arena.run(kind, make_text(), is_resp, is_over)
                 if list(broken) != ["time"]:
                     break
-        except (Failure, OSError):
+        except (AssertionError, OSError):
             reply, broken = (
                 b"",
                 {"error": f"{traceback.format_exc()}The node's log ends:\n{self.arena.node.log()[-2500:]}"},
@@ -402,7 +402,7 @@ def play(step, arguments, walk):
     walk.arena.await_snapshot()
     step(walk, *arguments)
     if walk.faults:
-        raise Failure("\n".join(walk.faults[:6]))
+        raise AssertionError("\n".join(walk.faults[:6]))
     if MEASURING:
         print(f"others waited {walk.arena.longest_stall_s * 1000:.0f} ms at most")
 

@@ -21,7 +21,7 @@ from functools import cached_property
 
 sys.path[0] += "/.."
 from attacks.http2_talk import DATA, END_STREAM, GOAWAY, RST_STREAM, head, preface
-from harness import Failure, channels, ftp, until
+from harness import channels, ftp, until
 from harness.bystander import SETTINGS, Bystander, expect_event
 from harness.http1 import Connection, Origin, request
 from harness.limits import limited
@@ -40,7 +40,7 @@ FEW_CONNECTIONS = ("--max-connections", "400")
 LITTLE_MEMORY = ("--client-memory", "8MiB", "--max-value", "256KiB")
 LONG_VALUE = "v" * 100_000
 #: What a client sees when it is refused or disconnected.
-REFUSALS = (Failure, OSError, EOFError, ftplib.Error)
+REFUSALS = (AssertionError, OSError, EOFError, ftplib.Error)
 POOLS_WITH_A_CASE = set()
 serial_numbers = itertools.count()
 
@@ -153,7 +153,7 @@ def watched(*arguments, **more):
                 refusals = {pool: count for pool, count in scene.refusals().items() if count}
                 error.add_note(f"The refusals are {refusals}, and the problems {scene.problems()}")
             raise
-        same(scene.problems(), [])
+        assert scene.problems() == []
 
 
 def fills(pool, *options, mounts=None, **more):
@@ -185,7 +185,7 @@ def every_pool_has_a_case(home):
     with start(home, None) as s:
         pools = set(s.refusals())
     if pools != POOLS_WITH_A_CASE:
-        raise Failure(
+        raise AssertionError(
             f"pools without a case: {sorted(pools - POOLS_WITH_A_CASE)}; unknown pools: {sorted(POOLS_WITH_A_CASE - pools)}"
         )
 
@@ -216,7 +216,7 @@ def hear_in_http2(link, text):
         front = link.take(9)
         kind, flags, payload = front[3], front[4], link.take(int.from_bytes(front[:3], "big"))
         if kind in (GOAWAY, RST_STREAM) or kind == DATA and flags & END_STREAM:
-            raise Failure(f"a stream has ended with {payload!r}")
+            raise AssertionError(f"a stream has ended with {payload!r}")
         if kind == DATA and text in payload:
             return
 
@@ -242,9 +242,9 @@ def a_hundred_listeners_come_at_once_after_one_address(s):
         s.node.process.send_signal(signal.SIGSTOP)
         links = [Client(s).say(request("GET", "/t/subscribe/k")) for _ in range(100)]
         s.node.process.send_signal(signal.SIGCONT)
-    same(
-        {(answer.status, answer.headers.get("connection")) for answer in (link.head() for link in links)}, {(200, None)}
-    )
+    assert {(answer.status, answer.headers.get("connection")) for answer in (link.head() for link in links)} == {
+        (200, None)
+    }
 
 
 @fills("connections", *FEW_CONNECTIONS)
@@ -294,11 +294,11 @@ def unfinished_handshakes(s):
 
 
 def subscribe_to_long_keys(client, token=None):
-    same(client.keep(Socket(client, token))("subscribe", table="t", keys=new_names(16, 1000)), 200)
+    assert client.keep(Socket(client, token))("subscribe", table="t", keys=new_names(16, 1000)) == 200
 
 
 def queue_commands(client):
-    same(client.redis().pipeline(["MULTI"], *[["ECHO", "q" * 10_000]] * 4), ["OK"] + ["QUEUED"] * 4)
+    assert client.redis().pipeline(["MULTI"], *[["ECHO", "q" * 10_000]] * 4) == ["OK"] + ["QUEUED"] * 4
 
 
 def store_long_values(s):
@@ -321,9 +321,9 @@ def ask_in_redis(client, keys):
 
 def use_long_values(client):
     with closing(Connection(client)) as http:
-        same(http.expect(200, "GET", "/default/key/long").json["value"], LONG_VALUE)
+        assert http.expect(200, "GET", "/default/key/long").json["value"] == LONG_VALUE
         http.expect(201, "PUT", f"/default/key/{client.name}", {"value": LONG_VALUE}, client.token)
-    same(LONG_VALUE in client.redis()("GET", "long"), True)
+    assert LONG_VALUE in client.redis()("GET", "long")
 
 
 @contextmanager
@@ -373,8 +373,8 @@ def five_users_in_turn(s):
 def five_addresses_that_sign_in_after_they_have_subscribed(s):
     def subscribe(client):
         socket = s.keep(Socket(client))
-        same(socket("subscribe", table="t", keys=new_names(16, 1000)), 200)
-        same(socket("auth", token=s.mallory.token), 200)
+        assert socket("subscribe", table="t", keys=new_names(16, 1000)) == 200
+        assert socket("auth", token=s.mallory.token) == 200
 
     for _ in range(5):
         client = Client(s)
@@ -437,20 +437,20 @@ def a_listener_gets_a_burst_of_messages_beside_unread_replies(s):
     for room in rooms:
         socket.join(room)
     s.fill(lambda: ask_in_http(s.mallory, keys), 300, further=100)
-    same(channels.call(s.admin, "events", {"channels": rooms, "name": "news", "data": "d" * 9000}).status, 200)
-    same({socket.next() for _ in rooms}, {("news", room, "d" * 9000) for room in rooms})
+    assert channels.call(s.admin, "events", {"channels": rooms, "name": "news", "data": "d" * 9000}).status == 200
+    assert {socket.next() for _ in rooms} == {("news", room, "d" * 9000) for room in rooms}
 
 
 @fills("request_bodies", "--body-budget", "4MiB", "--max-value", "256KiB")
 def bodies_that_never_end(s):
     unfinished = request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, s.mallory.token)[:-1]
     s.fill(lambda: s.mallory.say(unfinished), 100)
-    same(s.alice.ask("PUT", "/t/key/alice", {"value": LONG_VALUE}, s.alice.token).status, 201)
+    assert s.alice.ask("PUT", "/t/key/alice", {"value": LONG_VALUE}, s.alice.token).status == 201
 
 
 def read_in_a_pipeline(client, requests, count):
     connection = client.say(requests)
-    same([connection.read().status for _ in range(count)], [200] * count)
+    assert [connection.read().status for _ in range(count)] == [200] * count
 
 
 @fills("reply_blocks", *LITTLE_MEMORY, shards=1)
@@ -479,7 +479,7 @@ def many_keys_on_each_stream(s):
     path = "/t/subscribe?initial=false&" + "&".join(f"key={n}" for n in range(256))
     s.fill(lambda: s.keep(Stream(s.mallory, path)), 1100, batch=10)
     stream = s.keep(Stream(s.alice, "/t/subscribe?key=a&key=b&key=k"))
-    same(stream.next(), ("Updated", "k"))
+    assert stream.next() == ("Updated", "k")
 
 
 @fills("awaited_tables")
@@ -507,7 +507,7 @@ def counts_of_many_keys(s):
     # The streams of one write arrive together, so the node can't finish one before the next.
     counts = preface() + b"".join(head(2 * n + 1, b"GET", b"/many/count?prefix=n") for n in range(300))
     s.fill(lambda: s.mallory.say(counts), 20)
-    same(s.alice.ask("GET", "/many/count?prefix=n").json, {"count": 10_000})
+    assert s.alice.ask("GET", "/many/count?prefix=n").json == {"count": 10_000}
 
 
 #: A longer step would be followed by a rest.
@@ -530,7 +530,7 @@ def short_steps_on_many_connections(s):
         with s.bystander.pause:
             compute_at_once(s, links)
         s.keep(Connection(s.alice)).expect(200, "GET", "/t/key/k")
-        same({link.read().status for link in links}, {200})
+        assert {link.read().status for link in links} == {200}
 
     s.fill(compute, 3, further=0)
 
@@ -567,7 +567,7 @@ def a_flood_to_many_listeners(s):
 
     s.mallory.say(preface(0) + b"".join(head(2 * n + 1, b"GET", b"/busy/subscribe/k") for n in range(500)))
     s.fill(flood, 10, further=0)
-    same(s.alice.ask("POST", "/quiet/publish/k", {"value": "m"}, s.alice.token).status, 202)
+    assert s.alice.ask("POST", "/quiet/publish/k", {"value": "m"}, s.alice.token).status == 202
 
 
 def download(client):
@@ -579,7 +579,7 @@ def downloads_on_many_connections(s):
     s.put("/t/key/long", LONG_VALUE)
     mallory = Client(s)
     s.fill(lambda: download(mallory), 300, batch=300)
-    same(s.alice.ask("GET", "/t/key/long").json["value"], LONG_VALUE)
+    assert s.alice.ask("GET", "/t/key/long").json["value"] == LONG_VALUE
 
 
 @contextmanager
@@ -603,7 +603,7 @@ def wait_for_post(receiver, text):
 def a_burst_of_changes(s):
     s.admin.expect(201, "PUT", "/hooks/notes", {"topics": ["notes/*"], "url": s.receiver.url + "/"}, ADMIN)
     s.fill(lambda: s.mallory.ask("POST", "/notes/store", dict.fromkeys(new_names(100, 500), 1), s.mallory.token), 100)
-    same(s.alice.ask("PUT", "/notes/key/of-alice", {"value": 1}, s.alice.token).status, 201)
+    assert s.alice.ask("PUT", "/notes/key/of-alice", {"value": 1}, s.alice.token).status == 201
     wait_for_post(s.receiver, "of-alice")
 
 
@@ -626,7 +626,7 @@ SMALL_DISK = "mkdir data && mount -t tmpfs -o size=96m,mode=700 tmpfs data"
 @fills("files", mounts=SMALL_DISK)
 def uploads_within_the_quota(s):
     def upload(client):
-        same(client.ask("PUT", f"/file/{client.name}/{new_names(1)[0]}", bytes(1 << 20), client.token).status, 201)
+        assert client.ask("PUT", f"/file/{client.name}/{new_names(1)[0]}", bytes(1 << 20), client.token).status == 201
 
     s.fill(lambda: upload(s.mallory), 100)
     upload(s.alice)
@@ -721,7 +721,7 @@ def in_512_mib_a_thousand_users_listen_after_one_address_has_taken_all_it_can(ho
     ):
         count = next(count for count in itertools.count() if refusal_of(lambda: greet_in_http2(s.mallory)))
         print(f"one address has opened {count} sockets")
-        same(s.refusals()["sessions"] > 0, True)
+        assert s.refusals()["sessions"] > 0
         links = [listen_in_http2(Client(s), token=granted(f"user{n}", read=["t/k"])) for n in range(1000)]
         s.put("/t/key/k", "second")
         for link in links:

@@ -57,7 +57,7 @@ from attacks.forms import (
     short_forms,
 )
 from attacks.socket_talk import frame
-from harness import MEASURING, Failure, channels, until
+from harness import MEASURING, channels, until
 from harness.bystander import SETTINGS
 from harness.ftp import make_certificate
 from harness.http1 import Connection, Origin, request
@@ -208,7 +208,7 @@ class Arena:
         for link in links:
             link.post(("AUTH", "mallory", SECRET))
         for link in links:
-            same(link.reply(), "OK")
+            assert link.reply() == "OK"
         return links
 
     def websockets(self, count, path="/ws"):
@@ -216,7 +216,7 @@ class Arena:
         for link in links:
             link.send(request("GET", path, token=self.token, headers=UPGRADE))
         for link in links:
-            same(link.head().status, 101)
+            assert link.head().status == 101
         return links
 
     # Its forms. KEY stands for the large value.
@@ -307,7 +307,7 @@ class Arena:
         elif kind in PATHS:
             answer = self.http.ask("PUT", PATHS[kind] + key, bytes(VALUE_BYTES), self.token)
             if answer.status >= 300:
-                raise Failure(f"the attacker's {kind} was answered {answer}")
+                raise AssertionError(f"the attacker's {kind} was answered {answer}")
         elif kind == "stream":
             fill_stream(self.redis, key)
         else:
@@ -322,7 +322,7 @@ class Arena:
             answer = self.attacker.ask("PUT", f"/key/{key}", as_value(tiny_fields(count)), self.token)
             if answer.status != 413:
                 break
-        same(answer.status, 201)
+        assert answer.status == 201
 
     # The attack.
 
@@ -381,10 +381,10 @@ class Arena:
     def waits_beside(self, what, play):
         try:
             waits = play()
-        except Failure as failure:
+        except AssertionError as failure:
             # Its connections may have unread replies.
             self.bystander = Bystander(self.node, self.shards)
-            raise Failure(f"beside {what}, {failure}") from None
+            raise AssertionError(f"beside {what}, {failure}") from None
         self.shards.await_idle()
         return waits
 
@@ -397,7 +397,7 @@ class Arena:
                 return waits
             if tries_left:
                 print(f"trying again: beside {what}, {fault}", flush=True)
-        raise Failure(f"beside {what}, {fault}. All {TRIES} tries were beyond the bound")
+        raise AssertionError(f"beside {what}, {fault}. All {TRIES} tries were beyond the bound")
 
 
 def is_near(size, whole_size):
@@ -627,7 +627,7 @@ def transactions_of_dear_commands(arena):
 def patches_on_shard_1(arena, flood, count):
     """Each of 16 connections sends `count`, of several milliseconds each."""
     key = key_of("keys", 1)
-    same(arena.attacker.ask("PUT", f"/key/{key}", as_value(tiny_fields(SOME_FIELDS)), arena.token).status, 201)
+    assert arena.attacker.ask("PUT", f"/key/{key}", as_value(tiny_fields(SOME_FIELDS)), arena.token).status == 201
     for _ in range(16):
         flood.add(connect_to(0, arena.attacker), b"", request("PATCH", f"/key/{key}", {"a": 1}, arena.token) * count)
 
@@ -659,7 +659,7 @@ def one_write_wakes_many_blocked_clients(arena):
             flood.add(*arena.redis_links(1), b"", encoded(*waking))
             waits = Watch(arena.shards, flood, arena.bystander.reads()).run(0.02)
             flood.finish(arena.shards)
-            same("blocked_clients:0\r" in arena.redis("INFO", "clients"), True)
+            assert "blocked_clients:0\r" in arena.redis("INFO", "clients")
             return waits
 
     arena.judge(
@@ -677,7 +677,7 @@ def the_dear_commands_of_a_backend_delay_no_user(arena):
         """A Redis client of this machine that does not log in is a backend."""
         links = [Redis(arena.node) for _ in range(count)]
         for link in links:
-            same(link("EXISTS", "absent"), 0)
+            assert link("EXISTS", "absent") == 0
         return links
 
     for kind, words in ("string", ["BITCOUNT", KEY]), ("set", ["SINTERCARD", 2, KEY, KEY]), ("keys", ["KEYS", "*x*"]):
@@ -709,7 +709,7 @@ def an_attacker_shares_the_keep_alive_connections_of_a_proxy(arena):
             for shard in SHARDS:
                 link = stack.enter_context(closing(connect_to(shard, arena.proxy)))
                 link.send(form.text(shard))
-                same(link.read().status // 100, 2)
+                assert link.read().status // 100 == 2
                 read = partial(arena.bystander.read, link, shard, token, [forwarded_for(FORWARDED_BYSTANDER)])
                 steps[f"{who} read through the proxy on shard {shard}"] = read
             arena.attack(form._replace(connect=proxy_links), steps=steps)
@@ -855,11 +855,11 @@ def the_pipelines_of_a_busy_user_keep_their_order(arena):
         for link, script in http_scripts.items():
             for number, (text, status, fields) in enumerate(script):
                 answer, what = link.read(), (number, text.partition(b" HTTP/")[0])
-                same((what, answer.status), (what, status))
-                same((what, {name: answer.json[name] for name in fields}), (what, fields))
+                assert (what, answer.status) == (what, status)
+                assert (what, {name: answer.json[name] for name in fields}) == (what, fields)
         for link, script in redis_scripts.items():
             for number, (words, reply) in enumerate(script):
-                same((number, words, reply_or_error(link)), (number, words, reply))
+                assert (number, words, reply_or_error(link)) == (number, words, reply)
 
 
 @case
@@ -875,13 +875,13 @@ def the_operations_of_a_socket_keep_their_order_when_its_user_changes(arena):
             *({"op": "get", "key": key} for key in keys),
         ]
         socket.send(b"".join(frame(json.dumps({"id": 1, **operation}).encode()) for operation in operations))
-        same({socket.receive()["status"] // 100 for _ in operations}, {2})
+        assert {socket.receive()["status"] // 100 for _ in operations} == {2}
 
 
 @case
 def a_command_that_waits_for_its_turn_can_be_unblocked(arena):
     admin = Redis(arena.node)
-    same(admin("AUTH", "admin", SECRET), "OK")
+    assert admin("AUTH", "admin", SECRET) == "OK"
     for link in arena.redis_links(4):
         with closing(link), Flood() as flood:
             number = link("CLIENT", "ID")
@@ -889,7 +889,7 @@ def a_command_that_waits_for_its_turn_can_be_unblocked(arena):
             flood.release()
             link.post(("BLPOP", key_on(1, "never-filled"), 0))
             until(lambda: admin("CLIENT", "UNBLOCK", number) == 1, "the client does not block", pause=0)
-            same(link.reply(), None)
+            assert link.reply() is None
 
 
 @case
@@ -908,7 +908,7 @@ def a_request_between_a_waiting_handshake_and_a_half_close_is_answered(arena):
                 link.send(outgoing.read())
                 link.socket.shutdown(SHUT_WR)
             incoming.write(b"".join(iter(lambda: link.socket.recv(1 << 16), b"")))
-            same(session.read(12), b"HTTP/1.1 200")
+            assert session.read(12) == b"HTTP/1.1 200"
 
 
 # It ends its node, so it needs an arena of its own. The option only tells that one from the others.

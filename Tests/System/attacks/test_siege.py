@@ -98,7 +98,7 @@ def time_reads(node, is_over, results):
 
 def log_in(peer):
     peer.say(encoded("AUTH", *ATTACKER))
-    same((yield from peer.line()), b"+OK")
+    assert (yield from peer.line() == b"+OK")
 
 
 def attack(node, names, logs_in, stack):
@@ -157,7 +157,7 @@ def withstand(names, node, logs_in=True):
     print(
         f"at most {most // MIB} MiB,", f"GET p99 {result:.2f} ms" if isinstance(result, float) else result, flush=True
     )
-    same((node.process.poll(), isinstance(result, float) and result < P99_MS_MAX), (None, True))
+    assert (node.process.poll(), isinstance(result, float) and result < P99_MS_MAX) == (None, True)
 
 
 for name in [*ATTACKS, "all"]:

@@ -432,20 +432,20 @@ async def the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(brow
         await console.sees("keep_for must be a duration with a unit")
         await save("two", "30d")
         await console.sees("keep must be")
-        same(retention(), (None, None))
+        assert retention() == (None, None)
         await save("2", "30d")
         await console.sees("Each log of inbox now keeps up to 2 entries for 30d.")
-        same(retention(), (2, "30d"))
+        assert retention() == (2, "30d")
 
         await console.click("Retention of inbox")
         await console.until("document.activeElement.name === 'keep'")
-        same(await console.run("[...document.querySelectorAll('[name^=keep]')].map((e) => e.value)"), ["2", "30d"])
+        assert await console.run("[...document.querySelectorAll('[name^=keep]')].map((e) => e.value)") == ["2", "30d"]
         await console.click("Save the retention of inbox")
         await console.shoot("retention")
         await console.click("Keep it")
         await save("", "")
         await console.sees("The table inbox no longer limits its logs.")
-        same(retention(), (None, None))
+        assert retention() == (None, None)
 
 
 @case

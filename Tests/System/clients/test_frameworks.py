@@ -88,7 +88,7 @@ def site(home):
 
 def no_stream_is_left():
     until(lambda: admin.request("GET", "/stats")["active_sse_connections"] == 0, "a stream is left", pause=0.05)
-    same(admin.request("GET", "/flights/subscribers/LH454"), {"count": 0})
+    assert admin.request("GET", "/flights/subscribers/LH454") == {"count": 0}
 
 
 def with_react(show, script):
@@ -143,7 +143,7 @@ async def a_React_component_shows_changes_and_leaves_no_subscription(show):
     await page.run("render(null)")
     no_stream_is_left()
     until(lambda: not admin.get("online", "17"), "the key is still held", pause=0.05)
-    same(list(page.browser.errors(page)), [])
+    assert list(page.browser.errors(page)) == []
     await page.close()
 
 
@@ -178,7 +178,7 @@ async def twenty_React_rows_that_mount_one_after_another_ask_for_one_token(show)
     for count in range(1, 21):
         await page.run(f"renderRows({count})")
         await page.until(f"root.textContent === '{'+' * count}'")
-    same(await page.run("calls"), 1)
+    assert await page.run("calls") == 1
     await page.close()
 
 
@@ -287,7 +287,7 @@ async def a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_b
     await page.run("setOffline(false)")
     await all_show("live 1 [0*]", page)
     await page.run(f"inbox.dismiss('{offset}')")
-    same(await page.run("asked"), offset)
+    assert await page.run("asked") == offset
     await page.until("root.textContent.endsWith('[]')")
     await page.close()
 
@@ -372,7 +372,7 @@ def the_types_pass_a_strict_TypeScript(_, home):
     )
     # Debian's types of React lack some of their own imports.
     said = subprocess.run(["tsc"], cwd=home, capture_output=True, text=True).stdout
-    same([line for line in said.splitlines() if "/@types/react/" not in line], [])
+    assert [line for line in said.splitlines() if "/@types/react/" not in line] == []
 
 
 # The site above notices that a page has left when it passes on a heartbeat.

@@ -53,7 +53,7 @@ def each_operation_has_a_module_that_compiles(_, node, folder):
     paths = node.ask("GET", "/openapi.json")[1]["paths"]
     operations = [operation["operationId"].lower() for path in paths.values() for operation in path.values()]
     modules = [file.stem.replace("_", "") for file in folder.glob("api/*/[a-z]*.py")]
-    same(sorted(modules), sorted(operations))
+    assert sorted(modules) == sorted(operations)
     assert compileall.compile_dir(folder, quiet=1)
 
 
@@ -63,12 +63,12 @@ def it_puts_gets_patches_and_deletes(client):
     from needletail_api.models import Patch, Value
 
     place = {"table": "flights", "key": "LH/454", "client": client}
-    same(put_record.sync(**place, body=Value({"gate": "B42"}), if_none_match="*").version, 1)
-    same(put_record.sync_detailed(**place, body=Value(1), if_match='"7"').status_code, 412)
-    same(patch_record.sync(**place, body=Patch.from_dict({"state": "boarding"})).version, 2)
-    same(get_record.sync(**place).value, {"gate": "B42", "state": "boarding"})
-    same(delete_record.sync_detailed(**place).status_code, 200)
-    same(get_record.sync_detailed(**place).status_code, 404)
+    assert put_record.sync(**place, body=Value({"gate": "B42"}), if_none_match="*").version == 1
+    assert put_record.sync_detailed(**place, body=Value(1), if_match='"7"').status_code == 412
+    assert patch_record.sync(**place, body=Patch.from_dict({"state": "boarding"})).version == 2
+    assert get_record.sync(**place).value == {"gate": "B42", "state": "boarding"}
+    assert delete_record.sync_detailed(**place).status_code == 200
+    assert get_record.sync_detailed(**place).status_code == 404
 
 
 @case
@@ -79,15 +79,15 @@ def it_appends_to_one_log_and_to_many_and_pages(client):
     place = {"table": "inbox", "key": "17", "client": client}
     first, second = [append.sync(**place, body=Value(number), keep=50).offset for number in (1, 2)]
     result = append_to_many.sync("inbox", client=client, body=Batch(["17", "18"], 3), idempotency_key="notice-3")
-    same((sorted(result.offsets.to_dict()), result.errors.to_dict()), (["17", "18"], {}))
-    same(get_record.sync(**place, after=first).after, 2)
+    assert (sorted(result.offsets.to_dict()), result.errors.to_dict()) == (["17", "18"], {})
+    assert get_record.sync(**place, after=first).after == 2
 
     newest = read_entries.sync(**place, limit=2)
-    same([(entry.offset, entry.value) for entry in newest.entries], [(result.offsets["17"], 3), (second, 2)])
+    assert [(entry.offset, entry.value) for entry in newest.entries] == [(result.offsets["17"], 3), (second, 2)]
     older = read_entries.sync(**place, before=second)
-    same(([entry.value for entry in older.entries], newest.more, older.more), ([1], True, False))
-    same(delete_entry.sync(**place, offset=first).deleted, 1)
-    same(read_entries.sync(**place, before=second).entries, [])
+    assert ([entry.value for entry in older.entries], newest.more, older.more) == ([1], True, False)
+    assert delete_entry.sync(**place, offset=first).deleted == 1
+    assert read_entries.sync(**place, before=second).entries == []
 
 
 main(shared=generated)

@@ -188,8 +188,8 @@ def the_guide_closes_an_answer_whose_model_fails(_):
             env={"JWT_SECRET": SECRET, "PYTHONPATH": ROOT / "clients/python"},
         )
         assert "ZeroDivisionError" in ended.stderr, ended.stderr
-        same(node.ask("GET", "/answers/log/42")[1], [{"text": "A"}, {"error": "The answer broke off."}])
-        same(node.ask("GET", "/answers/key/42")[1]["value"]["closed"], True)
+        assert node.ask("GET", "/answers/log/42")[1] == [{"text": "A"}, {"error": "The answer broke off."}]
+        assert node.ask("GET", "/answers/key/42")[1]["value"]["closed"] is True
 
 
 @case
@@ -218,7 +218,7 @@ async def the_WebSocket_of_the_guide_gets_each_entry_once_through_a_kill_and_a_n
             admin.append("inbox", "17", 2)
             await page.run(new_token("second"))
             await page.until("shown.includes(2)")
-            same(await page.run("shown"), [0, 1, 2])
+            assert await page.run("shown") == [0, 1, 2]
             await page.close()
 
 
@@ -319,7 +319,7 @@ async def the_example_pushes_only_what_no_tab_has_shown(browser):
         await say(bob, "Where are you?")
         await asyncio.to_thread(pushes.wait, "/shared", 1)
         await asyncio.sleep(3)
-        same(len(pushes.posts), 1)
+        assert len(pushes.posts) == 1
         await bob.until("online.textContent === 'bob'")
         alice = await tab()
         await alice.until("inbox.children.length === 2 && document.title === '(2) Inbox'")
@@ -449,7 +449,7 @@ async def the_example_is_a_whole_inbox_in_Chromium(browser):
         pages = [await browser.open(address) for _ in range(3)]
         await use_the_inbox(node, *pages)
         for page in pages:
-            same([error for error in browser.errors(page) if not error.startswith("Failed to load resource")], [])
+            assert [error for error in browser.errors(page) if not error.startswith("Failed to load resource")] == []
             await page.close()
 
 
@@ -472,14 +472,14 @@ async def a_user_of_the_example_cannot_forge_an_entry_fill_the_node_or_notify_ev
         alice = await tab()
         token = await alice.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
         for method, path in ("POST", "/inbox/append/1"), ("PUT", "/dismissed/key/1"), ("PUT", "/read/key/2"):
-            same(node.ask(method, path, {"value": 1}, token)[0], 403)
-        same(node.ask("PUT", "/read/key/1", {"value": "x" * 100_000}, token)[0], 507)
+            assert node.ask(method, path, {"value": 1}, token)[0] == 403
+        assert node.ask("PUT", "/read/key/1", {"value": "x" * 100_000}, token)[0] == 507
         for path, body in ("/send", {"to": "everybody", "text": "hi"}), ("/dismiss", {"offset": "no offset"}):
-            same(
+            assert (
                 await alice.run(
                     f"fetch('{path}', {{ method: 'POST', body: {js(js(body))} }}).then((reply) => reply.status)"
-                ),
-                403,
+                )
+                == 403
             )
 
 
@@ -491,7 +491,7 @@ async def notifications_cost_the_example_no_requests_for_a_token(browser):
             await say(bob, str(number))
             await alice.until(f"badge.textContent === '{number + 1}'")
         # One request asks who she is, and one gets her token.
-        same(await alice.run("performance.getEntriesByName(`${origin}/me`).length"), 2)
+        assert await alice.run("performance.getEntriesByName(`${origin}/me`).length") == 2
 
 
 @contextlib.contextmanager
@@ -523,7 +523,7 @@ def time_of_end(member, token):
     """Opens a stream. The future has the time at which the node ends it."""
     link = Connection(member, 120)
     link.send(request("GET", "/inbox/subscribe/1", token=token))
-    same((head := link.head()).status, 200)
+    assert (head := link.head()).status == 200
 
     def wait():
         with contextlib.closing(link):
@@ -578,7 +578,7 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
             print(
                 "  the browser's stream, and one on each node, ended after", *(f"{end - began:.2f} s" for end in ends)
             )
-            same(statuses(old), [401] * 3)
+            assert statuses(old) == [401] * 3
             await shared.show()
 
             # Her other device goes on. Nothing goes to the shared browser, with or without Bob's hook there.
@@ -590,8 +590,8 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
             await asyncio.to_thread(pushes.wait, "/phone", 3)
             await phone.until("inbox.children.length === 3")
             await asyncio.sleep(2)
-            same((len(pushes.at("/shared")), await shared.run("inbox.children.length")), (1, 0))
-            same(await bob.run("online.textContent"), "alice, bob")
+            assert (len(pushes.at("/shared")), await shared.run("inbox.children.length")) == (1, 0)
+            assert await bob.run("online.textContent") == "alice, bob"
 
             await phone.close()
             began = time.time()
@@ -605,11 +605,11 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
                 member.start()
             for member in members:
                 await asyncio.to_thread(member.wait_ready)
-            same(statuses(old), [401] * 3)
+            assert statuses(old) == [401] * 3
             await say(bob, "after the restart")
             await asyncio.to_thread(eventually, lambda: len(pushes.at("/phone")) >= 4, "her phone gets no push")
             await asyncio.sleep(2)
-            same(len(pushes.at("/shared")), 1)
+            assert len(pushes.at("/shared")) == 1
 
             # She signs in, out, and in again at once.
             for _ in range(2):
@@ -617,7 +617,7 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
                 await shared.until("!login.hidden")
                 await sign_in(shared, "alice")
                 await shared.until("inbox.children.length === 4")
-                same(statuses(await token_of(shared)), [200] * 3)
+                assert statuses(await token_of(shared)) == [200] * 3
 
 
 main(chromium)

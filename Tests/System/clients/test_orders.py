@@ -28,35 +28,35 @@ async def a_customer_never_gets_the_rows_of_another(browser, shop):
 
     # She asks for the whole table.
     with closing(Stream(shop.node, "/orders/subscribe", token)) as stream:
-        same(stream.event()["key"], "1/1")
+        assert stream.event()["key"] == "1/1"
         # The id of customer 11 begins like Alice's.
         shop.sql("INSERT INTO orders (customer_id, item) VALUES (11, 'cocoa')")
         shop.change("paid", order=2)
         await bob.until(shows("paid", order=2))
         shop.change("shipped", order=1)
-        same(stream.event()["key"], "1/1")
+        assert stream.event()["key"] == "1/1"
     await alice.until(shows("shipped", order=1))
-    same(await alice.run(ROWS), [["1", "tea", "shipped"]])
-    same(await bob.run(ROWS), [["2", "coffee", "paid"]])
+    assert await alice.run(ROWS) == [["1", "tea", "shipped"]]
+    assert await bob.run(ROWS) == [["2", "coffee", "paid"]]
 
     for path in ["key/2%2F2", "key/11%2F3", "subscribe?prefix=2/"]:
         Stream(shop.node, "/orders/" + path, token, status=403).close()
         Stream(shop.node, "/orders/" + path, status=401).close()
     for path in ["store", "keys", "keys?prefix=1"]:
         _, found = shop.node.ask("GET", "/orders/" + path, None, token)
-        same((path, list(found)), (path, ["1/1"]))
-    same(shop.node.ask("PUT", "/orders/key/1%2F1", {"value": "refunded"}, token)[0], 403)
+        assert (path, list(found)) == (path, ["1/1"])
+    assert shop.node.ask("PUT", "/orders/key/1%2F1", {"value": "refunded"}, token)[0] == 403
 
     shop.sql("SELECT needletail.append('inbox/1', '1'), needletail.append('inbox/11', '1')")
     until(lambda: shop.node.ask("GET", "/inbox/log/1", None, token) == (200, [1]), "she can't read her inbox")
-    same(shop.node.ask("GET", "/inbox/log/11", None, token)[0], 403)
+    assert shop.node.ask("GET", "/inbox/log/11", None, token)[0] == 403
 
     # An order that changes hands leaves the old customer's page.
     shop.sql("UPDATE orders SET customer_id = 2 WHERE id = 1")
     await alice.until(f"{ROWS}.length === 0")
     await bob.until(shows("shipped", order=1))
-    same(await bob.run(ROWS), [["1", "tea", "shipped"], ["2", "coffee", "paid"]])
-    same([*browser.errors(alice), *browser.errors(bob)], [])
+    assert await bob.run(ROWS) == [["1", "tea", "shipped"], ["2", "coffee", "paid"]]
+    assert [*browser.errors(alice), *browser.errors(bob)] == []
 
 
 @case
@@ -67,7 +67,7 @@ async def a_sign_out_ends_the_token_and_empties_the_other_tab(browser, shop):
     token = await second.run(TOKEN)
     await first.run("document.querySelector('#logout').requestSubmit()")
     await second.until("!document.querySelector('#login').hidden")
-    same(shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0], 401)
+    assert shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0] == 401
 
 
 @case

@@ -25,7 +25,7 @@ from node import Node
 from relay import Relay
 from webkit import webkit
 
-from harness import Failure
+
 from harness.receiver import Receiver
 from harness.run import case, main, need
 
@@ -197,10 +197,10 @@ def collect(where):
         try:
             said = reports.get(timeout=LIMIT)
         except queue.Empty:
-            raise Failure(f"{where} says nothing") from None
+            raise AssertionError(f"{where} says nothing") from None
         if said is None:
             return
-        yield f"needletail.js in {where} {said['name']}", Failure(said["error"]) if said["error"] else None
+        yield f"needletail.js in {where} {said['name']}", AssertionError(said["error"]) if said["error"] else None
 
 
 for name, kind in own_client.KINDS.items():
@@ -254,7 +254,7 @@ def in_swift():
     for name in passed:
         yield f"the Swift client {name}", None
     if done.returncode or not passed:
-        raise Failure(done.stdout[-5000:])
+        raise AssertionError(done.stdout[-5000:])
 
 
 with node:

@@ -18,7 +18,7 @@ from unittest import mock
 
 from node import ADMIN, Node, free_port
 
-from harness import MEASURING, TIMEOUT_S, TOP, Failure
+from harness import MEASURING, TIMEOUT_S, TOP
 from harness.packages import find_httpx, pip
 from harness.receiver import Receiver
 from harness.run import binary, case, main, same
@@ -51,7 +51,7 @@ def a_stream_backs_off_for_at_most_5_s():
         clock.sleep.side_effect = [None] * 5 + [Enough]
         with Client(f"http://127.0.0.1:{free_port()}") as client, contextlib.suppress(Enough):
             next(client.watch("t"))
-    same([call.args[0] for call in clock.sleep.call_args_list], [1, 2, 4, 5, 5, 5])
+    assert [call.args[0] for call in clock.sleep.call_args_list] == [1, 2, 4, 5, 5, 5]
 
 
 @with_both
@@ -60,16 +60,16 @@ def takes_any_text_as_a_key(kind):
         client = kind(address(node), sign(17))
         keys = ["José", "a b", "a/../b", "..", ".", "100%", "a?b#c", "a+b*", "/x//"]
         for key in keys:
-            same(client.put("t", key, key, if_version=0)["owner"], "app:17")
-            same(client.get("t", key)["value"], key)
-            same(next(client.watch("t", key))["key"], key)
-        same(sorted(client.request("GET", "/t/keys")), sorted(keys))
+            assert client.put("t", key, key, if_version=0)["owner"] == "app:17"
+            assert client.get("t", key)["value"] == key
+            assert next(client.watch("t", key))["key"] == key
+        assert sorted(client.request("GET", "/t/keys")) == sorted(keys)
         client.put("ids", 19, 1)
-        same(client.get("ids", "19")["value"], 1)
+        assert client.get("ids", "19")["value"] == 1
         late = refusal(client.put, "t", "a b", 1, if_version=0)
-        same((late.status, late.record["value"]), (412, "a b"))
+        assert (late.status, late.record["value"]) == (412, "a b")
         client.delete("t", "absent")
-        same(client.get("t", "absent"), None)
+        assert client.get("t", "absent") is None
 
 
 @with_both
@@ -78,22 +78,21 @@ def moves_files_and_follows_a_log(kind, home):
     source.write_bytes(data)
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
         client = kind(address(node), lambda: sign(17))
-        same(client.upload("app:17/my pictures/é.jpg", source)["type"], "image/jpeg")
+        assert client.upload("app:17/my pictures/é.jpg", source)["type"] == "image/jpeg"
         client.download("app:17/my pictures/é.jpg", copy)
-        same(refusal(client.download, "app:17/absent", copy).status, 404)
-        same((copy.read_bytes(), len(list(copy.parent.iterdir()))), (data, 2))
-        same(refusal(client.upload, "app:17/../../t/key/k", b"{}").status, 400)
+        assert refusal(client.download, "app:17/absent", copy).status == 404
+        assert (copy.read_bytes(), len(list(copy.parent.iterdir()))) == (data, 2)
+        assert refusal(client.upload, "app:17/../../t/key/k", b"{}").status == 400
 
         values = ["a\u2028b\x85c\r\n", "é" * 100_000, None]
         client.create_log("t", "log", idle_seconds=3600)
         offsets = [client.append("t", "log", value) for value in values]
         client.close_log("t", "log")
-        same(refusal(client.append, "t", "log", "more").status, 409)
-        same([entry["value"] for entry in client.follow("t", "log", "start")], values)
-        same(
-            [client.count_after("t", *place) for place in [("log", None), ("log", offsets[0]), ("absent", None)]],
-            [3, 2, 0],
-        )
+        assert refusal(client.append, "t", "log", "more").status == 409
+        assert [entry["value"] for entry in client.follow("t", "log", "start")] == values
+        assert [
+            client.count_after("t", *place) for place in [("log", None), ("log", offsets[0]), ("absent", None)]
+        ] == [3, 2, 0]
 
 
 @with_both
@@ -104,12 +103,12 @@ def stops_watching_when_its_user_is_signed_out(kind):
         tokens = {sid: sign(17, sid=sid, read=["inbox/17"]) for sid in ("laptop", "phone")}
         backend.put("inbox", "17", "hello")
         changes = kind(address(node), lambda: tokens.get("laptop")).watch("inbox", "17")
-        same(next(changes)["value"]["value"], "hello")
+        assert next(changes)["value"]["value"] == "hello"
         old = tokens.pop("laptop")
         backend.revoke(17, sid="laptop")
-        same(refusal(next, changes).status, 401)
-        same(refusal(kind(address(node), old).get, "inbox", "17").status, 401)
-        same(kind(address(node), tokens["phone"]).get("inbox", "17")["value"], "hello")
+        assert refusal(next, changes).status == 401
+        assert refusal(kind(address(node), old).get, "inbox", "17").status == 401
+        assert kind(address(node), tokens["phone"]).get("inbox", "17")["value"] == "hello"
 
 
 @with_both
@@ -117,11 +116,11 @@ def appends_once_under_its_callers_key(kind):
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
         append = partial(client.append, "t", "log", idempotency_key="invoice 7")
-        same(append("ready"), append("ready"))
-        same(refusal(append, "paid").status, 409)
+        assert append("ready") == append("ready")
+        assert refusal(append, "paid").status == 409
         client.append("t", "log", "ready")
         client.append("t", "log", "ready")
-        same(client.count_after("t", "log", None), 3)
+        assert client.count_after("t", "log", None) == 3
 
 
 @with_both
@@ -135,28 +134,28 @@ def repeats_an_append_with_the_same_key_on_new_connections(kind):
         )
         node.answers["/t/append/k"] = lambda post: next(answers, accept)(post)
         client = kind(node.url)
-        same(client.append("t", "k", 1), "7")
-        same(len({(post.headers["idempotency-key"], post.body) for post in node.posts}), 1)
+        assert client.append("t", "k", 1) == "7"
+        assert len({(post.headers["idempotency-key"], post.body) for post in node.posts}) == 1
         # The next call does not return to the node that answered 503.
         client.append("t", "k", 1)
-        same(len({post.port for post in node.posts}), 6)
+        assert len({post.port for post in node.posts}) == 6
 
 
 @with_both
 def pages_through_a_log_and_deletes_an_entry(kind):
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
-        same(client.entries("t", "a/é?"), {"entries": [], "more": False})
+        assert client.entries("t", "a/é?") == {"entries": [], "more": False}
         entries = [{"offset": client.append("t", "a/é?", number), "value": number} for number in range(23)]
         entries.reverse()
-        same(client.entries("t", "a/é?"), {"entries": entries[:20], "more": True})
-        same(client.delete_entry("t", "a/é?", entries[21]["offset"]), True)
-        same(client.delete_entry("t", "a/é?", entries[21]["offset"]), False)
-        same(
-            client.entries("t", "a/é?", before=entries[19]["offset"], limit=2),
-            {"entries": [entries[20], entries[22]], "more": False},
-        )
-        same(refusal(kind(address(node)).delete_entry, "t", "a/é?", entries[0]["offset"]).status, 401)
+        assert client.entries("t", "a/é?") == {"entries": entries[:20], "more": True}
+        assert client.delete_entry("t", "a/é?", entries[21]["offset"]) is True
+        assert client.delete_entry("t", "a/é?", entries[21]["offset"]) is False
+        assert client.entries("t", "a/é?", before=entries[19]["offset"], limit=2) == {
+            "entries": [entries[20], entries[22]],
+            "more": False,
+        }
+        assert refusal(kind(address(node)).delete_entry, "t", "a/é?", entries[0]["offset"]).status == 401
 
 
 @with_both
@@ -167,12 +166,12 @@ def appends_to_many_logs_and_names_those_that_refuse(kind):
         client.append("t", "7", "old")
         notify = partial(client.append_many, "t", [7, "7", 'é"/..', "record"], None, keep=1, idempotency_key="notice 1")
         result = notify()
-        same(notify(), result)
-        same({key: error["status"] for key, error in result["errors"].items()}, {"record": 409})
+        assert notify() == result
+        assert {key: error["status"] for key, error in result["errors"].items()} == {"record": 409}
         for key in "7", 'é"/..':
-            same(client.entries("t", key)["entries"], [{"offset": result["offsets"][key], "value": None}])
-        same(client.append_many("t", [], 1), {"offsets": {}, "errors": {}})
-        same(refusal(kind(address(node)).append_many, "t", ["7"], 1).status, 401)
+            assert client.entries("t", key)["entries"] == [{"offset": result["offsets"][key], "value": None}]
+        assert client.append_many("t", [], 1) == {"offsets": {}, "errors": {}}
+        assert refusal(kind(address(node)).append_many, "t", ["7"], 1).status == 401
 
 
 @with_both
@@ -180,8 +179,8 @@ def splits_a_batch_that_is_too_long_for_its_node(kind):
     with Node("--shards", "1", "--max-value", "1KiB", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
         keys = [f"{number:0500}" for number in range(500)]
-        same(sorted(client.append_many("t", keys, 1)["offsets"]), keys)
-        same(refusal(client.append_many, "t", ["a", "b"], "x" * 2000).status, 413)
+        assert sorted(client.append_many("t", keys, 1)["offsets"]) == keys
+        assert refusal(client.append_many, "t", ["a", "b"], "x" * 2000).status == 413
 
 
 def batch_reply(post, **statuses):
@@ -196,13 +195,13 @@ def keeps_each_request_of_a_batch_within_the_limits(kind):
     def request_sizes(key_count, value):
         with Receiver() as node:
             node.answers["/t/append"] = batch_reply
-            same(len(kind(node.url).append_many("t", range(key_count), value)["offsets"]), key_count)
-            same(len({post.headers["idempotency-key"] for post in node.posts}), 1)
+            assert len(kind(node.url).append_many("t", range(key_count), value)["offsets"]) == key_count
+            assert len({post.headers["idempotency-key"] for post in node.posts}) == 1
             return [len(post.json["keys"]) for post in node.posts]
 
-    same(request_sizes(20_001, 1), [10_000, 10_000, 1])
+    assert request_sizes(20_001, 1) == [10_000, 10_000, 1]
     # With its quotes, this value takes exactly 1 MiB.
-    same(request_sizes(17, "é" * (2**19 - 1)), [16, 1])
+    assert request_sizes(17, "é" * (2**19 - 1)) == [16, 1]
 
 
 @with_both
@@ -219,10 +218,10 @@ def repeats_a_batch_after_a_lost_reply_and_then_only_its_keys_with_503(kind):
         )
         node.answers["/t/append"] = lambda post: next(answers)(post)
         result = kind(node.url).append_many("t", ["a", "b", "c", "d"], 1)
-        same(result, {"offsets": {"a": "7", "b": "7", "c": "7"}, "errors": {"d": {"status": 507, "error": "No"}}})
-        same(["".join(post.json["keys"]) for post in node.posts], ["abcd", "abcd", "bc", "c", "c"])
-        same(len({post.headers["idempotency-key"] for post in node.posts}), 1)
-        same(len({post.port for post in node.posts}), 5)
+        assert result == {"offsets": {"a": "7", "b": "7", "c": "7"}, "errors": {"d": {"status": 507, "error": "No"}}}
+        assert ["".join(post.json["keys"]) for post in node.posts] == ["abcd", "abcd", "bc", "c", "c"]
+        assert len({post.headers["idempotency-key"] for post in node.posts}) == 1
+        assert len({post.port for post in node.posts}) == 5
 
 
 @with_both
@@ -230,12 +229,12 @@ def reports_a_batch_whose_retry_time_has_ended(kind):
     with Receiver() as node:
         client = kind(node.url, retry_for=0)
         node.answers["/t/append"] = partial(batch_reply, b=503)
-        same(
-            client.append_many("t", ["a", "b"], 1),
-            {"offsets": {"a": "7"}, "errors": {"b": {"status": 503, "error": "No"}}},
-        )
+        assert client.append_many("t", ["a", "b"], 1) == {
+            "offsets": {"a": "7"},
+            "errors": {"b": {"status": 503, "error": "No"}},
+        }
         node.answers["/t/append"] = 503
-        same(refusal(client.append_many, "t", ["a", "b"], 1).status, 503)
+        assert refusal(client.append_many, "t", ["a", "b"], 1).status == 503
 
 
 @case
@@ -244,7 +243,7 @@ def a_string_is_not_taken_for_a_list_of_keys():
         Client(retry_for=0).append_many("inbox", "17", "for user 17, not for users 1 and 7")
     except TypeError:
         return
-    raise Failure("it was sent")
+    raise AssertionError("it was sent")
 
 
 def processor_seconds(work):
@@ -257,13 +256,13 @@ def processor_seconds(work):
 def a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
     def notify():
         result = client.append_many("inbox", range(50_000), {"title": "x" * 200}, keep=50)
-        same((len(result["offsets"]), result["errors"]), (50_000, {}))
+        assert (len(result["offsets"]), result["errors"]) == (50_000, {})
 
     for kind in KINDS.values():
         with Node("--shards", "2", JWT_SECRET=SECRET) as node:
             client = kind(address(node), sign("backend", role="backend", write=["inbox/*"]))
             seconds = processor_seconds(notify)
-            same([client.count_after("inbox", key, None) for key in ("0", "10000", "49999")], [1, 1, 1])
+            assert [client.count_after("inbox", key, None) for key in ("0", "10000", "49999")] == [1, 1, 1]
         if MEASURING:
             print(f"{seconds:.2f} s of processor time")
             assert seconds < 1
@@ -279,14 +278,14 @@ async def gathered_requests_share_8_connections_beside_any_number_of_streams():
     ):
         async with needletail.AsyncClient(stand_in.url) as client:
             await asyncio.gather(*(client.publish("t", "k", number) for number in range(100)))
-        same((len(stand_in.posts), len({post.port for post in stand_in.posts}) <= 8), (100, True))
+        assert (len(stand_in.posts), len({post.port for post in stand_in.posts}) <= 8) == (100, True)
 
         async with needletail.AsyncClient(address(node), sign(17)) as client:
             await client.append("t", "log", 1)
             streams = [client.follow("t", "log", "start") for _ in range(20)]
             await asyncio.gather(*map(anext, streams))
             await client.append("t", "log", 2)
-            same([entry["value"] for entry in await asyncio.gather(*map(anext, streams))], [2] * 20)
+            assert [entry["value"] for entry in await asyncio.gather(*map(anext, streams))] == [2] * 20
             await asyncio.gather(*(stream.aclose() for stream in streams))
 
 
@@ -326,10 +325,10 @@ def an_append_leaves_a_frozen_node_after_5_s_and_gives_up_after_a_minute():
         return [round(seconds) for seconds in timeouts], round(clock.monotonic())
 
     timeouts, seconds = attempts()
-    same((timeouts[:5], seconds), ([5, 5, 10, 15, 15], 60))
-    same(attempts(retry_for=0), ([5], 5))
+    assert (timeouts[:5], seconds) == ([5, 5, 10, 15, 15], 60)
+    assert attempts(retry_for=0) == ([5], 5)
     # The node forgets the key after 300 s.
-    same(attempts(retry_for=3600)[1] <= 240, True)
+    assert attempts(retry_for=3600)[1] <= 240
 
 
 @case
@@ -345,10 +344,10 @@ def a_follower_goes_on_at_its_offset_and_returns_within_a_second_of_a_crash():
         mock.patch.object(httpx.Client, "send", side_effect=replies) as send,
     ):
         clock.sleep.return_value = None
-        same(list(Client().follow("t", "k", "05")), [])
+        assert list(Client().follow("t", "k", "05")) == []
     after_crash, after_bye = [call.args[0] for call in clock.sleep.call_args_list]
-    same((after_crash <= 1, after_bye), (True, 0.3))
-    same([call.args[0].url.params["from"] for call in send.call_args_list], ["05"] * 3)
+    assert (after_crash <= 1, after_bye) == (True, 0.3)
+    assert [call.args[0].url.params["from"] for call in send.call_args_list] == ["05"] * 3
 
 
 @with_both
@@ -368,7 +367,7 @@ def repeats_a_message_only_if_it_was_not_sent(kind):
     publish = partial(posts, lambda client: client.publish("t", "k", 1), "/t/publish/k")
     refused, accepted = publish(lambda _: (429, {"Retry-After": "1"}))
     assert accepted.at - refused.at >= 1
-    same(len(publish(lambda _: (503, {"Retry-After": "0"}))), 2)
+    assert len(publish(lambda _: (503, {"Retry-After": "0"}))) == 2
     unconfirmed = b'{"error":"The node that holds this key did not confirm the change: it may still take effect"}'
     for unknown in [
         Receiver.hang_up,
@@ -377,18 +376,18 @@ def repeats_a_message_only_if_it_was_not_sent(kind):
         lambda _: (504, {}),
         lambda _: (503, {"Retry-After": "0"}, unconfirmed),
     ]:
-        same(len(publish(unknown)), 1)
-        same(len(posts(lambda client: client.revoke(17), "/token/revoke", unknown)), 2)
-    same(len(publish(lambda _: (429, {"Retry-After": "3600"}))), 1)
-    same(
+        assert len(publish(unknown)) == 1
+        assert len(posts(lambda client: client.revoke(17), "/token/revoke", unknown)) == 2
+    assert len(publish(lambda _: (429, {"Retry-After": "3600"}))) == 1
+    assert (
         len(
             posts(
                 lambda client: client.request("POST", "/t/log/k", [1]),
                 "/t/log/k",
                 lambda _: (503, {"Retry-After": "0"}),
             )
-        ),
-        1,
+        )
+        == 1
     )
 
 
@@ -398,7 +397,7 @@ def no_token_is_signed_for_a_user_whose_topics_would_open_others():
         sign("*", read=["inbox/*"])
     except ValueError:
         return
-    raise Failure("it was signed")
+    raise AssertionError("it was signed")
 
 
 def secure_node(home):
@@ -425,7 +424,7 @@ def keeps_its_connection_over_HTTPS(kind, home):
         client = kind(**settings)
         for number in range(20):
             client.append("answers", "42", number)
-        same(len(handshakes), 1)
+        assert len(handshakes) == 1
 
 
 @case(added_by="packages")
@@ -443,7 +442,7 @@ with needletail.Client(sys.argv[1]) as client:
     print(version, "venv" in needletail.__file__)
 """)
     with Node("--shards", "1") as node:
-        same(subprocess.check_output([python, "-I", "program.py", address(node), ADMIN], cwd=home), b"1 True\n")
+        assert subprocess.check_output([python, "-I", "program.py", address(node), ADMIN], cwd=home) == b"1 True\n"
     for target in "program.py", needletail.__file__:
         subprocess.run(
             [sys.executable, "-m", "mypy", "--strict", "--python-executable", python, target], cwd=home, check=True
@@ -470,7 +469,7 @@ def processor_time_of_an_append_over_HTTPS(home):
         measure("Client", lambda: [client.append("answers", "42", " token") for _ in range(count)])
         measure("AsyncClient", lambda: asyncio.run(append_all()))
         measure("AsyncClient under gather", lambda: asyncio.run(gather_all()))
-        same(client.get("answers", "42")["value"]["count"], 3 * count)
+        assert client.get("answers", "42")["value"]["count"] == 3 * count
 
 
 main()

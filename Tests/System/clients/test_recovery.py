@@ -90,7 +90,7 @@ def new_window(shop):
     shop.change("new")
     with chromium(None, "--ignore-certificate-errors") as browser:
         yield Window(shop, browser)
-        same([event for event in browser.events if event["method"] == "Runtime.exceptionThrown"], [])
+        assert [event for event in browser.events if event["method"] == "Runtime.exceptionThrown"] == []
 
 
 async def follow_link(tab):
@@ -217,7 +217,7 @@ async def eight_tabs(window):
     tabs = [window.first] + [await window.open_tab() for _ in range(7)]
     await window.has_streams(1)
     for number, tab in enumerate(tabs, 1):
-        same(await tab.run(STATE), "away")
+        assert await tab.run(STATE) == "away"
         window.change()
         async with window.catches_up(tab, f"tab {number}"):
             await tab.show()

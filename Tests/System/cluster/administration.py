@@ -16,12 +16,12 @@ def a_delete_by_prefix_reaches_every_node_and_a_strong_table_refuses_it(nodes, s
     nodes[0].expect(200, "POST", "/swept/store", {f"{n % 2}/{n}": n for n in range(2000)}, admin)
     settle(nodes)
     deleted = nodes[1].expect(200, "DELETE", "/swept/keys?prefix=0/", token=admin)
-    same(deleted.json, {"deleted": 1000})
+    assert deleted.json == {"deleted": 1000}
     seen = [f"X-Needletail-Token: {deleted.headers['x-needletail-token']}"]
-    same([node.ask("GET", "/swept/count", headers=seen).json for node in nodes], [{"count": 1000}] * 3)
+    assert [node.ask("GET", "/swept/count", headers=seen).json for node in nodes] == [{"count": 1000}] * 3
     nodes[0].expect(201, "PUT", "/db9/key/swept/1", {"value": 1}, admin)
     nodes[1].expect(409, "DELETE", "/db9/keys?prefix=swept/", token=admin)
-    same(nodes[2].ask("GET", "/db9/count?prefix=swept/").json, {"count": 1})
+    assert nodes[2].ask("GET", "/db9/count?prefix=swept/").json == {"count": 1}
     nodes[0].expect(200, "DELETE", "/db9/key/swept/1", token=admin)
 
 
@@ -40,7 +40,7 @@ def the_admin_sees_and_closes_connections_of_other_nodes_and_learns_which_are_si
         stream.send(request("GET", "/far/subscribe?prefix=away/"))
         head = stream.head()
         (row,) = eventually(lambda: watchers(listed()), "the stream of another node is not listed")
-        same([row["node"], watchers(listed(""))], [there.address, []])
+        assert [row["node"], watchers(listed(""))] == [there.address, []]
         here.expect(404, "DELETE", f"/admin/connections/127.0.0.1:1?node={there.address}", token=admin)
         here.expect(200, "DELETE", f"/admin/connections/{row['address']}?node={there.address}", token=admin)
         try:
@@ -50,7 +50,7 @@ def the_admin_sees_and_closes_connections_of_other_nodes_and_learns_which_are_si
     eventually(lambda: listed()["silent"] == [], "a node stays silent")
     frozen.signal(signal.SIGSTOP)
     try:
-        same(frozen.address in listed()["silent"], True)
+        assert frozen.address in listed()["silent"]
         here.expect(503, "DELETE", f"/admin/connections/127.0.0.1:1?node={frozen.address}", token=admin)
     finally:
         frozen.signal(signal.SIGCONT)

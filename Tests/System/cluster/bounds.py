@@ -22,8 +22,8 @@ def peak_mib(node):
 @BRIEF.append
 def a_hash_cannot_outgrow_a_message_in_one_command(nodes, spare):
     nodes[0].redis("HSET", "wide", "n", 0)
-    same(refused(nodes[0], "HSET", "wide", "a", "a" * 8_000_000, "b", "b" * 8_000_000)[:3], "OOM")
-    same(nodes[0].redis("HKEYS", "wide"), ["n"])
+    assert refused(nodes[0], "HSET", "wide", "a", "a" * 8_000_000, "b", "b" * 8_000_000)[:3] == "OOM"
+    assert nodes[0].redis("HKEYS", "wide") == ["n"]
 
 
 @BRIEF.append
@@ -45,7 +45,7 @@ def changes_of_a_long_value_that_expires_soon_share_one_copy(nodes, spare):
         *[("HINCRBY", "soon", "n", 1)] * 400,
         ("EXEC",),
     )
-    same(peak_mib(nodes[0]) - before < 100, True)
+    assert peak_mib(nodes[0]) - before < 100
 
 
 @BRIEF.append
@@ -55,7 +55,7 @@ def a_strong_transaction_that_would_hold_up_its_shard_is_refused(nodes, spare):
         reply = Strong(nodes[0]).pipeline(("MULTI",), *[("LCS", "{a}1", "{a}2")] * 10, ("EXEC",))
     except Refusal as refusal:
         reply = str(refusal)
-    same("too much work" in reply, True)
+    assert "too much work" in reply
 
 
 @BRIEF.append
@@ -66,7 +66,7 @@ def a_strong_script_that_runs_too_long_changes_nothing(nodes, spare):
         reply = redis("EVAL", "while true do redis.call('incr', KEYS[1]) end", 1, "endless")
     except Refusal as refusal:
         reply = str(refusal)
-    same(("nothing was changed" in reply, redis("EXISTS", "endless")), (True, 0))
+    assert ("nothing was changed" in reply, redis("EXISTS", "endless")) == (True, 0)
 
 
 @LONG.append
@@ -80,7 +80,7 @@ def reads_that_wait_for_a_majority_leave_room_for_other_clients(nodes, spare):
             stack.enter_context(closing(Connection(node))).send(request("GET", "/db9/key/k") * 1000)
         # Each of the reads waits for 10 seconds.
         for _ in range(200):
-            same(Connection(node, 5).ask("GET", "/health").status, 200)
+            assert Connection(node, 5).ask("GET", "/health").status == 200
     for other in others:
         other.start()
     for other in others:
@@ -120,12 +120,13 @@ def changes_behind_an_open_transaction_do_not_pile_up(nodes, spare):
                     *[("SET", "short", f"{count:4000}")] * 100,
                 )
             slow.result()
-        same(peak_mib(one) - before < 150, True)
-        same(redis("WAIT", 1, 0), 1)
-        same(
-            Redis(two).pipeline(("HGET", "long", "c"), ("GET", "short"), ("EXISTS", "gone")),
-            [str(count), f"{count:4000}", 0],
-        )
+        assert peak_mib(one) - before < 150
+        assert redis("WAIT", 1, 0) == 1
+        assert Redis(two).pipeline(("HGET", "long", "c"), ("GET", "short"), ("EXISTS", "gone")) == [
+            str(count),
+            f"{count:4000}",
+            0,
+        ]
 
 
 @LONG.append
@@ -141,8 +142,8 @@ def a_node_that_drops_its_outbox_loses_no_update_and_confirms_nothing_early(node
         redis.pipeline(*[("INCR", key) for key in keys])
         with ThreadPoolExecutor(1) as pool:
             second = pool.submit(Redis(two).pipeline, *[("INCR", key) for key in keys])
-            same((redis("WAIT", 1, 0), two.redis("EXISTS", *keys)), (1, 100))
-            same(set(second.result()), {2})
+            assert (redis("WAIT", 1, 0), two.redis("EXISTS", *keys)) == (1, 100)
+            assert set(second.result()) == {2}
 
 
 @BRIEF.append
@@ -159,7 +160,7 @@ def a_copy_whose_keys_are_evicted_midway_is_whole_or_absent(nodes, spare):
                     filler.pipeline(*[("SETRANGE", f"f{n}", 3_000_000 + 300_000 * round, "x") for n in range(6)])
                 with suppress(Refusal):
                     copy.result()
-                same(redis("LLEN", "target") in [0, 4000], True)
+                assert redis("LLEN", "target") in [0, 4000]
 
 
 @BRIEF.append
@@ -177,14 +178,14 @@ def a_long_copy_tells_the_truth_when_its_source_goes_midway(nodes, spare):
                 fill(thousands)
                 try:
                     redis(name, "source", "target")
-                    same(redis("LLEN", "target"), 1000 * thousands)
+                    assert redis("LLEN", "target") == 1000 * thousands
                 except Refusal as refusal:
-                    same(str(refusal)[:3], "OOM")
+                    assert str(refusal)[:3] == "OOM"
         for ms in [1, 2, 3]:
             fill(4)
             # The source may also expire before the command begins.
             with suppress(Refusal):
-                same(Redis(node).pipeline(("PEXPIRE", "source", ms), ("RENAMENX", "source", "target")), [1, 1])
+                assert Redis(node).pipeline(("PEXPIRE", "source", ms), ("RENAMENX", "source", "target")) == [1, 1]
 
 
 @BRIEF.append
@@ -195,4 +196,4 @@ def a_transaction_selects_a_bounded_number_of_tables_by_name(nodes, spare):
         reply = redis("SELECT", "flights")
     except Refusal as refusal:
         reply = str(refusal)
-    same("at most 1024" in reply, True)
+    assert "at most 1024" in reply

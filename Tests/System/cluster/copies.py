@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from cluster.spread import map_of
-from harness import Failure, until
+from harness import until
 from harness.members import eventually, together
 from harness.spread import group_of
 
@@ -103,9 +103,9 @@ class Copies:
         return short
 
     def await_all(self):
-        with suppress(Failure):
+        with suppress(AssertionError):
             return eventually(lambda: not self.short(time.monotonic()) or time.sleep(1), "")
-        raise Failure(f"these have fewer than {COPIES} copies: {self.short(time.monotonic())[:10]}")
+        raise AssertionError(f"these have fewer than {COPIES} copies: {self.short(time.monotonic())[:10]}")
 
     # The status
 
@@ -131,7 +131,7 @@ class Copies:
         ):
             return False
         if short:
-            raise Failure(
+            raise AssertionError(
                 f"all nodes say 'All is well.', but {len(short)} records and files have fewer than {COPIES} copies:"
                 f" {sorted(short)[:10]}"
             )
@@ -165,7 +165,7 @@ class Copies:
         for path, (_, content, _) in self.files.items():
             node = self.random.choice(self.nodes)
             if node.expect(200, "GET", path, None, self.token).body != content:
-                raise Failure(f"{node.name} serves other bytes for {path}")
+                raise AssertionError(f"{node.name} serves other bytes for {path}")
         for path in self.deleted:
             self.random.choice(self.nodes).expect(404, "GET", path, None, self.token)
 

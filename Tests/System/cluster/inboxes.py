@@ -10,7 +10,7 @@ import time
 from collections import Counter, namedtuple
 from contextlib import closing
 
-from harness import TOP, Failure
+from harness import TOP
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY
 from harness.members import PATIENCE_S
@@ -156,7 +156,7 @@ def read_log(node, name):
             if answer.status == 404:
                 return [], True
             if answer.status != 200:
-                error = ConnectionError if answer.status == 503 else Failure
+                error = ConnectionError if answer.status == 503 else AssertionError
                 raise error(f"{node.name} answered {answer} for inbox {name} at {offset}")
             numbers += [value["number"] for value in answer.json]
             offset = answer.headers["stream-next-offset"]

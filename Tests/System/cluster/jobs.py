@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager, suppress
 from itertools import count
 
 from cluster.promises import settle
-from harness import Failure
+
 from harness.members import Redis, eventually
 from harness.resp import Refusal
 
@@ -70,22 +70,22 @@ class Jobs:
 
     def check(self):
         if self.confirmed() < CONFIRMED_MIN:
-            raise Failure(f"WAIT confirmed only {self.confirmed()} writes")
+            raise AssertionError(f"WAIT confirmed only {self.confirmed()} writes")
         counts = sorted(self.counts)
         for (value, *_), (higher, *_) in zip(counts, counts[1:]):
             if value == higher:
-                raise Failure(f"WAIT confirmed the count {value} twice")
+                raise AssertionError(f"WAIT confirmed the count {value} twice")
         earliest = float("inf")
         for value, began, confirmed in reversed(counts):
             if earliest < began or value <= self.first:
-                raise Failure(f"the counter went back to {value} after WAIT had confirmed a higher count")
+                raise AssertionError(f"the counter went back to {value} after WAIT had confirmed a higher count")
             earliest = min(earliest, confirmed)
         for node in self.nodes:
             if (last := int(node.redis("GET", "counter"))) < counts[-1][0]:
-                raise Failure(f"{node.name} has the count {last}, but WAIT confirmed {counts[-1][0]}")
+                raise AssertionError(f"{node.name} has the count {last}, but WAIT confirmed {counts[-1][0]}")
             lost = {*self.former, *self.pushed} - {*self.popped, *node.redis("LRANGE", "queue", 0, -1)}
             if len(lost) > len(self.open_pops):
-                raise Failure(
+                raise AssertionError(
                     f"{node.name} lacks {len(lost)} confirmed jobs, and {len(self.open_pops)} pops"
                     f" have an open outcome: {sorted(lost)[:10]}"
                 )

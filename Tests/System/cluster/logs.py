@@ -5,7 +5,7 @@ from contextlib import closing
 
 from cluster.promises import BRIEF, LONG, await_minority, log_in, settle
 from cluster.strong import make_strong
-from harness import Failure
+
 from harness.http1 import Connection
 from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness.producers import Log, Producer
@@ -54,7 +54,7 @@ class Appends:
     def append(self, log, client):
         try:
             name = self.producers[log, client.node].append(client.http)
-        except Failure as failure:
+        except AssertionError as failure:
             name, self.failure = None, failure
         if name and (log is self.strong or client.redis("WAIT", 1, 2000)):
             log.safe.add(name)
@@ -69,9 +69,9 @@ class Appends:
             for node in self.nodes:
                 with closing(Connection(node, PATIENCE_S)) as connection:
                     found.append(log.check(connection))
-            same(found, found[:1] * len(found))
+            assert found == found[:1] * len(found)
             if not found[0]:
-                raise Failure(f"nothing was appended to {log.path}")
+                raise AssertionError(f"nothing was appended to {log.path}")
 
     def __str__(self):
         return f"{len(self.strong.safe)} strong and {len(self.eventual.safe)} eventual appends confirmed"
@@ -96,12 +96,12 @@ def a_log_with_pages_and_a_group_is_the_same_on_all_nodes(nodes, spare):
             redis("SELECT", database)
         ids = [clients[n // 20 % 3]("XADD", "paged", "MAXLEN", 100, "*", "n", f"{n:900}") for n in range(120)]
         clients[0]("XGROUP", "CREATE", "paged", "group", 0)
-        same(clients[1]("XDEL", "paged", ids[30], ids[119]), 2)
+        assert clients[1]("XDEL", "paged", ids[30], ids[119]) == 2
         clients[2]("XREADGROUP", "GROUP", "group", "one", "COUNT", 5, "STREAMS", "paged", ">")
         settle(nodes)
         for redis in clients:
-            same(numbers(redis, "paged"), [n for n in range(20, 119) if n != 30])
-            same(redis("XPENDING", "paged", "group")[0], 5)
+            assert numbers(redis, "paged") == [n for n in range(20, 119) if n != 30]
+            assert redis("XPENDING", "paged", "group")[0] == 5
         clients[0]("DEL", "paged")
         together(Redis.close, clients)
 
@@ -128,7 +128,7 @@ def a_new_member_gets_the_pages_of_a_log(nodes, spare):
     nodes[2].wipe()
     nodes[2].start(nodes[0]).wait_ready()
     with closing(Redis(nodes[2])) as redis:
-        same(numbers(redis, "copied"), list(range(500)))
+        assert numbers(redis, "copied") == list(range(500))
         redis("DEL", "copied")
 
 
@@ -169,7 +169,7 @@ def a_node_that_deletes_a_log_while_it_is_cut_off_takes_no_entry_from_the_others
     time.sleep(3)
     for node in nodes:
         with closing(Redis(node)) as redis:
-            same(numbers(redis, "contested"), list(range(101)))
+            assert numbers(redis, "contested") == list(range(101))
 
 
 def sent_bytes(node):
@@ -204,18 +204,17 @@ def an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes, spare)
         for _ in range(5):
             before = sent_bytes(nodes[0])
             redis("XADD", "long-log", "*", "n", f"{0:256}")
-            same(redis("WAIT", 1, 10_000), 1)
+            assert redis("WAIT", 1, 10_000) == 1
             # A value that a member has not confirmed is sent whole within a second.
             time.sleep(2)
             costs.append(sent_bytes(nodes[0]) - before)
         print(f"sent for an append, with two seconds of heartbeats: {costs} bytes")
         if max(costs) >= 100_000:
-            raise Failure("an append costs more than what it appends")
+            raise AssertionError("an append costs more than what it appends")
         nodes[2].start().wait_ready()
         settle(nodes)
-        same(nodes[2].redis("XLEN", "long-log"), count + 5)
-        same(
-            nodes[2].redis("XRANGE", "long-log", "-", "+", "COUNT", 9),
-            redis("XRANGE", "long-log", "-", "+", "COUNT", 9),
+        assert nodes[2].redis("XLEN", "long-log") == count + 5
+        assert nodes[2].redis("XRANGE", "long-log", "-", "+", "COUNT", 9) == redis(
+            "XRANGE", "long-log", "-", "+", "COUNT", 9
         )
         redis("DEL", "long-log")

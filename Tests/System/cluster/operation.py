@@ -71,25 +71,25 @@ def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
         two.environment = one.environment
         two.start(one).wait_ready()
         await_majority([one, two])
-        same(sorted(together(lambda node: node.redis("INCR", "n"), [one, two] * 3)), [1, 2, 3, 4, 5, 6])
-        same(one.expect(200, "PUT", "/v1/kv/k", b"1", admin).json["replicas"], 1)
+        assert sorted(together(lambda node: node.redis("INCR", "n"), [one, two] * 3)) == [1, 2, 3, 4, 5, 6]
+        assert one.expect(200, "PUT", "/v1/kv/k", b"1", admin).json["replicas"] == 1
         for number in range(5):
             two.expect(404, "GET", f"/new{number}/keys")
             one.expect(201, "PUT", f"/new{number}/key/k", {"value": 1}, admin)
-            same(two.expect(200, "GET", f"/new{number}/keys").json, ["k"])
-        same(two.expect(200, "GET", "/new0").json["consistency"], "strong")
-        same(Socket(two, admin, timeout=PATIENCE_S).reply("get", table="none", key="k")["status"], 404)
+            assert two.expect(200, "GET", f"/new{number}/keys").json == ["k"]
+        assert two.expect(200, "GET", "/new0").json["consistency"] == "strong"
+        assert Socket(two, admin, timeout=PATIENCE_S).reply("get", table="none", key="k")["status"] == 404
         one.expect(200, "PUT", "/loose", {"consistency": "eventual"}, admin)
         eventually(
             lambda: two.ask("GET", "/membership?detail=1").json[f"{one.host}:{one.port}"]["leader"], "nobody leads"
         )
-        same((os.path.exists(one.directory + "/engine"), "unspoken" in one.log() + two.log()), (False, False))
+        assert (os.path.exists(one.directory + "/engine"), "unspoken" in one.log() + two.log()) == (False, False)
         two.kill()
         two.start(None, "--consistency", "eventual").ends_with("--consistency strong")
 
         # Without the engine, the node cannot know that a table is absent.
         engines.close()
-        same(
+        assert (
             together(
                 lambda ask: ask(),
                 [
@@ -99,8 +99,8 @@ def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
                     lambda: one.ask("GET", "/v1/kv/k", None, admin).status,
                     lambda: Socket(one, admin, timeout=PATIENCE_S).reply("keys", table="none")["status"],
                 ],
-            ),
-            [503] * 5,
+            )
+            == [503] * 5
         )
         one.expect(404, "GET", "/none/keys", headers=EVENTUAL)
         one.expect(201, "PUT", "/loose/key/k", {"value": 1}, admin)
@@ -118,7 +118,7 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
         keys = one.directory + ".pem"
         subprocess.run(f"openssl genpkey -algorithm ed25519 | openssl pkey -pubout -out {keys}", shell=True, check=True)
         one.start(None, "--table-write", "admin", "--token-keys", keys, "--token-issuer", "us").wait_ready()
-        same(one.redis("CONFIG", "SET", "signup", "open"), "OK")
+        assert one.redis("CONFIG", "SET", "signup", "open") == "OK"
         ann, admin = log_in(one, "ann"), log_in(one, "admin", ADMIN)
         one.expect(201, "PUT", "/old/key/k", {"value": 1}, admin)
         one.expect(200, "PUT", "/own", {"read": "public"}, admin)
@@ -126,37 +126,37 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
         os.rename(keys, keys + ".away")
         two.start(one).ends_with("cannot read")
         os.rename(keys + ".away", keys)
-        same(len(one.ask("GET", "/membership").json), 1)
+        assert len(one.ask("GET", "/membership").json) == 1
         two.start(one).wait_ready()
         settle([one, two])
         log_in(two, "bob")
         two.expect(403, "PUT", "/old/key/ann", {"value": 1}, ann)
-        same("token keys" in two.log(), True)
-        same(refused(two, "REPLICAOF", "NO", "ONE").endswith("CLUSTER FORGET node2"), True)
+        assert "token keys" in two.log()
+        assert refused(two, "REPLICAOF", "NO", "ONE").endswith("CLUSTER FORGET node2")
 
         with closing(Connection(one, PATIENCE_S)) as stream:
             stream.send(request("GET", "/old/subscribe/k"))
             head = stream.head()
             for change in ["table-read authenticated", "signup closed", "scripts everyone"]:
-                same(two.redis("CONFIG", "SET", *change.split()), "OK")
+                assert two.redis("CONFIG", "SET", *change.split()) == "OK"
             # The anonymous stream ends.
-            same(list(islice(stream.lines(head), 20, 21)), [])
+            assert list(islice(stream.lines(head), 20, 21)) == []
         for change, why in [
             ("consistency strong", "PUT /TABLE"),
             ("token-issuer them", "at startup"),
             ("signup maybe", "open, closed"),
             ("signup open scripts admin", "of its own"),
         ]:
-            same(why in refused(one, "CONFIG", "SET", *change.split()), True)
+            assert why in refused(one, "CONFIG", "SET", *change.split())
 
         def check(node):
             node.expect(401, "GET", "/old/key/k")
             node.expect(404, "GET", "/own/key/k")
             node.expect(401, "POST", "/auth/eve", {"secret": "a secret"})
             node.expect(403, "PUT", "/new/key/k", {"value": 1}, ann)
-            same(option(node, "token-issuer"), "us")
+            assert option(node, "token-issuer") == "us"
             with closing(Redis(node)) as redis:
-                same(redis.pipeline(("AUTH", "ann", "a secret"), ("EVAL", "return 1", 0)), ["OK", 1])
+                assert redis.pipeline(("AUTH", "ann", "a secret"), ("EVAL", "return 1", 0)) == ["OK", 1]
 
         together(check, [one, two])
         one.drain()
@@ -167,7 +167,7 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
         for flags in [["--token-keys", keys, "--token-issuer", "them"], []]:
             two.kill()
             two.start(None, *flags).wait_ready()
-            same(option(two, "token-issuer"), "them")
+            assert option(two, "token-issuer") == "them"
         two.kill()
         two.start(None, "--token-keys", keys + ".typo").ends_with(".typo")
         two.start().wait_ready()
@@ -177,14 +177,14 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
 def config_set_needs_a_majority_and_reaches_a_node_that_was_away(nodes, spare):
     rules = dict(zip(nodes, ["admin", "granted", "authenticated"]))
     together(lambda node: node.redis("CONFIG", "SET", "table-write", rules[node]), nodes * 3)
-    same(len({option(node, "table-write") for node in nodes}), 1)
+    assert len({option(node, "table-write") for node in nodes}) == 1
     nodes[2].kill()
-    same(nodes[0].redis("CONFIG", "SET", "table-write", "owner"), "OK")
+    assert nodes[0].redis("CONFIG", "SET", "table-write", "owner") == "OK"
     nodes[1].kill()
-    same(refused(nodes[0], "CONFIG", "SET", "table-write", "admin").split()[0], "CLUSTERDOWN")
+    assert refused(nodes[0], "CONFIG", "SET", "table-write", "admin").split()[0] == "CLUSTERDOWN"
     together(Member.wait_ready, [node.start() for node in nodes[1:]])
     settle(nodes)
-    same({option(node, "table-write") for node in nodes}, {"owner"})
+    assert {option(node, "table-write") for node in nodes} == {"owner"}
 
 
 @BRIEF.append
@@ -197,9 +197,9 @@ def a_start_with_less_memory_evicts_nothing_of_a_strong_table(nodes, spare):
         Redis(node).pipeline(*[("SETRANGE", key, 50_000, "x") for key in range(1200)])
         node.kill()
         node.start(None, "--max-memory", "32MiB").wait_ready()
-        same((Strong(node)("DBSIZE"), node.redis("DBSIZE") < 1200), (50, True))
+        assert (Strong(node)("DBSIZE"), node.redis("DBSIZE") < 1200) == (50, True)
         # The quota counts each record once, and a write that waits for the disk gets its reply.
-        same([node.ask("PUT", f"/db9/key/{key}", {"value": 1}, ada).status for key in "ab"], [201, 507])
+        assert [node.ask("PUT", f"/db9/key/{key}", {"value": 1}, ada).status for key in "ab"] == [201, 507]
 
 
 @LONG.append
@@ -213,22 +213,22 @@ def config_set_turns_eviction_on_and_off_for_running_nodes(nodes, spare):
         small.start(large, "--max-memory", "32MiB").wait_ready()
         fill(small, "a")
         settle([large, small])
-        same((large.redis("DBSIZE") < 800, "memory limit reached" in large.log()), (True, False))
-        same(large.redis("CONFIG", "SET", "eviction", "none"), "OK")
-        same(refused(small, "SETRANGE", "long", 6_000_000, "x").split()[0], "OOM")
+        assert (large.redis("DBSIZE") < 800, "memory limit reached" in large.log()) == (True, False)
+        assert large.redis("CONFIG", "SET", "eviction", "none") == "OK"
+        assert refused(small, "SETRANGE", "long", 6_000_000, "x").split()[0] == "OOM"
         settle([large, small])
         # The node joined with lru, but a start with less memory must not evict any more.
         count = small.redis("DBSIZE")
         small.drain()
         small.start(None, "--max-memory", "24MiB").wait_ready()
-        same(small.redis("DBSIZE"), count)
+        assert small.redis("DBSIZE") == count
         settle([large, small])
-        same(large.redis("CONFIG", "SET", "eviction", "lru"), "OK")
+        assert large.redis("CONFIG", "SET", "eviction", "lru") == "OK"
         eventually(lambda: small.redis("DBSIZE") < count, "the node does not evict")
         fill(small, "b")
     with members(1, [spare.command[0], "--consistency", "strong"]) as (node,):
         node.start().wait_ready()
-        same("never evicted" in refused(node, "CONFIG", "SET", "eviction", "lru"), True)
+        assert "never evicted" in refused(node, "CONFIG", "SET", "eviction", "lru")
 
 
 @LONG.append
@@ -294,7 +294,7 @@ def a_node_catches_up_although_no_engine_has_what_it_missed(nodes, spare):
 def an_engine_with_damaged_files_is_replaced(nodes, spare):
     first, second, sick = nodes
     make_strong(first)
-    same(Strong(first)("INCR", "healed"), 1)
+    assert Strong(first)("INCR", "healed") == 1
     sick.drain()
     shutil.rmtree(sick.directory + "/engine/streams")
     with open(sick.directory + "/engine/streams", "w") as file:
@@ -312,7 +312,7 @@ def an_engine_with_damaged_files_is_replaced(nodes, spare):
     # Now a majority needs the new engine.
     first.drain()
     await_majority([second, sick])
-    same(Strong(sick)("INCR", "healed"), 2)
+    assert Strong(sick)("INCR", "healed") == 2
     first.start().wait_ready()
 
 
@@ -327,7 +327,7 @@ def a_join_without_a_majority_names_the_dead_member_and_can_be_stopped(nodes, sp
         three.start(one)
         eventually(lambda: f"start {two.host}:{two.port} again" in three.log(), "the dead member is not named")
         three.process.terminate()
-        same(three.process.wait(20), 1)
+        assert three.process.wait(20) == 1
 
 
 @BRIEF.append
@@ -350,7 +350,7 @@ def a_member_does_not_start_with_another_secret_unless_all_change_it(nodes, spar
             node.start()
         for node in one, two:
             node.wait_ready()
-        same(one.redis("SET", "changed", 1), "OK")
+        assert one.redis("SET", "changed", 1) == "OK"
         eventually(lambda: two.redis("GET", "changed") == "1", "the write does not arrive")
 
 
@@ -386,13 +386,13 @@ def a_replaced_member_stops_counting_even_if_all_others_have_restarted(nodes, sp
 def each_member_can_be_replaced_as_soon_as_the_last_one_is_ready(nodes, spare):
     make_strong(nodes[0])
     await_majority(nodes)
-    same(Strong(nodes[0])("SET", "kept", "through all"), "OK")
+    assert Strong(nodes[0])("SET", "kept", "through all") == "OK"
     settle(nodes)
     for node, member in zip(nodes, nodes[1:] + nodes):
         node.wipe()
         node.start(member).wait_ready()
     await_majority(nodes)
-    same(Strong(nodes[0])("GET", "kept"), "through all")
+    assert Strong(nodes[0])("GET", "kept") == "through all"
 
 
 @LONG.append
@@ -400,7 +400,7 @@ def a_forgotten_member_that_returns_stops(nodes, spare):
     with three_running(spare) as (one, two, three):
         three.drain()
         eventually(lambda: one.hears() == 2, "it is not declared dead")
-        same(one.redis("CLUSTER", "FORGET", three.name), "OK")
+        assert one.redis("CLUSTER", "FORGET", three.name) == "OK"
         eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
         three.start().ends_with("removed from the cluster")
 
@@ -415,7 +415,7 @@ def a_forgotten_member_does_not_serve_through_a_long_drain(nodes, spare):
             stream.head()
             three.signal(signal.SIGSTOP)
             eventually(lambda: one.hears() == 2, "it is not declared dead")
-            same(one.redis("CLUSTER", "FORGET", three.name), "OK")
+            assert one.redis("CLUSTER", "FORGET", three.name) == "OK"
             eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
             three.signal(signal.SIGCONT)
             three.ends_with("removed from the cluster")
@@ -426,4 +426,4 @@ def a_join_does_not_replace_a_living_member(nodes, spare):
     spare.start(nodes[0], "--advertise", f"{nodes[1].host}:{nodes[1].port}")
     eventually(lambda: "a live node has the address" in spare.log(), "the join does not wait")
     spare.wipe()
-    same([node.hears() for node in nodes], [3, 3, 3])
+    assert [node.hears() for node in nodes] == [3, 3, 3]

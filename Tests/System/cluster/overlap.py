@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from cluster.spread import spread_databases
 from cluster.strong import EVENTUAL, Histories, Strong, make_strong
-from harness import Failure, file_damage, until
+from harness import file_damage, until
 from harness.http1 import Connection
 from harness.members import PATIENCE_S, Member, eventually, together
 from harness.producers import Log
@@ -301,7 +301,7 @@ class Machine:
             self.run.say(f"operator: {name} ended on a full disk, and starts again when there is room")
             self.steps["start after a full disk"] += 1
         else:
-            raise Failure(f"{name} ended with {code}:\n{last_lines}")
+            raise AssertionError(f"{name} ended with {code}:\n{last_lines}")
 
 
 class Network:
@@ -345,14 +345,16 @@ class Inboxes:
         name = entry["name"]
         answer = ask(node, "POST", f"/inbox/append/{key}", {"value": entry}, self.token, [f"Idempotency-Key: {name}"])
         if answer and answer.status == 409:
-            raise Failure(f"{node.name} answered the append of {name} to {key} with {answer}")
+            raise AssertionError(f"{node.name} answered the append of {name} to {key} with {answer}")
         if not answer or answer.status != 201:
             return False
         offset = answer.json["offset"]
         with self.lock:
             log = self.logs.setdefault(key, Log(f"/inbox/log/{key}", self.token))
             if log.offsets.setdefault(offset, name) != name:
-                raise Failure(f"{log.path}: {offset} was given to {log.offsets[offset]}, and by {node.name} to {name}")
+                raise AssertionError(
+                    f"{log.path}: {offset} was given to {log.offsets[offset]}, and by {node.name} to {name}"
+                )
             log.safe.add(name)
             self.count += 1
             self.acknowledged_at[node] = now()
@@ -362,7 +364,9 @@ class Inboxes:
         first, *others = [self.read_checked(node) for node in nodes]
         for node, logs in zip(nodes[1:], others):
             if different := [key for key in logs if logs[key] != first[key]]:
-                raise Failure(f"{len(different)} inboxes differ on {nodes[0].name} and {node.name}: {different[:10]}")
+                raise AssertionError(
+                    f"{len(different)} inboxes differ on {nodes[0].name} and {node.name}: {different[:10]}"
+                )
 
     def read_checked(self, node):
         found = {}
@@ -370,12 +374,12 @@ class Inboxes:
             for key, log in self.logs.items():
                 try:
                     found[key] = log.check(connection)
-                except Failure as failure:
-                    raise Failure(f"on {node.name}, {failure}") from None
+                except AssertionError as failure:
+                    raise AssertionError(f"on {node.name}, {failure}") from None
                 if [name for name in found[key] if name in log.safe] != [
                     name for _, name in sorted(log.offsets.items())
                 ]:
-                    raise Failure(f"on {node.name}, {log.path} is not in the order of its acknowledged offsets")
+                    raise AssertionError(f"on {node.name}, {log.path} is not in the order of its acknowledged offsets")
         return found
 
 
@@ -468,12 +472,12 @@ class Records:
         copies = {node.name: self.read_copy(node, [*self.paths, *more_paths]) for node in nodes}
         for name, copy in copies.items():
             if lost := [path for path, value in self.strong_values.items() if copy[path] != value]:
-                raise Failure(
+                raise AssertionError(
                     f"{name} lacks {len(lost)} of {len(self.strong_values)} acknowledged strong keys: {lost[:10]}"
                 )
         values = {path: [copy[path] for copy in copies.values()] for path in copies[nodes[0].name]}
         if different := [f"{path} is {found}" for path, found in values.items() if len(set(found)) > 1]:
-            raise Failure(f"the members differ in {len(different)} records: {different[:10]}")
+            raise AssertionError(f"the members differ in {len(different)} records: {different[:10]}")
 
     def read_copy(self, node, paths):
         copy = {}
@@ -481,7 +485,7 @@ class Records:
             for path in paths:
                 answer = connection.ask("GET", path, None, self.token, EVENTUAL)
                 if answer.status not in [200, 404]:
-                    raise Failure(f"{node.name} answered {path} with {answer}")
+                    raise AssertionError(f"{node.name} answered {path} with {answer}")
                 copy[path] = answer.json["value"] if answer.status == 200 else None
         return copy
 
@@ -502,7 +506,7 @@ class StatusWatcher:
         elif not self.well_since or self.inboxes.acknowledged_at[self.node] > self.well_since:
             self.well_since = now()
         elif asked_at - self.well_since >= FALSE_HEALTH_S:
-            raise Failure(
+            raise AssertionError(
                 f"{self.node.name} has said 'All is well.' for {FALSE_HEALTH_S} s, and has acknowledged no append"
             )
 
@@ -538,14 +542,14 @@ class Load:
             try:
                 self.inboxes.check(self.nodes)
                 self.records.check(self.nodes, self.registers.paths)
-            except Failure as failure:
+            except AssertionError as failure:
                 failures.append(failure)
                 return False
             return True
 
         try:
             until(are_copies_right, "", seconds=CONVERGENCE_S, pause=1)
-        except Failure:
+        except AssertionError:
             raise failures[-1] from None
         self.registers.check()
 
@@ -648,7 +652,7 @@ class Cluster:
         backup = self.prepare_damage(fault, victim)
         if backup:
             # Other faults may stop all appends, and must still overlap with this one.
-            with suppress(Failure):
+            with suppress(AssertionError):
                 self.await_appends(seconds=2)
             if fault.files == "snapshot":
                 self.take_snapshot(victim)
@@ -809,7 +813,7 @@ def strike_and_heal(cluster, bursts):
         cluster.strike_all(burst)
         ended = now()
         # A cluster that still recovers is a good target, but some writes must succeed between the bursts.
-        with suppress(Failure):
+        with suppress(AssertionError):
             cluster.await_appends(RECOVERY_S if number < len(bursts) else 0)
     cluster.await_service(PATIENCE_S if options.brief else HEALING_S)
     serving_s = now() - ended

@@ -10,7 +10,7 @@ from functools import partial
 
 from cluster.promises import settle
 from cluster.strong import await_majority, make_strong
-from harness import Failure
+
 from harness.http1 import Connection
 from harness.members import PATIENCE_S, Member, eventually
 from harness.producers import Log, Producer
@@ -69,7 +69,7 @@ class Writers:
 
     def check_stored(self, keys, where):
         if lost := self.acknowledged - set(keys):
-            raise Failure(f"{where} lacks {len(lost)} acknowledged writes: {sorted(lost)[:10]}")
+            raise AssertionError(f"{where} lacks {len(lost)} acknowledged writes: {sorted(lost)[:10]}")
 
     def _repeat(self, server):
         last = time.monotonic()

@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager, suppress
 from cluster.operation import gauge, members, option, three_running
 from cluster.promises import BRIEF, LONG, await_minority, is_down, log_in, refused, settle
 from cluster.strong import Strong, await_majority, make_strong
-from harness import Failure
+
 from harness.http1 import Connection
 from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, run, together
 from harness.ports import free_port
@@ -43,7 +43,7 @@ class Data:
             eventually(lambda: "copies   complete" in node.status(), f"{node.name} lacks copies")
         for version in self.versions:
             copies = sum(os.path.exists(f"{node.directory}/files/{version}") for node in nodes)
-            same(min(copies, 3), min(len(nodes), 3))
+            assert min(copies, 3) == min(len(nodes), 3)
 
     def check(self, nodes):
         """These nodes are the whole cluster. Each of them counts on from where the last one stopped."""
@@ -58,17 +58,14 @@ class Data:
         await_majority(nodes)
         self.await_copies(nodes)
         for node in nodes:
-            same(
-                [
-                    path
-                    for path, body in self.files.items()
-                    if node.expect(200, "GET", path, None, self.token).body != body
-                ],
-                [],
-            )
-            same([entry[0] for entry in node.redis("XRANGE", "story", "-", "+")], self.entries)
+            assert [
+                path
+                for path, body in self.files.items()
+                if node.expect(200, "GET", path, None, self.token).body != body
+            ] == []
+            assert [entry[0] for entry in node.redis("XRANGE", "story", "-", "+")] == self.entries
             self.count += 1
-            same((node.redis("INCR", "kept"), Strong(node)("INCR", "kept")), (self.count, self.count))
+            assert (node.redis("INCR", "kept"), Strong(node)("INCR", "kept")) == (self.count, self.count)
             node.expect(200, "GET", "/apikeys", None, self.token)
         if nodes[1:]:
             settle(nodes)
@@ -196,14 +193,14 @@ def procedure_restore_all_nodes_from_one_backup(nodes, spare):
         done(two, "CLUSTER", "FORGET", one.name, "FORCE")
         data.check([two])
         data.check([one.start(two).wait_ready(), two, three.start(two)])
-        same(one.redis("EXISTS", "early", "later"), 0)
+        assert one.redis("EXISTS", "early", "later") == 0
 
 
 @LONG.append
 def procedure_go_back_to_one_node_and_grow_again(nodes, spare):
     with three_running(spare) as (one, two, three):
         data = Data([one, two, three])
-        same(one.redis("CONFIG", "SET", "table-write", "admin"), "OK")
+        assert one.redis("CONFIG", "SET", "table-write", "admin") == "OK"
         together(Member.drain, [one, two])
         await_minority(three)
         eventually(
@@ -221,7 +218,7 @@ def procedure_go_back_to_one_node_and_grow_again(nodes, spare):
         data.check([three.start(one)])
         together(Member.wipe, [one, two])
         data.check([one.start(three).wait_ready(), two.start(three), three])
-        same(option(two, "table-write"), "admin")
+        assert option(two, "table-write") == "admin"
 
 
 @LONG.append
@@ -247,7 +244,7 @@ def a_first_join_through_a_firewall_names_the_port_and_leaves_the_node_as_it_was
         )
         two.start(one).ends_with(str(one.port + 10000))
         data.check([one])
-        same(one.ask("GET", "/membership").json, [one.address])
+        assert one.ask("GET", "/membership").json == [one.address]
         run("nft delete table ip wall")
         data.check([one, two.start(one)])
 
@@ -256,7 +253,7 @@ def a_first_join_through_a_firewall_names_the_port_and_leaves_the_node_as_it_was
 def a_node_whose_engine_port_is_busy_does_not_become_a_member(nodes, spare):
     with members(1, spare.command[:3]) as (new,), socket.create_server((new.host, new.port + 10000)):
         new.start(nodes[0]).ends_with(str(new.port + 10000))
-    same([len(node.ask("GET", "/membership").json) for node in nodes], [3, 3, 3])
+    assert [len(node.ask("GET", "/membership").json) for node in nodes] == [3, 3, 3]
 
 
 @LONG.append
@@ -279,7 +276,7 @@ def nodes_that_answer_only_over_tls_form_a_cluster(nodes, spare):
             node.start(member, "--tls-cert", certificate, "--tls-key", key, "--tls-only")
             eventually(lambda: ask(node, "GET", "/ready").status == 200, f"{node.name} does not become ready")
         admin = ask(one, "POST", "/auth/admin", {"secret": ADMIN}).json["token"]
-        same(ask(one, "PUT", "/t/key/k", {"value": 1}, admin).status, 201)
+        assert ask(one, "PUT", "/t/key/k", {"value": 1}, admin).status == 201
         eventually(lambda: ask(two, "GET", "/t/key/k").status == 200, "the write does not arrive")
         two.expect(308, "GET", "/t/key/k")
 
@@ -289,18 +286,21 @@ def a_redis_write_sees_every_write_that_another_node_has_acknowledged(nodes, spa
     clients = [Redis(node) for node in nodes]
     for turn in range(15):
         here, there, key = clients[turn % 3], clients[turn % 3 - 1], f"seen{turn}"
-        same([here("RPUSH", key, "old"), there("DEL", key), here("RPUSH", key, "new")], [1, 1, 1])
-        same(
-            [there("SET", key, 10), here("INCR", key), there("MSET", key, 20), here("INCR", key)], ["OK", 11, "OK", 21]
-        )
-        same([there("UNLINK", key), here("SET", key, 1, "NX"), there("DEL", key)], [1, "OK", 1])
+        assert [here("RPUSH", key, "old"), there("DEL", key), here("RPUSH", key, "new")] == [1, 1, 1]
+        assert [there("SET", key, 10), here("INCR", key), there("MSET", key, 20), here("INCR", key)] == [
+            "OK",
+            11,
+            "OK",
+            21,
+        ]
+        assert [there("UNLINK", key), here("SET", key, 1, "NX"), there("DEL", key)] == [1, "OK", 1]
 
 
 @BRIEF.append
 def the_node_that_made_an_account_names_it_as_an_owner(nodes, spare):
     nodes[1].expect(201, "PUT", "/owned/key/k", {"value": 1}, log_in(nodes[0], "olga"))
     settle(nodes)
-    same([node.ask("GET", "/owned/key/k").json["owner"] for node in nodes], ["olga"] * 3)
+    assert [node.ask("GET", "/owned/key/k").json["owner"] for node in nodes] == ["olga"] * 3
 
 
 @LONG.append
@@ -308,11 +308,11 @@ def a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes, sp
     if not spare.network:
         raise Skipped("no network namespaces")
     admin = log_in(nodes[0], "admin", ADMIN)
-    same(Redis(nodes[0]).pipeline(("RPUSH", "orders", "old"), ("WAIT", 2, 0)), [1, 2])
+    assert Redis(nodes[0]).pipeline(("RPUSH", "orders", "old"), ("WAIT", 2, 0)) == [1, 2]
     since = [len(node.log()) for node in nodes]
     lost = sum(gauge(node, "lost_writes_total") for node in nodes)
     with cut_off(nodes) as (alone, other, _):
-        same(Redis(other).pipeline(("RPUSH", "orders", "new"), ("WAIT", 1, 0)), [2, 1])
+        assert Redis(other).pipeline(("RPUSH", "orders", "new"), ("WAIT", 1, 0)) == [2, 1]
         for words in [
             ("LPOP", "orders"),
             ("DEL", "orders"),
@@ -321,18 +321,19 @@ def a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes, sp
             ("SET", "few", 1, "NX"),
             ("EVAL", "return redis.call('DEL', 'orders')", 0),
         ]:
-            same((words, is_down(alone, *words)), (words, True))
+            assert (words, is_down(alone, *words)) == (words, True)
         alone.expect(503, "PUT", "/sides/key/k", {"value": 1}, admin, ["If-None-Match: *"])
         alone.expect(201, "PUT", "/sides/key/k", {"value": 1}, admin)
-        same(
-            [alone.redis("LLEN", "orders"), alone.redis("SET", "side", "few"), other.redis("SET", "side", "many")],
-            [1, "OK", "OK"],
-        )
+        assert [
+            alone.redis("LLEN", "orders"),
+            alone.redis("SET", "side", "few"),
+            other.redis("SET", "side", "many"),
+        ] == [1, "OK", "OK"]
         await_warning(alone, "no majority", since[0])
         await_warning(other, "member dead", since[1])
-        same([gauge(node, "has_majority") for node in nodes], [0, 1, 1])
+        assert [gauge(node, "has_majority") for node in nodes] == [0, 1, 1]
     for node in nodes:
-        same((node.redis("LRANGE", "orders", 0, -1), node.redis("GET", "side")), (["old", "new"], "many"))
+        assert (node.redis("LRANGE", "orders", 0, -1), node.redis("GET", "side")) == (["old", "new"], "many")
     eventually(lambda: sum(gauge(node, "lost_writes_total") for node in nodes) > lost, "no lost write is counted")
     eventually(
         lambda: any(" warn writes lost to later writes" in node.log()[at:] for node, at in zip(nodes, since)),
@@ -345,29 +346,29 @@ def with_minority_writes_each_side_counts_for_itself(nodes, spare):
     if not spare.network:
         raise Skipped("no network namespaces")
     alone, *others = nodes
-    same(others[0].redis("CONFIG", "SET", "minority-writes", "yes"), "OK")
+    assert others[0].redis("CONFIG", "SET", "minority-writes", "yes") == "OK"
     alone.cut(others)
     eventually(lambda: alone.hears() == 1, "they are not declared dead")
     alone.expect(200, "GET", "/ready")
-    same([others[0].redis("INCRBY", "both", 5), alone.redis("INCR", "both")], [5, 1])
+    assert [others[0].redis("INCRBY", "both", 5), alone.redis("INCR", "both")] == [5, 1]
     alone.cut(others, "del")
     settle(nodes)
-    same([node.redis("GET", "both") for node in nodes], ["1"] * 3)
+    assert [node.redis("GET", "both") for node in nodes] == ["1"] * 3
     done(alone, "CONFIG", "SET", "minority-writes", "no")
 
 
 @LONG.append
 def a_member_that_starts_alone_with_old_data_changes_no_collection(nodes, spare):
     first, second, stale = nodes
-    same(Redis(first).pipeline(("HSET", "users", "ann", 1), ("WAIT", 2, 0)), [1, 2])
+    assert Redis(first).pipeline(("HSET", "users", "ann", 1), ("WAIT", 2, 0)) == [1, 2]
     stale.drain()
-    same(Redis(first).pipeline(("HSET", "users", "bob", 1), ("WAIT", 1, 0)), [1, 1])
+    assert Redis(first).pipeline(("HSET", "users", "bob", 1), ("WAIT", 1, 0)) == [1, 1]
     together(Member.drain, [first, second])
     await_warning(stale.start(), "no majority", stale.run_start)
-    same((is_down(stale, "HSET", "users", "eve", 1), stale.ask("GET", "/ready").status), (True, 503))
+    assert (is_down(stale, "HSET", "users", "eve", 1), stale.ask("GET", "/ready").status) == (True, 503)
     first.start(), second.start()
     together(Member.wait_ready, nodes)
-    same((done(stale, "HSET", "users", "eve", 1), stale.redis("HLEN", "users")), (1, 3))
+    assert (done(stale, "HSET", "users", "eve", 1), stale.redis("HLEN", "users")) == (1, 3)
 
 
 @LONG.append
@@ -417,17 +418,17 @@ def a_full_disk_costs_the_other_members_one_pause(nodes, spare):
             with suppress(Refusal):
                 for key in range(1000):
                     full.redis("SET", key, "x" * 60_000)
-                raise Failure("the disk does not fill up")
+                raise AssertionError("the disk does not fill up")
             for key in range(30):
                 one.redis("SET", key, "y" * 60_000)
-            same(done(one, "INCR", "n"), 1)
+            assert done(one, "INCR", "n") == 1
             began = time.monotonic()
-            same([node.redis("INCR", "n") for node in [two, one] * 5], list(range(2, 12)))
+            assert [node.redis("INCR", "n") for node in [two, one] * 5] == list(range(2, 12))
             refused(full, "INCR", "n")
             # One pause would take 15 s.
-            same(time.monotonic() - began < 14, True)
+            assert time.monotonic() - began < 14
             await_warning(one, "member falls behind")
-            same(gauge(one, "members_behind"), 1)
+            assert gauge(one, "members_behind") == 1
             disk.free()
             data.check([one, two, full])
             eventually(lambda: gauge(one, "members_behind") == 0, "it stays behind")
@@ -443,9 +444,9 @@ def a_home_that_is_stuck_in_a_script_is_passed_over(nodes, spare):
     redis("INCR", "stuck")
     redis.post(("EVAL", "while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end", 1, "stuck", int(time.time()) + 22))
     time.sleep(1)
-    same([node.redis("INCR", "free") for node in [other, third, other]], [1, 2, 3])
+    assert [node.redis("INCR", "free") for node in [other, third, other]] == [1, 2, 3]
     await_warning(other, "member falls behind", since)
-    same((redis.reply(), redis("WAIT", 1, 1000)), (None, 0))
+    assert (redis.reply(), redis("WAIT", 1, 1000)) == (None, 0)
 
 
 @LONG.append
@@ -473,21 +474,21 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
             "NO_FAKE_STAT": "1",
         }
         data = Data([one.start().wait_ready(), two.start(one).wait_ready(), wrong.start(one)])
-        same(takes(Strong(one), "strong"), "OK")
+        assert takes(Strong(one), "strong") == "OK"
         for seconds in [-10, 3600]:
-            same(done(wrong, "INCR", seconds), 1)
+            assert done(wrong, "INCR", seconds) == 1
             set_clock(seconds)
             # Longer than --ttl, after which a member without heartbeats would count as dead.
             time.sleep(4)
-            same([takes(Redis(one), f"lock{seconds}"), takes(Redis(wrong), f"lock{seconds}")], ["OK", None])
-            same(takes(Strong(wrong), "strong"), None)
+            assert [takes(Redis(one), f"lock{seconds}"), takes(Redis(wrong), f"lock{seconds}")] == ["OK", None]
+            assert takes(Strong(wrong), "strong") is None
             takes(Redis(wrong), f"own{seconds}")
         set_clock(0)
         data.check([one, two, wrong])
-        same(wrong.redis("EXISTS", "lock-10", "lock3600"), 2)
+        assert wrong.redis("EXISTS", "lock-10", "lock3600") == 2
         one.redis("SET", "fresh", 1)
         fresh = one.expect(200, "GET", "/default/key/fresh", None, log_in(one, "admin", ADMIN)).json
-        same(fresh["timestamp"] / 1000 - time.time() < 60, True)
+        assert fresh["timestamp"] / 1000 - time.time() < 60
         wrong.drain()
         set_clock(3600)
         wrong.start().ends_with("clock far from the other members")
@@ -497,12 +498,12 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
         together(lambda node: node.signal(signal.SIGCONT), [one, two])
         await_warning(wrong, "clock far from the other members", wrong.run_start)
         eventually(lambda: gauge(wrong, "clock_is_far") and wrong.ask("GET", "/ready").status == 503, "it stays ready")
-        same(is_down(wrong, "SET", "ahead", 1), True)
+        assert is_down(wrong, "SET", "ahead", 1) is True
         # Its stamps stay an hour ahead, so it is replaced. Nobody has followed them.
         wrong.wipe()
         set_clock(0)
         data.check([one, two, wrong.start(one)])
-        same([gauge(node, "clock_is_far") for node in (one, two, wrong)], [0, 0, 0])
+        assert [gauge(node, "clock_is_far") for node in (one, two, wrong)] == [0, 0, 0]
 
 
 @LONG.append
@@ -536,7 +537,7 @@ def a_directory_with_new_rights_is_no_copy(nodes, spare):
         two.start(one.start().wait_ready()).wait_ready()
         together(Member.drain, [one, two])
         os.chmod(one.directory + "/lock", 0o640)
-        same(one.start().wait_ready().redis("SET", "alone", 1), "OK")
+        assert one.start().wait_ready().redis("SET", "alone", 1) == "OK"
 
 
 @LONG.append
@@ -545,8 +546,8 @@ def eviction_holds_for_the_whole_cluster(nodes, spare):
         one.start(None, "--eviction", "lru").wait_ready()
         two.start(one, "--eviction", "none").ends_with("--eviction lru")
         two.start(one).wait_ready()
-        same(option(two, "eviction"), "lru")
+        assert option(two, "eviction") == "lru"
         done(two, "CONFIG", "SET", "eviction", "none")
-        same(option(one, "eviction"), "none")
+        assert option(one, "eviction") == "none"
         two.drain()
-        same(option(two.start().wait_ready(), "eviction"), "none")
+        assert option(two.start().wait_ready(), "eviction") == "none"

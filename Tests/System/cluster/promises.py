@@ -6,7 +6,7 @@ import signal
 import socket
 from contextlib import closing
 
-from harness import TOP, Failure, until
+from harness import TOP, until
 from harness.http1 import Connection, request
 from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness.resp import Refusal
@@ -27,7 +27,7 @@ def refused(node, *words):
         node.redis(*words)
     except Refusal as refusal:
         return str(refusal)
-    raise Failure(f"{words[0]} was not refused")
+    raise AssertionError(f"{words[0]} was not refused")
 
 
 def is_down(node, *words):
@@ -73,13 +73,13 @@ def no_increment_is_lost(nodes, spare):
             seen.append(value)
         return seen
 
-    same(sorted(sum(together(count, nodes * 2), [])), list(range(1, 541)))
+    assert sorted(sum(together(count, nodes * 2), [])) == list(range(1, 541))
 
 
 @BRIEF.append
 def a_connection_keeps_its_order_on_every_node(nodes, spare):
     for node in nodes:
-        same(Redis(node).pipeline(("SET", "x", 5), ("INCR", "x"), ("GET", "x")), ["OK", 6, "6"])
+        assert Redis(node).pipeline(("SET", "x", 5), ("INCR", "x"), ("GET", "x")) == ["OK", 6, "6"]
         settle(nodes)
     admin = log_in(nodes[0], "admin", ADMIN)
     for node in nodes:
@@ -87,24 +87,24 @@ def a_connection_keeps_its_order_on_every_node(nodes, spare):
         http.send(
             request("PUT", path, {"value": {}}, admin) + request("PATCH", path, {"a": 1}, admin) + request("GET", path)
         )
-        same([http.read().json["value"] for _ in range(3)], [{}, {"a": 1}, {"a": 1}])
+        assert [http.read().json["value"] for _ in range(3)] == [{}, {"a": 1}, {"a": 1}]
     for count, node in enumerate(nodes, 1):
         redis = Redis(node)
         redis.post(("APPEND", "long", "x" * 200_000), ("STRLEN", "long"))
         redis.socket.shutdown(socket.SHUT_WR)
-        same([redis.reply(), redis.reply()], [count * 200_000] * 2)
+        assert [redis.reply(), redis.reply()] == [count * 200_000] * 2
 
 
 @BRIEF.append
 def one_client_gets_the_lock_and_one_condition_holds(nodes, spare):
     admin = log_in(nodes[0], "admin", ADMIN)
     for lock in range(10):
-        same(together(lambda node: node.redis("SET", f"lock{lock}", 1, "NX"), nodes).count("OK"), 1)
+        assert together(lambda node: node.redis("SET", f"lock{lock}", 1, "NX"), nodes).count("OK") == 1
         for condition in ["If-None-Match: *", 'If-Match: "1"']:
             answers = together(
                 lambda node: node.ask("PUT", f"/locks/key/{lock}", {"value": 1}, admin, [condition]), nodes
             )
-            same(sorted(answer.status for answer in answers), [201, 412, 412])
+            assert sorted(answer.status for answer in answers) == [201, 412, 412]
 
 
 @BRIEF.append
@@ -118,20 +118,20 @@ def each_job_of_a_queue_goes_to_one_worker(nodes, spare):
         return []
 
     tasks = [(node, keys) for keys in [["jobs"], ["p", "q", "r", "jobs"], None] for node in nodes]
-    same(len(set(sum(together(work, tasks), []))), 60)
+    assert len(set(sum(together(work, tasks), []))) == 60
 
 
 @BRIEF.append
 def a_name_and_an_address_are_given_once(nodes, spare):
     answers = together(lambda node: node.ask("POST", "/auth/ada", {"secret": node.name}), nodes)
-    same(sorted(answer.status for answer in answers), [200, 401, 401])
+    assert sorted(answer.status for answer in answers) == [200, 401, 401]
     answers = together(
         lambda node: node.ask(
             "POST", "/signup", {"email": "one@example.org", "username": node.name, "password": "a long secret"}
         ),
         nodes,
     )
-    same(sorted(answer.status for answer in answers), [201, 409, 409])
+    assert sorted(answer.status for answer in answers) == [201, 409, 409]
 
 
 @BRIEF.append
@@ -146,8 +146,8 @@ def rights_hold_on_all_nodes_with_their_reply(nodes, spare):
     for node in nodes:
         node.expect(403, "GET", "/notes/key/bob", None, eve)
         node.expect(401, "PUT", "/notes/key/bob", {"value": 2}, eve)
-        same(node.expect(200, "GET", "/notes/key/bob", None, bob).json["owner"], "bob")
-        same(node.expect(200, "GET", "/v1/kv/diary", headers=key).body, b"private")
+        assert node.expect(200, "GET", "/notes/key/bob", None, bob).json["owner"] == "bob"
+        assert node.expect(200, "GET", "/v1/kv/diary", headers=key).body == b"private"
         node.expect(404, "GET", "/v1/kv/diary", None, eve)
         node.expect(404, "GET", "/key/diary")
     _, key_of_eve = make_key(three, eve)
@@ -186,7 +186,7 @@ def a_message_reaches_the_subscribers_of_all_nodes(nodes, spare):
             redis(kind + "SUBSCRIBE", "news")
         for node in nodes:
             node.redis(kind + "PUBLISH", "news", node.name)
-            same([redis.reply()[2] for redis in subscribers], [node.name] * 3)
+            assert [redis.reply()[2] for redis in subscribers] == [node.name] * 3
 
 
 @BRIEF.append
@@ -194,7 +194,7 @@ def keyspace_events_reach_the_subscribers_of_another_node(nodes, spare):
     redis = Redis(nodes[1])
     redis.pipeline(("CONFIG", "SET", "notify-keyspace-events", "KA"), ("SUBSCRIBE", "__keyspace@0__:noted"))
     Redis(nodes[0]).pipeline(("SET", "noted", 1), ("DEL", "noted"))
-    same([redis.reply()[2] for _ in range(2)], ["set", "del"])
+    assert [redis.reply()[2] for _ in range(2)] == ["set", "del"]
     nodes[1].redis("CONFIG", "SET", "notify-keyspace-events", "")
 
 
@@ -203,8 +203,8 @@ def after_wait_every_node_reads_the_write(nodes, spare):
     clients = [Redis(node) for node in nodes]
     for turn in range(12):
         value = f"{turn} " * 3000
-        same(clients[turn // 4].pipeline(("SET", "waited", value), ("WAIT", 2, 0)), ["OK", 2])
-        same([redis("GET", "waited") for redis in clients], [value] * 3)
+        assert clients[turn // 4].pipeline(("SET", "waited", value), ("WAIT", 2, 0)) == ["OK", 2]
+        assert [redis("GET", "waited") for redis in clients] == [value] * 3
 
 
 @BRIEF.append
@@ -219,7 +219,7 @@ def a_read_with_the_token_of_a_write_sees_it(nodes, spare):
         ][turn % 3]
         token = "X-Needletail-Token: " + writer.expect(*write, admin).headers["x-needletail-token"]
         for node in nodes:
-            same(node.ask("GET", "/t/key/k", headers=[token]).json.get("value"), write[3] and value)
+            assert node.ask("GET", "/t/key/k", headers=[token]).json.get("value") == (write[3] and value)
     nodes[0].expect(400, "GET", "/t/key/k", headers=["X-Needletail-Token: nonsense"])
 
 
@@ -246,17 +246,17 @@ def the_alert_rules_and_the_dashboard_name_metrics_that_exist(nodes, spare):
     samples |= {"needletail_bandwidth_sent_bytes_total", "needletail_bandwidth_limit_bytes"}
     for name in ["alerts.yaml", "grafana.json"]:
         with open(os.path.join(TOP, "deploy", name)) as file:
-            same(set(re.findall(r"needletail_\w+", file.read())) - samples, set())
+            assert set(re.findall(r"needletail_\w+", file.read())) - samples == set()
 
 
 @BRIEF.append
 def a_node_with_other_rules_or_its_own_accounts_cannot_join(nodes, spare):
-    same(spare.start(nodes[0], "--table-write", "authenticated").process.wait(PATIENCE_S), 1)
-    same("--table-write owner" in spare.log(), True)
+    assert spare.start(nodes[0], "--table-write", "authenticated").process.wait(PATIENCE_S) == 1
+    assert "--table-write owner" in spare.log()
     spare.start().wait_ready()
     spare.kill()
-    same(spare.start(nodes[0]).process.wait(PATIENCE_S), 1)
-    same("already has records" in spare.log(), True)
+    assert spare.start(nodes[0]).process.wait(PATIENCE_S) == 1
+    assert "already has records" in spare.log()
     spare.wipe()
 
 
@@ -264,8 +264,8 @@ def a_node_with_other_rules_or_its_own_accounts_cannot_join(nodes, spare):
 def a_value_too_long_to_travel_is_refused(nodes, spare):
     nodes[0].redis("RPUSH", "huge", "x" * 6_000_000)
     settle(nodes)
-    same("in a cluster" in refused(nodes[1], "RPUSH", "huge", "x" * 6_000_000), True)
-    same(nodes[2].redis("LPOP", "huge"), "x" * 6_000_000)
+    assert "in a cluster" in refused(nodes[1], "RPUSH", "huge", "x" * 6_000_000)
+    assert nodes[2].redis("LPOP", "huge") == "x" * 6_000_000
 
 
 @LONG.append
@@ -278,30 +278,30 @@ def a_write_of_another_node_waits_for_a_running_script(nodes, spare):
     reader.post(*[("EVAL", script, 1, "steady")] * 5)
     for value in range(1000):
         writer("SET", "steady", value)
-    same([reader.reply() for _ in range(5)], ["same"] * 5)
+    assert [reader.reply() for _ in range(5)] == ["same"] * 5
     settle(nodes)
-    same(reader("GET", "steady"), "999")
+    assert reader("GET", "steady") == "999"
 
 
 @LONG.append
 def a_frozen_home_does_not_count_on_from_its_old_value(nodes, spare):
     frozen = Redis(nodes[0])
-    same(frozen.pipeline(("INCR", "frozen"), ("WAIT", 2, 0)), [1, 2])
+    assert frozen.pipeline(("INCR", "frozen"), ("WAIT", 2, 0)) == [1, 2]
     nodes[0].signal(signal.SIGSTOP)
-    same(nodes[1].redis("INCR", "frozen"), 2)
+    assert nodes[1].redis("INCR", "frozen") == 2
     frozen.post(("INCR", "frozen"))
     nodes[0].signal(signal.SIGCONT)
-    same(frozen.reply(), 3)
+    assert frozen.reply() == 3
 
 
 @LONG.append
 def a_rolling_restart_loses_no_increment(nodes, spare):
     for turn, node in enumerate(nodes):
-        same(node.redis("INCR", "rolling"), 3 * turn + 1)
+        assert node.redis("INCR", "rolling") == 3 * turn + 1
         node.drain()
-        same(nodes[turn - 1].redis("INCR", "rolling"), 3 * turn + 2)
+        assert nodes[turn - 1].redis("INCR", "rolling") == 3 * turn + 2
         node.start().wait_ready()
-        same(node.redis("INCR", "rolling"), 3 * turn + 3)
+        assert node.redis("INCR", "rolling") == 3 * turn + 3
 
 
 @LONG.append
@@ -321,9 +321,9 @@ def a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes, spare):
     alone.expect(503, "POST", "/auth/grace", {"secret": "of a thief"})
     alone.expect(503, "PUT", "/notes", {"read": "public"}, admin)
     await_minority(alone)
-    same([is_down(alone, "INCR", "alone"), is_down(alone, "DEL", "alone")], [True, True])
-    same(Redis(alone).pipeline(("SET", "alone", 1), ("WAIT", 1, 1500)), ["OK", 0])
-    same(refused(alone, "CLUSTER", "FORGET", others[0].name).split()[0], "CLUSTERDOWN")
+    assert [is_down(alone, "INCR", "alone"), is_down(alone, "DEL", "alone")] == [True, True]
+    assert Redis(alone).pipeline(("SET", "alone", 1), ("WAIT", 1, 1500)) == ["OK", 0]
+    assert refused(alone, "CLUSTER", "FORGET", others[0].name).split()[0] == "CLUSTERDOWN"
     token = others[0].expect(201, "PUT", "/t/key/far", {"value": 1}, admin).headers["x-needletail-token"]
     alone.expect(503, "GET", "/t/key/far", headers=[f"X-Needletail-Token: {token}"])
     alone.cut(others, "del")
@@ -343,7 +343,7 @@ def a_node_that_is_ready_has_the_writes_that_it_missed(nodes, spare):
         late.start(writer)
         with closing(eventually(lambda: Connection(late, PATIENCE_S), "the node does not listen")) as http:
             until(lambda: http.ask("GET", "/ready").status == 200, "the node is not ready", seconds=PATIENCE_S, pause=0)
-        same(late.redis("EXISTS", *keys), len(keys))
+        assert late.redis("EXISTS", *keys) == len(keys)
         settle(nodes)
         writer.redis("DEL", *keys)
 
@@ -365,7 +365,7 @@ def a_node_that_is_killed_right_after_a_join_hears_the_new_member(nodes, spare):
 def a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes, spare):
     writer, other, late = nodes
     late.kill()
-    same(Redis(writer).pipeline(("SET", "last", "words"), ("WAIT", 1, 0)), ["OK", 1])
+    assert Redis(writer).pipeline(("SET", "last", "words"), ("WAIT", 1, 0)) == ["OK", 1]
 
     # The figures of the cluster are renewed together with this time, so the next ones include the write.
     def renewed():
@@ -383,18 +383,18 @@ def a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes, spare):
 @LONG.append
 def two_of_four_are_ready_but_no_majority_and_a_dead_member_is_forgotten(nodes, spare):
     spare.start(nodes[1]).wait_ready()
-    same(spare.redis("INCR", "half"), 1)
+    assert spare.redis("INCR", "half") == 1
     settle([*nodes, spare])
     spare.wipe()
     together(lambda node: node.kill(), nodes[1:])
     await_minority(nodes[0])
-    same(is_down(nodes[0], "INCR", "half"), True)
+    assert is_down(nodes[0], "INCR", "half") is True
     nodes[1].start().wait_ready()
     nodes[0].wait_ready()
-    same([is_down(nodes[1], "INCR", "half"), nodes[1].redis("SET", "plain", 1)], [True, "OK"])
+    assert [is_down(nodes[1], "INCR", "half"), nodes[1].redis("SET", "plain", 1)] == [True, "OK"]
     nodes[2].start().wait_ready()
     eventually(lambda: nodes[0].hears() == 3, "it is not declared dead")
-    same(nodes[0].redis("INCR", "half"), 2)
-    same(nodes[0].redis("CLUSTER", "FORGET", spare.name), "OK")
+    assert nodes[0].redis("INCR", "half") == 2
+    assert nodes[0].redis("CLUSTER", "FORGET", spare.name) == "OK"
     for node in nodes:
         eventually(lambda: len(node.ask("GET", "/membership").json) == 3, "it is still a member")

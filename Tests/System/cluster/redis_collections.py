@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 
 from cluster.operation import gauge
 from cluster.promises import BRIEF, LONG, also_measures, log_in, settle
-from harness import MEASURING, Failure
+from harness import MEASURING
 from harness.members import ADMIN, Redis, eventually
 from harness.resp import Refusal
 from harness.run import same
@@ -95,11 +95,11 @@ def a_long_collection_travels_as_its_changes(nodes, spare):
                 for _ in range(50):
                     collections.change(redis)
         settle(nodes)
-        same([collections.read(node) for node in nodes[1:]], [collections.read(nodes[0])] * 2)
+        assert [collections.read(node) for node in nodes[1:]] == [collections.read(nodes[0])] * 2
         count = sent_bytes(nodes) - before
         if not MEASURING or count < 150 * 200:
             return
-    raise Failure(f"150 small changes took {count} bytes")
+    raise AssertionError(f"150 small changes took {count} bytes")
 
 
 @BRIEF.append
@@ -112,7 +112,7 @@ def the_expiry_of_a_long_string_travels_with_the_string_for_older_members(nodes,
         before, end = sent_bytes(nodes), 4_000_000_000
         nodes[0].redis("EXPIREAT", key, end)
         settle(nodes)
-        same([(node.redis("EXPIRETIME", key), node.redis("STRLEN", key)) for node in nodes], [(end, len(text))] * 3)
+        assert [(node.redis("EXPIRETIME", key), node.redis("STRLEN", key)) for node in nodes] == [(end, len(text))] * 3
         eventually(lambda: sent_bytes(nodes) - before >= len(text), "the string is sent")
 
 
@@ -140,7 +140,7 @@ def a_member_that_lacks_the_base_of_a_change_gets_the_whole_collection(nodes, sp
     for node in nodes[1:]:
         node.wait_ready()
     collections.check()
-    same(nodes[2].redis("ZCARD", "ranks"), len(NAMES) + 20)
+    assert nodes[2].redis("ZCARD", "ranks") == len(NAMES) + 20
 
 
 @LONG.append
@@ -153,8 +153,8 @@ def a_collection_that_two_nodes_fill_stays_within_one_message(nodes, spare):
             # The hash travels whole, so its copies have different spare room.
             redis.pipeline(("HEXPIRE", "full", 999, "FIELDS", 1, 1), ("HPERSIST", "full", "FIELDS", 1, 1))
     settle(nodes)
-    same(len({node.redis("HLEN", "full") for node in nodes}), 1)
-    same(nodes[0].redis("HLEN", "full") * 30_000 < 14 << 20, True)
+    assert len({node.redis("HLEN", "full") for node in nodes}) == 1
+    assert nodes[0].redis("HLEN", "full") * 30_000 < 14 << 20
     nodes[0].redis("DEL", "full")
 
 
@@ -165,4 +165,4 @@ def a_change_that_is_longer_than_its_collection_travels_whole(nodes, spare):
     before = sent_bytes(nodes)
     nodes[0].redis("HSET", "again", *["field", "w" * 5000] * 100)
     settle(nodes)
-    same((nodes[1].redis("HGET", "again", "field")[0], sent_bytes(nodes) - before < 200_000), ("w", True))
+    assert (nodes[1].redis("HGET", "again", "field")[0], sent_bytes(nodes) - before < 200_000) == ("w", True)

@@ -101,9 +101,9 @@ def no_increment_of_a_spread_key_is_lost(nodes, spare):
                 ]
             ]
 
-    same(
-        sorted(sum(together(count, nodes), [])), [(key, value + 1) for key in keys for value in range(15 * len(nodes))]
-    )
+    assert sorted(sum(together(count, nodes), [])) == [
+        (key, value + 1) for key in keys for value in range(15 * len(nodes))
+    ]
 
 
 @SPREAD.append
@@ -113,7 +113,7 @@ def no_conditional_write_of_a_spread_key_is_lost(nodes, spare):
         statuses = together(
             lambda node: node.ask("PUT", f"/once/key/{key}", {"value": 1}, admin, ["If-None-Match: *"]).status, nodes
         )
-        same(sorted(statuses), [201] + [412] * (len(nodes) - 1))
+        assert sorted(statuses) == [201] + [412] * (len(nodes) - 1)
 
 
 @SPREAD.append
@@ -123,7 +123,7 @@ def each_job_of_a_spread_queue_goes_to_one_blocked_client(nodes, spare):
         redis.post(("BLPOP", "jobs", 60))
     for node in nodes:
         node.redis("RPUSH", "jobs", node.name)
-    same(sorted(redis.reply()[1] for redis in clients), [node.name for node in nodes])
+    assert sorted(redis.reply()[1] for redis in clients) == [node.name for node in nodes]
     together(Redis.close, clients)
 
 
@@ -132,7 +132,7 @@ def wait_counts_the_holders_and_a_group_needs_most_of_them(nodes, spare):
     first, second, third = holders(nodes, "waited")
     for node in nodes:
         with closing(Redis(node)) as redis:
-            same(redis.pipeline(("INCR", "waited"), ("WAIT", 5, 30_000))[1], 2)
+            assert redis.pipeline(("INCR", "waited"), ("WAIT", 5, 30_000))[1] == 2
     others = [node for node in nodes if node not in [second, third]]
     elsewhere = next(
         key
@@ -143,13 +143,14 @@ def wait_counts_the_holders_and_a_group_needs_most_of_them(nodes, spare):
         third.signal(signal.SIGSTOP)
         eventually(lambda: first.hears() == 5, "a frozen node counts as alive")
         with closing(Redis(first)) as redis:
-            same(redis.pipeline(("INCR", "waited"), ("WAIT", 1, 30_000), ("WAIT", 2, 300)), [len(nodes) + 1, 1, 1])
+            assert redis.pipeline(("INCR", "waited"), ("WAIT", 1, 30_000), ("WAIT", 2, 300)) == [len(nodes) + 1, 1, 1]
         second.signal(signal.SIGSTOP)
         eventually(lambda: first.hears() == 4, "a frozen node counts as alive")
-        same(is_down(first, "INCR", "waited"), True)
-        same(
-            (first.redis("GET", "waited"), first.redis("SET", "waited", 0), first.redis("INCR", elsewhere)),
-            (str(len(nodes) + 1), "OK", 1),
+        assert is_down(first, "INCR", "waited") is True
+        assert (first.redis("GET", "waited"), first.redis("SET", "waited", 0), first.redis("INCR", elsewhere)) == (
+            str(len(nodes) + 1),
+            "OK",
+            1,
         )
     finally:
         for node in [second, third]:

@@ -29,18 +29,18 @@ def share_entries(nodes, database):
             for n, redis in enumerate(clients * 2)
             for entry in redis("XREADGROUP", "GROUP", "g", n % 3, "COUNT", 10, "STREAMS", "orders", ">")[0][1]
         ]
-        same(taken, added)
-        same(second("XACK", "orders", "g", *added[:45]), 45)
-        same(third("XAUTOCLAIM", "orders", "g", 0, 0, 0, "COUNT", 2, "JUSTID")[1], added[45:47])
-        same(first("XDEL", "orders", added[3]), 1)
+        assert taken == added
+        assert second("XACK", "orders", "g", *added[:45]) == 45
+        assert third("XAUTOCLAIM", "orders", "g", 0, 0, 0, "COUNT", 2, "JUSTID")[1] == added[45:47]
+        assert first("XDEL", "orders", added[3]) == 1
         settle(nodes)
         for redis in clients:
-            same(redis("XPENDING", "orders", "g"), [15, added[45], added[59], [["0", "2"], ["1", "3"], ["2", "10"]]])
-            same([entry[0] for entry in redis("XRANGE", "orders", "-", "+")], added[:3] + added[4:])
+            assert redis("XPENDING", "orders", "g") == [15, added[45], added[59], [["0", "2"], ["1", "3"], ["2", "10"]]]
+            assert [entry[0] for entry in redis("XRANGE", "orders", "-", "+")] == added[:3] + added[4:]
         second.post(["XREAD", "BLOCK", 0, "STREAMS", "orders", "$"])
         eventually(lambda: "blocked_clients:1" in nodes[1].redis("INFO", "clients"), "the reader waits")
         new = third("XADD", "orders", "*", "n", 60)
-        same(second.reply(), [["orders", [[new, ["n", "60"]]]]])
+        assert second.reply() == [["orders", [[new, ["n", "60"]]]]]
         first("DEL", "orders")
 
 
@@ -52,8 +52,8 @@ def consumers_of_all_nodes_share_a_stream(nodes, spare):
         consumer.post(["XREADGROUP", "GROUP", "g", "ann", "BLOCK", 0, "STREAMS", "orders", ">"])
         eventually(lambda: "blocked_clients:1" in nodes[0].redis("INFO", "clients"), "the consumer waits")
         new = nodes[1].redis("XADD", "orders", "*", "n", 1)
-        same(consumer.reply(), [["orders", [[new, ["n", "1"]]]]])
-        same(nodes[2].redis("XACK", "orders", "g", new), 1)
+        assert consumer.reply() == [["orders", [[new, ["n", "1"]]]]]
+        assert nodes[2].redis("XACK", "orders", "g", new) == 1
         consumer("DEL", "orders")
 
 

@@ -10,7 +10,7 @@ from functools import partial
 
 from cluster.linearizable import NEVER, Operation, unexplained
 from cluster.promises import BRIEF, LONG, log_in, refused
-from harness import Failure
+
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
@@ -92,10 +92,10 @@ class Histories:
                     began, value = time.monotonic(), redis("GET", key)
                     history.append(Operation(began, time.monotonic(), "GET", None, value))
                     self.final[key] = value
-                same(redis.pipeline(*[("GET", key) for key in self.final]), list(self.final.values()))
+                assert redis.pipeline(*[("GET", key) for key in self.final]) == list(self.final.values())
         for key, history in self.keys.items():
             if wrong := unexplained(history):
-                raise Failure(f"{key} is not linearizable:\n" + "\n".join(map(str, wrong)))
+                raise AssertionError(f"{key} is not linearizable:\n" + "\n".join(map(str, wrong)))
 
 
 @BRIEF.append
@@ -104,12 +104,12 @@ def the_check_finds_a_stale_read_and_a_lost_or_doubled_write(nodes, spare):
         return not unexplained([Operation(*one) for one in history])
 
     write, unsure = (0, 2, "INCRBY", "1", 1), (0, NEVER, "INCRBY", "1", None)
-    same(holds(write, (1, 4, "GET", None, None)), True)
-    same(holds(write, (3, 4, "GET", None, None)), False)
-    same(holds(write, write), False)
-    same(holds(unsure, (1, 2, "GET", None, None), (3, 4, "GET", None, "1")), True)
-    same(holds(unsure, (1, 2, "GET", None, "1"), (3, 4, "GET", None, None)), False)
-    same(holds(unsure, (1, 2, "GET", None, "2")), False)
+    assert holds(write, (1, 4, "GET", None, None)) is True
+    assert holds(write, (3, 4, "GET", None, None)) is False
+    assert holds(write, write) is False
+    assert holds(unsure, (1, 2, "GET", None, None), (3, 4, "GET", None, "1")) is True
+    assert holds(unsure, (1, 2, "GET", None, "1"), (3, 4, "GET", None, None)) is False
+    assert holds(unsure, (1, 2, "GET", None, "2")) is False
 
 
 @BRIEF.append
@@ -119,32 +119,32 @@ def every_node_reads_a_strong_write_at_once(nodes, spare):
     for turn, writer in enumerate(nodes):
         reader, key, value = nodes[turn - 1], f"now{turn}", "x" * 300**turn
         writer.expect(201, "PUT", f"/db9/key/{key}", {"value": {"a": value}}, admin)
-        same(reader.expect(200, "GET", f"/db9/keys?prefix={key}").json, [key])
-        same(reader.expect(200, "PATCH", f"/db9/key/{key}", {"b": 1}, admin).json["value"], {"a": value, "b": 1})
+        assert reader.expect(200, "GET", f"/db9/keys?prefix={key}").json == [key]
+        assert reader.expect(200, "PATCH", f"/db9/key/{key}", {"b": 1}, admin).json["value"] == {"a": value, "b": 1}
         token = writer.expect(200, "DELETE", f"/db9/key/{key}", None, admin).headers["x-needletail-token"]
         reader.expect(404, "GET", f"/db9/key/{key}", headers=[*EVENTUAL, f"X-Needletail-Token: {token}"])
-        same(writer.expect(200, "POST", "/db9/store", {"p": turn, "q": turn}, admin).json, {"stored": 2})
-        same([one["value"] for one in reader.ask("POST", "/db9/keys", ["p", "q", "r"]).json.values()], [turn] * 2)
+        assert writer.expect(200, "POST", "/db9/store", {"p": turn, "q": turn}, admin).json == {"stored": 2}
+        assert [one["value"] for one in reader.ask("POST", "/db9/keys", ["p", "q", "r"]).json.values()] == [turn] * 2
     answers = together(lambda node: node.ask("PUT", "/db9/key/heard", {"value": 1}, admin, ["If-None-Match: *"]), nodes)
-    same(sorted(answer.status for answer in answers), [201, 412, 412])
-    same(next(events)["value"]["value"], 1)
+    assert sorted(answer.status for answer in answers) == [201, 412, 412]
+    assert next(events)["value"]["value"] == 1
     together(lambda node: Strong(node).pipeline(*[("INCR", "heard")] * 5), nodes)
-    same([next(events)["value"]["value"] for _ in range(15)], list(range(2, 17)))
+    assert [next(events)["value"]["value"] for _ in range(15)] == list(range(2, 17))
     nodes[1].expect(401, "PUT", "/db9/key/heard", {"value": 0}, log_in(nodes[1], "mallory"))
     nodes[1].expect(409, "PUT", "/db9", {"consistency": "eventual"}, admin)
 
     operate = partial(Socket(nodes[1], admin, timeout=PATIENCE_S).reply, table="db9")
-    same(operate(op="put", key="ws", value=1)["status"], 201)
-    same(Strong(nodes[0]).pipeline(("GET", "ws"), ("SET", "ws2", 1)), ["1", "OK"])
-    same(operate(op="keys", prefix="ws")["keys"], ["ws", "ws2"])
+    assert operate(op="put", key="ws", value=1)["status"] == 201
+    assert Strong(nodes[0]).pipeline(("GET", "ws"), ("SET", "ws2", 1)) == ["1", "OK"]
+    assert operate(op="keys", prefix="ws")["keys"] == ["ws", "ws2"]
 
 
 @BRIEF.append
 def a_request_can_ask_for_strong_consistency(nodes, spare):
     admin = make_strong(nodes[0])
-    same(nodes[0].expect(200, "PUT", "/v1/kv/k", b"1", admin).json["replicas"], 0)
-    same(nodes[0].expect(200, "PUT", "/v1/kv/k", b"2", admin, STRONG).json["replicas"], 1)
-    same(nodes[1].expect(200, "GET", "/v1/kv/k", None, admin, STRONG).body, b"2")
+    assert nodes[0].expect(200, "PUT", "/v1/kv/k", b"1", admin).json["replicas"] == 0
+    assert nodes[0].expect(200, "PUT", "/v1/kv/k", b"2", admin, STRONG).json["replicas"] == 1
+    assert nodes[1].expect(200, "GET", "/v1/kv/k", None, admin, STRONG).body == b"2"
     nodes[1].expect(404, "GET", "/raised/key/k", headers=STRONG)
     nodes[1].expect(400, "GET", "/raised/key/k", headers=["X-Consistency: some"])
     for node in nodes:
@@ -154,7 +154,7 @@ def a_request_can_ask_for_strong_consistency(nodes, spare):
             + request("PATCH", path, {"a": 1}, admin, STRONG)
             + request("GET", path)
         )
-        same([http.read().json["value"] for _ in range(3)], [{}, {"a": 1}, {"a": 1}])
+        assert [http.read().json["value"] for _ in range(3)] == [{}, {"a": 1}, {"a": 1}]
     nodes[2].expect(409, "PUT", "/raised", {"consistency": "strong"}, admin)
 
 
@@ -174,8 +174,8 @@ def transactions_on_a_strong_table_lose_no_update(nodes, spare):
             seen.append(value)
         return seen
 
-    same(sorted(sum(together(count, nodes), [])), list(range(1, 76)))
-    same(Strong(nodes[0])("LLEN", "{n}log"), 15)
+    assert sorted(sum(together(count, nodes), [])) == list(range(1, 76))
+    assert Strong(nodes[0])("LLEN", "{n}log") == 15
 
 
 @BRIEF.append
@@ -197,8 +197,8 @@ def a_strong_table_answers_commands_as_an_eventual_one_does(nodes, spare):
     ]
     expected, clients = Redis(nodes[0]).pipeline(*commands), [Strong(node) for node in nodes]
     for turn, command in enumerate(commands):
-        same((command[0], clients[turn % 3](*command)), (command[0], expected[turn]))
-    same(clients[1].pipeline(*commands), expected)
+        assert (command[0], clients[turn % 3](*command)) == (command[0], expected[turn])
+    assert clients[1].pipeline(*commands) == expected
 
 
 @BRIEF.append
@@ -217,21 +217,21 @@ def a_script_releases_a_lock_on_a_strong_table(nodes, spare):
         while len(turns) < 3:
             has_lock = redis("SET", "lock", node.name, "NX")
             turn = redis("EVALSHA", name, 2, "lock", "{lock}turns", node.name)
-            same(bool(turn), bool(has_lock))
+            assert bool(turn) == bool(has_lock)
             turns += [turn] * bool(turn)
         return turns
 
-    same(sorted(sum(together(work, nodes), [])), list(range(1, 10)))
-    same(sorted(int(listener.reply()[2]) for _ in range(9)), list(range(1, 10)))
+    assert sorted(sum(together(work, nodes), [])) == list(range(1, 10))
+    assert sorted(int(listener.reply()[2]) for _ in range(9)) == list(range(1, 10))
     redis = Strong(nodes[1])
     redis(
         "FUNCTION",
         "LOAD",
         "#!lua name=strong\nredis.register_function('length', function(keys) return #redis.call('GET', keys[1]) end)",
     )
-    same(
-        redis.pipeline(["MULTI"], ("SETRANGE", "lock", 99_999, "x"), ("FCALL", "length", 1, "lock"), ["EXEC"])[-1],
-        [100_000] * 2,
+    assert (
+        redis.pipeline(["MULTI"], ("SETRANGE", "lock", 99_999, "x"), ("FCALL", "length", 1, "lock"), ["EXEC"])[-1]
+        == [100_000] * 2
     )
     for script in [
         "redis.call('DEL', '{lock}turns')",
@@ -243,28 +243,28 @@ def a_script_releases_a_lock_on_a_strong_table(nodes, spare):
         "no Lua",
         "for i = 1, 20 do redis.call('PUBLISH', 'c', redis.call('GET', KEYS[1])) end",
     ]:
-        same((script, redis.error(("EVAL", script, 1, "lock"))), (script, "ERR"))
-    same(redis.error(("EVAL_RO", "redis.call('DEL', KEYS[1])", 1, "lock")), "ERR")
-    same(redis.error(("EVALSHA", "0" * 40, 1, "lock")), "NOSCRIPT")
-    same(redis.error(("EVAL", "return 1", 2, "a", "b")), "CROSSSLOT")
-    same(redis("EVAL_RO", "return redis.call('EXISTS', unpack(KEYS))", 2, "lock", "{lock}turns"), 2)
+        assert (script, redis.error(("EVAL", script, 1, "lock"))) == (script, "ERR")
+    assert redis.error(("EVAL_RO", "redis.call('DEL', KEYS[1])", 1, "lock")) == "ERR"
+    assert redis.error(("EVALSHA", "0" * 40, 1, "lock")) == "NOSCRIPT"
+    assert redis.error(("EVAL", "return 1", 2, "a", "b")) == "CROSSSLOT"
+    assert redis("EVAL_RO", "return redis.call('EXISTS', unpack(KEYS))", 2, "lock", "{lock}turns") == 2
 
 
 @BRIEF.append
 def no_command_changes_a_strong_table_without_agreement(nodes, spare):
     make_strong(nodes[0])
     redis = Strong(nodes[1])
-    same(redis.error(("MSET", "a", 1, "b", 2)), "CROSSSLOT")
+    assert redis.error(("MSET", "a", 1, "b", 2)) == "CROSSSLOT"
     for command in [["FLUSHDB"], ("BLPOP", "l", 1), ("MOVE", "n", 0), ("EVAL", "redis.call('DEL', 'n')", 0)]:
-        same(redis.error(command), "ERR")
+        assert redis.error(command) == "ERR"
     for command in [
         ["FLUSHALL"],
         ("COPY", "n", "n", "DB", 9),
         ("EVAL", "redis.call('SELECT', 9) redis.call('DEL', 'n')", 0),
     ]:
-        same("strong tables" in refused(nodes[1], *command), True)
-    same(redis.error(("SELECT", 0), ["MULTI"], ("SELECT", 9), ("DEL", "n"), ["EXEC"]), "EXECABORT")
-    same(refused(nodes[1], "PUBLISH", "__cluster__:topology", "a false map").split()[0], "NOPERM")
+        assert "strong tables" in refused(nodes[1], *command)
+    assert redis.error(("SELECT", 0), ["MULTI"], ("SELECT", 9), ("DEL", "n"), ["EXEC"]) == "EXECABORT"
+    assert refused(nodes[1], "PUBLISH", "__cluster__:topology", "a false map").split()[0] == "NOPERM"
 
 
 @LONG.append
@@ -274,8 +274,8 @@ def a_minority_refuses_strong_requests_and_shows_no_write_of_its_own(nodes, spar
     redis("SET", "few", 1)
     together(lambda node: node.kill(), others)
     error = redis.error(("SET", "unsure", 1))
-    same(error in ["UNCONFIRMED", "CLUSTERDOWN"], True)
-    same(
+    assert error in ["UNCONFIRMED", "CLUSTERDOWN"]
+    assert (
         together(
             lambda ask: ask(),
             [
@@ -287,25 +287,26 @@ def a_minority_refuses_strong_requests_and_shows_no_write_of_its_own(nodes, spar
                 lambda: alone.ask("POST", "/db9/store", {"few": 5}, admin).status,
                 lambda: alone.ask("PUT", "/v1/kv/few", b"5", admin, STRONG).status,
             ],
-        ),
-        ["CLUSTERDOWN"] * 2 + [503] * 5,
+        )
+        == ["CLUSTERDOWN"] * 2 + [503] * 5
     )
-    same(redis.pipeline(["READONLY"], ("MGET", "few", "unsure"), ["READWRITE"])[1], ["1", None])
+    assert redis.pipeline(["READONLY"], ("MGET", "few", "unsure"), ["READWRITE"])[1] == ["1", None]
     alone.expect(200, "GET", "/db9/key/few", headers=EVENTUAL)
     together(lambda node: node.start().wait_ready(), others)
     await_majority(nodes)
-    same(redis("GET", "few"), "1")
+    assert redis("GET", "few") == "1"
 
 
 @LONG.append
 def a_node_that_missed_more_than_the_strong_log_keeps_takes_a_copy(nodes, spare):
     make_strong(nodes[0])
     redis, late = Strong(nodes[0]), nodes[2]
-    same(
-        redis.error(["MULTI"], *[("SETRANGE", f"{{big}}{key}", 8_000_000, "x") for key in "ab"], ["EXEC"]), "EXECABORT"
+    assert (
+        redis.error(["MULTI"], *[("SETRANGE", f"{{big}}{key}", 8_000_000, "x") for key in "ab"], ["EXEC"])
+        == "EXECABORT"
     )
     redis("SET", "deleted", 1)
-    same(Strong(late).pipeline(("GET", "deleted"), ("EXISTS", "{big}a")), ["1", 0])
+    assert Strong(late).pipeline(("GET", "deleted"), ("EXISTS", "{big}a")) == ["1", 0]
     late.drain()
     await_majority(nodes[:2])
     redis.pipeline(("DEL", "deleted"), ("SET", "missed", 1))
@@ -315,7 +316,7 @@ def a_node_that_missed_more_than_the_strong_log_keeps_takes_a_copy(nodes, spare)
     eventually(lambda: "strong log trimmed" in nodes[0].log(), "the log is not trimmed")
     late.start().wait_ready()
     await_majority(nodes)
-    same(Strong(late).pipeline(("GET", "deleted"), ("INCR", "missed")), [None, 2])
+    assert Strong(late).pipeline(("GET", "deleted"), ("INCR", "missed")) == [None, 2]
 
 
 @LONG.append
@@ -361,25 +362,25 @@ def two_of_four_take_strong_writes_after_forget_with_force(nodes, spare):
     make_strong(one)
     spare.start(one).wait_ready()
     await_majority([*nodes, spare])
-    same(Strong(spare).pipeline(("INCR", "forced"), ("SET", "undone", 1)), [1, "OK"])
+    assert Strong(spare).pipeline(("INCR", "forced"), ("SET", "undone", 1)) == [1, "OK"]
     # One survivor misses the last writes.
     two.drain()
     await_majority([one, three, spare])
-    same(Strong(one).pipeline(("INCR", "forced"), ("DEL", "undone")), [2, 1])
+    assert Strong(one).pipeline(("INCR", "forced"), ("DEL", "undone")) == [2, 1]
     three.kill()
     spare.wipe()
     two.start().wait_ready()
-    same(two.redis("SET", "meanwhile", 1), "OK")
-    same(Strong(one).pipeline(["READONLY"], ("GET", "forced"))[1], "2")
+    assert two.redis("SET", "meanwhile", 1) == "OK"
+    assert Strong(one).pipeline(["READONLY"], ("GET", "forced"))[1] == "2"
     eventually(lambda: one.hears() == two.hears() == 2, "they are not declared dead")
-    same(refused(two, "CLUSTER", "FORGET", three.name).split()[0], "CLUSTERDOWN")
-    same(two.redis("CLUSTER", "FORGET", three.name, "FORCE"), "OK")
+    assert refused(two, "CLUSTER", "FORGET", three.name).split()[0] == "CLUSTERDOWN"
+    assert two.redis("CLUSTER", "FORGET", three.name, "FORCE") == "OK"
     await_majority([two, one])
-    same(Strong(two).pipeline(("INCR", "forced"), ("GET", "undone")), [3, None])
-    same(one.redis("GET", "meanwhile"), "1")
+    assert Strong(two).pipeline(("INCR", "forced"), ("GET", "undone")) == [3, None]
+    assert one.redis("GET", "meanwhile") == "1"
     three.start().ends_with("empty --dir")
-    same(len(one.ask("GET", "/membership").json), 2)
+    assert len(one.ask("GET", "/membership").json) == 2
     three.wipe()
     three.start(one).wait_ready()
     await_majority(nodes)
-    same(Strong(three)("INCR", "forced"), 4)
+    assert Strong(three)("INCR", "forced") == 4

@@ -18,7 +18,7 @@ from cluster.pauses import Writers
 from cluster.procedures import done
 from cluster.promises import await_minority, log_in, refused, settle
 from cluster.strong import EVENTUAL
-from harness import MEASURING, Failure, until
+from harness import MEASURING, until
 from harness.file_damage import Backup, cut, files_of, flip, used_bytes
 from harness.members import ADMIN, PATIENCE_S, Member, enter_own_network, eventually, together
 from harness.node import Node
@@ -175,7 +175,7 @@ def watch(is_well, what, seconds=WATCH_S):
     timer.start()
     while not is_over.wait(0.1):
         if not is_well():
-            raise Failure(what)
+            raise AssertionError(what)
 
 
 def repeat(work, seconds=WATCH_S):
@@ -226,7 +226,7 @@ def two_members_that_were_three_refuse_appends_while_their_link_is_cut(home):
             c.write(one, 1)
             c.await_written()
             with apart(one, two):
-                same([c.try_append(node, "inbox/all") for node in c.nodes], [503, 503])
+                assert [c.try_append(node, "inbox/all") for node in c.nodes] == [503, 503]
                 together(Member.kill, c.nodes)
             together(Member.start, c.nodes)
         c.settle()
@@ -241,7 +241,7 @@ def check_is_an_ordinary_pair(c):
     with apart(*c.nodes):
         for node in c.nodes:
             c.append(node, f"inbox/{node.name}", 1)
-            same("two_members" in problems(node), False)
+            assert "two_members" not in problems(node)
 
 
 @case(added_by="long")
@@ -277,7 +277,7 @@ def force_beside_a_majority_also_makes_logs_eventual_and_says_so(home):
         one, _, three = c.nodes
         c.lose(three)
         c.forget(three, "FORCE")
-        same("logs are eventual now" in one.log(), True)
+        assert "logs are eventual now" in one.log()
         check_is_an_ordinary_pair(c)
 
 
@@ -352,7 +352,7 @@ class LostTail:
     def check_read(self, node):
         status = node.ask("GET", f"/safe/key/{self.cluster.written[-1]}", None, self.cluster.admin).status
         if status not in (200, 503):
-            raise Failure(f"{node.name} answers {status} to a strong read of an acknowledged write")
+            raise AssertionError(f"{node.name} answers {status} to a strong read of an acknowledged write")
 
     def check_refusals(self, node):
         requests = [
@@ -360,7 +360,7 @@ class LostTail:
             lambda: self.cluster.try_put(node, "safe/late", 1),
             lambda: self.cluster.try_append(node, "inbox/late"),
         ]
-        same((node.name, together(lambda request: request(), requests)[1:]), (node.name, [503, 503]))
+        assert (node.name, together(lambda request: request(), requests)[1:]) == (node.name, [503, 503])
 
     def await_refusals(self):
         def names_the_damage(node):
@@ -383,7 +383,7 @@ class LostTail:
         nodes = self.cluster.nodes
         # If the two could elect no leader, NATS heals by itself beside the third.
         self.cluster.await_whole()
-        same([node.name for node in nodes if "status=removed" in node.log()], [])
+        assert [node.name for node in nodes if "status=removed" in node.log()] == []
 
 
 def check_recovers(home, damage=None, stop=Member.kill, kills_intact=False):
@@ -464,7 +464,7 @@ def a_recovery_keeps_logs_that_a_lagging_member_overwrites_and_revives_no_delete
         tail.bring_back_intact()
         tail.await_recovery()
         check_logs_go_on(c, logs)
-        same([c.entries(node, "inbox/erased") for node in c.nodes], [None] * 3)
+        assert [c.entries(node, "inbox/erased") for node in c.nodes] == [None] * 3
 
 
 @case(added_by="long")
@@ -477,7 +477,7 @@ def only_force_forgets_the_member_that_a_recovery_waits_for(home):
         c.lose(tail.intact)
         for node in c.nodes:
             if "FORCE" not in (error := refused(node, "CLUSTER", "FORGET", tail.intact.name)):
-                raise Failure(f"FORGET was refused with: {error}")
+                raise AssertionError(f"FORGET was refused with: {error}")
         c.forget(tail.intact, "FORCE")
         c.settle()
         for node in c.nodes:
@@ -571,7 +571,7 @@ def appends_resume_after_two_disks_were_full_one_after_the_other(home):
         with Writers(c.nodes, lambda node, _: c.try_append(node) == 201) as writers:
             writers.await_more(1)
         if MEASURING and writers.longest_pause_s() > RESUME_S:
-            raise Failure(f"appends resumed after {writers.longest_pause_s():.1f} s")
+            raise AssertionError(f"appends resumed after {writers.longest_pause_s():.1f} s")
         c.await_whole()
 
 
@@ -599,7 +599,7 @@ def no_status_is_well_while_flipped_raft_snapshots_stall_one_nats(home):
         _, damaged, other = c.nodes
         damaged.drain()
         snapshots = [path for path in files_of(damaged.directory, "raft-snapshot") if "/S-" in path]
-        same(bool(snapshots), True)
+        assert snapshots
         for path in snapshots:
             flip(path, 0.5)
         check_nobody_is_well(c.nodes, damaged.start())
@@ -623,13 +623,13 @@ def check_directory(directory):
         [binary(), "check", directory], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=PATIENCE_S
     )
     if result.returncode != 1:
-        raise Failure(f"check ended with {result.returncode}, and said: {result.stdout}")
+        raise AssertionError(f"check ended with {result.returncode}, and said: {result.stdout}")
     return result.stdout
 
 
 def check_advises_replacement(text):
     if "empty --dir" not in text or "backup" in text or "--repair" in text:
-        raise Failure(f"a member gets this advice: {text}")
+        raise AssertionError(f"a member gets this advice: {text}")
 
 
 @contextmanager
@@ -641,7 +641,7 @@ def needs_replacement(c, file=""):
         yield node
         report = check_directory(node.directory)
         if file not in report.replace(node.directory, ""):
-            raise Failure(f"check does not name the file: {report}")
+            raise AssertionError(f"check does not name the file: {report}")
         check_advises_replacement(report)
         node.start().ends_with("empty --dir")
         check_advises_replacement(node.log().splitlines()[-1])
@@ -717,15 +717,15 @@ def a_single_node_with_a_damaged_journal_is_told_to_restore_or_repair(home):
     with Node(binary(), home + "/data", "--fsync", "always", shards=1).wait_ready() as node:
         token = node.ask("POST", "/auth/ada", {"secret": "a secret"}).json["token"]
         for key in range(50):
-            same(node.ask("PUT", f"/notes/key/note{key}", {"value": 1}, token).status, 201)
+            assert node.ask("PUT", f"/notes/key/note{key}", {"value": 1}, token).status == 201
         node.kill()
         flip_record(node, "note10")
         report = check_directory(node.directory)
         node.start()
-        same(node.process.wait(PATIENCE_S), 1)
+        assert node.process.wait(PATIENCE_S) == 1
         for text in report, node.log().splitlines()[-1]:
             if "backup" not in text or "--repair" not in text or "empty --dir" in text:
-                raise Failure(f"a single node gets this advice: {text}")
+                raise AssertionError(f"a single node gets this advice: {text}")
 
 
 # Eventual writes and agreed logs
@@ -807,7 +807,7 @@ def check_audit_keeps_the_last_copy(c, has_it):
     def is_mended():
         holder.redis("CLUSTER", "AUDIT")
         if not has_it(holder):
-            raise Failure("the audit has deleted the only copy")
+            raise AssertionError("the audit has deleted the only copy")
         return all(map(has_it, others))
 
     holder, *others = c.nodes

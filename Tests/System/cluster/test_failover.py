@@ -23,7 +23,7 @@ sys.path[0] += "/.."
 from cluster.pauses import FAULTS, StrongCluster, Writers
 from cluster.promises import await_minority
 from cluster.strong import Histories, Strong
-from harness import MEASURING, SEED, Failure
+from harness import MEASURING, SEED
 from harness.faults import HANG, Faults
 from harness.limits import limited
 from harness.members import Member, enter_own_network, eventually
@@ -96,7 +96,7 @@ def seconds_of(work):
 
 def check_at_most(seconds, bound, what):
     if seconds > bound:
-        raise Failure(f"{what} took {seconds:.2f} s, more than {bound} s")
+        raise AssertionError(f"{what} took {seconds:.2f} s, more than {bound} s")
 
 
 # A dead leader
@@ -113,9 +113,9 @@ def strong_writes_go_on_after_an_early_election(s):
     pause_s = median(cluster.fail_over(Member.kill).strong_s for _ in range(7 if MEASURING else 1))
     print(f"strong writes paused for {pause_s:.2f} s")
     if logged() == before:
-        raise Failure("no early election was logged")
+        raise AssertionError("no early election was logged")
     if not early_elections(s.nodes):
-        raise Failure("no early election was counted")
+        raise AssertionError("no early election was counted")
     if MEASURING:
         check_at_most(pause_s, 1.3, "the median failover")
 
@@ -130,12 +130,12 @@ def elect_by_hand(raft, leader, followers):
     leader.signal_engine(signal.SIGSTOP)
     eventually(lambda: is_stopped(leader.engine_pid()), "the engine does not stop")
     votes = raft.request_votes(followers[0], term, old["id"], count=2)
-    same({vote.voter: vote.is_granted for vote in votes}, dict.fromkeys(old["peers"], False))
+    assert {vote.voter: vote.is_granted for vote in votes} == dict.fromkeys(old["peers"], False)
     for state in map(raft.state, followers):
-        same(state["quorum_needed"], 2)
+        assert state["quorum_needed"] == 2
         # From this a node knows that the follower will campaign soon.
         if state["term"] < term or state.get("leader") == old["id"]:
-            raise Failure(f"a follower keeps its old term or leader: {state}")
+            raise AssertionError(f"a follower keeps its old term or leader: {state}")
     eventually(lambda: raft.has_leader_after(term, followers), "the engines elect no leader")
     leader.signal_engine(signal.SIGCONT)
 
@@ -220,7 +220,7 @@ def a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(s):
     check_at_most(read_s, 0.1 if MEASURING else 5, "the refusal of a read")
     with cluster.writers([leader, follower]) as writers:
         writers.await_more()
-    same(early_elections([alone]), before)
+    assert early_elections([alone]) == before
     alone.cut([leader, follower], "del")
     cluster.settle()
     cluster.check_nothing_lost(writers)
@@ -247,7 +247,7 @@ def check_no_write_without_the_leader(s, wipe):
             term = eventually(lambda: cluster.raft.state(stale), "the stale engine does not answer")["term"]
             cluster.raft.request_votes(stale, term + 1, candidate, count=1)
             time.sleep(LATE_ELECTION_S_MAX)
-            same(writers.acknowledged, set())
+            assert writers.acknowledged == set()
         stale.cut([leader], "del")
         leader.start()
         writers.await_more()
@@ -280,7 +280,7 @@ def writes_without_election(cluster, rest_s):
         yield writers
         writers.await_more()
     print(f"{len(writers.acknowledged)} writes, and the longest pause took {writers.longest_pause_s():.2f} s")
-    same(counts(), before)
+    assert counts() == before
     cluster.check_nothing_lost(writers)
 
 
@@ -296,7 +296,7 @@ def a_leader_with_some_syncs_of_400_ms_keeps_its_term(s):
             writers.await_more()
             disk.stall(0.4)
     if writers.longest_pause_s() < 0.3:
-        raise Failure("the stalls did not reach the leader's engine")
+        raise AssertionError("the stalls did not reach the leader's engine")
 
 
 @case(added_by="long")
@@ -384,13 +384,13 @@ def a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox(s):
         for number in range(100_000):
             redis("SET", f"key{number % 50}", f"{number:03000}")
     if (peak_mib := stalled.peak_mib()) > 200:
-        raise Failure(f"the node took {peak_mib} MiB")
+        raise AssertionError(f"the node took {peak_mib} MiB")
     faults.disarm("cluster_sync")
     for node in others:
         node.start()
     cluster.settle()
     last = stalled.redis("GET", "key49")
-    same(int(last), 99_999)
+    assert int(last) == 99_999
     for node in others:
         eventually(lambda: node.redis("GET", "key49") == last, "a write from the stall is not replicated")
 
@@ -405,8 +405,8 @@ def only_the_stalled_node_is_blamed_as_behind(s):
         for witness, healthy in itertools.permutations(others):
             # A healthy node that the stall holds back would reach the limit a few syncs later.
             eventually(lambda: lag_ms(witness, stalled) > BEHIND_MS + 5000, "the stalled node does not lag")
-            same(eventually(lambda: blamed_by(witness), "nobody is behind"), [stalled.name])
-            same(lag_ms(witness, healthy) < BEHIND_MS, True)
+            assert eventually(lambda: blamed_by(witness), "nobody is behind") == [stalled.name]
+            assert lag_ms(witness, healthy) < BEHIND_MS
     eventually(lambda: not any(map(blamed_by, s.nodes)), "a node stays behind")
 
 

@@ -54,7 +54,7 @@ from cluster.logs import Appender, Appends
 from cluster.promises import BRIEF, LONG, MEASURED, settle
 from cluster.spread import SPREAD, Mover, map_of, spread_databases
 from cluster.strong import Histories, Strong
-from harness import SEED, Failure
+from harness import SEED
 from harness.listeners import Stream
 from harness.members import PATIENCE_S, Member, Redis, enter_own_network, eventually, together
 from harness.resp import Refusal
@@ -173,7 +173,7 @@ class Subscriber:
     def run(self):
         while True:
             with (
-                suppress(OSError, Failure),
+                suppress(OSError, AssertionError),
                 closing(
                     Stream(
                         self.node,
@@ -211,9 +211,9 @@ class Subscriber:
                 if self.values.get(key) != (value and int(value))
             ]
 
-        with suppress(Failure):
+        with suppress(AssertionError):
             eventually(lambda: not wrong(), "")
-        same((self.node.name, wrong(), self.repeated), (self.node.name, [], []))
+        assert (self.node.name, wrong(), self.repeated) == (self.node.name, [], [])
 
 
 def cut_power(writers, nodes, seconds):
@@ -323,8 +323,8 @@ def compare(nodes, writers, subscribers):
 
     try:
         eventually(agree, "")
-    except Failure:
-        raise Failure(f"{len(wrong)} keys are wrong: {wrong[:5]}") from None
+    except AssertionError:
+        raise AssertionError(f"{len(wrong)} keys are wrong: {wrong[:5]}") from None
     for subscriber in subscribers:
         subscriber.check(keys)
     for node in nodes:
@@ -333,7 +333,7 @@ def compare(nodes, writers, subscribers):
             f"the engine does not store the changes of {node.name}",
         )
     counts = sorted(together(lambda node: node.redis("INCR", "rounds"), nodes * 3))
-    same(counts, list(range(counts[0], counts[0] + 3 * len(nodes))))
+    assert counts == list(range(counts[0], counts[0] + 3 * len(nodes)))
 
 
 def faults_strike_in_rounds(nodes):

@@ -29,7 +29,7 @@ from statistics import median
 sys.path[0] += "/.."
 from cluster.inboxes import BACKEND, Inbox, connect, now, read_log, spawn
 from cluster.promises import await_minority, log_in
-from harness import MEASURING, SEED, Failure
+from harness import MEASURING, SEED
 from harness.balancer import balancer
 from harness.faults import HANG, Faults
 from harness.listeners import SIGNING_KEY
@@ -172,11 +172,11 @@ class Scene(ExitStack):
 
         try:
             eventually(lambda: not any(late()), what)
-        except Failure:
+        except AssertionError:
             for inbox in list(late())[:EXAMPLES_MAX]:
                 at = [node.name for node in self.nodes if inbox.name in self.followed_at([node])]
                 print(f"inbox {inbox.name}, followed at {at}: {inbox.story(len(inbox.got), self.zero)}")
-            raise Failure(f"{len(list(late()))} devices got {what}") from None
+            raise AssertionError(f"{len(list(late()))} devices got {what}") from None
 
     def followed_at(self, nodes):
         """The names of the inboxes whose devices are connected to these nodes."""
@@ -388,7 +388,7 @@ def each_device_gets_each_notification_once_and_in_order(s):
     check_logs(s)
     check_waits(s, periods)
     if s.failures:
-        raise Failure(f"{len(s.failures)} checks failed. The first: {s.failures[0]}")
+        raise AssertionError(f"{len(s.failures)} checks failed. The first: {s.failures[0]}")
 
 
 option("--brief", action="store_true", help=f"{BRIEF_DEVICES} devices, short faults, and no rest between them")

@@ -57,7 +57,7 @@ class Scene(ExitStack):
         # On a busy machine a node may be unready for a moment.
         eventually(lambda: command(source, "backup", path).returncode == 0, "no backup")
         source.refuse_lines("a transaction has not ended", "the backup found no cut")
-        same(command(target, "restore", path, target.directory).returncode, 0)
+        assert command(target, "restore", path, target.directory).returncode == 0
         return target
 
 
@@ -77,7 +77,7 @@ def await_line(node, text):
 
 def await_waiting(node, *awaited):
     await_line(node, f"waiting for nodes addr={','.join(one.address for one in awaited)} ")
-    same([node.ask("GET", path).status for path in ("/health", "/ready", "/default/key/gate")], [200, 503, 503])
+    assert [node.ask("GET", path).status for path in ("/health", "/ready", "/default/key/gate")] == [200, 503, 503]
 
 
 def await_cluster(nodes, addresses=None):
@@ -146,7 +146,7 @@ def check_backups(s, sources, writers):
             for _, database, prefix in writers:
                 redis("SELECT", database)
                 numbers = {int(value) for value in redis("MGET", *keys_of(prefix))}
-                same((prefix, numbers), (prefix, {max(numbers)}))
+                assert (prefix, numbers) == (prefix, {max(numbers)})
         node.kill()
 
 
@@ -171,7 +171,7 @@ def the_first_node_waits_for_all_and_never_founds_a_second_cluster(s):
     together(Member.start, [second, third])
     await_cluster(nodes)
     eventually(lambda: first.redis("GET", "gate") == "B44", "the node lacks the cluster's records")
-    same(first.log().count("founding a cluster"), 1)
+    assert first.log().count("founding a cluster") == 1
 
 
 @case
@@ -192,7 +192,7 @@ def any_member_gives_whole_transactions_and_the_problems_of_all(s):
     eventually(
         lambda: re.search(rf"On {third.address}: .*\(backup_overdue", first.status()), "the status lacks the problem"
     )
-    same(command(first, "status").returncode, 1)
+    assert command(first, "status").returncode == 1
     eventually(lambda: command(third, "backup", s.home + "/new.backup").returncode == 0, "no backup")
     eventually(lambda: "backup_overdue" not in first.status(), "the problem stays")
 
@@ -226,7 +226,7 @@ def the_others_join_a_restored_node_wherever_the_list_names_it(s):
     s.restore(old, third)
     together(Member.start, nodes)
     await_cluster(nodes)
-    same(first.redis("GET", "gate"), "B44")
+    assert first.redis("GET", "gate") == "B44"
     second.wipe()
     s.restore(old, second).start().ends_with("already has records")
 
@@ -252,7 +252,7 @@ def a_single_node_grows_by_the_list_and_all_nodes_move(s):
     moved = move(s, nodes)
     together(Member.start, moved)
     await_cluster(moved)
-    same([node.redis("GET", "gate") for node in moved], ["B44"] * 3)
+    assert [node.redis("GET", "gate") for node in moved] == ["B44"] * 3
 
 
 @case(mode="long")

@@ -14,7 +14,7 @@ sys.path[0] += "/.."
 from attacks.http2_talk import head, preface
 from cluster.pauses import StrongCluster, Writers
 from cluster.promises import is_down
-from harness import Failure, ftp
+from harness import ftp
 from harness.channels import APP, PATH, Client, call, trigger
 from harness.faults import HANG, Faults
 from harness.http1 import Connection, Link, request
@@ -68,12 +68,12 @@ def publish(node, value=1, key="room"):
 def watch(is_well, what):
     for _ in range(WATCH_S * 10):
         if not is_well():
-            raise Failure(what)
+            raise AssertionError(what)
         time.sleep(0.1)
 
 
 def check_closed(subscriber):
-    same(subscriber.socket.recv(1), b"")
+    assert subscriber.socket.recv(1) == b""
 
 
 class Listeners:
@@ -94,29 +94,29 @@ class Listeners:
             # In a spread table, a change of the replica gives `reset`.
             while (got := listener.event()["event"]) == "reset":
                 pass
-            same(got, name)
+            assert got == name
 
     def check_served_by(self, node):
-        same(publish(node), 202)
+        assert publish(node) == 202
         trigger(node, "news")
         node.redis("PUBLISH", "news", "hello")
         self.check_served()
 
     def check_served(self):
         self.check_event("Published")
-        same(self.pusher.next()[0], "news")
-        same(self.redis.reply()[-1], "hello")
+        assert self.pusher.next()[0] == "news"
+        assert self.redis.reply()[-1] == "hello"
 
     def check_dismissed(self):
         self.check_event("bye")
-        same(self.log.event()["event"], "bye")
-        same(self.socket.receive(), 1001)
-        same(self.pusher.next(), 4100)
+        assert self.log.event()["event"] == "bye"
+        assert self.socket.receive() == 1001
+        assert self.pusher.next() == 4100
         check_closed(self.redis)
 
     def check_told_of_gap(self):
         self.check_event("lagged")
-        same(self.pusher.next(), 4100)
+        assert self.pusher.next() == 4100
         check_closed(self.redis)
 
 
@@ -134,14 +134,14 @@ def read_to_end(link):
 
 def check_turns_clients_away(node, reason):
     eventually(lambda: reason in why_not_ready(node), f"/ready does not say '{reason}'")
-    same(is_down(node, "SUBSCRIBE", "news"), True)
-    same(publish(node), 503)
-    same(call(node, "events", {"channel": "news", "name": "news", "data": ""}).status, 503)
-    same(is_down(node, "PUBLISH", "news", "hello"), True)
-    same(Stream(node, "/chat/subscribe/room", ADMIN).message(), None)
-    same(b"retry:" in read_to_end(http2_streams(node, 1)), True)
-    same(Socket(node, ADMIN).receive(), 1001)
-    same(Socket(node, path=PATH).receive(), 4100)
+    assert is_down(node, "SUBSCRIBE", "news") is True
+    assert publish(node) == 503
+    assert call(node, "events", {"channel": "news", "name": "news", "data": ""}).status == 503
+    assert is_down(node, "PUBLISH", "news", "hello") is True
+    assert Stream(node, "/chat/subscribe/room", ADMIN).message() is None
+    assert b"retry:" in read_to_end(http2_streams(node, 1))
+    assert Socket(node, ADMIN).receive() == 1001
+    assert Socket(node, path=PATH).receive() == 4100
     node.expect(503, "GET", "/chat/log/log?offset=now&live=long-poll", None, ADMIN)
 
 
@@ -157,7 +157,7 @@ def a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(s):
     others[0].expect(200, "GET", "/hooks", None, alice)
     listeners.check_dismissed()
     check_turns_clients_away(alone, "fewer than half")
-    same(alone.expect(503, "POST", "/chat/append/log", {"value": 1}, ADMIN).headers.get("connection"), "close")
+    assert alone.expect(503, "POST", "/chat/append/log", {"value": 1}, ADMIN).headers.get("connection") == "close"
     alone.expect(201, "PUT", "/chat/key/plain", {"value": 1}, ADMIN)
     alone.expect(200, "GET", "/chat/key/plain", None, ADMIN)
     alone.cut(others, "del")
@@ -180,7 +180,7 @@ def one_end_of_a_broken_link_lets_its_clients_go(s):
     listeners = {node: Listeners(node) for node in (one, two)}
     one.cut([two])
     for node in one, two:
-        same(publish(node, key="other"), 202)
+        assert publish(node, key="other") == 202
     chosen, other = await_choice(one, two)
     listeners[chosen].check_dismissed()
     check_turns_clients_away(chosen, "link")
@@ -202,7 +202,7 @@ def the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_nodes(s):
     chosen, other = await_choice(leader, follower)
     print("the leader was chosen" if chosen is leader else "the follower was chosen")
     watch(lambda: is_ready(other) and is_ready(witness) and not is_ready(chosen), "the choice changes")
-    same(watcher.heard(), [("pusher_internal:member_removed", "presence-room", {"user_id": chosen.name})])
+    assert watcher.heard() == [("pusher_internal:member_removed", "presence-room", {"user_id": chosen.name})]
     leader.cut([follower], "del")
     await_all(nodes)
 
@@ -261,20 +261,20 @@ def a_wiped_node_serves_only_its_operator(s):
     eventually(lambda: wiped.metric("streams_open") == 1201, "the streams do not open")
     files = ftp.connect(wiped, "admin", ADMIN, host=wiped.host)
     other.signal(signal.SIGCONT)
-    same({read_to_end(link).count(b"event: bye") for link in links}, {100})
+    assert {read_to_end(link).count(b"event: bye") for link in links} == {100}
     eventually(lambda: wiped.metric("streams_open") == 0, "a stream stays open")
-    same(poll.read().status, 204)
+    assert poll.read().status == 204
     files.putcmd("MKD folder")
-    same(files.getline()[:3], "421")
+    assert files.getline()[:3] == "421"
     check_turns_clients_away(wiped, "runs alone")
     for path in "/chat/key/early", "/chat/keys", "/hooks", "/v1/kv/key":
         wiped.expect(503, "GET", path, None, ADMIN)
     wiped.expect(503, "GET", "/chat/key/early")
     wiped.expect(503, "POST", "/chat/append/log", {"value": 1}, ADMIN)
-    same([is_down(wiped, "GET", "key"), is_down(wiped, "SET", "key", 1)], [True, True])
+    assert [is_down(wiped, "GET", "key"), is_down(wiped, "SET", "key", 1)] == [True, True]
     for path in "/health", "/metrics", "/admin/problems":
         wiped.expect(200, "GET", path, None, ADMIN)
-    same("a cluster lists its address" in wiped.status(), True)
+    assert "a cluster lists its address" in wiped.status()
 
 
 @case(added_by="long")
@@ -283,7 +283,7 @@ def a_single_node_serves_again_when_no_cluster_expects_a_member_there(s):
     wiped.wipe()
     check_turns_clients_away(wiped.start(), "runs alone")
     other.kill()
-    same(publish(wiped.wait_ready()), 202)
+    assert publish(wiped.wait_ready()) == 202
 
 
 def check_keeps_its_listeners(node, victims):
@@ -317,12 +317,12 @@ def listeners_hear_of_a_lost_last_message(s):
     # It takes the message with it, and no later one reveals the gap.
     sender.signal_engine(signal.SIGSTOP)
     eventually(lambda: sender.hears() == 1, "the engine does not stop")
-    same(publish(sender), 202)
+    assert publish(sender) == 202
     sender.signal_engine(signal.SIGKILL)
     listeners.check_told_of_gap()
     eventually(lambda: "published messages missed" in receiver.log(), "the gap is not logged")
     eventually(lambda: receiver.ask("POST", "/chat/append/log", {"value": 1}, ADMIN).status == 201, "no append works")
-    same(listeners.log.event()["event"], "Appended")
+    assert listeners.log.event()["event"] == "Appended"
 
 
 @case(added_by="long")
@@ -334,7 +334,7 @@ def listeners_of_a_spread_cluster_hear_of_a_lost_last_message(s):
     listeners.check_served_by(others[0])
     receiver.signal_engine(signal.SIGSTOP)
     eventually(lambda: all(node.hears() == 4 for node in others), "the engine does not stop")
-    same(publish(others[0]), 202)
+    assert publish(others[0]) == 202
     receiver.signal_engine(signal.SIGKILL)
     listeners.check_told_of_gap()
 
@@ -352,7 +352,7 @@ def joins_and_clean_restarts_alarm_no_listener(s):
         new = s.add(first)
         Listeners(new).check_served_by(new)
         listeners.check_served()
-    same([node.name for node in [*nodes, new] if "published messages missed" in node.log()], [])
+    assert [node.name for node in [*nodes, new] if "published messages missed" in node.log()] == []
 
 
 HAS_NETWORK = enter_own_network()

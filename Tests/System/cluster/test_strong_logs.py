@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, contextmanager
 sys.path[0] += "/.."
 from cluster.pauses import Writers
 from cluster.promises import await_minority, log_in, settle
-from harness import Failure, until
+from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN, PATIENCE_S, Member, Redis, enter_own_network, eventually, together
@@ -98,8 +98,8 @@ class Cluster(ExitStack):
             writers.await_more()
         self.append(nodes[0], topic, "end")
         found = self.entries(nodes[0], topic)
-        same(sorted(writers.acknowledged - set(found)), [])
-        same(len(found), len(set(found)))
+        assert sorted(writers.acknowledged - set(found)) == []
+        assert len(found) == len(set(found))
         self.await_entries(topic, found)
 
 
@@ -117,19 +117,19 @@ def refusal(redis, *words):
         reply = redis(*words)
     except Refusal as error:
         return str(error)
-    raise Failure(f"{words} was answered {reply}")
+    raise AssertionError(f"{words} was answered {reply}")
 
 
 def names_the_rule(redis, *words):
     if RULE not in (error := refusal(redis, *words)):
-        raise Failure(f"{words} was refused with: {error}")
+        raise AssertionError(f"{words} was refused with: {error}")
 
 
 @case(shared=three_nodes)
 def only_the_databases_of_redis_begin_with_eventual_logs(c):
     node = c.nodes[0]
     for table, rule in [("default", "eventual"), ("db15", "eventual"), ("db16", "strong"), ("inbox", "strong")]:
-        same(node.expect(200, "PUT", "/" + table, {}, c.admin).json["logs"], rule)
+        assert node.expect(200, "PUT", "/" + table, {}, c.admin).json["logs"] == rule
     node.expect(400, "PUT", "/inbox", {"logs": "fast"}, c.admin)
 
 
@@ -137,9 +137,9 @@ def only_the_databases_of_redis_begin_with_eventual_logs(c):
 def a_retry_on_another_node_gets_the_first_answer(c):
     for topic in ["inbox/retried", "default/retried"]:
         answers = [c.try_append(node, topic, 1, "k") for node in c.nodes]
-        same([answer.headers.get("idempotent-replayed") for answer in answers], [None, "true", "true"])
-        same({(answer.status, answer.body) for answer in answers}, {(201, answers[0].body)})
-        same(c.try_append(c.nodes[1], topic, 2, "k").status, 409)
+        assert [answer.headers.get("idempotent-replayed") for answer in answers] == [None, "true", "true"]
+        assert {(answer.status, answer.body) for answer in answers} == {(201, answers[0].body)}
+        assert c.try_append(c.nodes[1], topic, 2, "k").status == 409
         c.await_entries(topic, [1])
 
 
@@ -167,10 +167,10 @@ def pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
                     for method, route, _ in steps
                 )
             )
-            same([http.read().status for _ in steps], [status for *_, status in steps])
+            assert [http.read().status for _ in steps] == [status for *_, status in steps]
             operations = [{"op": "append", "value": 1}, {"op": "delete"}, {"op": "get"}]
             replies = socket.pipeline(*[{"table": "ordered", "key": key, **one} for one in operations])
-            same([reply["status"] for reply in replies], [201, 200, 404])
+            assert [reply["status"] for reply in replies] == [201, 200, 404]
             replies = redis.pipeline(
                 ("XADD", key, "1-1", "n", 1),
                 ("XADD", key, "1-2", "n", 2),
@@ -183,7 +183,7 @@ def pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
                 ("SET", key, "plain"),
                 ("GET", key),
             )
-            same(replies, ["1-1", "1-2", 2, 1, 4_000_000_000, 1, 0, "1-1", "OK", "plain"])
+            assert replies == ["1-1", "1-2", 2, 1, 4_000_000_000, 1, 0, "1-1", "OK", "plain"]
 
 
 @case(shared=three_nodes)
@@ -195,16 +195,16 @@ def refused_appends_to_a_counter_lose_none_of_its_increments(c):
     c.redis(c.nodes[0], "counters")("SET", "n", 0)
     settle(c.nodes)
     with Writers(c.nodes, lambda node, _: c.try_append(node, "counters/n", 1).status == 409, rest_s=0):
-        same(sorted(sum(together(count, c.nodes), [])), list(range(1, 301)))
+        assert sorted(sum(together(count, c.nodes), [])) == list(range(1, 301))
 
 
 @case(shared=three_nodes)
 def what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
     redis = c.redis(c.nodes[0], "streams")
-    same(redis.pipeline(("SET", "plain", 1), ("FLUSHDB",), ("EXISTS", "plain")), ["OK", "OK", 0])
-    same(redis.pipeline(("MULTI",), ("XADD", "s", "1-1", "n", 1), ("EXPIRE", "s", 1000), ("EXEC",))[-1], ["1-1", 1])
+    assert redis.pipeline(("SET", "plain", 1), ("FLUSHDB",), ("EXISTS", "plain")) == ["OK", "OK", 0]
+    assert redis.pipeline(("MULTI",), ("XADD", "s", "1-1", "n", 1), ("EXPIRE", "s", 1000), ("EXEC",))[-1] == ["1-1", 1]
     redis("XGROUP", "CREATE", "s", "group", 0)
-    same(len(redis("XREADGROUP", "GROUP", "group", "me", "STREAMS", "s", ">")), 1)
+    assert len(redis("XREADGROUP", "GROUP", "group", "me", "STREAMS", "s", ">")) == 1
     redis("SADD", "set", 1)
     for words in [
         ("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">"),
@@ -222,9 +222,9 @@ def what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
         names_the_rule(redis, *words)
     redis.pipeline(("MULTI",), ("XADD", "s", "*", "n", 1), ("INCR", "{s}count"))
     names_the_rule(redis, "EXEC")
-    same(redis.pipeline(("XLEN", "s"), ("SCARD", "set"), ("EXISTS", *KEYS)), [1, 1, 0])
+    assert redis.pipeline(("XLEN", "s"), ("SCARD", "set"), ("EXISTS", *KEYS)) == [1, 1, 0]
     c.set_rule("streams", "eventual")
-    same(redis("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">"), None)
+    assert redis("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">") is None
 
 
 @case(shared=three_nodes)
@@ -234,7 +234,7 @@ def logs_are_deleted_by_prefix_and_trimmed_by_age(c):
         c.append(node, f"old/gone-{key}", 1)
     node.expect(201, "PUT", "/old/key/gone-plain", {"value": 1}, c.admin)
     c.append(node, "old/aging?keep_for=100ms", 1)
-    same(node.expect(200, "DELETE", "/old/keys?prefix=gone", None, c.admin).json, {"deleted": len(KEYS) + 1})
+    assert node.expect(200, "DELETE", "/old/keys?prefix=gone", None, c.admin).json == {"deleted": len(KEYS) + 1}
     for key in KEYS:
         c.await_entries(f"old/gone-{key}", None)
     c.await_entries("old/aging", [])
@@ -251,7 +251,7 @@ def an_append_to_a_fork_that_is_being_copied_is_not_lost(c):
         http.send(request("PUT", "/forks/log/fork", None, c.admin, ["Stream-Forked-From: /forks/log/source"]))
         until(lambda: redis("EXISTS", "fork"), "the fork does not begin", pause=0)
         c.append(node, "forks/fork", "mine")
-        same(http.read().status, 201)
+        assert http.read().status == 201
     c.await_entries("forks/fork", [*source, "mine"])
 
 
@@ -261,7 +261,7 @@ def entries_that_keep_has_dropped_do_not_fill_the_quota(c):
     sizes = range(100_000, 100_060)
     with closing(Connection(c.nodes[0], PATIENCE_S)) as http:
         http.send(b"".join(request("POST", "/kept/append/k?keep=1", {"value": "x" * size}, alice) for size in sizes))
-        same({http.read().status for _ in sizes}, {201})
+        assert {http.read().status for _ in sizes} == {201}
 
 
 @case(shared=three_nodes)
@@ -290,7 +290,7 @@ def an_append_sends_its_entry_and_not_the_head(c):
             http.send(
                 b"".join(request("POST", f"/sent/append/{log}", {"value": value}, c.admin) for log in range(count))
             )
-            same({http.read().status for _ in range(count)}, {201})
+            assert {http.read().status for _ in range(count)} == {201}
         last = c.append(c.nodes[0], "sent/last", 0)
         eventually(lambda: last in c.nodes[1].ask("GET", "/sent/key/last").body.decode(), "the appends do not arrive")
         return c.nodes[1].received()
@@ -299,7 +299,9 @@ def an_append_sends_its_entry_and_not_the_head(c):
     with_heads = append_to_each("x" * 3000)
     with_entries = append_to_each("x" * 10)
     if not 10 * count < with_entries - with_heads < 1500 * count:
-        raise Failure(f"another node received {(with_entries - with_heads) // count} bytes for each short append")
+        raise AssertionError(
+            f"another node received {(with_entries - with_heads) // count} bytes for each short append"
+        )
 
 
 @case(shared=three_nodes)
@@ -343,8 +345,8 @@ def a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
                 )
             alone.expect(503, "POST", "/inbox/store", {key: 2}, c.admin)
             for words in [("XADD", key, "*", "n", 2), ("XTRIM", key, "MAXLEN", 0), ("SET", key, 2), ("DEL", key)]:
-                same(refusal(redis, *words).split()[0], "CLUSTERDOWN")
-            same(c.entries(alone, f"inbox/{key}"), [1])
+                assert refusal(redis, *words).split()[0] == "CLUSTERDOWN"
+            assert c.entries(alone, f"inbox/{key}") == [1]
         alone.expect(503, "DELETE", "/inbox/keys?prefix=", None, c.admin)
         names_the_rule(redis, "FLUSHDB")
         alone.expect(201, "PUT", "/inbox/key/plain", {"value": 2}, c.admin)
@@ -354,7 +356,7 @@ def a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
         offset = c.append(one, "inbox/renewed?ttl=2h", 2)
         alone.expect(503, "GET", f"/inbox/log/renewed?offset={offset}", None, c.admin)
         with closing(Stream(alone, f"/inbox/subscribe/renewed?from={offset}", c.admin)) as stream:
-            same([name for name, _ in iter(stream.message, None) if name != "bye"], [])
+            assert [name for name, _ in iter(stream.message, None) if name != "bye"] == []
 
         # The node can't know that this key holds a log. Its write is lost.
         c.append(one, "inbox/contested", 1)
@@ -379,13 +381,13 @@ def a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
         redis = c.redis(nodes[0], 0)
         for number in range(600):
             redis("SET", number, "x" * 100_000)
-        same(redis("EXISTS", "cached"), 0)
+        assert redis("EXISTS", "cached") == 0
         c.await_entries("inbox/joined", entries)
         stored = (
             next(n for n in itertools.count(1) if c.try_append(nodes[0], "inbox/full", "x" * 200_000, n).status == 507)
             - 1
         )
-        same(c.try_append(nodes[0], "inbox/full", "x" * 200_000, stored).headers.get("idempotent-replayed"), "true")
+        assert c.try_append(nodes[0], "inbox/full", "x" * 200_000, stored).headers.get("idempotent-replayed") == "true"
 
 
 @case(added_by="long")
@@ -411,10 +413,9 @@ def logs_and_their_idempotency_keys_move_with_their_groups(home):
         )
         for node in c.nodes:
             answers = [c.try_append(node, f"inbox/{log}", 1, "k") for log in range(40)]
-            same(
-                [(answer.json, answer.headers.get("idempotent-replayed")) for answer in answers],
-                [(one, "true") for one in first],
-            )
+            assert [(answer.json, answer.headers.get("idempotent-replayed")) for answer in answers] == [
+                (one, "true") for one in first
+            ]
 
 
 HAS_NETWORK = enter_own_network()

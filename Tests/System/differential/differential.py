@@ -11,7 +11,7 @@ import time
 import more
 import searches
 import streams
-from harness import Failure
+
 from harness.resp import Redis
 from harness.run import same
 from scripts import SCRIPTS
@@ -725,7 +725,7 @@ def compare(servers, count, seed):
     has_fields = redis.ask([b"COMMAND", b"INFO", b"hexpire"]) != [None]
     if not has_fields:
         if names := unknown(ours):
-            raise Failure(f"these commands are never compared: {names}")
+            raise AssertionError(f"these commands are never compared: {names}")
         different += converse(servers)
         different += searches.compare(r, redis, ours, count // 5)
     for text in [] if has_fields else SCRIPTS:
@@ -748,7 +748,7 @@ def compare(servers, count, seed):
         try:
             other = ours.reply()
         except OSError as failure:
-            raise Failure(
+            raise AssertionError(
                 f"{number}: {b' '.join(words)[:200]!r} was not answered; queued: {multi[-20:]!r:.2000}"
             ) from failure
         name = words[0].upper()
@@ -776,4 +776,4 @@ def compare(servers, count, seed):
                 shown += 1
                 print(f"{number}: {b' '.join(words)[:200]!r}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
     print(f"{count} commands, seed {seed}: {different} replies differ")
-    same(different, 0)
+    assert different == 0

@@ -9,7 +9,7 @@ import json
 import random
 
 from differential import Connection, is_alike
-from harness import Failure
+
 
 #: From 500 members on, most commands of `long_command` run in slices.
 SIZES = [500, 1000, 2000]
@@ -162,10 +162,12 @@ def in_script_in_multi(server, lines, tag):
 def compare_replies(both, send, lines, tag, what):
     expected, found = (send(server, lines, tag) for server in both)
     if len(found) != len(lines):
-        raise Failure(f"{what}: {len(lines)} commands were answered with {found!r:.300}")
+        raise AssertionError(f"{what}: {len(lines)} commands were answered with {found!r:.300}")
     for place, (line, one, other) in enumerate(zip(lines, expected, found)):
         if not is_alike(words_of(line, tag), one, other):
-            raise Failure(f"{what}: command {place}, {line:.100}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
+            raise AssertionError(
+                f"{what}: command {place}, {line:.100}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}"
+            )
 
 
 def compare(servers, rounds, seed):

@@ -24,7 +24,7 @@ from functools import partial
 sys.path += [sys.path[0] + "/..", sys.path[0] + "/../clients"]
 import pages
 import reference
-from harness import TOP, Failure
+from harness import TOP
 from harness.packages import installing
 from harness.run import Case, Skipped, main, options
 
@@ -37,7 +37,7 @@ def play(name):
             place, _, why = text.partition(": ")
             yield place, Skipped(why)
         else:
-            yield text, None if passed else Failure()
+            yield text, None if passed else AssertionError()
 
 
 # The samples and Chromium's driver need the packages that any run of the clients' tests installs.

@@ -29,31 +29,28 @@ def every_answer_is_as_described():
             [options.seconds, "--exclude-path-regex", f"subscribe$|subscribe/|^/ws$|{paths}"],
             ["15", "--include-path-regex", paths],
         ]
-        same(
-            [
-                subprocess.call(
-                    [
-                        PROGRAM,
-                        "--config-file",
-                        TOP + "/Tests/System/documentation/schemathesis.toml",
-                        "run",
-                        TOP + "/docs/reference/openapi.json",
-                        "--url",
-                        f"http://{ADDRESS}",
-                        "--checks",
-                        "all",
-                        "--header",
-                        f"Authorization: Bearer {token}",
-                        "--max-time",
-                        *words,
-                        *shlex.split(options.more),
-                    ],
-                    cwd=place.folder,
-                )
-                for words in runs
-            ],
-            [0, 0],
-        )
+        assert [
+            subprocess.call(
+                [
+                    PROGRAM,
+                    "--config-file",
+                    TOP + "/Tests/System/documentation/schemathesis.toml",
+                    "run",
+                    TOP + "/docs/reference/openapi.json",
+                    "--url",
+                    f"http://{ADDRESS}",
+                    "--checks",
+                    "all",
+                    "--header",
+                    f"Authorization: Bearer {token}",
+                    "--max-time",
+                    *words,
+                    *shlex.split(options.more),
+                ],
+                cwd=place.folder,
+            )
+            for words in runs
+        ] == [0, 0]
     finally:
         place.end()
 

@@ -20,7 +20,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 
 sys.path[0] += "/.."
 from attacks import http2_talk
-from harness import MEASURING, SEED, Failure, until
+from harness import MEASURING, SEED, until
 from harness.http1 import Connection, Link, request
 from harness.listeners import Stream
 from harness.members import ADMIN, Member, eventually
@@ -64,14 +64,14 @@ class User:
             if not asks or answer.status == 100:
                 http.send(body)
                 answer = http.read()
-        same((answer.status, answer.body if answer.status != status else path), (status, path))
+        assert (answer.status, answer.body if answer.status != status else path) == (status, path)
         return answer
 
     def ask(self, status, method, path, *fields, body=None):
         with closing(Connection(self.node)) as http:
             http.send(request(method, self.target(path), body, self.token, fields))
             answer = http.head() if method == "HEAD" else http.read()
-        same((answer.status, answer.body if answer.status != status else path), (status, path))
+        assert (answer.status, answer.body if answer.status != status else path) == (status, path)
         return answer
 
     def get(self, path):
@@ -88,7 +88,7 @@ class User:
     def resume(self, path, body):
         offset = until(lambda: self.offset(path), "the broken-off upload is not kept")
         self.put(201, path, body[offset:], f"Content-Range: bytes {offset}-{len(body) - 1}/{len(body)}")
-        same(self.get(path) == body, True)
+        assert self.get(path) == body
 
     def listen(self):
         return Stream(self.node, f"/files/subscribe?prefix={self.name}/&initial=false", self.token).events()
@@ -145,15 +145,17 @@ def a_file_comes_back_as_it_was_sent_and_listeners_hear_its_record(home):
             for size in [0, 1, 65536, 65537, len(BYTES)]:
                 body = BYTES[:size]
                 record = alice.put(201, "pics/k%C3%A4t%22.JPG", body).json
-                same(
-                    [record[name] for name in ["name", "size", "type", "sha256"]],
-                    ['kät".JPG', size, "image/jpeg", hashlib.sha256(body).hexdigest()],
-                )
-                same(next(events)["value"]["value"], record)
-                same(alice.get("pics/k%C3%A4t%22.JPG") == body, True)
+                assert [record[name] for name in ["name", "size", "type", "sha256"]] == [
+                    'kät".JPG',
+                    size,
+                    "image/jpeg",
+                    hashlib.sha256(body).hexdigest(),
+                ]
+                assert next(events)["value"]["value"] == record
+                assert alice.get("pics/k%C3%A4t%22.JPG") == body
             wait_for_sweep(node, lambda: stored(node) == [len(BYTES)], "old versions stay on the disk")
             restart(node)
-            same(alice.get("pics/k%C3%A4t%22.JPG") == BYTES, True)
+            assert alice.get("pics/k%C3%A4t%22.JPG") == BYTES
 
 
 @case
@@ -172,7 +174,7 @@ def curl_uploads_and_downloads_over_every_protocol(home):
             words = [version, "--cacert", f"{home}/tls/ca.pem", "-H", f"Authorization: Bearer {alice.token}"]
             url = f"{scheme}://127.0.0.1:{node.port}/file/alice/"
             curl(*words, "-T", f"{home}/big.bin", url)
-            same((version, curl(*words, url + "big.bin") == BYTES), (version, True))
+            assert (version, curl(*words, url + "big.bin") == BYTES) == (version, True)
             if version != "--http1.0":
                 subprocess.run(
                     ["curl", "-sS", "--fail", *words, "-T", "-", url + "piped"],
@@ -180,7 +182,7 @@ def curl_uploads_and_downloads_over_every_protocol(home):
                     check=True,
                     stdout=subprocess.DEVNULL,
                 )
-                same((version, alice.get("piped") == BYTES[: 9 * MIB]), (version, True))
+                assert (version, alice.get("piped") == BYTES[: 9 * MIB]) == (version, True)
 
 
 @case
@@ -200,8 +202,8 @@ def requests_on_one_connection_are_answered_in_order(home):
         )
         threading.Thread(target=http.send, args=[text], daemon=True).start()
         answers = [http.read() for _ in range(14)]
-        same([answer.status for answer in answers], [201] * 9 + [200, 200, 201, 200, 200])
-        same([answers[9].body == BYTES[:300_000], answers[12].body], [True, b"short"])
+        assert [answer.status for answer in answers] == [201] * 9 + [200, 200, 201, 200, 200]
+        assert [answers[9].body == BYTES[:300_000], answers[12].body] == [True, b"short"]
 
 
 @case
@@ -209,14 +211,14 @@ def ranges_preconditions_and_expiry_work_as_http_says(home):
     with start(home) as (node, alice):
         tag = alice.put(201, "digits", b"0123456789", "If-None-Match: *").headers["etag"]
         for wanted, body in [("2-4", b"234"), ("7-", b"789"), ("-2", b"89"), ("8-99", b"89"), ("-99", b"0123456789")]:
-            same(alice.ask(206, "GET", "digits", f"Range: bytes={wanted}").body, body)
-        same(
-            alice.ask(206, "GET", "digits", "Range: bytes=2-4", f"If-Range: {tag}").headers["content-range"],
-            "bytes 2-4/10",
+            assert alice.ask(206, "GET", "digits", f"Range: bytes={wanted}").body == body
+        assert (
+            alice.ask(206, "GET", "digits", "Range: bytes=2-4", f"If-Range: {tag}").headers["content-range"]
+            == "bytes 2-4/10"
         )
-        same(alice.ask(416, "GET", "digits", "Range: bytes=10-").headers["content-range"], "bytes */10")
+        assert alice.ask(416, "GET", "digits", "Range: bytes=10-").headers["content-range"] == "bytes */10"
         for fields in [["Range: bytes=1-2,4-5"], ["Range: bytes=5-2"], ["Range: bytes=2-4", 'If-Range: "9-0"']]:
-            same(alice.ask(200, "GET", "digits", *fields).body, b"0123456789")
+            assert alice.ask(200, "GET", "digits", *fields).body == b"0123456789"
         date = alice.ask(200, "HEAD", "digits").headers["last-modified"]
         alice.ask(304, "GET", "digits", f"If-None-Match: {tag}")
         alice.ask(304, "GET", "digits", f"If-Modified-Since: {date}")
@@ -224,12 +226,12 @@ def ranges_preconditions_and_expiry_work_as_http_says(home):
         alice.ask(412, "GET", "digits", "If-Unmodified-Since: Sun, 06 Nov 1994 08:49:37 GMT")
         alice.put(412, "digits", BYTES, "If-None-Match: *")
         with closing(alice.begin("digits", 4, f"If-Match: {tag}", "Expect: 100-continue")) as late:
-            same(late.read().status, 100)
+            assert late.read().status == 100
             alice.put(201, "digits", b"first", f"If-Match: {tag}")
             late.send(b"late")
-            same(late.read().status, 412)
+            assert late.read().status == 412
         alice.ask(412, "DELETE", "digits", f"If-Match: {tag}")
-        same(alice.get("digits"), b"first")
+        assert alice.get("digits") == b"first"
         alice.put(400, "digits?expires=1", BYTES)
         alice.put(201, "digits?ttl=200ms", b"brief")
         until(lambda: stored(node) == [], "the bytes of an expired file stay")
@@ -243,17 +245,17 @@ def an_uploaded_page_cannot_run_script_in_the_consoles_origin(home):
             alice.put(201, name, b"<script>alert(1)</script>")
             for status, fields in [(200, []), (206, ["Range: bytes=0-"])]:
                 headers = alice.ask(status, "GET", name, *fields).headers
-                same(
-                    [headers["content-security-policy"], headers["x-content-type-options"]],
-                    ["sandbox; default-src 'none'", "nosniff"],
-                )
-        same(node.ask("GET", f"/file/alice/page.html?access_token={alice.token}").status, 200)
+                assert [headers["content-security-policy"], headers["x-content-type-options"]] == [
+                    "sandbox; default-src 'none'",
+                    "nosniff",
+                ]
+        assert node.ask("GET", f"/file/alice/page.html?access_token={alice.token}").status == 200
 
 
 @case
 def a_folder_is_listed_in_pages_and_each_name_once(home):
     with start(home, "--fsync", "no", shards=3) as (node, alice), closing(Connection(node)) as http:
-        same(alice.names(""), [])
+        assert alice.names("") == []
         files = [f"f{n:03}" for n in range(500)]
         for path in files + [f"deep/{name}" for name in files[:150]] + ["deep.txt", "made/", "made/x"]:
             http.expect(201, "PUT", f"/file/alice/{path}", b"", alice.token)
@@ -262,8 +264,8 @@ def a_folder_is_listed_in_pages_and_each_name_once(home):
             page = alice.ask(200, "GET", query).json
             found += [entry["name"] for entry in page["entries"]]
             query = "cursor" in page and f"?limit=70&cursor={page['cursor']}"
-        same(found, ["deep.txt", "deep", *files, "made"])
-        same([alice.names(""), alice.names("/file/")], [found, ["alice"]])
+        assert found == ["deep.txt", "deep", *files, "made"]
+        assert [alice.names(""), alice.names("/file/")] == [found, ["alice"]]
         for method, path in [
             ("PUT", "deep"),
             ("PUT", "deep/"),
@@ -273,7 +275,7 @@ def a_folder_is_listed_in_pages_and_each_name_once(home):
         ]:
             alice.ask(409, method, path)
         alice.ask(200, "DELETE", "made/x")
-        same(alice.names("made/"), [])
+        assert alice.names("made/") == []
         alice.ask(200, "DELETE", "made/")
         alice.ask(404, "GET", "made/")
 
@@ -300,7 +302,7 @@ def a_path_cannot_leave_its_folder(home):
         ]:
             alice.put(400, path, b"x")
             alice.ask(400, "GET", path)
-        same(User(node, "admin").names("/file/"), [])
+        assert User(node, "admin").names("/file/") == []
 
 
 @case
@@ -309,15 +311,15 @@ def another_users_folder_opens_only_by_a_token_or_a_rule(home):
         admin, other = User(node, "admin"), User(node, "alice2")
         alice.put(201, "pics/hers", b"secret")
         admin.put(201, "/file/alice/gift", b"from the admin")
-        same(alice.get("gift"), b"from the admin")
+        assert alice.get("gift") == b"from the admin"
         for path in ["/file/alice/pics/hers", "/file/alice/absent", "/file/alice/pics/"]:
             for method in ["GET", "PUT", "DELETE"]:
                 other.ask(403, method, path)
-                same(node.ask(method, path).status, 401)
+                assert node.ask(method, path).status == 401
         alice.put(403, "/file/alice2/x", b"x")
         for path in ["/files/key/alice/gift", "/files/subscribe?prefix=alice/", "/files/keys?prefix=alice/"]:
             other.ask(403, "GET", path)
-        same([other.names("/file/"), other.ask(200, "GET", "/files/keys").json], [[], []])
+        assert [other.names("/file/"), other.ask(200, "GET", "/files/keys").json] == [[], []]
         camera = User(
             node,
             "alice",
@@ -329,9 +331,9 @@ def another_users_folder_opens_only_by_a_token_or_a_rule(home):
         camera.put(201, "pics/new", b"x")
         camera.put(403, "new", b"x")
         camera.ask(403, "GET", "pics/hers")
-        same(alice.names("pics/"), ["hers", "new"])
+        assert alice.names("pics/") == ["hers", "new"]
         admin.ask(200, "PUT", "/files", body={"read": "public"})
-        same(node.ask("GET", "/file/alice/pics/hers").body, b"secret")
+        assert node.ask("GET", "/file/alice/pics/hers").body == b"secret"
         other.put(403, "/file/alice/x", b"x")
         admin.ask(409, "PUT", "/files", body={"write": "authenticated"})
 
@@ -341,9 +343,9 @@ def a_key_that_only_writes_gets_no_checksum_of_what_was_there(home):
     with start(home) as (node, alice):
         key = alice.ask(201, "POST", "/apikeys", body={"name": "camera", "read": [], "write": ["files/alice/*"]})
         camera = User(node, "alice", key.json["key"])
-        same(camera.put(201, "pin", b"1234").json["sha256"], hashlib.sha256(b"1234").hexdigest())
-        same(camera.put(201, "pin", b"x", "Content-Range: bytes 1-1/2").json["sha256"], "")
-        same(alice.ask(200, "GET", "").json["entries"][0]["sha256"], hashlib.sha256(b"1x").hexdigest())
+        assert camera.put(201, "pin", b"1234").json["sha256"] == hashlib.sha256(b"1234").hexdigest()
+        assert camera.put(201, "pin", b"x", "Content-Range: bytes 1-1/2").json["sha256"] == ""
+        assert alice.ask(200, "GET", "").json["entries"][0]["sha256"] == hashlib.sha256(b"1x").hexdigest()
 
 
 @case
@@ -355,7 +357,7 @@ def a_node_does_not_start_on_files_without_their_journal(home):
     ended = subprocess.run(
         [binary(), "127.0.0.1:0", "--dir", f"{home}/other"], capture_output=True, text=True, timeout=60
     )
-    same((ended.returncode, "no journal" in ended.stderr, len(os.listdir(f"{home}/other/files"))), (1, True, 1))
+    assert (ended.returncode, "no journal" in ended.stderr, len(os.listdir(f"{home}/other/files"))) == (1, True, 1)
 
 
 @case
@@ -411,11 +413,11 @@ def no_other_way_writes_a_record_that_names_somebodys_bytes(home):
                 reply = redis(*words)
             except Refusal as refusal:
                 reply = refusal
-            same((words[0], str(reply)[:6] in ["NOPERM", "ERR va"]), (words[0], words[0] != "SELECT"))
-        same(admin.ask(200, "GET", "/files/keys").json, ["alice/hers", "bob/his"])
+            assert (words[0], str(reply)[:6] in ["NOPERM", "ERR va"]) == (words[0], words[0] != "SELECT")
+        assert admin.ask(200, "GET", "/files/keys").json == ["alice/hers", "bob/his"]
         bob.ask(403, "DELETE", "/files/key/alice/hers")
         alice.ask(200, "DELETE", "/files/key/alice/hers")
-        same(redis("DEL", "bob/his"), 1)
+        assert redis("DEL", "bob/his") == 1
         wait_for_sweep(node, lambda: stored(node) == [], "the bytes of deleted records stay")
 
 
@@ -433,11 +435,11 @@ def put_in_chunks(user, path, body):
 def an_upload_over_a_limit_leaves_nothing_behind(home):
     with start(home, "--max-file", "1MB", "--file-quota", "1536KB") as (node, alice):
         alice.put(507, "big", BYTES[: MIB + 1])
-        same(put_in_chunks(alice, "big", BYTES[: MIB + 1]), 507)
+        assert put_in_chunks(alice, "big", BYTES[: MIB + 1]) == 507
         alice.put(201, "one", BYTES[:MIB])
         alice.put(201, "one", BYTES[1 : MIB + 1])
         alice.put(507, "two", BYTES[:MIB])
-        same(put_in_chunks(alice, "two", BYTES[:MIB]), 507)
+        assert put_in_chunks(alice, "two", BYTES[:MIB]) == 507
         wait_for_sweep(
             node, lambda: (stored(node), stored(node, "uploads")) == ([MIB], []), "a refused upload is on the disk"
         )
@@ -446,7 +448,7 @@ def an_upload_over_a_limit_leaves_nothing_behind(home):
         User(node, "bob").put(201, "one", BYTES[:MIB])
         alice.ask(200, "DELETE", "one")
         with closing(alice.begin("broken", MIB, "Expect: 100-continue")) as http:
-            same(http.read().status, 100)
+            assert http.read().status == 100
             http.send(BYTES[: MIB - 1])
         until(lambda: alice.offset("broken") == MIB - 1, "the broken-off upload is not kept")
         alice.put(507, "two", BYTES[:MIB])
@@ -465,17 +467,17 @@ def after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(home):
                 BYTES[: (5 if name == "film" else 1) * MIB]
             )
         until(lambda: sum(stored(node, "uploads")) >= 5.5 * MIB, "the uploads do not reach the disk")
-        same(alice.get("film"), b"old")
+        assert alice.get("film") == b"old"
         node.kill()
         stale = min(os.scandir(node.directory + "/uploads"), key=lambda entry: entry.stat().st_size)
         os.utime(stale, (time.time() - 3601,) * 2)
         with open(f"{node.directory}/files/{'0' * 32}", "w") as orphan:
             orphan.write("no record names this")
         restart(node)
-        same([alice.get("film"), User(node, "admin").offset("/file/alice/film")], [b"old", 0])
+        assert [alice.get("film"), User(node, "admin").offset("/file/alice/film")] == [b"old", 0]
         alice.put(416, "film", BYTES[-2000:], f"Content-Range: bytes {len(BYTES) - 2000}-{len(BYTES) - 1}/{len(BYTES)}")
         alice.resume("film", BYTES)
-        same(alice.ask(200, "GET", "").json["entries"][0]["sha256"], hashlib.sha256(BYTES).hexdigest())
+        assert alice.ask(200, "GET", "").json["entries"][0]["sha256"] == hashlib.sha256(BYTES).hexdigest()
         wait_for_sweep(
             node, lambda: (stored(node), stored(node, "uploads")) == ([len(BYTES)], []), "the sweep leaves files"
         )
@@ -493,10 +495,10 @@ def a_full_disk_stops_uploads_before_the_journal(home):
             with open(disk.path + "/ballast", "wb") as ballast:
                 os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk.path).free - 32 * MIB - MIB // 2)
             alice.put(507, "film", BYTES)
-            same(put_in_chunks(alice, "film", BYTES[:MIB]), 507)
-            same(alice.get("film"), b"old")
+            assert put_in_chunks(alice, "film", BYTES[:MIB]) == 507
+            assert alice.get("film") == b"old"
             alice.ask(201, "PUT", "/t/key/k", body={"value": 1})
-            same(node.ask("GET", "/ready").status, 200)
+            assert node.ask("GET", "/ready").status == 200
             disk.free()
             alice.resume("film", BYTES)
     finally:
@@ -521,16 +523,16 @@ def a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(home)
             bob, admin = User(node, "bob"), User(node, "admin")
             with open(disk.path + "/ballast", "wb") as ballast:
                 os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk.path).free - (32 + 16) * MIB)
-            same(fill(alice) in range(4, 9), True)
+            assert fill(alice) in range(4, 9)
             restart(node)
             alice.put(507, "more", BYTES[: 2 * MIB])
             bob.put(201, "one", BYTES[:MIB])
-            same(problems(), [])
+            assert problems() == []
             admin.put(201, "most", BYTES[: shutil.disk_usage(disk.path).free - 32 * MIB - 450_000])
             bob.put(507, "two", BYTES[:20_000])
             admin.put(201, "two", BYTES[:20_000])
             until(lambda: problems() == ["pool_full"], "an unfair refusal is no problem")
-            same(alice.get("0") == BYTES[:MIB], True)
+            assert alice.get("0") == BYTES[:MIB]
     finally:
         disk.unmount()
 
@@ -540,18 +542,18 @@ def a_user_who_replaces_a_file_again_and_again_waits_for_the_old_ones_to_go(home
     with start(home, "--file-quota", "64KiB") as (node, alice):
         for _ in range(7):
             alice.put(201, "film", BYTES[:60_000])
-            same(len(os.listdir(node.directory + "/files")) <= 4, True)
+            assert len(os.listdir(node.directory + "/files")) <= 4
 
 
 @case(mode="cluster")
 def uploads_that_began_together_do_not_fill_the_disk_with_replaced_files(home):
     with members(home, "--file-quota", "64KiB") as (nodes, alice), ExitStack() as stack:
         links = [stack.enter_context(closing(alice.begin("film", 60_000, "Expect: 100-continue"))) for _ in range(9)]
-        same({http.read().status for http in links}, {100})
+        assert {http.read().status for http in links} == {100}
         for http in links:
             http.send(BYTES[:60_000])
             status = http.read().status
-        same(status, 503)
+        assert status == 503
         User(nodes[0], "bob").put(201, "film", BYTES[:60_000])
 
 
@@ -565,7 +567,7 @@ def empty_files_do_not_take_the_last_inodes_of_my_disk(home):
         subprocess.run(["mount", "-o", "remount,nr_inodes=100", disk.path], check=True)
         with start(disk.path, shards=1) as (node, alice):
             statuses = {node.ask("PUT", f"/file/alice/{number}", token=alice.token).status for number in range(100)}
-            same([statuses, os.statvfs(disk.path).f_favail >= 5], [{201, 507}, True])
+            assert [statuses, os.statvfs(disk.path).f_favail >= 5] == [{201, 507}, True]
     finally:
         disk.unmount()
 
@@ -575,22 +577,22 @@ def slow_clients_hold_little_memory_and_a_reader_keeps_its_version(home):
     with start(home) as (node, alice), ExitStack() as links:
         idle = metrics(node)["client_memory"]["used_bytes"]
         with closing(alice.begin("drip", MIB, "Expect: 100-continue")) as http:
-            same(http.read().status, 100)
+            assert http.read().status == 100
             http.send(b"x")
             until(lambda: stored(node, "uploads"), "the upload does not begin")
             node.advance_clock(30)
-            same(http.read().status, 408)
+            assert http.read().status == 408
         alice.put(201, "film", BYTES)
         readers = [links.enter_context(closing(Connection(node))) for _ in range(20)]
         for http in readers:
             http.send(head("GET", "/file/alice/film", alice.token))
-            same(http.head().status, 200)
+            assert http.head().status == 200
         alice.put(201, "film", b"new")
         alice.put(201, "marker?ttl=1ms", b"swept")
         until(lambda: 5 not in stored(node), "the sweep does not run")
         if (held := metrics(node)["client_memory"]["used_bytes"]) > len(readers) * MIB // 2:
-            raise Failure(f"stalled readers hold {held} bytes")
-        same(readers[0].take(len(BYTES)) == BYTES, True)
+            raise AssertionError(f"stalled readers hold {held} bytes")
+        assert readers[0].take(len(BYTES)) == BYTES
         links.close()
         until(lambda: stored(node) == [3], "the old version stays")
         until(lambda: metrics(node)["client_memory"]["used_bytes"] == idle, "ended transfers hold memory")
@@ -636,9 +638,9 @@ def one_users_stalled_transfers_leave_memory_for_the_others_and_give_it_back(hom
                     stream = streams.begin(method, path)
                     if method == "PUT":
                         streams.send(http2_talk.frame(http2_talk.DATA, 0, stream, b"x"))
-                same(b"your whole share" in alice.put(503, "more", BYTES[:MIB]).body, True)
+                assert b"your whole share" in alice.put(503, "more", BYTES[:MIB]).body
                 bob.put(201, "film", BYTES[:MIB])
-                same([bob.get("film") == BYTES[:MIB], bob.names("")], [True, ["film"]])
+                assert [bob.get("film") == BYTES[:MIB], bob.names("")] == [True, ["film"]]
             until(lambda: client_bytes(node) == idle, "ended transfers hold memory")
 
 
@@ -659,7 +661,7 @@ def a_download_ends_with_its_login_unless_the_file_is_public(home):
         with closing(Connection(node)) as http:
             http.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
             http.send(head("GET", "/file/alice/film", token))
-            same(http.head().status, 200)
+            assert http.head().status == 200
             end()
             try:
                 return http.take(len(BYTES)) == BYTES
@@ -672,21 +674,21 @@ def a_download_ends_with_its_login_unless_the_file_is_public(home):
 
     def expire(token):
         node.advance_clock(20)
-        same(node.ask("GET", "/file/alice/none", token=token).status, 401)
+        assert node.ask("GET", "/file/alice/none", token=token).status == 401
 
     with start(home) as (node, alice):
         admin = User(node, "admin")
         alice.put(201, "film", BYTES)
-        same(is_whole_after_revocation(), False)
+        assert is_whole_after_revocation() is False
         # A jump of 30 seconds would end the download for its stall.
         brief = subprocess.check_output(
             [binary(), "token", "--sub", "7", "--read", "files/alice/*", "--for", "20s", "--dir", node.directory],
             text=True,
         ).strip()
-        same(is_whole_after(brief, lambda: expire(brief)), False)
+        assert is_whole_after(brief, lambda: expire(brief)) is False
         admin.ask(200, "PUT", "/files", body={"read": "public"})
-        same(is_whole_after_revocation(), True)
-        same(is_whole_after(None, lambda: admin.ask(200, "PUT", "/files", body={"read": "owner"})), False)
+        assert is_whole_after_revocation() is True
+        assert is_whole_after(None, lambda: admin.ask(200, "PUT", "/files", body={"read": "owner"})) is False
 
 
 @case
@@ -695,11 +697,11 @@ def a_client_that_sends_a_long_body_before_it_reads_gets_its_refusal(home):
         for path, status in ("/t/key/k", 413), ("film", 507):
             with closing(alice.begin(path, len(BYTES))) as http:
                 http.send(BYTES)
-                same(http.read().status, status)
+                assert http.read().status == status
         with closing(alice.begin("/t/key/k", 1 << 40)) as http, suppress(ConnectionError):
             for _ in range(10):
                 http.send(BYTES)
-            raise Failure("the node reads a refused body without an end")
+            raise AssertionError("the node reads a refused body without an end")
 
 
 @case
@@ -711,7 +713,7 @@ def files_are_not_evicted(home):
             redis("AUTH", ADMIN)
             for number in range(3000):
                 redis("SET", f"k{number}", b"v" * 20_000)
-        same([metrics(node)["memory"]["records_evicted"] > 0, alice.get("kept")], [True, b"x"])
+        assert [metrics(node)["memory"]["records_evicted"] > 0, alice.get("kept")] == [True, b"x"]
 
 
 @case
@@ -730,10 +732,10 @@ def a_backup_has_the_bytes(home):
     for name, names in [("live", ["empty", "film"]), ("stopped", ["film"])]:
         run("restore", f"{home}/{name}.bak", f"{home}/{name}")
         with start(home, name=name) as (node, alice):
-            same(
-                [alice.names(""), [alice.get(each) for each in names] == [b"", BYTES[: 3 * MIB]][-len(names) :]],
-                [names, True],
-            )
+            assert [alice.names(""), [alice.get(each) for each in names] == [b"", BYTES[: 3 * MIB]][-len(names) :]] == [
+                names,
+                True,
+            ]
 
 
 # Three nodes
@@ -765,9 +767,9 @@ def delays_ms(alice, other, count):
         body = BYTES[number : number + 200_000]
         alice.put(201, f"pics/{number}", body)
         start_s = time.monotonic()
-        same(next(events)["key"], f"alice/pics/{number}")
+        assert next(events)["key"] == f"alice/pics/{number}"
         yield (time.monotonic() - start_s) * 1000
-        same(alice.at(other).get(f"pics/{number}") == body, True)
+        assert alice.at(other).get(f"pics/{number}") == body
 
 
 @case(mode="cluster", measures="too")
@@ -778,7 +780,7 @@ def a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
         wait_for_bytes(third, 3 * MIB)
         median = statistics.median(delays_ms(alice, second, 9))
         if MEASURING and median > 50:
-            raise Failure(f"another node heard of files after {median:.0f} ms")
+            raise AssertionError(f"another node heard of files after {median:.0f} ms")
         third.kill()
         alice.put(201, "while-away", BYTES[: 5 * MIB])
         wait_for_bytes(second, 8 * MIB + 9 * 200_000)
@@ -787,14 +789,11 @@ def a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
         wait_for_bytes(third, 8 * MIB + 9 * 200_000)
         first.kill()
         for node in [second, third]:
-            same(
-                [
-                    alice.at(node).get("before-the-join") == BYTES[: 3 * MIB],
-                    alice.at(node).get("while-away") == BYTES[: 5 * MIB],
-                ],
-                [True, True],
-            )
-        same(alice.at(second).ask(200, "DELETE", "/files/keys?prefix=alice/").json, {"deleted": 11})
+            assert [
+                alice.at(node).get("before-the-join") == BYTES[: 3 * MIB],
+                alice.at(node).get("while-away") == BYTES[: 5 * MIB],
+            ] == [True, True]
+        assert alice.at(second).ask(200, "DELETE", "/files/keys?prefix=alice/").json == {"deleted": 11}
         eventually(lambda: stored(second) == [], "deleted files stay on the disk")
 
 
@@ -807,13 +806,13 @@ def damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
         with open(f"{first.directory}/files/{name}", "r+b") as file:
             file.write(b"rot")
         alice.at(second).ask(503, "GET", "film")
-        same([metrics(second)["files"]["missing_bytes"], stored(second)], [MIB, []])
-        same(first.ask("POST", "/cluster/file", f"{name} 0".encode() * 2).status, 403)
+        assert [metrics(second)["files"]["missing_bytes"], stored(second)] == [MIB, []]
+        assert first.ask("POST", "/cluster/file", f"{name} 0".encode() * 2).status == 403
         with open(f"{first.directory}/files/{name}", "r+b") as file:
             file.write(BYTES[:3])
         wait_for_bytes(second, MIB)
         first.kill()
-        same(alice.at(second).get("film") == BYTES[:MIB], True)
+        assert alice.at(second).get("film") == BYTES[:MIB]
 
 
 @case(mode="cluster")
@@ -829,7 +828,7 @@ def a_strong_table_of_files_and_preconditions_work_on_any_node(home):
             )
             tag = alice.at(second).put(201, "lock", b"mine", "If-None-Match: *").headers["etag"]
             alice.at(third).put(412, "lock", b"yours", "If-None-Match: *")
-            same(alice.at(third).get("lock"), b"mine")
+            assert alice.at(third).get("lock") == b"mine"
             alice.at(third).ask(200, "DELETE", "lock", f"If-Match: {tag}")
 
 

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 sys.path[0] += "/.."
-from harness import MEASURING, SEED, TIMEOUT_S, Failure, until
+from harness import MEASURING, SEED, TIMEOUT_S, until
 from harness.ftp import OPTIONS, connect, fetch, make_certificate, port_of, store
 from harness.http1 import Connection
 from harness.listeners import Stream
@@ -40,7 +40,7 @@ def code(call, *arguments, **more):
 
 def says(client, *pairs):
     for command, expected in pairs:
-        same((command, code(client.sendcmd, command)), (command, expected))
+        assert (command, code(client.sendcmd, command)) == (command, expected)
 
 
 def rest_of(link):
@@ -128,16 +128,16 @@ def ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_passive_
         for is_secure, is_passive in (False, True), (True, True), (False, False), (True, False):
             with node.client(is_secure) as client:
                 client.set_pasv(is_passive)
-                same((client.pwd(), client.nlst()), ("/alice", []))
-                same(client.mkd('the "pictures"'), '/alice/the "pictures"')
+                assert (client.pwd(), client.nlst()) == ("/alice", [])
+                assert client.mkd('the "pictures"') == '/alice/the "pictures"'
                 client.cwd('the "pictures"')
                 store(client, "empty", b"")
                 store(client, "größe 猫.jpg", CONTENT[:1000])
                 store(client, "größe 猫.jpg", CONTENT[1000:2_000_000], rest=1000)
                 store(client, "größe 猫.jpg", CONTENT[2_000_000:], "APPE")
                 client.rename("größe 猫.jpg", "cat.jpg")
-                same(fetch(client, "cat.jpg") == CONTENT, True)
-                same((fetch(client, "cat.jpg", rest=3_000_000), fetch(client, "empty")), (CONTENT[3_000_000:], b""))
+                assert fetch(client, "cat.jpg") == CONTENT
+                assert (fetch(client, "cat.jpg", rest=3_000_000), fetch(client, "empty")) == (CONTENT[3_000_000:], b"")
                 says(
                     client,
                     ("MFMT 20240229120000 cat.jpg", 213),
@@ -145,14 +145,14 @@ def ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_passive_
                     ("STAT cat.jpg", 213),
                     ("CWD empty", 550),
                 )
-                same((client.size("cat.jpg"), client.sendcmd("MDTM cat.jpg")), (len(CONTENT), "213 20240229120000"))
-                same(dict(client.mlsd())["cat.jpg"], {"type": "file", "size": "3000017", "modify": "20240229120000"})
+                assert (client.size("cat.jpg"), client.sendcmd("MDTM cat.jpg")) == (len(CONTENT), "213 20240229120000")
+                assert dict(client.mlsd())["cat.jpg"] == {"type": "file", "size": "3000017", "modify": "20240229120000"}
                 lines = []
                 client.retrlines("LIST -la cat.jpg", lines.append)
-                same(lines, ["-rw-r--r-- 1 ftp ftp      3000017 Feb 29  2024 cat.jpg"])
+                assert lines == ["-rw-r--r-- 1 ftp ftp      3000017 Feb 29  2024 cat.jpg"]
                 client.sendcmd("CDUP")
                 client.rename('the "pictures"', "old")
-                same((client.nlst("old"), client.nlst("old/*.jpg")), (["cat.jpg", "empty"], ["old/cat.jpg"]))
+                assert (client.nlst("old"), client.nlst("old/*.jpg")) == (["cat.jpg", "empty"], ["old/cat.jpg"])
                 says(
                     client,
                     ("RMD old", 550),
@@ -161,7 +161,7 @@ def ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_passive_
                     ("RMD old", 250),
                     ("SIZE old", 550),
                 )
-        same(node.metric("ftp_transfers_failed"), 0)
+        assert node.metric("ftp_transfers_failed") == 0
         until(
             lambda: node.metric("ftp_sessions_open") == 0 and node.metric("connections_open") <= 2,
             "sockets were left open",
@@ -177,11 +177,11 @@ def curl_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls(home):
                 with open(home + "/up", "wb") as file:
                     file.write(CONTENT[:length])
                 node.curl("in/a.bin", *way, *more, "-T", home + "/up")
-            same(node.curl("in/", *way, "-l", "-Q", "RNFR in/a.bin", "-Q", "RNTO in/b.bin").split(), [b"b.bin"])
-            same(node.curl("in/b.bin", *way) == CONTENT, True)
-            same(node.curl("in/b.bin", *way, "-C", "3000000"), CONTENT[3_000_000:])
-            same(node.curl("in/b.bin", *way, "-r", "5-9"), CONTENT[5:10])
-            same(node.curl("", *way, "-Q", "DELE in/b.bin", "-Q", "RMD in"), b"")
+            assert node.curl("in/", *way, "-l", "-Q", "RNFR in/a.bin", "-Q", "RNTO in/b.bin").split() == [b"b.bin"]
+            assert node.curl("in/b.bin", *way) == CONTENT
+            assert node.curl("in/b.bin", *way, "-C", "3000000") == CONTENT[3_000_000:]
+            assert node.curl("in/b.bin", *way, "-r", "5-9") == CONTENT[5:10]
+            assert node.curl("", *way, "-Q", "DELE in/b.bin", "-Q", "RMD in") == b""
 
 
 @case
@@ -194,11 +194,12 @@ def a_subscriber_hears_of_an_upload_and_downloads_it_over_http(home):
         store(client, "cat.jpg", CONTENT)
         event = next(event for event in stream.events() if "cat.jpg" in str(event))
         value = event["value"]["value"]
-        same(
-            (event["key"], value["type"], value["sha256"]),
-            ("alice/cat.jpg", "image/jpeg", hashlib.sha256(CONTENT).hexdigest()),
+        assert (event["key"], value["type"], value["sha256"]) == (
+            "alice/cat.jpg",
+            "image/jpeg",
+            hashlib.sha256(CONTENT).hexdigest(),
         )
-        same(node.ask("GET", "/file/alice/cat.jpg", None, node.alice).body == CONTENT, True)
+        assert node.ask("GET", "/file/alice/cat.jpg", None, node.alice).body == CONTENT
 
 
 @case
@@ -208,7 +209,18 @@ def commands_that_are_sent_at_once_are_answered_in_order(home):
             f"PWD\r\nUSER alice\r\nPASS {SECRET}\r\nMKD a\r\nCWD a\r\nRNTO b\r\nLIST\r\nSITE x\r\nQUIT\r\n".encode()
         )
         link.shutdown(socket.SHUT_WR)
-        same([int(line[:3]) for line in rest_of(link).splitlines()], [220, 530, 331, 230, 257, 250, 503, 425, 502, 221])
+        assert [int(line[:3]) for line in rest_of(link).splitlines()] == [
+            220,
+            530,
+            331,
+            230,
+            257,
+            250,
+            503,
+            425,
+            502,
+            221,
+        ]
 
 
 @case(measures="too")
@@ -234,14 +246,14 @@ def a_large_folder_is_listed_while_other_requests_are_answered(home):
                 asked = time.monotonic()
                 http.expect(404, "GET", f"/default/key/{len(waits) % 8}")
                 waits.append(time.monotonic() - asked)
-            same([line.split()[-1] for line in listing.result().decode().splitlines()] == names, True)
+            assert [line.split()[-1] for line in listing.result().decode().splitlines()] == names
             print(
                 f"  {len(names)} names in {time.monotonic() - began:.2f} s; the longest of {len(waits)} GETs took {max(waits) * 1000:.1f} ms"
             )
         # A shard that listed in one go would answer a few requests. On a busy machine, this program may send only a few.
         if MEASURING:
-            same(len(waits) > len(names) / 5000, True)
-        same([name for name, _ in client.mlsd()] == names, True)
+            assert len(waits) > len(names) / 5000
+        assert [name for name, _ in client.mlsd()] == names
 
 
 # Transfers that break off
@@ -259,25 +271,25 @@ def after_kill_9_during_an_upload_the_old_file_is_whole_and_the_upload_resumes(h
         node.port = None
         node.start()
         with node.wait_ready().client() as client:
-            same(fetch(client, "video"), b"old")
+            assert fetch(client, "video") == b"old"
             size = client.size("video")
-            same(3 < size < len(content), True)
+            assert 3 < size < len(content)
             store(client, "video", content[size:], rest=size)
-            same(fetch(client, "video") == content, True)
+            assert fetch(client, "video") == content
 
 
 @case
 def an_upload_that_breaks_off_changes_no_file_and_resumes(home):
     def by_reset(client, data):
         reset(data)
-        same(code(client.getresp), 426)
+        assert code(client.getresp) == 426
 
     def by_abor(client, data):
-        same((code(client.abort), code(client.getresp)), (426, 226))
+        assert (code(client.abort), code(client.getresp)) == (426, 226)
 
     def by_cutting_tls_short(client, data):
         socket.socket.shutdown(data, socket.SHUT_WR)
-        same(code(client.getresp), 426)
+        assert code(client.getresp) == 426
 
     def by_losing_the_control_connection(client, data):
         client.close()
@@ -291,10 +303,10 @@ def an_upload_that_breaks_off_changes_no_file_and_resumes(home):
                 uploading(client, "a", CONTENT * 6) as data,
             ):
                 end(client, data)
-            same(fetch(other, "a"), b"old")
+            assert fetch(other, "a") == b"old"
             size = until(lambda: (size := other.size("a")) != 3 and size, f"nothing was kept {end.__name__}")
             store(other, "a", (CONTENT * 7)[size:], rest=size)
-            same(fetch(other, "a") == CONTENT * 7, True)
+            assert fetch(other, "a") == CONTENT * 7
 
 
 @case
@@ -302,10 +314,10 @@ def an_attempt_that_hung_does_not_spoil_the_file_that_i_sent_again(home):
     with Site(home) as node, node.client() as again:
         with closing(node.client()) as first, uploading(first, "log", b"hung"):
             store(again, "log", b"sent again")
-            same((code(first.abort), code(first.getresp)), (426, 226))
-        same(again.size("log"), 10)
+            assert (code(first.abort), code(first.getresp)) == (426, 226)
+        assert again.size("log") == 10
         store(again, "log", b", and more", verb="APPE")
-        same(fetch(again, "log"), b"sent again, and more")
+        assert fetch(again, "log") == b"sent again, and more"
 
 
 @case
@@ -313,13 +325,13 @@ def an_upload_that_broke_off_neither_cuts_my_download_short_nor_spoils_a_renamed
     with Site(home) as node, node.client() as client:
         store(client, "log", b"the old file")
         with uploading(client, "log", b"hung"):
-            same((code(client.abort), code(client.getresp)), (426, 226))
-        same((client.size("log"), code(fetch, client, "log")), (4, 450))
-        same(fetch(client, "log"), b"the old file")
+            assert (code(client.abort), code(client.getresp)) == (426, 226)
+        assert (client.size("log"), code(fetch, client, "log")) == (4, 450)
+        assert fetch(client, "log") == b"the old file"
         store(client, "log.part", b"sent again")
         client.rename("log.part", "log")
         store(client, "log", b", and more", verb="APPE")
-        same(fetch(client, "log"), b"sent again, and more")
+        assert fetch(client, "log") == b"sent again, and more"
 
 
 @case
@@ -329,7 +341,7 @@ def deleting_a_file_while_i_replace_it_does_not_widen_my_quota(home):
         with suppress(ConnectionError), uploading(client, "a", b"") as data:
             other.delete("a")
             data.sendall(CONTENT[:1_800_000])
-        same(code(client.getresp), 552)
+        assert code(client.getresp) == 552
 
 
 @case
@@ -342,10 +354,10 @@ def abor_ends_a_download_and_the_session_goes_on(home):
             client.sock.sendall(b"\xff\xf4\xff")
             client.sock.sendall(b"\xf2", socket.MSG_OOB)
             says(client, ("ABOR", 426))
-            same(code(client.getresp), 226)
+            assert code(client.getresp) == 226
         says(client, ("ABOR", 225))
-        same(code(fetch, client, "a", rest=1 << 30), 554)
-        same(client.nlst(), ["a"])
+        assert code(fetch, client, "a", rest=1 << 30) == 554
+        assert client.nlst() == ["a"]
 
 
 @case
@@ -353,7 +365,7 @@ def a_file_over_the_limit_gets_552_and_leaves_nothing(home):
     with Site(home, "--max-file", "1MiB") as node, node.client() as client:
         with suppress(ConnectionError), uploading(client, "a", CONTENT):
             pass
-        same(code(client.getresp), 552)
+        assert code(client.getresp) == 552
         says(client, ("SIZE a", 550))
 
 
@@ -362,14 +374,14 @@ def a_drain_lets_an_upload_finish_and_sends_idle_clients_away(home):
     with Site(home) as node, closing(node.client()) as client, closing(node.client()) as idle:
         with uploading(client, "a", CONTENT[:1000]) as data:
             node.process.terminate()
-            same(code(idle.getresp), 421)
+            assert code(idle.getresp) == 421
             data.sendall(CONTENT[1000:])
-        same((code(client.getresp), code(client.getresp)), (226, 421))
-        same(node.process.wait(TIMEOUT_S), 0)
+        assert (code(client.getresp), code(client.getresp)) == (226, 421)
+        assert node.process.wait(TIMEOUT_S) == 0
         node.port = None
         node.start()
         with node.wait_ready().client() as again:
-            same(fetch(again, "a") == CONTENT, True)
+            assert fetch(again, "a") == CONTENT
 
 
 # Logins
@@ -386,16 +398,18 @@ def api_keys_and_tokens_log_in_with_their_rights_and_nobody_else_does(home):
             user="anything", secret=key(write=["files/alice/door/*"], read=["files/alice/door/*"])
         ) as camera:
             store(camera, "door/1.jpg", b"1")
-            same(code(store, camera, "2.jpg", b"2"), 550)
+            assert code(store, camera, "2.jpg", b"2") == 550
         with node.client(secret=key(scopes=["read"])) as reader:
-            same(fetch(reader, "door/1.jpg"), b"1")
+            assert fetch(reader, "door/1.jpg") == b"1"
             says(reader, ("DELE door/1.jpg", 550), ("MKD a", 550))
         token = subprocess.check_output([binary(), "token", "--sub", "7", "--dir", node.directory], text=True).strip()
         with node.client(secret=token) as program:
-            same((program.pwd(), code(store, program, "a", b"")), ("/app:7", 226))
+            assert (program.pwd(), code(store, program, "a", b"")) == ("/app:7", 226)
         with closing(connect(node)) as stranger:
-            same([code(stranger.login, user, SECRET + "!") for user in ("anonymous", "alice", "newcomer")], [530] * 3)
-            same(rest_of(stranger.sock), b"")
+            assert [code(stranger.login, user, SECRET + "!") for user in ("anonymous", "alice", "newcomer")] == [
+                530
+            ] * 3
+            assert rest_of(stranger.sock) == b""
 
 
 @case
@@ -414,8 +428,8 @@ def a_session_ends_with_its_credential_even_during_an_upload(home):
         ]:
             with closing(node.client(user=user, secret=secret)) as client, uploading(client, "a", b"part") as data:
                 end()
-                same((code(client.getresp), rest_of(data), rest_of(client.sock)), (421, b"", b""))
-        same(node.ask("GET", "/file/alice/a", None, admin).status, 404)
+                assert (code(client.getresp), rest_of(data), rest_of(client.sock)) == (421, b"", b"")
+        assert node.ask("GET", "/file/alice/a", None, admin).status == 404
 
 
 @case
@@ -428,9 +442,9 @@ def the_admin_sees_a_session_and_ends_it(home):
             found = {row["protocol"]: row for row in found if row["user"] == "alice"}
             return len(found) == 2 and found
 
-        same(sorted(until(rows, "the two connections are not listed")), ["ftp", "ftp-data"])
-        same(node.ask("DELETE", "/admin/connections/" + rows()["ftp"]["address"], None, admin).status, 200)
-        same((rest_of(client.sock), rest_of(data)), (b"", b""))
+        assert sorted(until(rows, "the two connections are not listed")) == ["ftp", "ftp-data"]
+        assert node.ask("DELETE", "/admin/connections/" + rows()["ftp"]["address"], None, admin).status == 200
+        assert (rest_of(client.sock), rest_of(data)) == (b"", b"")
 
 
 @case
@@ -445,7 +459,7 @@ def a_flood_of_logins_is_throttled_and_others_still_get_in(home):
 
         with ThreadPoolExecutor(16) as pool:
             codes = list(pool.map(guess, range(200)))
-        same((set(codes), codes.count(421) > 150, node.metric("logins") > 0), ({421, 530}, True, True))
+        assert (set(codes), codes.count(421) > 150, node.metric("logins") > 0) == ({421, 530}, True, True)
         node.client().quit()
 
 
@@ -456,10 +470,10 @@ def with_tls_only_neither_passwords_nor_files_travel_in_the_clear(home):
             says(plain, ("USER admin", 530), ("PASS " + SECRET, 530), ("PROT P", 503))
         with connect(node, context=node.tls) as client:
             client.login("admin", SECRET)
-            same(code(store, client, "a", b""), 521)
+            assert code(store, client, "a", b"") == 521
             says(client, ("PROT C", 534), ("AUTH TLS", 503))
             client.prot_p()
-            same(code(store, client, "a", b""), 226)
+            assert code(store, client, "a", b"") == 226
 
 
 # Hostile clients
@@ -480,7 +494,7 @@ def no_path_leads_out_of_the_files_or_into_the_folder_of_another_user(home):
                 "//etc/passwd",
                 "../alice2/x",
             ):
-                same((path, code(fetch, client, path), code(store, client, path, b"x")), (path, 550, 550))
+                assert (path, code(fetch, client, path), code(store, client, path, b"x")) == (path, 550, 550)
                 says(
                     client,
                     *[
@@ -488,7 +502,7 @@ def no_path_leads_out_of_the_files_or_into_the_folder_of_another_user(home):
                         for verb in ("SIZE", "MDTM", "MLST", "DELE", "RNFR", "MKD", "MFMT 20240101000000")
                     ],
                 )
-                same(code(client.rename, "mine", path), 550)
+                assert code(client.rename, "mine", path) == 550
             says(
                 client,
                 ("CWD ../bob", 550),
@@ -497,8 +511,8 @@ def no_path_leads_out_of_the_files_or_into_the_folder_of_another_user(home):
                 ("MKD a\0b", 501),
                 ("CWD ../../..", 250),
             )
-            same((client.pwd(), client.nlst(), code(client.retrlines, "LIST /bob")), ("/", ["alice"], 550))
-            same((bob.nlst(), fetch(bob, "diary")), (["diary"], b"private"))
+            assert (client.pwd(), client.nlst(), code(client.retrlines, "LIST /bob")) == ("/", ["alice"], 550)
+            assert (bob.nlst(), fetch(bob, "diary")) == (["diary"], b"private")
 
 
 @case
@@ -514,9 +528,9 @@ def port_connects_to_nobody_but_the_client(home):
             says(client, (command, 504), ("LIST", 425))
         victim.setblocking(False)
         with suppress(BlockingIOError):
-            same(victim.accept(), None)
+            assert victim.accept() is None
         says(client, (f"EPRT |1|127.0.0.1|{free_port()}|", 200), ("LIST", 150))
-        same(code(client.getresp), 425)
+        assert code(client.getresp) == 425
         says(client, ("EPSV ALL", 200), ("PORT 127,0,0,1,200,0", 503), ("PASV", 503))
 
 
@@ -525,16 +539,16 @@ def a_stranger_on_a_passive_port_gets_nothing_and_the_client_gets_its_file(home)
     port = free_port()
     with Site(home, "--ftp-passive", f"{port}-{port}", "--ftp-address", "192.0.2.7") as node, node.client() as client:
         store(client, "a", b"private")
-        same(ftplib.parse227(client.sendcmd("PASV")), ("192.0.2.7", port))
+        assert ftplib.parse227(client.sendcmd("PASV")) == ("192.0.2.7", port)
         with node.client() as second:
             says(second, ("EPSV", 425))
         says(client, ("RETR a", 150))
         for _ in range(20):
             with socket.create_connection(("127.0.0.1", port), TIMEOUT_S, STRANGER) as stranger:
-                same(rest_of(stranger), b"")
+                assert rest_of(stranger) == b""
         with socket.create_connection(("127.0.0.1", port)) as data:
-            same((rest_of(data), code(client.getresp)), (b"private", 226))
-        same(node.metric("ftp_strangers"), 20)
+            assert (rest_of(data), code(client.getresp)) == (b"private", 226)
+        assert node.metric("ftp_strangers") == 20
 
 
 @case
@@ -543,17 +557,17 @@ def commands_before_the_tls_handshake_are_never_carried_out(home):
         injected = f"USER alice\r\nPASS {SECRET}\r\nMKD injected\r\n".encode()
         with closing(connect(node)) as client:
             client.sock.sendall(b"AUTH TLS\r\n" + injected)
-            same(rest_of(client.sock), b"234 Begin the handshake\r\n")
+            assert rest_of(client.sock) == b"234 Begin the handshake\r\n"
         with closing(connect(node)) as client:
             says(client, ("AUTH TLS", 234))
             client.sock.sendall(injected)
-            same(rest_of(client.sock), b"")
+            assert rest_of(client.sock) == b""
         with connect(node, context=node.tls) as client:
             says(client, ("USER alice", 331))
             client.auth()
             says(client, ("PASS " + SECRET, 503))
         with node.client() as client:
-            same(client.nlst(), [])
+            assert client.nlst() == []
 
 
 @case
@@ -562,13 +576,13 @@ def a_browser_that_is_sent_to_the_port_gets_nowhere(home):
         for opening in b"POST / HTTP/1.1\r\n\r\nUSER alice\r\n", b"a" * 20_000:
             with closing(connect(node)) as client:
                 client.sock.sendall(opening)
-                same([line[:3] for line in rest_of(client.sock).splitlines()], [b"500"])
+                assert [line[:3] for line in rest_of(client.sock).splitlines()] == [b"500"]
         node.tls.set_alpn_protocols(["x-filezilla-ftp", "ftp"])
         with node.client(True) as client:
-            same((client.sock.selected_alpn_protocol(), client.nlst()), ("ftp", []))
+            assert (client.sock.selected_alpn_protocol(), client.nlst()) == ("ftp", [])
         node.tls.set_alpn_protocols(["h2", "http/1.1"])
         with suppress(ssl.SSLError):
-            same(node.client(True), None)
+            assert node.client(True) is None
 
 
 @case
@@ -598,8 +612,8 @@ def slow_clients_are_sent_away(home):
             return all(future.done() for future in ends + codes)
 
         until(are_all_gone, "a slow client stays", node, pause=0.02)
-        same([end.result().splitlines()[-1:] for end in ends], [[b"421 Login timed out"], []])
-        same([future.result() for future in codes], [421, 421, 425, 426])
+        assert [end.result().splitlines()[-1:] for end in ends] == [[b"421 Login timed out"], []]
+        assert [future.result() for future in codes] == [421, 421, 425, 426]
 
 
 @case
@@ -617,9 +631,9 @@ def clients_that_do_not_read_hold_little_memory(home):
         with suppress(TimeoutError):
             for _ in range(1000):
                 chatter.sock.sendall(b"HELP\r\n" * 100_000)
-            raise Failure("the node read 600 MB of commands whose replies nobody read")
-        same(resident() - before < 32 << 20, True)
-        same((rest_of(links[0]) == CONTENT * 20, code(readers[0].getresp)), (True, 226))
+            raise AssertionError("the node read 600 MB of commands whose replies nobody read")
+        assert resident() - before < 32 << 20
+        assert (rest_of(links[0]) == CONTENT * 20, code(readers[0].getresp)) == (True, 226)
 
 
 @case
@@ -627,9 +641,9 @@ def one_user_cannot_take_all_passive_ports(home):
     ports = free_ports(20)
     with Site(home, "--ftp-passive", f"{ports[0]}-{ports[-1]}") as node, ExitStack() as stack:
         clients = [stack.enter_context(closing(node.client(user="key", secret=node.alice))) for _ in range(20)]
-        same([code(client.sendcmd, "EPSV") for client in clients], [229] * 10 + [425] * 10)
+        assert [code(client.sendcmd, "EPSV") for client in clients] == [229] * 10 + [425] * 10
         with node.client(user="key", secret=node.token("bob")) as bob:
-            same(code(store, bob, "a", b"x"), 226)
+            assert code(store, bob, "a", b"x") == 226
         clients[0].close()
         until(lambda: code(clients[-1].sendcmd, "EPSV") == 229, "a closed session keeps its port")
 
@@ -646,7 +660,12 @@ def transfers_that_never_begin_use_only_their_users_share_of_memory(home):
             with ExitStack() as stack:
                 clients = [stack.enter_context(closing(node.client(user="key", secret=node.alice))) for _ in range(10)]
                 codes = [client.sendcmd("EPSV") and code(client.sendcmd, command) for client in clients]
-                same((command, codes[0], codes[-1], code(store, bob, "a", CONTENT[:200_000])), (command, 150, 450, 226))
+                assert (command, codes[0], codes[-1], code(store, bob, "a", CONTENT[:200_000])) == (
+                    command,
+                    150,
+                    450,
+                    226,
+                )
             until(
                 lambda: node.ask("GET", "/metrics").json["client_memory"]["used_bytes"] < 100_000,
                 "ended sessions hold memory",
@@ -657,7 +676,7 @@ def transfers_that_never_begin_use_only_their_users_share_of_memory(home):
 def ncftpls_lists_with_the_options_of_ls(home):
     with Site(home) as node, node.client() as client:
         store(client, "a", b"x")
-        same(client.nlst("-CF"), ["a"])
+        assert client.nlst("-CF") == ["a"]
 
 
 @case
@@ -666,19 +685,19 @@ def a_camera_that_changes_to_the_root_uploads_into_its_own_folder(home):
         client.cwd("/")
         store(client, "a.part", b"one")
         client.rename("a.part", "/a.jpg")
-        same((client.size("a.jpg"), client.mkd("monday"), client.nlst()), (3, "/alice/monday", ["alice"]))
+        assert (client.size("a.jpg"), client.mkd("monday"), client.nlst()) == (3, "/alice/monday", ["alice"])
         client.cwd("monday")
         store(client, "b.jpg", b"two")
-        same([fetch(client, "/alice/a.jpg"), fetch(client, "/alice/monday/b.jpg")], [b"one", b"two"])
+        assert [fetch(client, "/alice/a.jpg"), fetch(client, "/alice/monday/b.jpg")] == [b"one", b"two"]
         with node.client(user="admin") as admin:
-            same(admin.nlst("/alice"), ["a.jpg", "monday"])
+            assert admin.nlst("/alice") == ["a.jpg", "monday"]
 
 
 @case
 def over_max_connections_a_client_gets_421(home):
     with Site(home, "--max-connections", "4") as node:
         clients = [ftplib.FTP() for _ in range(5)]
-        same([code(client.connect, "127.0.0.1", port_of(node), TIMEOUT_S) for client in clients][-1], 421)
+        assert [code(client.connect, "127.0.0.1", port_of(node), TIMEOUT_S) for client in clients][-1] == 421
 
 
 @case
@@ -692,7 +711,7 @@ def ipv6_works_in_both_modes_and_ipv4_on_the_same_listener(home):
             with connect(node, "alice", SECRET, host=host) as client:
                 store(client, "a", host.encode())
                 client.set_pasv(False)
-                same(fetch(client, "a"), host.encode())
+                assert fetch(client, "a") == host.encode()
 
 
 option("--names", type=int, default=100_000 if MEASURING else 20_000, help="the size of the large folder")

@@ -10,7 +10,7 @@ import itertools
 import threading
 from contextlib import ExitStack, closing, contextmanager
 
-from . import Failure, channels, until
+from . import channels, until
 from .http1 import Connection, Origin
 from .listeners import SIGNING_KEY, Stream, granted
 from .receiver import Receiver
@@ -66,7 +66,7 @@ class Bystander:
         if not error:
             self.raise_failure()
             with self._step("admin can't delete its webhook"):
-                same(self.backend.ask("DELETE", "/hooks/bystander", token=self.admin_token).status, 204)
+                assert self.backend.ask("DELETE", "/hooks/bystander", token=self.admin_token).status == 204
         elif self.failure and error is not self.failure:
             error.add_note(f"Besides, {self.failure}")
 
@@ -97,7 +97,7 @@ class Bystander:
             try:
                 self._round(f"text {next(serial_numbers)}.")
                 self.rounds += 1
-            except Failure as failure:
+            except AssertionError as failure:
                 self.failure = failure
 
     @contextmanager
@@ -105,7 +105,7 @@ class Bystander:
         try:
             yield
         except Exception as error:
-            raise Failure(
+            raise AssertionError(
                 f"the bystander's {what}, after {self.rounds} good rounds: {type(error).__name__}: {error}"
             ) from None
 
@@ -134,10 +134,10 @@ class Bystander:
             with closing(Stream(self.user, "/bystander/subscribe/log?from=-1", self.user_token)) as stream:
                 expect_event(stream, "Appended", text)
         with self._step("user can't read"), closing(Connection(self.user)) as user:
-            same(user.expect(200, "GET", "/bystander/key/state", token=self.user_token).json["value"], text)
+            assert user.expect(200, "GET", "/bystander/key/state", token=self.user_token).json["value"] == text
         with self._step("Pusher member misses an event"):
-            same(self.socket.next(), ("news", ROOM, text))
-            same(self.socket.heard(), [])
+            assert self.socket.next() == ("news", ROOM, text)
+            assert self.socket.heard() == []
         with self._step("webhook misses an entry"):
             posts = self.receiver.posts
             until(lambda: any(text.encode() in post.body for post in posts[:]), "it does not arrive", pause=0.01)
@@ -150,7 +150,7 @@ class Bystander:
             backend.expect(201, "PUT", "/bystander/key/state", {"value": text}, token)
             backend.expect(202, "POST", "/bystander/publish/news", {"value": text}, token)
             backend.expect(201, "PUT", FILE, content, token)
-            same(backend.expect(200, "GET", FILE, token=token).body, content)
+            assert backend.expect(200, "GET", FILE, token=token).body == content
             channels.trigger(backend, ROOM, data=text)
 
 
@@ -158,6 +158,6 @@ def expect_event(stream, name, text):
     for event in stream.events():
         if event.get("event") != "following":
             if event.get("event") != name or text not in str(event):
-                raise Failure(f"it got {event}, not {name} with {text!r}")
+                raise AssertionError(f"it got {event}, not {name} with {text!r}")
             return
-    raise Failure("the node has ended the stream")
+    raise AssertionError("the node has ended the stream")

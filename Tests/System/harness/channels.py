@@ -49,7 +49,7 @@ def call(node, path, body=None):
 
 
 def trigger(node, channel, name="news", data="", **more):
-    same(call(node, "events", {"channel": channel, "name": name, "data": data, **more}).status, 200)
+    assert call(node, "events", {"channel": channel, "name": name, "data": data, **more}).status == 200
 
 
 class Client(Socket):
@@ -59,7 +59,7 @@ class Client(Socket):
         super().__init__(node, path=PATH, **more)
         self.members = {}
         event, _, data = self.next()
-        same(event, "pusher:connection_established")
+        assert event == "pusher:connection_established"
         self.id = data["socket_id"]
 
     def say(self, event, data=None, **more):
@@ -75,9 +75,9 @@ class Client(Socket):
             data = json.loads(data)
         if event == SUCCEEDED and "presence" in data:
             members = self.members[channel] = data["presence"]["hash"]
-            same((sorted(data["presence"]["ids"]), data["presence"]["count"]), (sorted(members), len(members)))
+            assert (sorted(data["presence"]["ids"]), data["presence"]["count"]) == (sorted(members), len(members))
         elif event == "pusher_internal:member_added":
-            same((data["user_id"], data["user_id"] in self.members[channel]), (data["user_id"], False))
+            assert (data["user_id"], data["user_id"] in self.members[channel]) == (data["user_id"], False)
             self.members[channel][data["user_id"]] = data["user_info"]
         elif event == "pusher_internal:member_removed":
             del self.members[channel][data["user_id"]]
@@ -85,12 +85,12 @@ class Client(Socket):
 
     def join(self, channel, user=None, info=None):
         self.say("pusher:subscribe", subscription(self.id, channel, user, info))
-        same(self.next()[:2], (SUCCEEDED, channel))
+        assert self.next()[:2] == (SUCCEEDED, channel)
         return self
 
     def sign_in(self, user, **more):
         self.say("pusher:signin", data := signin(self.id, user, **more))
-        same(self.next(), ("pusher:signin_success", None, {"user_data": data["user_data"]}))
+        assert self.next() == ("pusher:signin_success", None, {"user_data": data["user_data"]})
         return self
 
     def heard(self):
@@ -100,13 +100,13 @@ class Client(Socket):
 
     def error(self):
         event, _, data = self.next()
-        same(event, "pusher:error")
+        assert event == "pusher:error"
         return data["code"], data["message"]
 
     def refusal(self, data):
         """The status with which a subscription is refused."""
         self.say("pusher:subscribe", data)
-        same(self.error()[0], None)
+        assert self.error()[0] is None
         event, channel, said = self.next()
-        same((event, channel), ("pusher:subscription_error", data["channel"]))
+        assert (event, channel) == ("pusher:subscription_error", data["channel"])
         return said["status"]

@@ -4,7 +4,7 @@ import json
 import socket
 from contextlib import closing
 
-from . import TIMEOUT_S, Failure
+from . import TIMEOUT_S
 
 
 class Origin:
@@ -136,7 +136,7 @@ class Connection(Link):
     def expect(self, status, method, path, body=None, token=None, headers=()):
         answer = self.ask(method, path, body, token, headers)
         if answer.status != status:
-            raise Failure(f"{method} {path} was answered {answer}, not {status}")
+            raise AssertionError(f"{method} {path} was answered {answer}, not {status}")
         return answer
 
     def token(self, user, secret):

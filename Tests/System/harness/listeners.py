@@ -8,7 +8,7 @@ import time
 
 from attacks.socket_talk import frame
 
-from . import TIMEOUT_S, Failure
+from . import TIMEOUT_S
 from .http1 import Connection, request
 from .run import same
 
@@ -57,7 +57,7 @@ class EventReader:
         for fields in self.blocks:
             # Heartbeats keep the socket from timing out.
             if time.monotonic() > end:
-                raise Failure("no message comes")
+                raise AssertionError("no message comes")
             self.id = fields.get("id", self.id)
             if "data" in fields:
                 return fields.get("event"), fields["data"]
@@ -81,7 +81,7 @@ class Stream(Connection, EventReader):
         Connection.__init__(self, node, timeout)
         self.send(request("GET", path, None, token, [*headers, *([f"Last-Event-ID: {last_id}"] if last_id else [])]))
         self.answer = self.head()
-        same((path, self.answer.status), (path, status))
+        assert (path, self.answer.status) == (path, status)
         EventReader.__init__(self, self.lines(self.answer), last_id, timeout)
 
 
@@ -91,7 +91,7 @@ class Socket(Connection):
     def __init__(self, node, token=None, path="/ws", status=101, timeout=TIMEOUT_S):
         super().__init__(node, timeout)
         self.send(request("GET", path, None, token, UPGRADE))
-        same(self.head().status, status)
+        assert self.head().status == status
         self.events = []
 
     def receive(self):

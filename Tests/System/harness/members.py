@@ -10,7 +10,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
-from . import Failure, resp, until
+from . import resp, until
 from .node import Server, test_settings
 from .ports import free_port
 from .small_disk import Mount
@@ -119,7 +119,7 @@ class Member(Server):
     def wait_ready(self):
         def is_ready():
             if not self.is_running:
-                raise Failure(f"{self.name} ended with {self.process.returncode}")
+                raise AssertionError(f"{self.name} ended with {self.process.returncode}")
             return self.ask("GET", "/ready").status == 200
 
         eventually(is_ready, f"{self.name} does not become ready")
@@ -128,7 +128,7 @@ class Member(Server):
     def ends_with(self, words):
         """This run ends with code 1, and its log has these words."""
         if (code := self.process.wait(PATIENCE_S)) != 1 or words not in self.log()[self.run_start :]:
-            raise Failure(f"{self.name} ended with {code}, and should end with 1 and say: {words}")
+            raise AssertionError(f"{self.name} ended with {code}, and should end with 1 and say: {words}")
 
     def print_log(self):
         print(f"--- {self.name}", *self.log().splitlines()[-12:], sep="\n")
@@ -212,7 +212,7 @@ class Member(Server):
     def expect(self, status, *request, **more):
         answer = self.ask(*request, **more)
         if answer.status != status:
-            raise Failure(f"{self.name} answered {request[:2]} with {answer}, not {status}")
+            raise AssertionError(f"{self.name} answered {request[:2]} with {answer}, not {status}")
         return answer
 
     def connect(self):

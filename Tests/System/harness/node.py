@@ -6,7 +6,7 @@ import subprocess
 import time
 from contextlib import closing, suppress
 
-from . import MEASURING, TIMEOUT_S, TOP, Failure, until
+from . import MEASURING, TIMEOUT_S, TOP, until
 from .http1 import Connection
 from .ports import free_port
 
@@ -52,7 +52,7 @@ class Server:
     def wait_listening(self):
         def listens():
             if self.process.poll() is not None:
-                raise Failure(f"the node ended with {self.process.returncode}:\n{self.log()}")
+                raise AssertionError(f"the node ended with {self.process.returncode}:\n{self.log()}")
             return re.search(self.listening, self.log())
 
         match = until(listens, "the node does not listen", self)
@@ -80,9 +80,9 @@ class Server:
             code = self.process.wait(self.timeout_s)
         except subprocess.TimeoutExpired:
             self.kill()
-            raise Failure(f"SIGTERM did not end the node:\n{self.log()}") from None
+            raise AssertionError(f"SIGTERM did not end the node:\n{self.log()}") from None
         if code != 0:
-            raise Failure(f"SIGTERM ended the node with {code}:\n{self.log()}")
+            raise AssertionError(f"SIGTERM ended the node with {code}:\n{self.log()}")
         self.refuse_lines(r" error not at rest |\"event\":\"not at rest\"", "the node did not come to rest")
 
     def check_books(self):
@@ -91,7 +91,7 @@ class Server:
 
     def refuse_lines(self, pattern, what):
         if found := [line for line in self.log().splitlines() if re.search(pattern, line)]:
-            raise Failure(f"{what}:\n" + "\n".join(found[:10]))
+            raise AssertionError(f"{what}:\n" + "\n".join(found[:10]))
 
     def __enter__(self):
         return self
@@ -174,6 +174,6 @@ def find_binary(given, build="release"):
 
 def has_uring(binary, directory):
     """Whether --io uring starts here: container runtimes refuse it."""
-    with Node(binary, directory, "--io", "uring", shards=1) as node, suppress(Failure):
+    with Node(binary, directory, "--io", "uring", shards=1) as node, suppress(AssertionError):
         return bool(node.wait_listening())
     return False

@@ -9,14 +9,14 @@ import subprocess
 import tempfile
 from contextlib import closing, suppress
 
-from . import Failure, until
+from . import until
 from .run import need
 
 #: PostgreSQL trusts its socket, so this only has to stay out of all output.
 PASSWORD = "hunter2secret"
 
 
-class SQLError(Failure):
+class SQLError(AssertionError):
     def __init__(self, state, text):
         super().__init__(text)
         self.state = state
@@ -88,7 +88,7 @@ class Postgres:
     def run(self, *words):
         ran = subprocess.run(**self.command(*words), capture_output=True, text=True)
         if ran.returncode:
-            raise Failure(f"{words[0]}: {ran.stderr}")
+            raise AssertionError(f"{words[0]}: {ran.stderr}")
 
     def start(self):
         def answers():

@@ -2,7 +2,6 @@
 
 import random
 
-from . import Failure
 
 START = "0" * 16 + "_" + "0" * 16
 
@@ -37,12 +36,12 @@ class Producer:
             self.epoch, self.sequence = self.epoch + 1, 0
             return None
         if answer.status not in (200, 204):
-            raise Failure(f"{self.log.path}: {name} was answered {answer}")
+            raise AssertionError(f"{self.log.path}: {name} was answered {answer}")
         self.sequence += 1
         if answer.status == 200:
             offset = answer.headers["stream-next-offset"]
             if self.log.offsets.setdefault(offset, name) != name:
-                raise Failure(f"{self.log.path}: {offset} was given to {name} and to {self.log.offsets[offset]}")
+                raise AssertionError(f"{self.log.path}: {offset} was given to {name} and to {self.log.offsets[offset]}")
         return name
 
 
@@ -65,7 +64,7 @@ class Log:
         while True:
             answer = self.read(connection, offset)
             if answer.status != 200:
-                raise Failure(f"{self.path}: a read after {len(found)} entries was answered {answer}")
+                raise AssertionError(f"{self.path}: a read after {len(found)} entries was answered {answer}")
             found += [entry["name"] for entry in answer.json]
             offset = answer.headers["stream-next-offset"]
             if "stream-up-to-date" in answer.headers:
@@ -76,11 +75,11 @@ class Log:
         names, last = self.names(connection), {}
         for producer, number in map(str.split, names):
             if int(number) <= last.get(producer, -1):
-                raise Failure(f"{self.path}: {producer} {number} comes after {last[producer]}")
+                raise AssertionError(f"{self.path}: {producer} {number} comes after {last[producer]}")
             last[producer] = int(number)
         places = {name: place for place, name in enumerate(names)}
         if lost := self.safe - places.keys():
-            raise Failure(f"{self.path} lacks {len(lost)} confirmed entries: {sorted(lost)[:10]}")
+            raise AssertionError(f"{self.path} lacks {len(lost)} confirmed entries: {sorted(lost)[:10]}")
         for number, (offset, name) in enumerate(reversed(self.offsets.items())):
             if name in places and number > 10 and number % (len(self.offsets) // 10):
                 continue
@@ -92,7 +91,7 @@ class Log:
                     [entry["name"] for entry in answer.json[:1]] == names[places[name] + 1 :][:1]
                 )
             if not is_right:
-                raise Failure(f"{self.path}: {offset}, the offset of {name}, now gives {answer}")
+                raise AssertionError(f"{self.path}: {offset}, the offset of {name}, now gives {answer}")
         return names
 
 

@@ -41,7 +41,7 @@ class QuietClient:
             http.send(request("POST", "/quiet/publish/k", {"value": 1}, self.token))
             listener.message()
             topic_ms.append(1000 * (time.monotonic() - began))
-            same(http.read().status, 202)
+            assert http.read().status == 202
             began = time.monotonic()
             http.expect(404, "GET", "/quiet/key/k")
             get_ms.append(1000 * (time.monotonic() - began))

@@ -1,10 +1,9 @@
 """A client of Redis' protocol."""
 
-from . import Failure
 from .http1 import Link
 
 
-class Refusal(Failure):
+class Refusal(AssertionError):
     """An error reply."""
 
 
@@ -42,7 +41,7 @@ class Redis(Link):
         if kind == b"+":
             return self.simple(kind, rest)
         if not line or line[0] not in self.kinds:
-            raise Failure(f"no reply begins like this: {line[:200]!r}")
+            raise AssertionError(f"no reply begins like this: {line[:200]!r}")
         if line[0] not in b"$*_=~>%":
             return self.simple(kind, rest)
         if line in (b"$-1", b"*-1", b"_"):

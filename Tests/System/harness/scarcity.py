@@ -1,6 +1,6 @@
 """A node in which everything that has a limit is tiny, so that a few clients fill it."""
 
-from . import Failure, until
+from . import until
 
 SHARD_COUNTS = (1, 4)
 VALUE_BYTES_MAX = 256 << 10
@@ -45,5 +45,5 @@ def metric(node, name):
     starts = (f"needletail_{name} ", f"needletail_{name}{{")
     values = [float(line.split()[-1]) for line in answer.body.decode().splitlines() if line.startswith(starts)]
     if not values:
-        raise Failure(f"there is no metric {name}: {answer}")
+        raise AssertionError(f"there is no metric {name}: {answer}")
     return int(sum(values))

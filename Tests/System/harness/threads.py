@@ -32,11 +32,11 @@ def stopped_thread(node, name):
 
     def stops_in_a_system_call():
         # Elsewhere the thread may hold a lock that the shards need.
-        same(ptrace(PTRACE_INTERRUPT, thread, None, None), 0)
+        assert ptrace(PTRACE_INTERRUPT, thread, None, None) == 0
         os.waitpid(thread, WAIT_FOR_THREADS)
         if not Path(f"/proc/{thread}/syscall").read_text().startswith("-1"):
             return True
-        same(ptrace(PTRACE_CONT, thread, None, None), 0)
+        assert ptrace(PTRACE_CONT, thread, None, None) == 0
         return False
 
     eventually(stops_in_a_system_call, f"the thread {name} never waits")

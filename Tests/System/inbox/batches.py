@@ -21,12 +21,12 @@ IDEMPOTENCY_S = 300
 
 
 def statuses(result):
-    same(all(error["error"] for error in result["errors"].values()), True)
+    assert all(error["error"] for error in result["errors"].values())
     return {key: error["status"] for key, error in result["errors"].items()}
 
 
 def has_no_log(s, keys):
-    same([s.count(key) for key in keys], [None] * len(keys))
+    assert [s.count(key) for key in keys] == [None] * len(keys)
 
 
 @everywhere
@@ -35,17 +35,14 @@ def a_batch_appends_to_old_and_new_logs_and_names_their_offsets(s):
     old_keys, new_keys = keys[::2], keys[1::2]
     first = s.batch(old_keys, "first")
     second = s.batch(keys, {"title": "second"})
-    same([first["errors"], second["errors"], sorted(second["offsets"])], [{}, {}, sorted(keys)])
+    assert [first["errors"], second["errors"], sorted(second["offsets"])] == [{}, {}, sorted(keys)]
     for key in old_keys:
-        same(
-            s.entries(key),
-            [
-                {"offset": first["offsets"][key], "value": "first"},
-                {"offset": second["offsets"][key], "value": {"title": "second"}},
-            ],
-        )
+        assert s.entries(key) == [
+            {"offset": first["offsets"][key], "value": "first"},
+            {"offset": second["offsets"][key], "value": {"title": "second"}},
+        ]
     for key in new_keys:
-        same(s.entries(key), [{"offset": second["offsets"][key], "value": {"title": "second"}}])
+        assert s.entries(key) == [{"offset": second["offsets"][key], "value": {"title": "second"}}]
 
 
 @everywhere
@@ -55,18 +52,18 @@ def a_batch_takes_the_parameters_of_a_single_append(s):
         s.batch(keys, number, "?keep=2&keep_bytes=1000&keep_for=1d&ttl=1h")
     for key in keys:
         record = s.ask(200, "GET", s.path("key", key)).json
-        same([record["value"][name] for name in ("keep", "keep_bytes", "keep_for_ms")], [2, 1000, 86_400_000])
-        same(["expires_at" in record, s.values(key)], [True, [1, 2]])
+        assert [record["value"][name] for name in ("keep", "keep_bytes", "keep_for_ms")] == [2, 1000, 86_400_000]
+        assert ["expires_at" in record, s.values(key)] == [True, [1, 2]]
 
 
 @everywhere
 def keys_that_need_escapes_come_back_as_they_were_sent(s):
     keys = ['quote"', "back\\slash", "line\nbreak\t\x01", "é/日本 😀", "{tag}a", "{tag}b", "%2F?#", "\u2028"]
     result = s.batch(keys, 'a "value"\n')
-    same([sorted(result["offsets"]), result["errors"]], [sorted(keys), {}])
+    assert [sorted(result["offsets"]), result["errors"]] == [sorted(keys), {}]
     for key in keys:
-        same(s.entries(key), [{"offset": result["offsets"][key], "value": 'a "value"\n'}])
-    same(statuses(s.batch(keys, 1, headers=["If-None-Match: *"])), dict.fromkeys(keys, 412))
+        assert s.entries(key) == [{"offset": result["offsets"][key], "value": 'a "value"\n'}]
+    assert statuses(s.batch(keys, 1, headers=["If-None-Match: *"])) == dict.fromkeys(keys, 412)
 
 
 @everywhere
@@ -77,7 +74,7 @@ def one_key_without_the_right_refuses_the_whole_batch(s):
     s.batch([forbidden, *allowed], 1, status=403, token=token)
     s.batch(allowed, 1, status=401, token=None)
     has_no_log(s, keys)
-    same(len(s.batch(allowed, 1, token=token)["offsets"]), len(allowed))
+    assert len(s.batch(allowed, 1, token=token)["offsets"]) == len(allowed)
 
 
 @everywhere
@@ -87,7 +84,7 @@ def one_log_of_another_owner_refuses_the_whole_batch(s):
     s.append(taken, "hers", token=user("owner", write=["*"]))
     s.batch(keys, "his", status=401, token=user("intruder", write=["*"]))
     has_no_log(s, free)
-    same(s.values(taken), ["hers"])
+    assert s.values(taken) == ["hers"]
 
 
 @everywhere
@@ -98,9 +95,12 @@ def a_log_that_refuses_does_not_stop_the_others(s):
     value = "x" * (QUOTA_BYTES * 2 // 3)
     s.append(over_quota, value, token=user(f"owner in {s.table}", write=["*"]))
     result = s.batch(keys, value)
-    same([statuses(result), sorted(result["offsets"])], [{record: 409, closed: 409, over_quota: 507}, sorted(others)])
-    same([s.count(key) for key in keys[1:]], [0, 1] + [1] * len(others))
-    same(s.ask(200, "GET", s.path("key", record)).json["value"], "no log")
+    assert [statuses(result), sorted(result["offsets"])] == [
+        {record: 409, closed: 409, over_quota: 507},
+        sorted(others),
+    ]
+    assert [s.count(key) for key in keys[1:]] == [0, 1] + [1] * len(others)
+    assert s.ask(200, "GET", s.path("key", record)).json["value"] == "no log"
 
 
 @everywhere
@@ -108,8 +108,8 @@ def if_none_match_holds_for_each_log(s):
     old, *new = keys = s.keys()
     s.append(old, "old")
     result = s.batch(keys, "welcome", headers=["If-None-Match: *"])
-    same([statuses(result), sorted(result["offsets"])], [{old: 412}, sorted(new)])
-    same(s.values(old), ["old"])
+    assert [statuses(result), sorted(result["offsets"])] == [{old: 412}, sorted(new)]
+    assert s.values(old) == ["old"]
 
 
 @everywhere
@@ -118,13 +118,13 @@ def a_repeated_batch_appends_only_what_is_missing(s):
     single_offset = s.append(keys[0], "notice", headers=ONCE)
     half = s.batch(keys[:6], "notice", headers=ONCE)["offsets"]
     whole = s.batch(keys, "notice", headers=ONCE)
-    same(half[keys[0]], single_offset)
-    same({key: whole["offsets"][key] for key in half}, half)
-    same(s.batch(keys[::-1], "notice", headers=ONCE), whole)
-    same(s.append(keys[-1], "notice", headers=ONCE), whole["offsets"][keys[-1]])
-    same(statuses(s.batch(keys, "another value", headers=ONCE)), dict.fromkeys(keys, 409))
+    assert half[keys[0]] == single_offset
+    assert {key: whole["offsets"][key] for key in half} == half
+    assert s.batch(keys[::-1], "notice", headers=ONCE) == whole
+    assert s.append(keys[-1], "notice", headers=ONCE) == whole["offsets"][keys[-1]]
+    assert statuses(s.batch(keys, "another value", headers=ONCE)) == dict.fromkeys(keys, 409)
     for key in keys:
-        same(s.entries(key), [{"offset": whole["offsets"][key], "value": "notice"}])
+        assert s.entries(key) == [{"offset": whole["offsets"][key], "value": "notice"}]
 
 
 @everywhere
@@ -140,10 +140,10 @@ def subscribers_and_webhooks_get_each_entry_of_a_batch_once(s):
     end = s.batch(keys, "end")["offsets"]
     for key, stream in streams.items():
         events = [stream.event(), stream.event()]
-        same([(event["offset"], event["value"]) for event in events], [(notice[key], "notice"), (end[key], "end")])
+        assert [(event["offset"], event["value"]) for event in events] == [(notice[key], "notice"), (end[key], "end")]
     posts = [post.json for post in receiver.wait("/hook", 3 * len(keys))]
     for key in keys:
-        same([post["value"] for post in posts if post["key"] == key], ["before", "notice", "end"])
+        assert [post["value"] for post in posts if post["key"] == key] == ["before", "notice", "end"]
 
 
 @alone()
@@ -166,8 +166,8 @@ def a_malformed_batch_stores_nothing(s):
     for query in ["?keep=many", "?keep_for=soon", "?unknown=1"]:
         s.batch(["a"], 1, query, status=400)
     s.batch(["a"], 1, status=400, headers=['If-Match: "1"'])
-    same(s.batch([], 1), {"offsets": {}, "errors": {}})
-    same(s.ask(200, "GET", f"/{s.table}/count").json, {"count": 0})
+    assert s.batch([], 1) == {"offsets": {}, "errors": {}}
+    assert s.ask(200, "GET", f"/{s.table}/count").json == {"count": 0}
 
 
 @alone()
@@ -176,10 +176,10 @@ def a_batch_has_at_most_10000_keys_and_16_MiB(s):
     # The quotes count too.
     largest = "x" * (BYTES_MAX // 16 - 2)
     s.batch(s.keys(16), largest + "x", status=413)
-    same(s.ask(200, "GET", f"/{s.table}/count").json, {"count": 0})
-    same(len(s.batch(s.keys(16), largest)["offsets"]), 16)
-    same(len(s.batch(s.keys(KEYS_MAX), 1)["offsets"]), KEYS_MAX)
-    same(s.ask(200, "GET", f"/{s.table}/count").json, {"count": KEYS_MAX})
+    assert s.ask(200, "GET", f"/{s.table}/count").json == {"count": 0}
+    assert len(s.batch(s.keys(16), largest)["offsets"]) == 16
+    assert len(s.batch(s.keys(KEYS_MAX), 1)["offsets"]) == KEYS_MAX
+    assert s.ask(200, "GET", f"/{s.table}/count").json == {"count": KEYS_MAX}
 
 
 @alone()
@@ -187,11 +187,11 @@ def a_batch_outlasts_a_kill_and_its_idempotency_key_lasts_five_minutes(s):
     keys = s.keys()
     first = s.batch(keys, "notice", headers=ONCE)
     s.restart()
-    same(s.batch(keys, "notice", headers=ONCE), first)
-    same({s.count(key) for key in keys}, {1})
+    assert s.batch(keys, "notice", headers=ONCE) == first
+    assert {s.count(key) for key in keys} == {1}
     s.node.advance_clock(IDEMPOTENCY_S + 1)
     s.batch(keys, "notice", headers=ONCE)
-    same({s.count(key) for key in keys}, {2})
+    assert {s.count(key) for key in keys} == {2}
 
 
 @alone("--rate", "1/h,20")
@@ -200,18 +200,18 @@ def each_key_of_a_batch_counts_against_a_users_rate(s):
     s.batch(s.keys(21), 1, status=413, token=token)
     s.batch(s.keys(12), 1, token=token)
     s.batch(s.keys(12), 2, status=429, token=token)
-    same({s.count(key) for key in s.keys(12)}, {1})
+    assert {s.count(key) for key in s.keys(12)} == {1}
     other = user("other", write=["*"])
     s.batch(s.keys(20), 3, token=other)
     s.append(s.key(), 4, status=429, token=other)
-    same(len(s.batch(s.keys(100), 5, token=BACKEND)["offsets"]), 100)
+    assert len(s.batch(s.keys(100), 5, token=BACKEND)["offsets"]) == 100
 
 
 @alone("--quota-keys", "5")
 def each_log_of_a_batch_counts_against_a_users_quota(s):
     keys = s.keys()
     result = s.batch(keys, 1, token=user("writer", write=["*"]))
-    same([len(result["offsets"]), list(statuses(result).values())], [5, [507] * (len(keys) - 5)])
+    assert [len(result["offsets"]), list(statuses(result).values())] == [5, [507] * (len(keys) - 5)]
     has_no_log(s, list(result["errors"]))
 
 
@@ -223,13 +223,13 @@ def a_full_node_names_the_logs_that_it_refused_and_a_repeat_completes_them(s):
         result = s.batch(keys, value, headers=headers)
         if result["errors"]:
             break
-    same(set(statuses(result).values()), {507})
+    assert set(statuses(result).values()) == {507}
     counts = {key: s.count(key) for key in keys}
-    same(counts, {key: number + (key in result["offsets"]) for key in keys})
+    assert counts == {key: number + (key in result["offsets"]) for key in keys}
     s.node.words[s.node.words.index("48MiB")] = "256MiB"
     s.restart()
-    same(s.batch(keys, value, headers=headers)["errors"], {})
-    same({s.count(key) for key in keys}, {number + 1})
+    assert s.batch(keys, value, headers=headers)["errors"] == {}
+    assert {s.count(key) for key in keys} == {number + 1}
 
 
 @without_node
@@ -256,4 +256,4 @@ def batches_that_wait_for_the_disk_leave_reply_slots_to_other_clients(home):
         until(have_stopped, "the batches do not wait", node, PATIENCE_S, 0.1)
         s.append("bystander", 1)
         faults.disarm("sync")
-        same({len(connection.read().json["offsets"]) for connection in connections}, {600})
+        assert {len(connection.read().json["offsets"]) for connection in connections} == {600}

@@ -33,11 +33,11 @@ def pages_lead_from_the_newest_entry_to_the_oldest(s):
     s.fill(key, values[:280])
     offsets = [s.append(key, value) for value in values[280:]]
     newest = [{"offset": offset, "value": value} for offset, value in zip(offsets, values[280:])][::-1]
-    same(s.page(key), {"entries": newest, "more": True})
+    assert s.page(key) == {"entries": newest, "more": True}
     for limit, lengths in [(7, [7] * 42 + [6]), (100, [100] * 3), (299, [299, 1]), (300, [300]), (1000, [300])]:
         pages = s.pages(key, limit)
-        same([len(page) for page in pages], lengths)
-        same([entry["value"] for page in pages for entry in page], values[::-1])
+        assert [len(page) for page in pages] == lengths
+        assert [entry["value"] for page in pages for entry in page] == values[::-1]
 
 
 @everywhere
@@ -45,9 +45,9 @@ def before_takes_any_offset_also_one_that_retention_has_dropped(s):
     key = s.key()
     offsets = [s.append(key, number, "?keep=3") for number in range(5)]
     for before, values in [(START, []), (offsets[0], []), (offsets[2], []), (offsets[3], [2]), (AFTER_ALL, [4, 3, 2])]:
-        same(values_of(s.page(key, f"?before={before}")), (values, False))
+        assert values_of(s.page(key, f"?before={before}")) == (values, False)
     between = offsets[3][:-1] + "7"
-    same(values_of(s.page(key, f"?before={between}&limit=1")), ([3], True))
+    assert values_of(s.page(key, f"?before={between}&limit=1")) == ([3], True)
 
 
 @everywhere
@@ -56,7 +56,7 @@ def the_offset_of_a_paged_entry_resumes_a_reader(s):
     s.fill(key, values)
     entries = s.entries(key)
     for index in [0, 75, 198]:
-        same(s.ask(200, "GET", s.path("log", key) + "?offset=" + entries[index]["offset"]).json, values[index + 1 :])
+        assert s.ask(200, "GET", s.path("log", key) + "?offset=" + entries[index]["offset"]).json == values[index + 1 :]
 
 
 @everywhere
@@ -67,8 +67,8 @@ def a_page_of_large_entries_ends_early_and_a_huge_entry_comes_whole(s):
     for value in values:
         s.append(key, value)
     pages = s.pages(key)
-    same(len(pages[0]) in (5, 6), True)
-    same([entry["value"] for page in pages for entry in page] == values[::-1], True)
+    assert len(pages[0]) in (5, 6)
+    assert [entry["value"] for page in pages for entry in page] == values[::-1]
 
 
 @everywhere
@@ -77,16 +77,16 @@ def entries_of_xadd_are_objects_and_binary_ones_are_base64(s):
     redis = s.redis()
     redis("XADD", stream, "*", "title", 'a "quote"', "n", 1)
     s.await_count(stream, 1)
-    same(s.values(stream), [{"title": 'a "quote"', "n": "1"}])
+    assert s.values(stream) == [{"title": 'a "quote"', "n": "1"}]
     data = bytes(range(256))
     s.ask(201, "PUT", s.path("log", binary), headers=["Content-Type: application/octet-stream", "Content-Length: 0"])
     follower = s.follow(binary)
     s.append_bytes(binary, data)
     event = follower.event()
     s.await_count(binary, 1)
-    same(
-        s.entries(binary), [{"offset": event["offset"], "value": base64.b64encode(data).decode(), "encoding": "base64"}]
-    )
+    assert s.entries(binary) == [
+        {"offset": event["offset"], "value": base64.b64encode(data).decode(), "encoding": "base64"}
+    ]
 
 
 @everywhere
@@ -104,9 +104,9 @@ def only_a_reader_gets_a_page_and_only_a_writer_deletes_an_entry(s):
         s.page(name, status=403, token=stranger)
         s.delete_entry(name, offset, 401, token=None)
         s.delete_entry(name, offset, 403, token=reader)
-    same(values_of(s.page(key, token=reader)), (["hers"], False))
-    same(s.delete_entry(key, offset, token=writer), {"deleted": 1})
-    same(s.page(key, token=reader), {"entries": [], "more": False})
+    assert values_of(s.page(key, token=reader)) == (["hers"], False)
+    assert s.delete_entry(key, offset, token=writer) == {"deleted": 1}
+    assert s.page(key, token=reader) == {"entries": [], "more": False}
 
 
 @everywhere
@@ -116,7 +116,7 @@ def under_the_rule_owner_only_the_owner_pages_and_deletes(s):
     offset = s.append(key, "hers", token=owner)
     s.page(key, status=403, token=other)
     s.delete_entry(key, offset, 401, token=other)
-    same(values_of(s.page(key, token=owner)), (["hers"], False))
+    assert values_of(s.page(key, token=owner)) == (["hers"], False)
     s.delete_entry(key, offset, token=owner)
 
 
@@ -128,17 +128,17 @@ def a_deleted_entry_leaves_pages_counts_and_readers_without_an_event(s):
     follower = s.follow(key)
     deleted = [0, 1, 74, 75, 76, 100, 199]
     for index in deleted:
-        same(s.delete_entry(key, entries[index]["offset"]), {"deleted": 1})
+        assert s.delete_entry(key, entries[index]["offset"]) == {"deleted": 1}
         s.delete_entry(key, entries[index]["offset"], 404)
     kept = [entry for index, entry in enumerate(entries) if index not in deleted]
-    same(s.entries(key), kept)
-    same([len(page) for page in s.pages(key, len(kept))], [len(kept)])
-    same(values_of(s.page(key, f"?limit=1&before={entries[76]['offset']}")), ([values[73]], True))
+    assert s.entries(key) == kept
+    assert [len(page) for page in s.pages(key, len(kept))] == [len(kept)]
+    assert values_of(s.page(key, f"?limit=1&before={entries[76]['offset']}")) == ([values[73]], True)
     record = s.ask(200, "GET", s.path("key", key) + "?after=" + entries[75]["offset"]).json
-    same([record["value"]["count"], record["after"]], [len(kept), 121])
-    same(s.ask(200, "GET", s.path("log", key) + "?offset=-1").json, [entry["value"] for entry in kept])
+    assert [record["value"]["count"], record["after"]] == [len(kept), 121]
+    assert s.ask(200, "GET", s.path("log", key) + "?offset=-1").json == [entry["value"] for entry in kept]
     s.append(key, "next")
-    same(follower.event()["value"], "next")
+    assert follower.event()["value"] == "next"
 
 
 @everywhere
@@ -149,7 +149,7 @@ def only_the_exact_offset_deletes_an_entry(s):
         s.delete_entry(key, offset, 404)
     s.delete_entry(missing, offsets[1], 404)
     s.page(missing, status=404)
-    same([s.values(key), s.count(missing)], [[1, 2], None])
+    assert [s.values(key), s.count(missing)] == [[1, 2], None]
 
 
 def log_with_deleted_run(s, count):
@@ -170,7 +170,7 @@ def log_with_deleted_run(s, count):
 def check_run_of_deleted_entries(s, count):
     key = log_with_deleted_run(s, count)
     for limit in 1, 2, 20:
-        same([entry["value"] for page in s.pages(key, limit) for entry in page], ["new", "old", "oldest"])
+        assert [entry["value"] for page in s.pages(key, limit) for entry in page] == ["new", "old", "oldest"]
 
 
 @everywhere
@@ -187,9 +187,9 @@ def paging_crosses_99999_deleted_entries(s):
 def a_longer_run_of_deleted_entries_gets_413_and_the_offset_that_skips_it(s):
     key = log_with_deleted_run(s, DELETED_RUN_MAX + 10)
     first = s.page(key)
-    same(values_of(first), (["new"], True))
+    assert values_of(first) == (["new"], True)
     error = s.page(key, "?before=" + first["entries"][0]["offset"], status=413)["error"]
-    same(values_of(s.page(key, "?" + re.search(r"before=\w+", error)[0])), (["old", "oldest"], False))
+    assert values_of(s.page(key, "?" + re.search(r"before=\w+", error)[0])) == (["old", "oldest"], False)
 
 
 @alone()
@@ -200,7 +200,7 @@ def a_malformed_request_gets_400_and_deletes_nothing(s):
         s.page(key, query, status=400)
     for query in ["", "?offset=", "?offset=7", "?offset=-1", f"?before={offset}", f"?offset={offset}&limit=1"]:
         s.ask(400, "DELETE", s.path("entries", key) + query)
-    same(s.values(key), [1])
+    assert s.values(key) == [1]
 
 
 @alone()
@@ -211,4 +211,4 @@ def deleted_entries_stay_deleted_after_a_kill(s):
     for index in [199, 100, 0]:
         s.delete_entry(key, entries.pop(index)["offset"])
     s.restart()
-    same([s.entries(key), s.count(key)], [entries, 197])
+    assert [s.entries(key), s.count(key)] == [entries, 197]

@@ -58,7 +58,7 @@ def an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(s):
     page.put("read", ALICE, seen)
     connect(s, page_token(BOB)).put("read", BOB, 0)
     backend.delete_entry("inbox", ALICE, dismissed)
-    same(receiver.posts, [])
+    assert receiver.posts == []
     s.node.advance_clock(3601)
     until(
         lambda: {"unseen", "his first"} <= {post.json["value"]["title"] for post in receiver.at("/unseen")},
@@ -67,7 +67,7 @@ def an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(s):
     emails = []
     for post in receiver.at("/unseen"):
         on_webhook(backend, post.json, lambda *email: emails.append(email))
-    same(sorted(emails, key=str), [(ALICE, {"title": "unseen"}), (BOB, {"title": "his first"})])
+    assert sorted(emails, key=str) == [(ALICE, {"title": "unseen"}), (BOB, {"title": "his first"})]
 
 
 def use_inbox(s, backend, receiver, user_id):
@@ -113,18 +113,18 @@ def prepare_erasure(s):
     """The search must find all her texts before the recipe, or their absence would prove nothing."""
     backend, receiver = connect(s), s.enter_context(Receiver())
     hers, his = (use_inbox(s, backend, receiver, user_id) for user_id in (ALICE, BOB))
-    same(found_in(restore_new_backup(s, "before"), hers), set(hers))
+    assert found_in(restore_new_backup(s, "before"), hers) == set(hers)
     hers["in the journal"] = "written after the snapshot"
     backend.append("inbox", ALICE, hers["in the journal"])
-    same(found_in(s.node.directory, hers), set(hers))
+    assert found_in(s.node.directory, hers) == set(hers)
     return backend, hers, his
 
 
 def check_erased(directory, hers, his):
-    same(found_in(directory, hers), set())
-    same(found_in(directory, his), set(his))
+    assert found_in(directory, hers) == set()
+    assert found_in(directory, his) == set(his)
     # The guide says that her id remains.
-    same(found_in(directory, {"id": ALICE}), {"id"})
+    assert found_in(directory, {"id": ALICE}) == {"id"}
 
 
 @alone(*PUSH)

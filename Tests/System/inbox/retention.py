@@ -20,7 +20,7 @@ def shown_limits(s):
 
 @everywhere
 def a_tables_keep_holds_for_every_kind_of_append(s):
-    same(limits(s.set_rules(keep=2)), {"keep": 2})
+    assert limits(s.set_rules(keep=2)) == {"keep": 2}
     single, batched, durable, stream = s.keys(4)
     redis = s.redis()
     s.fill(durable, [])
@@ -29,11 +29,11 @@ def a_tables_keep_holds_for_every_kind_of_append(s):
         s.batch([batched], number)
         s.ask(204, "POST", s.path("log", durable), [number])
     for key in single, batched, durable:
-        same(s.values(key), [2, 3])
+        assert s.values(key) == [2, 3]
     for number in range(4):
         redis("XADD", stream, "*", "n", number)
-    same([fields for _, fields in redis("XRANGE", stream, "-", "+")], [["n", "2"], ["n", "3"]])
-    same(limits(s.summary(single)), {})
+    assert [fields for _, fields in redis("XRANGE", stream, "-", "+")] == [["n", "2"], ["n", "3"]]
+    assert limits(s.summary(single)) == {}
 
 
 @everywhere
@@ -45,7 +45,7 @@ def a_tables_keep_reaches_idle_logs(s):
     s.set_rules(keep=3)
     s.await_count(short, 3)
     s.await_count(long, 3)
-    same([s.values(short), s.values(long)], [[2, 3, 4], values[-3:]])
+    assert [s.values(short), s.values(long)] == [[2, 3, 4], values[-3:]]
 
 
 @everywhere
@@ -55,11 +55,11 @@ def the_stricter_keep_holds(s):
     for number in range(5):
         for key, keep in [(strict, 2), (loose, 4), (unlimited, 0)]:
             s.append(key, number, f"?keep={keep}")
-    same([s.count(strict), s.count(loose), s.count(unlimited)], [2, 3, 3])
-    same(limits(s.set_rules(keep=0)), {})
+    assert [s.count(strict), s.count(loose), s.count(unlimited)] == [2, 3, 3]
+    assert limits(s.set_rules(keep=0)) == {}
     for number in range(3):
         s.batch([strict, loose, unlimited], number)
-    same([s.count(strict), s.count(loose), s.count(unlimited)], [2, 4, 6])
+    assert [s.count(strict), s.count(loose), s.count(unlimited)] == [2, 4, 6]
 
 
 @everywhere
@@ -70,10 +70,10 @@ def a_log_that_the_tables_keep_for_has_emptied_is_deleted(s):
     s.ask(201, "PUT", s.path("key", record), {"value": "no log"})
     followers = [s.follow(short), s.follow(long)]
     s.set_rules(keep_for="1s")
-    same([follower.next() for follower in followers], [("Deleted", short), ("Deleted", long)])
+    assert [follower.next() for follower in followers] == [("Deleted", short), ("Deleted", long)]
     s.await_count(short, None)
     s.await_count(long, None)
-    same(s.ask(200, "GET", s.path("key", record)).json["value"], "no log")
+    assert s.ask(200, "GET", s.path("key", record)).json["value"] == "no log"
 
 
 @alone()
@@ -87,11 +87,11 @@ def the_stricter_keep_for_drops_only_old_entries(s):
     s.batch(keys, "new")
     s.node.advance_clock(2 * DAY_S)
     s.await_count(strict, 1)
-    same([s.values(key) for key in keys], [["new"], ["old", "new"], ["old", "new"]])
+    assert [s.values(key) for key in keys] == [["new"], ["old", "new"], ["old", "new"]]
     s.node.advance_clock(7 * DAY_S)
     s.await_count(loose, 1)
     s.await_count(plain, 1)
-    same([s.values(loose), s.values(plain)], [["new"], ["new"]])
+    assert [s.values(loose), s.values(plain)] == [["new"], ["new"]]
 
 
 @alone()
@@ -102,19 +102,19 @@ def retention_leaves_other_tables_alone_and_ends_with_its_rule(s):
     s.append(key, "dropped")
     s.node.advance_clock(2 * DAY_S)
     s.await_count(key, None)
-    same(s.ask(200, "GET", f"/other/key/{key}").json["value"]["count"], 1)
+    assert s.ask(200, "GET", f"/other/key/{key}").json["value"]["count"] == 1
 
     s.append(key, "kept")
-    same(limits(s.set_rules(keep_for=0)), {})
+    assert limits(s.set_rules(keep_for=0)) == {}
     s.ask(200, "PUT", "/other", {"keep_for": "1d"}, ROOT)
     s.node.advance_clock(2 * DAY_S)
     s.append(key, "new")
-    same(s.values(key), ["kept", "new"])
+    assert s.values(key) == ["kept", "new"]
 
 
 @alone()
 def only_the_admin_sets_retention_and_other_rules_leave_it(s):
-    same(shown_limits(s), {})
+    assert shown_limits(s) == {}
     for token in BACKEND, user("writer", ["*"], ["*"]):
         s.ask(403, "PUT", f"/{s.table}", {"keep": 1}, token)
     for rules in [
@@ -126,19 +126,19 @@ def only_the_admin_sets_retention_and_other_rules_leave_it(s):
         {"keep": 1, "keep_for": []},
     ]:
         s.set_rules(400, **rules)
-    same(shown_limits(s), {})
+    assert shown_limits(s) == {}
     s.set_rules(keep=50, keep_for="720h")
     s.set_rules(read="authenticated")
-    same(shown_limits(s), {"keep": 50, "keep_for": "30d"})
-    same(limits(s.set_rules(keep_for="5400s")), {"keep": 50, "keep_for": "90m"})
-    same(limits(s.set_rules(keep_for="0")), {"keep": 50})
+    assert shown_limits(s) == {"keep": 50, "keep_for": "30d"}
+    assert limits(s.set_rules(keep_for="5400s")) == {"keep": 50, "keep_for": "90m"}
+    assert limits(s.set_rules(keep_for="0")) == {"keep": 50}
 
 
 def check_that_retention_goes_on(s, idle):
-    same(shown_limits(s), {"keep": 2, "keep_for": "1d"})
+    assert shown_limits(s) == {"keep": 2, "keep_for": "1d"}
     for number in range(3):
         s.append("busy", number)
-    same([s.values("busy"), s.values(idle)], [[1, 2], ["old"]])
+    assert [s.values("busy"), s.values(idle)] == [[1, 2], ["old"]]
     s.node.advance_clock(2 * DAY_S)
     s.await_count(idle, None)
 
@@ -173,4 +173,4 @@ def a_stream_that_only_claims_earlier_entries_is_not_deleted(s):
     for _ in range(2):
         s.append(expiring, 1)
         s.await_count(expiring, None)
-    same(redis("EXISTS", claiming), 1)
+    assert redis("EXISTS", claiming) == 1

@@ -85,7 +85,7 @@ class Site(ExitStack):
         headers = ["Content-Type: application/octet-stream", f"Content-Length: {len(data)}"]
         with closing(Connection(self.node, PATIENCE_S)) as http:
             http.send(request("POST", self.path("log", key), None, BACKEND, headers) + data)
-            same(http.read().status, 204)
+            assert http.read().status == 204
 
     def page(self, key, query="", status=200, **more):
         return self.ask(status, "GET", self.path("entries", key) + query, **more).json

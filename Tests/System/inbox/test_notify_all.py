@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 sys.path[0] += "/.."
-from harness import Failure
+
 from harness.balancer import balancer
 from harness.listeners import Stream
 from harness.members import PATIENCE_S, eventually
@@ -58,7 +58,7 @@ def notify_and_kill(nodes, victim, table, keys):
         batch = thread.submit(backend.append_many, table, keys, NOTICE, keep=50)
         stream.event()
         if batch.done():
-            same(batch.result()["errors"], {})
+            assert batch.result()["errors"] == {}
             return None
         victim.kill()
         return batch.result()
@@ -71,9 +71,9 @@ def check_kill(nodes, victim):
         if result := notify_and_kill(nodes, victim, table, keys):
             break
     else:
-        raise Failure("each batch was over before the kill")
+        raise AssertionError("each batch was over before the kill")
     victim.start().wait_ready()
-    same([result["errors"], len(result["offsets"])], [{}, len(keys)])
+    assert [result["errors"], len(result["offsets"])] == [{}, len(keys)]
     expected = {key: (1, offset) for key, offset in result["offsets"].items()}
     for node in nodes:
         eventually(
@@ -100,8 +100,8 @@ def a_notice_reaches_50000_inboxes_within_3_s_and_delays_no_quiet_topic(home):
                 began, processor_began = time.monotonic(), time.process_time()
                 result = backend.append_many("inbox", keys, NOTICE, keep=50, keep_for="30d")
                 times.append((time.monotonic() - began, time.process_time() - processor_began))
-                same([result["errors"], len(result["offsets"])], [{}, len(keys)])
-        same({count for count, _ in inboxes(node, "inbox", keys[::5]).values()}, {MEASURED_NOTICES})
+                assert [result["errors"], len(result["offsets"])] == [{}, len(keys)]
+        assert {count for count, _ in inboxes(node, "inbox", keys[::5]).values()} == {MEASURED_NOTICES}
     for seconds, processor_seconds in times:
         print(f"  50,000 inboxes in {seconds:.2f} s, with {processor_seconds:.2f} s of the client's processor time")
     print(f"  p99 of a quiet topic {p99.topic_ms:.1f} ms, of a GET {p99.get_ms:.1f} ms")

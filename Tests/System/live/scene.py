@@ -61,16 +61,16 @@ class Scene(ExitStack):
         return (node or self.node).ask(method, path, body, token or self.alice).status
 
     def put(self, path, value, token=None, node=None):
-        same(self.status("PUT", path, value, token, node), 201)
+        assert self.status("PUT", path, value, token, node) == 201
 
     def rules(self, table, **rules):
-        same(self.node.ask("PUT", f"/{table}", rules, self.admin).status, 200)
+        assert self.node.ask("PUT", f"/{table}", rules, self.admin).status == 200
 
     def is_quiet(self, stream, table, node=None, seconds=0):
         """No event comes before a write that is made after so many seconds."""
         time.sleep(seconds)
         self.put(f"/{table}/key/marker", 1, self.admin, node)
-        same(stream.next(), ("Updated", "marker"))
+        assert stream.next() == ("Updated", "marker")
 
     def redis(self, user=None, node=None):
         redis = Redis(node or self.node)
@@ -95,21 +95,24 @@ def listening(node, path, count=1):
 
 def messages_cross_protocols(scene, sender, receiver):
     stream, socket_, redis = Stream(receiver, "/t/subscribe"), Socket(receiver), scene.redis(node=receiver)
-    same(socket_("subscribe", table="t"), 200)
+    assert socket_("subscribe", table="t") == 200
     redis("PSUBSCRIBE", "__topic__:t/*")
     listening(receiver, "/t/subscribers/k", 2)
     speaker, publisher = Socket(sender, scene.alice), scene.redis("alice", sender)
     for key in KEYS:
-        same(scene.status("POST", f"/t/publish/{key}", {"by": "http"}, node=sender), 202)
-        same(speaker("publish", table="t", key=key, value="socket"), 202)
-        same(publisher("PUBLISH", f"__topic__:t/{key}", "redis"), int(sender is receiver))
+        assert scene.status("POST", f"/t/publish/{key}", {"by": "http"}, node=sender) == 202
+        assert speaker("publish", table="t", key=key, value="socket") == 202
+        assert publisher("PUBLISH", f"__topic__:t/{key}", "redis") == int(sender is receiver)
         for value, text in [({"by": "http"}, '{"by":"http"}'), ("socket", '"socket"'), ("redis", "redis")]:
             for event in stream.event(), socket_.event():
                 event.pop("id", None)
-                same(abs(event["value"].pop("timestamp") / 1000 - time.time()) < 60, True)
-                same(
-                    event, {"event": "Published", "table": "t", "key": key, "value": {"value": value, "owner": "alice"}}
-                )
-            same(texts(redis.reply()), ["pmessage", "__topic__:t/*", f"__topic__:t/{key}", text])
-    same(receiver.ask("GET", "/t/count").json, {"count": 0})
+                assert abs(event["value"].pop("timestamp") / 1000 - time.time()) < 60
+                assert event == {
+                    "event": "Published",
+                    "table": "t",
+                    "key": key,
+                    "value": {"value": value, "owner": "alice"},
+                }
+            assert texts(redis.reply()) == ["pmessage", "__topic__:t/*", f"__topic__:t/{key}", text]
+    assert receiver.ask("GET", "/t/count").json == {"count": 0}
     scene.is_quiet(stream, "t", sender)

@@ -96,7 +96,7 @@ def entry_of(stream):
 
 
 def ends(stream):
-    same([name for name, _ in iter(stream.message, None)][-1:], ["expired"])
+    assert [name for name, _ in iter(stream.message, None)][-1:] == ["expired"]
 
 
 def alice_signs_out_of_one_browser_and_then_of_all(s, nodes):
@@ -108,37 +108,37 @@ def alice_signs_out_of_one_browser_and_then_of_all(s, nodes):
     path = "/inbox/subscribe/alice?from=start&hold=online/alice&linger=300ms"
     on_laptop, on_phone = Stream(second, path, laptop), Stream(last, path, phone)
     socket_ = Socket(last, laptop)
-    same(socket_("subscribe", table="inbox", key="alice"), 200)
-    same(watcher.next(), ("Updated", "alice"))
+    assert socket_("subscribe", table="inbox", key="alice") == 200
+    assert watcher.next() == ("Updated", "alice")
 
     with ThreadPoolExecutor(1) as pool:
         began, answer = time.monotonic(), pool.submit(revoke, first, "alice", sid="laptop")
         ends(on_laptop)
         print(f"the stream ended after {(time.monotonic() - began) * 1000:.0f} ms")
-        same(answer.result(), {"message": "Revoked", "known": True})
+        assert answer.result() == {"message": "Revoked", "known": True}
     again = user("alice", sid="laptop")
     while not isinstance(socket_.receive(), int):
         pass
     for node in nodes:
         until(lambda: not is_accepted(node, laptop), "a node accepts the revoked token")
-        same([is_accepted(node, phone), is_accepted(node, again)], [True, True])
-        same(hooks(node), [("app:alice", "phone")])
+        assert [is_accepted(node, phone), is_accepted(node, again)] == [True, True]
+        assert hooks(node) == [("app:alice", "phone")]
     ask(first, 201, "POST", "/inbox/append/alice", {"value": "hers"})
-    same(entry_of(on_phone), "hers")
+    assert entry_of(on_phone) == "hers"
     s.receiver.wait("/phone", 1)
-    same(s.receiver.at("/laptop"), [])
+    assert s.receiver.at("/laptop") == []
     ask(first, 200, "GET", "/online/key/alice")
 
     revoke(last, "alice")
     ends(on_phone)
     # Two nodes may each have created the record.
-    same(next(event for event in iter(watcher.next, None) if event[0] != "Updated"), ("Expired", "alice"))
+    assert next(event for event in iter(watcher.next, None) if event[0] != "Updated") == ("Expired", "alice")
     anew = user("alice", sid="phone")
     s.push(second, anew, "tablet", "inbox/alice")
     restart(last)
     for node in nodes:
-        same([is_accepted(node, token) for token in (laptop, phone, again, anew)], [False, False, False, True])
-        same(hooks(node), [("app:alice", "tablet")])
+        assert [is_accepted(node, token) for token in (laptop, phone, again, anew)] == [False, False, False, True]
+        assert hooks(node) == [("app:alice", "tablet")]
 
     s.push(last, user("bob"), "tablet", "inbox/bob")
     for node in nodes:
@@ -154,7 +154,7 @@ def refresh(node, login, status):
 
 
 def check_ended(node, login):
-    same(is_accepted(node, login["access_token"]), False)
+    assert is_accepted(node, login["access_token"]) is False
     refresh(node, login, 401)
 
 
@@ -165,17 +165,17 @@ def another_admin_password_ends_the_admins_logins_for_good(s):
     node.env.update(JWT_SECRET=SIGNING_KEY[::-1], JWT_SECRET_OLD=SIGNING_KEY)
     restart(node)
     stolen = refresh(node, stolen, 200)
-    same(is_accepted(node, stolen["access_token"]), True)
+    assert is_accepted(node, stolen["access_token"]) is True
     for password in "another password", ADMIN:
         node.env["ADMIN_PASSWORD"] = password
         restart(node)
         check_ended(node, stolen)
         token = log_in_as_admin(node, password)["access_token"]
-        same([is_accepted(node, token), is_accepted(node, ROOT)], [True, True])
+        assert [is_accepted(node, token), is_accepted(node, ROOT)] == [True, True]
     restart(node)
     check_ended(node, stolen)
     refusal = ask(node, 403, "POST", "/password", {"secret": ADMIN, "new_secret": "x"}, token)
-    same("another ADMIN_PASSWORD" in refusal.json["error"], True)
+    assert "another ADMIN_PASSWORD" in refusal.json["error"]
     node.drain()
 
 
@@ -234,26 +234,23 @@ def only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s):
     def refused():
         return [name for name, token in tokens.items() if not is_accepted(node, token)]
 
-    same(refused(), [])
+    assert refused() == []
     revoke(node, "ann")
-    same(refused(), ["plain", "long", "timeless"])
-    same("add the claim iat" in ask(node, 401, "GET", "/hooks", token=granted("ann")).json["error"], True)
-    same(
-        statuses(
-            node,
-            [
-                request("POST", "/token/revoke", body, ROOT)
-                for body in [{"sub": "7"}, {"sub": "ann", "iss": "https://id.example"}, {"sub": "ann", "keep": "1s"}]
-            ],
-        ),
-        {200: 3},
-    )
-    same(refused(), ["plain", "long", "timeless", "number", "issued"])
-    same(revoke(node, "anna", keep="1s")["known"], True)
+    assert refused() == ["plain", "long", "timeless"]
+    assert "add the claim iat" in ask(node, 401, "GET", "/hooks", token=granted("ann")).json["error"]
+    assert statuses(
+        node,
+        [
+            request("POST", "/token/revoke", body, ROOT)
+            for body in [{"sub": "7"}, {"sub": "ann", "iss": "https://id.example"}, {"sub": "ann", "keep": "1s"}]
+        ],
+    ) == {200: 3}
+    assert refused() == ["plain", "long", "timeless", "number", "issued"]
+    assert revoke(node, "anna", keep="1s")["known"] is True
     until(lambda: is_accepted(node, tokens["other"]), "a revocation outlives its keep", pause=0.1)
-    same(is_accepted(node, tokens["plain"]), False)
-    same(revoke(node, "nobody")["known"], False)
-    same(is_accepted(node, user("ann", iat=(int(time.time()) - 3600) * 1000)), False)
+    assert is_accepted(node, tokens["plain"]) is False
+    assert revoke(node, "nobody")["known"] is False
+    assert is_accepted(node, user("ann", iat=(int(time.time()) - 3600) * 1000)) is False
 
 
 def a_backend_revokes_only_users(s, nodes):
@@ -271,17 +268,17 @@ def a_backend_revokes_only_users(s, nodes):
     until(lambda: "tokens revoked user=app:ann devices=all by=app:backend" in first.log(), "the log lacks it", first)
     ends(streams[0])
     ask(first, 201, "POST", "/inbox/append/ann", {"value": "still"})
-    same([entry_of(stream) for stream in streams[1:]], ["still"] * 2)
+    assert [entry_of(stream) for stream in streams[1:]] == ["still"] * 2
 
     def accepted_after_restart():
         restart(last)
         return {tuple(is_accepted(node, token) for token in tokens) for node in nodes}
 
-    same(accepted_after_restart(), {(False, True, True)})
-    same(hooks(last), [("app:ann", "pager")])
+    assert accepted_after_restart() == {(False, True, True)}
+    assert hooks(last) == [("app:ann", "pager")]
     ask(last, 200, "POST", "/token/revoke", {"sub": "ann"}, ROOT)
     revoke(last, "ann")
-    same(accepted_after_restart(), {(False, False, False)})
+    assert accepted_after_restart() == {(False, False, False)}
 
 
 @case
@@ -299,11 +296,11 @@ def a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(s):
     node, token = s.start(*ftp.OPTIONS), granted("camera", sid="door")
     client = ftp.connect(node, "camera", token)
     revoke(node, "camera", sid="door")
-    same(client.getline()[:3], "421")
+    assert client.getline()[:3] == "421"
     for words in [["backup", f"http://127.0.0.1:{node.port}", "backup"], ["restore", "backup", "restored"]]:
         subprocess.run([binary(), *words], cwd=s.home, env=SECRETS, check=True, capture_output=True)
     restored = s.start(name="restored")
-    same([is_accepted(restored, token), is_accepted(restored, granted("camera"))], [False, True])
+    assert [is_accepted(restored, token), is_accepted(restored, granted("camera"))] == [False, True]
 
 
 @case
@@ -313,13 +310,13 @@ def a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(s):
         s.push(node, granted("alice"), "shared", "t/*", name=name)
     s.push(node, granted("alice"), "phone", "t/*")
     s.push(node, granted("mallory"), "shared", "t/*", auth="A" * 22)
-    same(len(hooks(node)), 4)
+    assert len(hooks(node)) == 4
     s.push(node, granted("bob"), "shared", "t/*")
     rest = [("app:alice", "phone"), ("app:bob", "shared"), ("app:mallory", "shared")]
     until(lambda: hooks(node) == rest, "alice keeps her hooks in bob's browser")
     for owner, name in rest:
-        same(hooks(node, f"?limit=1&owner={owner.replace(':', '%3A')}"), [(owner, name)])
-    same(hooks(node, "?owner=alice"), [])
+        assert hooks(node, f"?limit=1&owner={owner.replace(':', '%3A')}") == [(owner, name)]
+    assert hooks(node, "?owner=alice") == []
 
 
 @case
@@ -331,7 +328,7 @@ def a_read_says_why_its_token_is_refused(s):
     ask(node, 200, "GET", keys[0], token=token)
     revoke(node, "alice")
     with closing(Connection(node)) as http:
-        same([key for key in keys * 2 if b"revoked" not in http.expect(401, "GET", key, None, token).body], [])
+        assert [key for key in keys * 2 if b"revoked" not in http.expect(401, "GET", key, None, token).body] == []
 
 
 @case
@@ -344,17 +341,14 @@ def no_hook_that_is_put_during_a_revocation_outlives_it(s):
             http.send(request("PUT", "/hooks/h", body, user(name)) * 40)
             backends[-1].send(request("POST", "/token/revoke", {"sub": name}, BACKEND))
             assert {http.read().status for _ in range(40)} <= {200, 201, 401}
-    same({backend.read().status for backend in backends}, {200})
-    same(hooks(node), [])
+    assert {backend.read().status for backend in backends} == {200}
+    assert hooks(node) == []
 
 
 @case
 def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
     node, token = s.start("--test-routes", "--max-memory", "4MiB", shards=1), user("ann")
-    same(
-        507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)]),
-        True,
-    )
+    assert 507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)])
     revoke(node, "ann")
 
     def revoke_more():
@@ -365,16 +359,16 @@ def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
         return {backend.read().status for backend in backends} - {200}
 
     names, backends = iter(range(10**9)), [s.enter_context(closing(Connection(node))) for _ in range(100)]
-    same(until(revoke_more, "the node takes any number of revocations"), {507})
+    assert until(revoke_more, "the node takes any number of revocations") == {507}
     restart(node)
-    same(is_accepted(node, token), False)
+    assert is_accepted(node, token) is False
 
 
 @case
 def a_backend_still_writes_when_users_have_filled_the_memory(s):
     node, ann, entry = s.start("--max-memory", "4MiB", shards=1), granted("ann"), {"value": "x" * 5000}
-    same(507 in statuses(node, [request("PUT", f"/t/key/{n}", entry, ann) for n in range(1000)]), True)
-    same(statuses(node, [request("POST", f"/inbox/append/{n}", entry, BACKEND) for n in range(15)]), {201: 15})
+    assert 507 in statuses(node, [request("PUT", f"/t/key/{n}", entry, ann) for n in range(1000)])
+    assert statuses(node, [request("POST", f"/inbox/append/{n}", entry, BACKEND) for n in range(15)]) == {201: 15}
     ask(node, 507, "PUT", "/t/key/more", entry, ann)
     ask(node, 200, "DELETE", "/t/key/0", token=ann)
 
@@ -404,11 +398,14 @@ def the_rate_binds_users_but_no_backend_and_no_admin(s):
     key = ask(node, 201, "POST", "/apikeys", wanted, admin).json["key"]
     made = subprocess.check_output([binary(), "token", "--backend"], env=SECRETS, text=True).strip()
     for token in made, key, admin, ROOT:
-        same(statuses(node, [request("POST", "/t/publish/k", {"value": 1}, token)] * 50), {202: 50})
-        same(statuses(node, [request("GET", "/v1/kv/k", None, token)] * 50), {404: 50})
+        assert statuses(node, [request("POST", "/t/publish/k", {"value": 1}, token)] * 50) == {202: 50}
+        assert statuses(node, [request("GET", "/v1/kv/k", None, token)] * 50) == {404: 50}
         socket_ = Socket(node, token)
-        same({socket_("get", table="t", key="k") for _ in range(30)}, {404})
-    same(statuses(node, [request("POST", "/t/publish/k", {"value": 1}, granted("backend"))] * 50), {202: 20, 429: 30})
+        assert {socket_("get", table="t", key="k") for _ in range(30)} == {404}
+    assert statuses(node, [request("POST", "/t/publish/k", {"value": 1}, granted("backend"))] * 50) == {
+        202: 20,
+        429: 30,
+    }
     ask(node, 403, "GET", "/admin/users", token=key)
     ask(node, 200, "POST", "/token/revoke", {"sub": "ann"}, key)
     reader = ask(node, 201, "POST", "/apikeys", {"name": "reader", "scopes": ["read", "backend"]}, admin).json["key"]
@@ -419,24 +416,21 @@ def the_rate_binds_users_but_no_backend_and_no_admin(s):
 def quotas_bind_users_and_name_them_but_bind_no_backend(s):
     node = s.start(*CLOSED, *PUSH, "--quota-bytes", "16KiB", "--quota-keys", "20", "--file-quota", "1KiB")
     ann, entry = granted("ann", write=["rooms/*"]), {"value": "x" * 1000}
-    same(statuses(node, [request("POST", f"/t{n}/append/k", entry, BACKEND) for n in range(50)]), {201: 50})
-    same("quota-bytes-limit" in ask(node, 201, "POST", "/rooms/append/all", entry).headers, False)
+    assert statuses(node, [request("POST", f"/t{n}/append/k", entry, BACKEND) for n in range(50)]) == {201: 50}
+    assert "quota-bytes-limit" not in ask(node, 201, "POST", "/rooms/append/all", entry).headers
     ask(node, 201, "PUT", "/file/app:backend/big", b"x" * 5000)
     for number in range(40):
         s.push(node, BACKEND, f"h{number}", "rooms/*")
-    same(507 in statuses(node, [request("POST", "/rooms/append/ann", entry, ann)] * 30), True)
-    same("'app:ann'" in ask(node, 507, "POST", "/rooms/append/ann", entry, ann).json["error"], True)
-    same("'app:ann'" in ask(node, 507, "PUT", "/rooms/key/more", {"value": "x" * 20_000}, ann).json["error"], True)
+    assert 507 in statuses(node, [request("POST", "/rooms/append/ann", entry, ann)] * 30)
+    assert "'app:ann'" in ask(node, 507, "POST", "/rooms/append/ann", entry, ann).json["error"]
+    assert "'app:ann'" in ask(node, 507, "PUT", "/rooms/key/more", {"value": "x" * 20_000}, ann).json["error"]
     until(lambda: "user over quota user=app:ann" in node.log(), "the log does not name the owner", node)
     metrics = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
-    same(
-        [
-            int(line.split()[1]) > 2
-            for line in metrics.splitlines()
-            if line.startswith("needletail_writes_refused_for_quota")
-        ],
-        [True],
-    )
+    assert [
+        int(line.split()[1]) > 2
+        for line in metrics.splitlines()
+        if line.startswith("needletail_writes_refused_for_quota")
+    ] == [True]
     ask(node, 507, "PUT", "/rooms/key/named", entry, granted("backend", write=["rooms/*"]))
     ask(node, 507, "POST", "/rooms/append/all", entry, ann)
     ask(node, 201, "POST", "/rooms/append/all?keep_bytes=100000", entry)
@@ -455,7 +449,7 @@ def a_user_cannot_loosen_the_retention_of_anothers_log(s):
         for query in "keep=0", "keep=101", "keep_bytes=0", "keep_bytes=9001", "keep_for=0", "keep=5&keep_for=2h":
             for way in "append", "log":
                 ask(node, 403, "POST", f"/{table}/{way}/7?{query}", entry, ann)
-        same(Socket(node, ann)("append", table=table, key="7", value=1, keep=0), 403)
+        assert Socket(node, ann)("append", table=table, key="7", value=1, keep=0) == 403
         for keep, token in (100, ann), (50, ann), (0, granted("other", needletail="backend", write=["*"])):
             ask(node, 201, "POST", f"/{table}/append/7?keep={keep}", entry, token)
         for keep in 5, 0:
@@ -468,12 +462,12 @@ def what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s):
     ann, bob = (granted(name, write=["chat/*"]) for name in ["ann", "bob"])
     for path in "7", "8?keep=1000", "9?keep_bytes=300000":
         ask(node, 201, "POST", f"/chat/append/{path}", {"value": "welcome"})
-    same(statuses(node, [request("POST", "/chat/append/7?keep_bytes=99999999", entry, ann)] * 20), {201: 5, 507: 15})
+    assert statuses(node, [request("POST", "/chat/append/7?keep_bytes=99999999", entry, ann)] * 20) == {201: 5, 507: 15}
     restart(node)
     for path in "append/7", "append/8", "log/8":
-        same("'app:ann'" in ask(node, 507, "POST", f"/chat/{path}", entry, ann).json["error"], True)
+        assert "'app:ann'" in ask(node, 507, "POST", f"/chat/{path}", entry, ann).json["error"]
         ask(node, 201 if "append" in path else 204, "POST", f"/chat/{path}", entry, bob)
-    same(statuses(node, [request("POST", "/chat/append/9", entry, ann)] * 20), {201: 20})
+    assert statuses(node, [request("POST", "/chat/append/9", entry, ann)] * 20) == {201: 20}
     ask(node, 201, "POST", "/chat/append/7?keep=1", entry)
     ask(node, 201, "POST", "/chat/append/8", entry, ann)
 
@@ -486,7 +480,7 @@ def a_user_cannot_make_another_pay_for_her_entries(s):
     for _ in range(100):
         last = node.ask("POST", "/chat/append/7", {"value": "x" * 15_800}, mallory)
         ask(node, 201, "POST", "/chat/append/7", {"value": "x" * 600}, bob)
-    same(last.status, 507)
+    assert last.status == 507
 
 
 @case
@@ -498,8 +492,8 @@ def a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte
         if last.status != 201:
             break
         ask(node, 200, "DELETE", f"/chat/entries/7?offset={last.json['offset']}", None, mallory)
-    same(last.status, 507)
-    same("'app:mallory'" in last.json["error"], True)
+    assert last.status == 507
+    assert "'app:mallory'" in last.json["error"]
 
 
 @case
@@ -512,7 +506,7 @@ def the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
         )
         for n in range(100)
     ]
-    same(sorted(statuses(node, appends)), [200, 507])
+    assert sorted(statuses(node, appends)) == [200, 507]
 
 
 @case
@@ -525,11 +519,11 @@ def a_log_counts_the_entries_after_an_offset(s):
         ask(node, 200, "GET", f"/inbox/key/ann?after={offset}").json["after"]
         for offset in ["start", offsets[0], offsets[10], offsets[24], offsets[59], "0003" + offsets[59][4:]]
     ]
-    same(counts, [50, 50, 49, 35, 0, 0])
+    assert counts == [50, 50, 49, 35, 0, 0]
     for query in "after", "after=", "after=-3", "after=start&from=end":
         ask(node, 400, "GET", f"/inbox/key/ann?{query}")
     ask(node, 201, "PUT", "/inbox/key/plain", {"value": 1})
-    same("after" in ask(node, 200, "GET", "/inbox/key/plain?after=start").json, False)
+    assert "after" not in ask(node, 200, "GET", "/inbox/key/plain?after=start").json
 
 
 @case
@@ -574,21 +568,20 @@ def a_backend_notifies_and_streams_answers_while_a_user_floods(s):
             for token in range(options.tokens):
                 time.sleep(max(0, began + token / 50 - time.monotonic()))
                 http.expect(201, "POST", f"/answers/append/{number}", {"value": token}, BACKEND)
-                same(entry_of(reader), token)
+                assert entry_of(reader) == token
         return options.tokens / (time.monotonic() - began)
 
     with ThreadPoolExecutor(22) as pool:
         flooded, notified = pool.submit(flood), pool.submit(notify)
         try:
             rates = list(pool.map(answer, range(20)))
-            same(notified.result(), {201: users * each})
+            assert notified.result() == {201: users * each}
         finally:
             is_over.set()
-    same(sorted(flooded.result()), [201, 429])
-    same(
-        {ask(node, 200, "GET", f"/inbox/key/{n}?after=start", token=user(n)).json["after"] for n in range(users)},
-        {each},
-    )
+    assert sorted(flooded.result()) == [201, 429]
+    assert {
+        ask(node, 200, "GET", f"/inbox/key/{n}?after=start", token=user(n)).json["after"] for n in range(users)
+    } == {each}
     print(
         f"{users * each} notifications and 20 answers at {min(rates):.0f} tokens/s, no refusal; the flood got {dict(flooded.result())}"
     )

@@ -32,11 +32,11 @@ def metrics(scene, node=None):
 
 
 def at_least(found, least):
-    same(min(found, least), least)
+    assert min(found, least) == least
 
 
 def at_most(found, most):
-    same(max(found, most), most)
+    assert max(found, most) == most
 
 
 def listeners(scene, key, count):
@@ -44,7 +44,7 @@ def listeners(scene, key, count):
     scene.put(f"/t/key/{key}", "first")
     all_ = [Socket(scene.node, path=path) if number % 2 else Stream(scene.node, path) for number in range(count)]
     for listener in all_:
-        same(value(listener), "first")
+        assert value(listener) == "first"
     return all_
 
 
@@ -61,7 +61,7 @@ def put_long(scene, content):
     """It does not wait for the reply's body, which has the value."""
     with closing(Connection(scene.node)) as connection:
         connection.send(request("PUT", "/t/key/long", {"value": content}, scene.alice))
-        same(connection.head().status, 201)
+        assert connection.head().status == 201
 
 
 def downloads(origin, count):
@@ -80,9 +80,9 @@ def all_shards_together_keep_the_rate(scene, length, count, *options):
 
     before = metrics(scene)
     with ThreadPoolExecutor(6) as pool:
-        same(all(pool.map(read, [Connection(node) for _ in range(6)])), True)
+        assert all(pool.map(read, [Connection(node) for _ in range(6)]))
     after = metrics(scene)
-    same(after["bandwidth"]["limit_bytes"], 2_000_000)
+    assert after["bandwidth"]["limit_bytes"] == 2_000_000
     at_least(after["bandwidth"]["sent_bytes"], 6 * count * length)
     at_least((after["timestamp"] - before["timestamp"]) * 2000, 6 * count * length)
 
@@ -104,8 +104,8 @@ def short_replies_and_quiet_topics_pass_the_downloads_and_the_busy_topic_of_thei
     publish(scene, "busy", text(60_000))
     for number in range(20):
         scene.put("/t/key/quiet", number)
-        same([value(listener) for listener in quiet], [number] * 2)
-        same(node.ask("GET", "/t/key/quiet").json["value"], number)
+        assert [value(listener) for listener in quiet] == [number] * 2
+        assert node.ask("GET", "/t/key/quiet").json["value"] == number
     for connection in crowd:
         connection.close()
     node.drain()
@@ -140,7 +140,7 @@ def a_publisher_waits_for_the_link(scene, length):
         publish(scene, "busy", message)
     at_least(metrics(scene)["bandwidth"]["sent_bytes"], len(crowd) * 50_000)
     for listener in crowd:
-        same([value(listener) for _ in messages], messages)
+        assert [value(listener) for _ in messages] == messages
 
 
 for size in 1000, 20_000:
@@ -157,7 +157,7 @@ def no_publisher_waits_for_a_listener_that_does_not_read(scene):
     listening(node, "/t/subscribers/busy")
     for _ in range(100):
         publish(scene, "busy", text(20_000))
-    same(node.ask("GET", "/t/subscribers/busy").json, {"count": 1})
+    assert node.ask("GET", "/t/subscribers/busy").json == {"count": 1}
     stuck.close()
 
 
@@ -177,10 +177,10 @@ def a_busy_log_reaches_each_reader_whole(scene):
     writer.expect(201, "POST", "/t/append/log", {"value": "first"}, scene.alice)
     readers = [Stream(node, "/t/subscribe/log") for _ in range(8)]
     for reader in readers:
-        same(reader.event()["event"], "following")
+        assert reader.event()["event"] == "following"
     writer.send(b"".join(request("POST", "/t/append/log", {"value": entry}, scene.alice) for entry in entries))
     for reader in readers:
-        same([reader.event().get("value") for _ in entries], entries)
+        assert [reader.event().get("value") for _ in entries] == entries
 
 
 @case
@@ -190,9 +190,9 @@ def a_client_that_waits_for_the_link_is_not_taken_for_a_slow_one(scene):
     streams, replies = [Stream(node, "/t/subscribe/long") for _ in range(12)], downloads(node, 12)
     heads = [connection.head() for connection in replies]
     node.advance_clock(40)
-    same({value(stream) for stream in streams}, {content})
+    assert {value(stream) for stream in streams} == {content}
     for connection, answer in zip(replies, heads):
-        same(content.encode() in connection.take(int(answer.headers["content-length"])), True)
+        assert content.encode() in connection.take(int(answer.headers["content-length"]))
 
 
 @case
@@ -204,7 +204,7 @@ def a_drain_sends_the_messages_that_the_link_has_time_for_and_reports_the_others
     node.process.terminate()
     for listener in crowd:
         events = list(iter(listener.event, {"event": "bye"}))
-        same(sum(event.get("skipped", 1) for event in events), 20)
+        assert sum(event.get("skipped", 1) for event in events) == 20
         whole += events[-1]["event"] == "Published"
     at_least(whole, 10)
 
@@ -221,7 +221,7 @@ def busy_topics(scene, tokens):
                     request("POST", f"/t/publish/busy{number}", {"value": text(size)}, token) for size in (1000, 60_000)
                 )
             )
-            same([writer.read().status, writer.read().status], [202, 202])
+            assert [writer.read().status, writer.read().status] == [202, 202]
     return crowd
 
 
@@ -231,7 +231,7 @@ def passes_most_of_the_busy_topics(scene, tokens, token, sizes):
     crowd, writer = busy_topics(scene, tokens), Connection(scene.node)
     before = metrics(scene)["bandwidth"]["sent_bytes"]
     writer.send(b"".join(request("POST", "/t/publish/few", {"value": text(size)}, token) for size in sizes))
-    same([len(value(listener)) for listener in few for _ in sizes], sizes * len(few))
+    assert [len(value(listener)) for listener in few for _ in sizes] == sizes * len(few)
     at_most(metrics(scene)["bandwidth"]["sent_bytes"] - before, 15 * len(few) * sum(sizes))
     for listener in crowd:
         listener.close()
@@ -269,10 +269,10 @@ def count_delivered(listener, messages):
     while index < len(messages):
         event = listener.event()
         if event["event"] != "lagged":
-            same(event["value"]["value"], messages[index])
+            assert event["value"]["value"] == messages[index]
             count += 1
         index += event.get("skipped", 1)
-    same(index, len(messages))
+    assert index == len(messages)
     return count
 
 
@@ -286,7 +286,7 @@ def many_streams_lose_first(scene, path):
     many, other = streams_of(scene, scene.bob, 200, path), Stream(node, "/t/subscribe/busy", scene.alice)
     listening(node, "/t/subscribers/busy", 201)
     messages = publish_at_once(scene, [f"{number} {text(5000)}" for number in range(20)])
-    same([value(other) for _ in messages], messages)
+    assert [value(other) for _ in messages] == messages
     at_most(sum(count_delivered(listener, messages) for listener in many), len(many) * len(messages) // 3)
 
 
@@ -304,14 +304,14 @@ def the_many_http2_streams_of_one_address_lose_the_messages_of_a_late_topic(scen
     link.send(preface() + b"".join(head(2 * n + 1, b"GET", b"/t/subscribe/busy") for n in range(100)))
     listening(node, "/t/subscribers/busy", 101)
     messages = publish_at_once(scene, [text(5000) + "~"] * 12)
-    same([value(other) for _ in messages], messages)
+    assert [value(other) for _ in messages] == messages
     delivered, skipped = 0, 0
     while delivered + skipped < 100 * len(messages):
         kind, payload = frame(link)
         if kind == DATA:
             delivered += payload.count(b"~")
             skipped += sum(map(int, re.findall(rb'"skipped":(\d+)', payload)))
-    same(delivered + skipped, 100 * len(messages))
+    assert delivered + skipped == 100 * len(messages)
     at_least(skipped, delivered)
 
 
@@ -320,25 +320,25 @@ def the_many_streams_of_one_user_get_a_late_record_after_lagged(scene):
     node, content = scene.start("--bandwidth", "16Mbit", shards=1), text(12_000)
     scene.put("/t/key/busy", "first")
     many, other = streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.alice)
-    same({value(listener) for listener in (*many, other)}, {"first"})
+    assert {value(listener) for listener in (*many, other)} == {"first"}
     scene.put("/t/key/busy", content)
-    same(value(other), content)
+    assert value(other) == content
     lagging = [listener for listener in many if value(listener) != content]
     at_least(len(lagging), 30)
-    same({value(listener) for listener in lagging}, {content})
+    assert {value(listener) for listener in lagging} == {content}
 
 
 @case
 def the_many_streams_of_one_user_get_each_entry_of_a_late_log(scene):
     node, entries = scene.start("--bandwidth", "16Mbit", shards=1), [f"{number} {text(4000)}" for number in range(4)]
-    same(scene.status("POST", "/t/append/busy", "first"), 201)
+    assert scene.status("POST", "/t/append/busy", "first") == 201
     readers = [*streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.alice)]
-    same({reader.event()["event"] for reader in readers}, {"following"})
+    assert {reader.event()["event"] for reader in readers} == {"following"}
     with closing(Connection(node)) as writer:
         writer.send(b"".join(request("POST", "/t/append/busy", {"value": entry}, scene.alice) for entry in entries))
-        same({writer.read().status for _ in entries}, {201})
+        assert {writer.read().status for _ in entries} == {201}
     for reader in readers:
-        same([reader.event().get("value") for _ in entries], entries)
+        assert [reader.event().get("value") for _ in entries] == entries
     samples = node.ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
     at_least(int(re.search(rb'pool_refusals_total{pool="bandwidth"} (\d+)', samples)[1]), 30)
 
@@ -349,7 +349,7 @@ def a_drain_reports_the_messages_that_were_withheld(scene):
     many, other = streams_of(scene, scene.bob, 60), Stream(node, "/t/subscribe/busy", scene.alice)
     listening(node, "/t/subscribers/busy", 61)
     messages = publish_at_once(scene, [text(20_000)])
-    same([value(other)], messages)
+    assert [value(other)] == messages
     node.process.terminate()
     at_most(sum(count_delivered(listener, messages) for listener in many), 30)
 
@@ -360,8 +360,8 @@ def a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
     many = streams_of(scene, scene.bob, 100)
     listening(node, "/t/subscribers/busy", 100)
     messages = publish_at_once(scene, [text(8000)] * 2)
-    same({count_delivered(listener, messages) for listener in many}, {2})
-    same(is_pool_full(scene), False)
+    assert {count_delivered(listener, messages) for listener in many} == {2}
+    assert is_pool_full(scene) is False
 
 
 @case
@@ -370,7 +370,7 @@ def a_user_loses_nothing_because_the_admin_watches(scene):
     many = [*streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.admin)]
     listening(node, "/t/subscribers/busy", 101)
     messages = publish_at_once(scene, [text(8000)] * 2)
-    same({count_delivered(listener, messages) for listener in many}, {2})
+    assert {count_delivered(listener, messages) for listener in many} == {2}
 
 
 @case
@@ -382,22 +382,22 @@ def a_crowd_loses_nothing_and_its_late_topic_is_a_problem_unless_a_user_floods_i
     listening(node, "/t/subscribers/busy", len(crowd))
     for token in scene.alice, SHOP:
         messages = publish_at_once(scene, [text(16_000)], token)
-        same({count_delivered(listener, messages) for listener in crowd}, {1})
-        same(is_pool_full(scene), token == SHOP)
+        assert {count_delivered(listener, messages) for listener in crowd} == {1}
+        assert is_pool_full(scene) == (token == SHOP)
 
 
 @case
 def a_stream_of_many_topics_does_not_lag_for_what_waits_for_the_link(scene):
     node, keys = scene.start("--bandwidth", "4Mbit", "--stream-buffer", "32KiB"), [f"k{number}" for number in range(20)]
     socket = Socket(node)
-    same(socket("subscribe", table="t", keys=keys), 200)
+    assert socket("subscribe", table="t", keys=keys) == 200
     for key in keys:
         listening(node, f"/t/subscribers/{key}")
     with ThreadPoolExecutor(1) as pool:
         events = pool.submit(lambda: [socket.event()["event"] for _ in keys])
         for key in keys:
             publish(scene, key, text(60_000))
-        same(set(events.result()), {"Published"})
+        assert set(events.result()) == {"Published"}
 
 
 @case
@@ -410,7 +410,7 @@ def a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
             for _ in range(8):
                 publish(scene, "busy", message)
             at_least(metrics(scene)["bandwidth"]["sent_bytes"] - before, 50_000)
-            same({texts(redis.reply())[-1] for _ in range(8)}, {f'"{message}"'})
+            assert {texts(redis.reply())[-1] for _ in range(8)} == {f'"{message}"'}
 
 
 @case
@@ -420,7 +420,7 @@ def an_ordinary_channel_slows_nobody_while_memory_lasts(scene):
     for redis in subscribers:
         redis("PSUBSCRIBE", "*")
     # Each pause would take ten seconds.
-    same([publisher("PUBLISH", "news", text(70_000)) for _ in range(40)], [20] * 40)
+    assert [publisher("PUBLISH", "news", text(70_000)) for _ in range(40)] == [20] * 40
     at_most(metrics(scene)["bandwidth"]["sent_bytes"], 20 << 20)
 
 
@@ -431,8 +431,8 @@ def a_reader_gets_more_messages_than_memory_holds(scene):
     subscriber("SUBSCRIBE", "news")
     with ThreadPoolExecutor(1) as pool:
         received = pool.submit(lambda: {texts(subscriber.reply())[-1] for _ in range(150)})
-        same({publisher("PUBLISH", "news", message) for _ in range(150)}, {1})
-        same(received.result() == {message}, True)
+        assert {publisher("PUBLISH", "news", message) for _ in range(150)} == {1}
+        assert received.result() == {message}
 
 
 @case
@@ -442,7 +442,7 @@ def a_half_closed_publisher_keeps_the_commands_that_wait(scene):
     subscriber("SUBSCRIBE", "__topic__:t/busy")
     publisher.post(*[("PUBLISH", "__topic__:t/busy", text(1000))] * 90)
     publisher.socket.shutdown(socket.SHUT_WR)
-    same([publisher.reply() for _ in range(90)], [1] * 90)
+    assert [publisher.reply() for _ in range(90)] == [1] * 90
 
 
 @case
@@ -465,7 +465,7 @@ def a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
     node = scene.start(*SLOWEST, "--test-scarcity", shards=1)
     scene.put("/t/key/first", 1)
     stream, writer = Stream(node, "/t/subscribe"), Connection(node)
-    same(stream.next(), ("Updated", "first"))
+    assert stream.next() == ("Updated", "first")
 
     def store(numbers):
         return request("POST", "/t/store", {f"k{number}": 1 for number in numbers}, scene.alice)
@@ -474,7 +474,7 @@ def a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
     writer.send(
         store(range(200)) + request("POST", "/t/publish/m", {"value": 1}, scene.alice) * 5 + store(range(200, 2000))
     )
-    same([writer.read().status for _ in range(7)], [200] + [202] * 5 + [200])
+    assert [writer.read().status for _ in range(7)] == [200] + [202] * 5 + [200]
     count = 0
     while (event := stream.event())["event"] != "reset":
         count += 1 if event["event"] == "Published" else event.get("skipped", 0)
@@ -490,14 +490,14 @@ def prometheus_sees_the_link(scene):
         .splitlines()
     )
     samples = dict(line.split() for line in lines if line.startswith("needletail_bandwidth"))
-    same(samples["needletail_bandwidth_limit_bytes"], "125000")
+    assert samples["needletail_bandwidth_limit_bytes"] == "125000"
     at_least(int(samples["needletail_bandwidth_sent_bytes_total"]), 1)
 
 
 @case(mode="cluster")
 def files_go_to_other_nodes_at_full_speed(scene):
     first, *others = scene.start_three(*SLOWEST)
-    same(first.ask("PUT", "/file/alice/film", bytes(30 << 20), scene.alice).status, 201)
+    assert first.ask("PUT", "/file/alice/film", bytes(30 << 20), scene.alice).status == 201
 
     def has_it(node):
         files = metrics(scene, node)["files"]

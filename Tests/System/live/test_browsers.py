@@ -11,7 +11,7 @@ from contextlib import ExitStack
 
 sys.path[0] += "/.."
 from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
-from harness import MEASURING, Failure, until
+from harness import MEASURING, until
 from harness.http1 import Connection, Link
 from harness.node import Node
 from harness.resp import Redis
@@ -83,7 +83,7 @@ class Scene(ExitStack):
         self.write("first")
 
     def write(self, value):
-        same(self.node.ask("PUT", "/default/key/k", {"value": value}, self.token()).status, 201)
+        assert self.node.ask("PUT", "/default/key/k", {"value": value}, self.token()).status == 201
 
     def token(self):
         return self.node.ask("POST", "/auth/alice", {"secret": "the secret of alice"}).json["token"]
@@ -103,15 +103,15 @@ class Scene(ExitStack):
 def a_browser_gives_up_its_header_table_and_a_proxy_in_go_keeps_it(home):
     """Go 1.19 ignores SETTINGS_HEADER_TABLE_SIZE. As a proxy, it sends a browser's fields."""
     with Scene(home) as s:
-        same(NO_TABLE in s.listen().received_settings, True)
+        assert NO_TABLE in s.listen().received_settings
         proxy = Browser(s.node, s.context, settings=b"")
         s.callback(proxy.close)
-        same(proxy.hears(b"first"), True)
+        assert proxy.hears(b"first") is True
         # The newest entry of the dynamic table has the index 62.
         indexed_fields = bytes(0x80 | index for index in reversed(range(62, 62 + len(FIELDS))))
         for stream in 3, 5:
             proxy.send(frame(HEADERS, END_HEADERS | END_STREAM, stream, indexed_fields))
-            same(proxy.hears(b"first"), True)
+            assert proxy.hears(b"first") is True
 
 
 @case(measures="too")
@@ -125,7 +125,7 @@ def a_browser_takes_about_25000_bytes(home):
         each = (s.anonymous_bytes() - before) // 1000
         print(f"{each} bytes each")
         most = 26_500 if MEASURING else 50_000
-        same(max(each, most), most)
+        assert max(each, most) == most
 
 
 @case(measures="too")
@@ -145,21 +145,21 @@ def browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
         while browser := s.listen():
             browsers.append(browser)
             if len(browsers) > 3000:
-                raise Failure("none is refused")
-        same(min(len(browsers), 1500), 1500)
+                raise AssertionError("none is refused")
+        assert min(len(browsers), 1500) == 1500
 
         writer = Connection(s.node)
         writer.socket = ssl.create_default_context(cafile=home + "/ca.pem").wrap_socket(
             writer.socket, server_hostname="localhost"
         )
-        same(writer.ask("PUT", "/default/key/k", {"value": "second"}, s.token()).status, 201)
-        same(all(browser.hears(b"second") for browser in browsers), True)
+        assert writer.ask("PUT", "/default/key/k", {"value": "second"}, s.token()).status == 201
+        assert all(browser.hears(b"second") for browser in browsers)
 
         for number in range(700):
             s.redis("SET", f"filler{number}", "x" * 50_000)
         until(lambda: s.redis("PING") and "listeners closed" in s.node.log(), "no listener gives way", s.node)
         s.write("third")
-        same(browsers[0].hears(b"third"), True)
+        assert browsers[0].hears(b"third") is True
         most = (84 if MEASURING else 96) * MIB
         until(lambda: s.redis("PING") and s.anonymous_bytes() < most, "their memory is not given back", s.node)
 

@@ -14,7 +14,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream, granted
 from harness.run import case, main, option, options, same
@@ -35,9 +35,9 @@ def write(scene, method, path, values, token=None, node=None):
         for value in some:
             answer = http.read()
             if answer.status == 429 and "/publish/" in path:
-                same(answer.headers["retry-after"], "1")
+                assert answer.headers["retry-after"] == "1"
             else:
-                same(answer.status in (201, 202) or answer, True)
+                assert (answer.status in (201, 202) or answer) is True
                 accepted.append(value)
     return accepted
 
@@ -59,7 +59,7 @@ def begin(scene, all_, key):
     """A listener is live once it has heard of a record."""
     scene.put(f"/t/key/{key}", "first")
     for listener in all_:
-        same(listener.event()["value"]["value"], "first")
+        assert listener.event()["value"]["value"] == "first"
 
 
 def every_accepted_message_arrives(scene, shards):
@@ -84,11 +84,11 @@ def every_accepted_message_arrives(scene, shards):
         ] + [pool.submit(by_redis)]
         few = [value for number in range(20) for value in write(scene, "POST", "/t/publish/quiet", [f"q {number}"])]
         accepted = [flood.result() for flood in floods]
-    same(len(few), 20)
+    assert len(few) == 20
     for listener, due in [*((one, accepted) for one in all_), (quiet, [few]), (both, [*accepted, few])]:
         got = [listener.event()["value"]["value"] for _ in range(sum(map(len, due)))]
         for values in filter(None, due):
-            same([value for value in got if value[0] == values[0][0]], values)
+            assert [value for value in got if value[0] == values[0][0]] == values
 
 
 @case
@@ -115,7 +115,7 @@ def each_listener_of_a_flooded_record_ends_at_its_last_value_and_knows_what_it_m
             event = listener.event()
             version += event.get("skipped", 1)
             if event["event"] != "lagged":
-                same(event["value"]["version"], version)
+                assert event["value"]["version"] == version
 
 
 def many_flooded_topics(scene, path, keys_each):
@@ -139,7 +139,7 @@ def many_flooded_topics(scene, path, keys_each):
             writer.socket.sendall(commands)
     for writer in writers:
         with writer.socket.makefile("rb") as replies:
-            same(replies.read(5 * 4000), b"+OK\r\n" * 4000)
+            assert replies.read(5 * 4000) == b"+OK\r\n" * 4000
     for stream in streams:
         stream.close()
 
@@ -163,7 +163,7 @@ def each_reader_of_a_flooded_log_gets_each_entry_once(scene):
     values = write(scene, "POST", "/t/append/log", [f"{number} {PAD}" for number in range(1500)])
     for listener in all_:
         entries = (event for event in iter(listener.event, None) if event["event"] not in ("following", "lagged"))
-        same([event["value"] for event in itertools.islice(entries, len(values))], values)
+        assert [event["value"] for event in itertools.islice(entries, len(values))] == values
 
 
 @case
@@ -176,12 +176,12 @@ def listeners_share_a_batch_only_if_they_may_read_all_of_it(scene):
         scene.put(f"/t/key/{name}", 0, token)
     heard = [("alice", "bob"), ("alice",), ("bob",)] * 2
     for stream, names in zip(streams, heard):
-        same({stream.next()[1] for _ in names}, set(names))
+        assert {stream.next()[1] for _ in names} == set(names)
     for name, token in ("alice", scene.alice), ("bob", scene.bob), ("alice", scene.alice):
         write(scene, "POST", f"/t/publish/{name}", range(64), token)
     for stream, names in zip(streams, heard):
         due = [name for name in ("alice", "bob", "alice") if name in names for _ in range(64)]
-        same([stream.next()[1] for _ in due], due)
+        assert [stream.next()[1] for _ in due] == due
 
 
 def one_publisher_floods(scene, flooder, others):
@@ -215,10 +215,10 @@ def one_publisher_floods(scene, flooder, others):
         for flood in floods:
             flood.result()
         scene.put("/t/key/busy", "last")
-        same(statuses, {202})
-        same(sorted(heard.result()) == sorted(flooded + quiet), True)
-    same(len(refused) > 0, True)
-    same("pool_full" in str(node.ask("GET", "/admin/problems", None, scene.admin).json), False)
+        assert statuses == {202}
+        assert sorted(heard.result()) == sorted(flooded + quiet)
+    assert len(refused) > 0
+    assert "pool_full" not in str(node.ask("GET", "/admin/problems", None, scene.admin).json)
 
 
 @case
@@ -241,9 +241,9 @@ def listeners_that_do_not_read_slow_no_publisher_and_leave_memory_to_a_quiet_top
     redis = scene.redis()
     # Full buffers would take more than all client memory.
     for key in keys:
-        same(redis.pipeline(*[("PUBLISH", f"__topic__:t/{key}", PAD * 85)] * 28), [0] * 28)
-        same(write(scene, "POST", "/t/publish/quiet", range(8)), list(range(8)))
-        same([quiet.event().get("value", {}).get("value") for _ in range(8)], list(range(8)))
+        assert redis.pipeline(*[("PUBLISH", f"__topic__:t/{key}", PAD * 85)] * 28) == [0] * 28
+        assert write(scene, "POST", "/t/publish/quiet", range(8)) == list(range(8))
+        assert [quiet.event().get("value", {}).get("value") for _ in range(8)] == list(range(8))
     for stream in deaf:
         stream.close()
 
@@ -262,7 +262,7 @@ def publishers_that_wait_leave_client_memory_to_others(scene):
         for publisher in publishers:
             publisher.send(message)
         scene.put("/t/key/other", PAD * 500)
-    same({publisher.read().status for publisher in publishers for _ in range(24)} - {429}, {202})
+    assert {publisher.read().status for publisher in publishers for _ in range(24)} - {429} == {202}
 
 
 @case
@@ -273,22 +273,22 @@ def a_listener_that_stops_reading_falls_a_mebibyte_behind_and_then_lags_alone(sc
     count = 0
     for _ in range(30):
         values = [f"{count + number} {PAD * 15}" for number in range(24)]
-        same(write(scene, "POST", "/t/publish/busy", values), values)
+        assert write(scene, "POST", "/t/publish/busy", values) == values
         count += len(values)
         for listener in all_:
-            same([listener.event()["value"]["value"] for _ in values], values)
+            assert [listener.event()["value"]["value"] for _ in values] == values
     number, gaps = 0, []
     while number < count:
         event = stopped.event()
         if event["event"] == "lagged":
             gaps.append(number)
         else:
-            same(event["value"]["value"].split()[0], str(number))
+            assert event["value"]["value"].split()[0] == str(number)
         number += event.get("skipped", 1)
         if number == 200:
             write(scene, "POST", "/t/publish/busy", ["after the gap"])
-    same((number, gaps[0] * 3200 > 1 << 20), (count, True))
-    same(stopped.event()["value"]["value"], "after the gap")
+    assert (number, gaps[0] * 3200 > 1 << 20) == (count, True)
+    assert stopped.event()["value"]["value"] == "after the gap"
 
 
 @case
@@ -321,10 +321,10 @@ def an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(scene)
     ]
     http = Connection(node)
     http.send(b"".join(requests))
-    same([http.read().status for _ in requests], [202] * 14 + [200] + [201] * 64)
+    assert [http.read().status for _ in requests] == [202] * 14 + [200] + [201] * 64
     node.advance_clock(1)
     scene.put("/t/key/marker", 1)
-    same(stream.next(), ("Deleted", "k"))
+    assert stream.next() == ("Deleted", "k")
 
 
 @case
@@ -336,7 +336,7 @@ def a_drain_sends_the_accepted_messages_before_bye(scene):
     node.process.terminate()
     for listener in both:
         events = itertools.takewhile(lambda event: event["event"] != "bye", iter(listener.event, None))
-        same([event["value"]["value"] for event in events], accepted)
+        assert [event["value"]["value"] for event in events] == accepted
 
 
 @case(mode="cluster")
@@ -346,14 +346,14 @@ def a_message_that_another_node_drops_makes_only_its_topic_lag(scene):
     begin(scene, [busy], "busy")
     begin(scene, [quiet], "quiet")
     count = len(write(scene, "POST", "/t/publish/busy", [PAD * 300] * 300, node=sender))
-    same(scene.status("POST", "/t/publish/quiet", 1, node=sender), 202)
-    same(quiet.next(), ("Published", "quiet"))
+    assert scene.status("POST", "/t/publish/quiet", 1, node=sender) == 202
+    assert quiet.next() == ("Published", "quiet")
     skipped = 0
     while count > 0:
         event = busy.event()
         count -= event.get("skipped", 1)
         skipped += event.get("skipped", 0)
-    same((count, skipped > 0), (0, True))
+    assert (count, skipped > 0) == (0, True)
     scene.is_quiet(Stream(receiver, "/t/subscribe/marker"), "t")
 
 
@@ -400,8 +400,8 @@ def flood(scene, count):
                     for _ in range(2)
                 ]
                 while (began := time.monotonic()) < end:
-                    same(scene.status("POST", "/t/publish/quiet", began), 202)
-                    same(quiet.event()["value"]["value"], began)
+                    assert scene.status("POST", "/t/publish/quiet", began) == 202
+                    assert quiet.event()["value"]["value"] == began
                     delays.append(time.monotonic() - began)
                     time.sleep(0.02)
                 accepted = sum(len(one.result()) for one in floods)
@@ -409,8 +409,8 @@ def flood(scene, count):
             if method == "POST":
                 try:
                     until(lambda: min(crowd.counts) >= accepted, "messages are missing")
-                except Failure:
-                    same(min(crowd.counts), accepted)
+                except AssertionError:
+                    assert min(crowd.counts) == accepted
         scene.put("/t/key/busy", "the last")
         until(lambda: all(b"the last" in tail for tail in crowd.tails), "a listener lacks the last value")
     finally:

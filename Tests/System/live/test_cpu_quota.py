@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 sys.path[0] += "/.."
-from harness import MEASURING, Failure, until
+from harness import MEASURING, until
 from harness.http1 import Connection, request
 from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
@@ -129,7 +129,7 @@ class Scene(ExitStack):
 
 def at_most(found, most, what):
     if found > most:
-        raise Failure(f"{what}: {found:.3g}, which is more than {most:.3g}")
+        raise AssertionError(f"{what}: {found:.3g}, which is more than {most:.3g}")
 
 
 def processor_s(pid):
@@ -144,10 +144,10 @@ def processor_s(pid):
 @case
 def the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
     node = s.start()
-    same(s.metrics()["cpu_quota"]["cores"], CORES)
+    assert s.metrics()["cpu_quota"]["cores"] == CORES
     paused_before = s.group.count("nr_throttled")
     # The node can't pace a single step.
-    same(node.ask("GET", "/_test/compute?ms=80").status, 200)
+    assert node.ask("GET", "/_test/compute?ms=80").status == 200
 
     def has_counted():
         quota = s.metrics()["cpu_quota"]
@@ -156,19 +156,19 @@ def the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
     until(has_counted, "the step is not counted", node, pause=0.05)
     text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
     samples = {name: float(value) for name, value in re.findall(r"^needletail_cpu_(\w+) (\S+)", text, re.M)}
-    same(set(samples), {"quota_cores", "quota_used_seconds_total", "throttled_total", "throttled_seconds_total"})
-    same(samples["quota_cores"], CORES)
+    assert set(samples) == {"quota_cores", "quota_used_seconds_total", "throttled_total", "throttled_seconds_total"}
+    assert samples["quota_cores"] == CORES
     at_most(samples["quota_used_seconds_total"], processor_s(node.process.pid) + 0.03, "the time used")
     at_most(samples["throttled_total"], s.group.count("nr_throttled"), "the pauses")
-    same(samples["throttled_seconds_total"] > 0, samples["throttled_total"] > 0)
+    assert (samples["throttled_seconds_total"] > 0) == (samples["throttled_total"] > 0)
     if MEASURING:
-        same(samples["throttled_total"] > paused_before, True)
+        assert samples["throttled_total"] > paused_before
 
     s.group.set_quota(0.5)
     s.expect_quota(0.5)
     s.group.set_quota(None)
     s.expect_quota(None, at_once=True)
-    same(b"needletail_cpu_" in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body, False)
+    assert b"needletail_cpu_" not in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body
 
 
 @case
@@ -177,7 +177,7 @@ def the_quota_of_a_parent_group_counts(s):
     child.mkdir()
     s.callback(eventually, lambda: child.rmdir() or True, "a group stays in use")
     s.start(["sh", "-c", f'echo $$ >{child}/cgroup.procs && exec "$@"', "sh"])
-    same(s.metrics()["cpu_quota"]["cores"], CORES)
+    assert s.metrics()["cpu_quota"]["cores"] == CORES
 
 
 @case
@@ -234,13 +234,13 @@ def stays_below_the_quota(s, work):
         )
     at_most(paused / periods, PAUSED_PART_MAX, "the part of the periods with a pause")
     if MEASURING and cores < CORES / 2:
-        raise Failure(f"the work has used only {cores:.2f} cores")
+        raise AssertionError(f"the work has used only {cores:.2f} cores")
 
 
 def receive_more(stream):
     piece = stream.socket.recv(1 << 18)
     if not piece:
-        raise Failure("a stream has ended too soon")
+        raise AssertionError("a stream has ended too soon")
     stream.unread += piece
 
 
@@ -265,14 +265,14 @@ def write_burst(http, status, method, path, number, count=BURST):
     last = f"the end of burst {number}."
     values = [1] * (count - 1) + [last]
     http.send(b"".join(request(method, path, {"value": value}, ALICE) for value in values))
-    same({http.read().status for _ in values}, {status})
+    assert {http.read().status for _ in values} == {status}
     return last.encode()
 
 
 def flood_with_messages(http, crowd, number):
     last = write_burst(http, 202, "POST", "/t/publish/busy", number)
     for listener in crowd:
-        same(read_through(listener, last).count(b'"Published"'), BURST)
+        assert read_through(listener, last).count(b'"Published"') == BURST
 
 
 @case(measures="too")
@@ -316,7 +316,7 @@ def readers_catch_up_on_a_whole_log(s):
     def catch_up(_):
         for reader in [Stream(node, "/t/subscribe/log?from=start") for _ in range(5)]:
             with closing(reader):
-                same(read_through(reader, last).count(b'"Appended"'), 5000)
+                assert read_through(reader, last).count(b'"Appended"') == 5000
 
     stays_below_the_quota(s, catch_up)
 
@@ -324,7 +324,7 @@ def readers_catch_up_on_a_whole_log(s):
 @case(measures="too")
 def new_listeners_get_every_record_of_a_table(s):
     with s.preparing() as node:
-        same(node.ask("POST", "/t/store", {f"k{number}": 1 for number in range(10_000)}, ALICE).status, 200)
+        assert node.ask("POST", "/t/store", {f"k{number}": 1 for number in range(10_000)}, ALICE).status == 200
 
     def read_records(listener):
         count = 0
@@ -338,7 +338,7 @@ def new_listeners_get_every_record_of_a_table(s):
     def catch_up(_):
         for listener in [Stream(node, "/t/subscribe") for _ in range(3)]:
             with closing(listener):
-                same(read_records(listener), 10_000)
+                assert read_records(listener) == 10_000
 
     stays_below_the_quota(s, catch_up)
 
@@ -346,7 +346,7 @@ def new_listeners_get_every_record_of_a_table(s):
 def store_long_value(s):
     value = "".join(f"{number:07} " for number in range(250_000))
     with s.preparing() as node:
-        same(node.ask("PUT", "/t/key/long", {"value": value}, ALICE).status, 201)
+        assert node.ask("PUT", "/t/key/long", {"value": value}, ALICE).status == 201
     return value
 
 
@@ -355,12 +355,12 @@ def long_replies_arrive_whole_over_http(s):
     value = store_long_value(s)
     links = [s.keep(Connection(s.node)) for _ in range(8)]
     whole = links[0].expect(200, "GET", "/t/key/long")
-    same(whole.json["value"], value)
+    assert whole.json["value"] == value
 
     def download(_):
         for link in links:
             link.send(request("GET", "/t/key/long"))
-        same([link.read().body == whole.body for link in links], [True] * len(links))
+        assert [link.read().body == whole.body for link in links] == [True] * len(links)
 
     stays_below_the_quota(s, download)
 
@@ -377,7 +377,7 @@ def long_replies_arrive_whole_over_websocket(s):
             # A long frame has its length in the last eight bytes of its header.
             length = int.from_bytes(socket.take(10)[2:], "big")
             reply = socket.take(length)
-            same(reply.startswith(value, reply.index(value[:16])), True)
+            assert reply.startswith(value, reply.index(value[:16]))
 
     stays_below_the_quota(s, download)
 
@@ -400,7 +400,7 @@ def a_snapshot_has_every_record(s):
     node.kill()
     s.group.set_quota(None)
     s.start()
-    same(s.admin().pipeline(["DBSIZE"], ["GET", 99_999]), [100_001, value])
+    assert s.admin().pipeline(["DBSIZE"], ["GET", 99_999]) == [100_001, value]
 
 
 @case
@@ -412,11 +412,11 @@ def a_drain_in_a_flood_delivers_what_was_accepted(s):
         last = write_burst(http, 202, "POST", "/t/publish/busy", number)
     s.node.process.terminate()
     for listener in crowd:
-        same(read_through(listener, last).count(b'"Published"'), 30 * BURST)
+        assert read_through(listener, last).count(b'"Published"') == 30 * BURST
         read_through(listener, b"bye")
         listener.close()
     http.close()
-    same(s.node.process.wait(s.node.timeout_s), 0)
+    assert s.node.process.wait(s.node.timeout_s) == 0
     s.node.refuse_lines(" error not at rest ", "the node did not come to rest")
 
 

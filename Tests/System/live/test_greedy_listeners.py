@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 sys.path[0] += "/.."
 from attacks.http2_talk import CONTINUATION, HEADERS, RST_STREAM, frame, head, literal, preface
 from attacks.socket_talk import frame as websocket_frame
-from harness import MEASURING, TIMEOUT_S, Failure, until
+from harness import MEASURING, TIMEOUT_S, until
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Link, Origin
 from harness.listeners import Socket, Stream, granted
@@ -96,7 +96,7 @@ class Scene(ExitStack):
         return self.ask(user, "PUT", f"/hooks/{name}", body).status
 
     def webhook(self, url, *topics, **more):
-        same(self.ask("admin", "PUT", "/hooks/web", {"topics": topics, "url": url, **more}).status, 201)
+        assert self.ask("admin", "PUT", "/hooks/web", {"topics": topics, "url": url, **more}).status == 201
 
     def wait_hook(self, user, name, condition):
         until(
@@ -122,7 +122,7 @@ def long_key(name):
 
 def between(low, found, high):
     if not low <= found <= high:
-        raise Failure(f"{found} is not between {low} and {high}")
+        raise AssertionError(f"{found} is not between {low} and {high}")
 
 
 def until_refused(step, most):
@@ -130,14 +130,14 @@ def until_refused(step, most):
     for count in range(most):
         if not step(count):
             return count
-    raise Failure(f"none of {most} is refused")
+    raise AssertionError(f"none of {most} is refused")
 
 
 def succeeds(redis, *words):
     try:
         return bool(redis(*words))
     except Refusal as refusal:
-        same("OOM" in str(refusal), True)
+        assert "OOM" in str(refusal)
         return False
 
 
@@ -150,12 +150,12 @@ def a_flood_of_messages_does_not_freeze_the_shard(home):
         writer.post(*[("PUBLISH", "__topic__:default/busy", "m")] * 30_000, ("SET", "quiet", 1))
         # No listener reads, so the node refuses messages until all of them lag.
         replies = [writer.line() for _ in range(30_001)]
-        same([reply for reply in replies if not reply.startswith((b":", b"-TRYAGAIN"))], [b"+OK"])
+        assert [reply for reply in replies if not reply.startswith((b":", b"-TRYAGAIN"))] == [b"+OK"]
         before = s.processor_s()
         s.close()
-        same(quiet.next(), ("Updated", "quiet"))
+        assert quiet.next() == ("Updated", "quiet")
         quiet.close()
-        same(s.has_stalled(before, 1.5), False)
+        assert s.has_stalled(before, 1.5) is False
 
 
 @case
@@ -170,9 +170,9 @@ def the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it_back
 
         between(4, until_refused(subscribes, 100), 6)
         between(MIB * 5 // 16, s.used(), MIB // 2)
-        same(subscribes("alice", s.token("alice")), True)
+        assert subscribes("alice", s.token("alice")) is True
         # Strangers behind one proxy still get a short key each.
-        same(s.keep(Socket(s.node))("subscribe", table="t", key="short"), 200)
+        assert s.keep(Socket(s.node))("subscribe", table="t", key="short") == 200
         s.close()
         until(lambda: s.used() < MIB // 8, "the memory is not given back")
 
@@ -189,8 +189,8 @@ def strangers_with_many_addresses_do_not_stop_the_transfers_of_users(home):
         for host in range(2, 14):
             origin = Origin(s.node, f"127.0.0.{host}")
             until_refused(subscribes, 300)
-        same(s.ask("alice", "PUT", "/file/alice/a", bytes(100_000)).status, 201)
-        same(len(s.ask("alice", "GET", "/file/alice/a").body), 100_000)
+        assert s.ask("alice", "PUT", "/file/alice/a", bytes(100_000)).status == 201
+        assert len(s.ask("alice", "GET", "/file/alice/a").body) == 100_000
 
 
 @case
@@ -209,7 +209,7 @@ def subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
             unheard = set(keys)
             while unheard:
                 unheard.discard(socket.event().get("key"))
-        same(s.keep(Socket(s.node, s.token("alice")))("subscribe", table="t", key=long_key("alice")), 200)
+        assert s.keep(Socket(s.node, s.token("alice")))("subscribe", table="t", key=long_key("alice")) == 200
 
 
 @case
@@ -219,13 +219,13 @@ def long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
         until(lambda: s.metrics()["streams"]["open"] == 500 + Bystander.STREAMS, "they do not listen")
         socket = s.keep(Socket(s.node))
         for first in range(0, 256, 32):
-            same(
+            assert (
                 socket(
                     "subscribe", table="t", keys=[long_key(n) for n in range(first, first + 32)], **{"from": "start"}
-                ),
-                200,
+                )
+                == 200
             )
-        same({socket.event()["event"] for _ in range(256)}, {"following"})
+        assert {socket.event()["event"] for _ in range(256)} == {"following"}
         # An HTTP/2 stream takes 1 KiB besides its key, and the follower of a log keeps its key twice.
         between(500 * 2000 + 256 * 2000, s.used(), 4 * MIB)
         s.close()
@@ -253,7 +253,7 @@ def prefixes_of_many_tables_take_little_memory(home):
             socket = s.keep(Socket(s.node))
             for n in range(250):
                 socket.post("subscribe", table=f"t{group}x{n}", prefix="")
-            same({socket.receive().get("status") for _ in range(250)}, {200})
+            assert {socket.receive().get("status") for _ in range(250)} == {200}
         between(0, s.anonymous_bytes() - before, 20 * MIB)
 
 
@@ -263,10 +263,10 @@ def the_channels_and_tracking_of_one_user_leave_memory_for_others(home):
         mallory, alice = s.redis("mallory"), s.redis("alice")
         between(600, until_refused(lambda n: succeeds(mallory, "SUBSCRIBE", long_key(n)), 5000), 786)
         prefixes = [word for n in range(500) for word in ("PREFIX", f"{n:03}")]
-        same(succeeds(s.redis("mallory"), "CLIENT", "TRACKING", "ON", "BCAST", *prefixes), False)
-        same(succeeds(alice, "SUBSCRIBE", long_key("alice")), True)
+        assert succeeds(s.redis("mallory"), "CLIENT", "TRACKING", "ON", "BCAST", *prefixes) is False
+        assert succeeds(alice, "SUBSCRIBE", long_key("alice")) is True
         mallory.pipeline(*[("UNSUBSCRIBE", long_key(n)) for n in range(3)])
-        same(succeeds(mallory, "PSUBSCRIBE", "k" * 999 + "*"), True)
+        assert succeeds(mallory, "PSUBSCRIBE", "k" * 999 + "*") is True
         s.close()
         until(lambda: s.used() < MIB // 8, "the memory is not given back")
 
@@ -277,16 +277,16 @@ def a_value_with_too_many_lines_reaches_a_raw_listener_as_json(home):
         for text in ('"' + "\\n" * 250_001 + '"', '"' + "\\u000A" * 250_001 + '"'):
             s.ask("alice", "PUT", "/t/key/k", b'{"value":%s}' % text.encode())
             data = s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1]
-            same(json.loads(data)["value"]["value"] == "\n" * 250_001, True)
+            assert json.loads(data)["value"]["value"] == "\n" * 250_001
         s.ask("alice", "PUT", "/t/key/k", {"value": "\\n" * 125_000})
-        same(s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1] == "\\n" * 125_000, True)
+        assert s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1] == "\\n" * 125_000
 
 
 def holds(socket, key, linger="1h"):
     """The status of a hold that is released at once."""
     status = socket("hold", table="t", key=key, linger=linger)
     if status == 200:
-        same(socket("release", table="t", key=key), 200)
+        assert socket("release", table="t", key=key) == 200
     return status
 
 
@@ -296,13 +296,13 @@ def lingering_holds_count_in_the_share_of_their_holder_until_they_end(home):
         mallory = s.keep(Socket(s.node, granted("mallory")))
         count = until_refused(lambda n: holds(mallory, long_key(n)) == 200, 400)
         between(100, count, 256)
-        same(holds(mallory, long_key("more")), 503)
-        same(holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice"), "1ms"), 200)
+        assert holds(mallory, long_key("more")) == 503
+        assert holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice"), "1ms") == 200
         s.close()
         s.restart(s.node.drain)
         mallory = s.keep(Socket(s.node, granted("mallory")))
-        same(holds(mallory, long_key("more")), 503)
-        same(s.ask("admin", "DELETE", "/t/keys?prefix=").status, 200)
+        assert holds(mallory, long_key("more")) == 503
+        assert s.ask("admin", "DELETE", "/t/keys?prefix=").status == 200
         until(lambda: holds(mallory, long_key("more")) == 200, "the share is not given back")
 
 
@@ -310,11 +310,11 @@ def lingering_holds_count_in_the_share_of_their_holder_until_they_end(home):
 def the_holds_of_an_admin_with_a_name_need_no_share(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
         admin = s.keep(Socket(s.node, granted("boss", needletail="admin")))
-        same({holds(admin, long_key(n)) for n in range(300)}, {200})
-        same(holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice")), 200)
+        assert {holds(admin, long_key(n)) for n in range(300)} == {200}
+        assert holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice")) == 200
         s.close()
         s.restart(s.node.drain)
-        same(holds(s.keep(Socket(s.node, granted("bob"))), long_key("bob")), 200)
+        assert holds(s.keep(Socket(s.node, granted("bob"))), long_key("bob")) == 200
 
 
 @case
@@ -322,40 +322,41 @@ def what_the_node_stores_of_a_hold_counts_for_the_quota(home):
     with start(home, "--quota-bytes", "20000") as s:
         mallory = s.keep(Socket(s.node, granted("mallory")))
         between(5, until_refused(lambda n: holds(mallory, long_key(n)) == 200, 50), 10)
-        same(holds(mallory, long_key("more")), 507)
+        assert holds(mallory, long_key("more")) == 507
 
 
 @case(measures="too")
 def the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_another(home):
     with Receiver() as receiver, start(home, *PUSH) as s:
         s.webhook(receiver.url + "/web", "orders/*")
-        same(s.push_hook("alice", "a", ["orders/*"], receiver.url + "/push", "0s"), 201)
+        assert s.push_hook("alice", "a", ["orders/*"], receiver.url + "/push", "0s") == 201
         for n in range(32):
-            same(
-                s.push_hook("mallory", f"h{n}", [f"other/{n}".ljust(200, "k") for n in range(63)] + ["default/*"]), 201
+            assert (
+                s.push_hook("mallory", f"h{n}", [f"other/{n}".ljust(200, "k") for n in range(63)] + ["default/*"])
+                == 201
             )
         s.redis("mallory").pipeline(*[("SET", n, "") for n in range(20_000)])
         before = s.processor_s()
-        same(s.ask("alice", "PUT", "/orders/key/1", {"value": 1}).status, 201)
+        assert s.ask("alice", "PUT", "/orders/key/1", {"value": 1}).status == 201
         until(lambda: receiver.at("/web") and receiver.at("/push") or s.has_stalled(before, 2), "nothing arrives")
-        same((len(receiver.at("/web")), len(receiver.at("/push"))), (1, 1))
+        assert (len(receiver.at("/web")), len(receiver.at("/push"))) == (1, 1)
 
 
 @case
 def changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
     with Receiver() as receiver, start(home, *SMALL, *PUSH, shards=1) as s:
         s.webhook(receiver.url + "/web", "default/hooked")
-        same(s.push_hook("mallory", "h", ["default/x*"]), 201)
-        same(s.push_hook("alice", "a", ["default/a"], receiver.url + "/push", "0s"), 201)
+        assert s.push_hook("mallory", "h", ["default/x*"]) == 201
+        assert s.push_hook("alice", "a", ["default/a"], receiver.url + "/push", "0s") == 201
         writer = s.redis("mallory")
         # The backlog of pushes has room for fewer of these, so only a scan finds the last keys.
         keys = [long_key(f"x{n}") for n in range(300)] + [f"x{n}" for n in range(10)] + ["a", "hooked"]
         writer("MSET", *[word for key in keys for word in (key, 1)])
         receiver.wait("/push", 1)
-        same((len(receiver.wait("/web", 1)), "hooks fall behind" in s.node.log()), (1, False))
-        same(s.ask("mallory", "DELETE", "/hooks/h").status, 204)
+        assert (len(receiver.wait("/web", 1)), "hooks fall behind" in s.node.log()) == (1, False)
+        assert s.ask("mallory", "DELETE", "/hooks/h").status == 204
         for n in range(32):
-            same(s.push_hook("mallory", f"h{n}", ["default/y*"]), 201)
+            assert s.push_hook("mallory", f"h{n}", ["default/y*"]) == 201
         until(lambda: s.used() < MIB // 16, "the memory is not given back")
 
         def is_uncounted(batch):
@@ -374,7 +375,7 @@ def what_push_hooks_have_pending_counts_for_the_quota_and_holds_back_no_webhook(
     with start(home, "--quota-bytes", "100KB", *PUSH) as s:
         s.webhook("http://127.0.0.1:9/", "default/*", wait="1h")
         for n in range(8):
-            same(s.push_hook("mallory", f"h{n}", ["default/*"]), 201)
+            assert s.push_hook("mallory", f"h{n}", ["default/*"]) == 201
         s.redis("mallory").pipeline(*[("SET", long_key(n), "") for n in range(50)])
         s.wait_hook("mallory", "h0", lambda hook: hook["owed"] == 50 and "quota" in (hook["last_error"] or ""))
         s.wait_hook("admin", "web", lambda hook: hook["owed"] == 50)
@@ -402,7 +403,7 @@ def the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
         # A pending key takes 384 bytes and its topic. The scan adds a few hundred keys.
         hook = s.ask("admin", "GET", "/hooks/web").json
         between(0.23, hook["owed"] * 1394 / s.metrics()["client_memory"]["limit_bytes"], 0.33)
-        same(hook["stopped"], False)
+        assert hook["stopped"] is False
 
 
 @case
@@ -411,7 +412,7 @@ def the_log_names_a_client_whose_input_does_not_fit(home):
         # Commands pile up behind one that blocks.
         with suppress(ConnectionError):
             s.redis("alice").pipeline(("BLPOP", "nothing", 0), *[("GET", long_key(n)) for n in range(1000)])
-        same("clients disconnected pool=client_memory client=alice" in s.node.log(), True)
+        assert "clients disconnected pool=client_memory client=alice" in s.node.log()
 
 
 @case
@@ -445,7 +446,7 @@ def unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address(home
                 lambda: s.node.ask("GET", "/metrics").json["connections"]["open"] < 20, "they stay", s.node, pause=0.05
             )
             between(-16 * MIB, s.anonymous_bytes() - before, 16 * MIB)
-            same(s.ask("ann", "PUT", "/t/key/k", {"value": 1}).status, 201)
+            assert s.ask("ann", "PUT", "/t/key/k", {"value": 1}).status == 201
 
 
 @case
@@ -466,8 +467,8 @@ def a_websocket_message_with_a_million_fields_stalls_nobody(home):
         before = s.processor_s()
         for _ in range(4):
             socket.send(websocket_frame(b'{"id":1,"op":"ping",' + b'"":1,' * 1_000_000 + b'"a":1}'))
-            same(socket.receive()["status"], 400)
-        same(s.has_stalled(before, 0.5), False)
+            assert socket.receive()["status"] == 400
+        assert s.has_stalled(before, 0.5) is False
         s.node.check_books()
 
 

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
 sys.path[0] += "/.."
-from harness import TIMEOUT_S, TOP, Failure, until
+from harness import TIMEOUT_S, TOP, until
 from harness.http1 import Connection, request
 from harness.members import ADMIN, Member
 from harness.node import Node
@@ -85,7 +85,7 @@ class Scene(ExitStack):
             answer = self.node.ask(
                 "POST", f"/{table}/store", dict.fromkeys(keys[start : start + 1000], value), self.admin
             )
-            same(answer.status // 100, 2)
+            assert answer.status // 100 == 2
 
     def append(self, path, value, **more):
         return self.ask(201, "POST", path, {"value": value}, **more).json["offset"]
@@ -137,34 +137,37 @@ def a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
     s.put("/other/key/a", 0)
     s.put("/orders/key/a", {"n": 1})
     post = s.receiver.wait("/all", 1)[0]
-    same(
-        post.json, {"event": "Updated", "table": "orders", "key": "a", "value": s.ask(200, "GET", "/orders/key/a").json}
-    )
+    assert post.json == {
+        "event": "Updated",
+        "table": "orders",
+        "key": "a",
+        "value": s.ask(200, "GET", "/orders/key/a").json,
+    }
     signed = f"{post.headers['webhook-id']}.{post.headers['webhook-timestamp']}.".encode() + post.body
     code = hmac.digest(base64.b64decode(secret.removeprefix("whsec_")), signed, "sha256")
-    same(post.headers["webhook-signature"], "v1," + base64.b64encode(code).decode())
+    assert post.headers["webhook-signature"] == "v1," + base64.b64encode(code).decode()
     s.ask(200, "DELETE", "/orders/key/a")
     s.events("all", 2)
     s.put("/users/key/ada?ttl=1m", 1)
     s.events("all", 3)
     s.node.advance_clock(60)
-    same(s.events("all", 4), [("Updated", "a"), ("Deleted", "a"), ("Updated", "ada"), ("Expired", "ada")])
-    same(len({post.headers["webhook-id"] for post in s.receiver.posts}), 4)
+    assert s.events("all", 4) == [("Updated", "a"), ("Deleted", "a"), ("Updated", "ada"), ("Expired", "ada")]
+    assert len({post.headers["webhook-id"] for post in s.receiver.posts}) == 4
     s.put("/orders/key/long", "x" * 900_000)
-    same(len(s.receiver.wait("/all", 5)[4].json["value"]["value"]), 900_000)
+    assert len(s.receiver.wait("/all", 5)[4].json["value"]["value"]) == 900_000
     s.paid("all")
-    same([s.metric(name) for name in ("hooks", "hooks_owed", "hook_deliveries_total")], [1, 0, 5])
+    assert [s.metric(name) for name in ("hooks", "hooks_owed", "hook_deliveries_total")] == [1, 0, 5]
     assert "secret" not in s.webhook("all", "default/*", status=200)
     with closing(Redis(s.node)) as redis:
         redis("AUTH", ADMIN)
         redis("HSET", "hash", "field", "1")
-    same(s.events("all", 6)[5:], [("Updated", "hash")])
+    assert s.events("all", 6)[5:] == [("Updated", "hash")]
     s.ask(204, "DELETE", "/hooks/all")
     s.ask(404, "GET", "/hooks/all")
     s.put("/default/key/unheard", 1)
     s.webhook("all", "default/*")
     s.put("/default/key/heard", 1)
-    same(s.events("all", 7)[6:], [("Updated", "heard")])
+    assert s.events("all", 7)[6:] == [("Updated", "heard")]
 
 
 @case
@@ -184,16 +187,16 @@ def all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_versi
     admins = [s.signed("admin", "--admin"), s.admin, key, s.signed("root", "--admin")]
     for s.admin in admins:
         s.webhook("new", "t/*", status=201 if s.admin == admins[0] else 200)
-        same([s.webhook(name, "t/*", status=200)["owner"] for name in "abc"], ["admin"] * 3)
-        same(names(s.admin), ["a", "b", "c", "new", "twice", "twice"])
-    same(len(s.ask(200, "GET", "/admin/hooks?owner=admin").json["hooks"]), 6)
-    same([names(s.signed("admin")), names(s.signed("root", "--admin", "--read", "t/*"))], [[], []])
+        assert [s.webhook(name, "t/*", status=200)["owner"] for name in "abc"] == ["admin"] * 3
+        assert names(s.admin) == ["a", "b", "c", "new", "twice", "twice"]
+    assert len(s.ask(200, "GET", "/admin/hooks?owner=admin").json["hooks"]) == 6
+    assert [names(s.signed("admin")), names(s.signed("root", "--admin", "--read", "t/*"))] == [[], []]
     s.put("/t/key/k", 1)
-    same(s.events("a", 1), [("Updated", "k")])
+    assert s.events("a", 1) == [("Updated", "k")]
     for name in "a", "new", "twice", "twice":
         s.ask(204, "DELETE", "/hooks/" + name)
     s.restart()
-    same(names(key), ["b", "c"])
+    assert names(key) == ["b", "c"]
 
 
 @case
@@ -212,13 +215,13 @@ def changes_of_a_key_that_wait_are_merged_and_entries_of_a_log_are_not(s):
     gate.set()
     s.paid("w")
     events = [post.json for post in s.receiver.posts]
-    same([event["value"]["value"] for event in events if event["key"] == "k"], [0, 20])
-    same(
-        [(event["offset"], event["value"]) for event in events if event["key"] == "log"], list(zip(offsets, range(30)))
+    assert [event["value"]["value"] for event in events if event["key"] == "k"] == [0, 20]
+    assert [(event["offset"], event["value"]) for event in events if event["key"] == "log"] == list(
+        zip(offsets, range(30))
     )
     with closing(Connection(s.node)) as http:
         http.expect(204, "POST", "/t/log/log", b"", s.admin, ["Stream-Closed: true"])
-    same(s.events("w", 33)[32:], [("Closed", "log")])
+    assert s.events("w", 33)[32:] == [("Closed", "log")]
 
 
 @case
@@ -227,12 +230,12 @@ def a_webhook_goes_on_at_the_oldest_entry_that_is_kept_and_counts_the_gap(s):
     s.webhook("w", "t/log", wait="1m")
     with closing(Connection(s.node)) as http:
         http.send(b"".join(request("POST", "/t/append/log?keep=3", {"value": n}, s.admin) for n in range(10)))
-        same({http.read().status for _ in range(10)}, {201})
+        assert {http.read().status for _ in range(10)} == {201}
     s.wait_hook("w", lambda hook: hook["owed"] == 10)
     s.node.advance_clock(60)
     s.events("w", 3)
     s.paid("w")
-    same(([post.json["value"] for post in s.receiver.posts], s.metric("hook_gaps_total")), ([7, 8, 9], 1))
+    assert ([post.json["value"] for post in s.receiver.posts], s.metric("hook_gaps_total")) == ([7, 8, 9], 1)
 
 
 @case
@@ -242,7 +245,7 @@ def unless_tells_nothing_of_a_key_that_another_user_owns(s):
     s.push("p", "t/*", unless="online/bob", token=s.token("ada"))
     with closing(Connection(s.node)) as page:
         page.send(request("GET", "/subscribe?hold=online/bob", token=s.token("bob")))
-        same(page.head().status, 200)
+        assert page.head().status == 200
         s.put("/t/key/k", 1)
         s.receiver.wait("/p", 1)
 
@@ -268,13 +271,13 @@ def a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(s):
     s.receiver.answers["/w"] = answer
     s.webhook("w", "t/*")
     s.put("/t/key/bad", 1)
-    same(s.wait_hook("w", lambda hook: hook["last_error"])["last_error"][:22], "The receiver answered ")
+    assert s.wait_hook("w", lambda hook: hook["last_error"])["last_error"][:22] == "The receiver answered "
     s.put("/t/key/good", 1)
-    same(s.events("w", 2), [("Updated", "good"), ("Updated", "bad")])
+    assert s.events("w", 2) == [("Updated", "good"), ("Updated", "bad")]
     tries = [post for post in s.receiver.posts if post.json["key"] == "bad"]
-    same((len(tries), len({post.headers["webhook-id"] for post in tries}), s.receiver.at("/elsewhere")), (4, 1, []))
-    same([b.at - a.at > least for a, b, least in zip(tries, tries[1:], [0.75, 1.5, 0.95])], [True] * 3)
-    same(s.paid("w")["last_error"], None)
+    assert (len(tries), len({post.headers["webhook-id"] for post in tries}), s.receiver.at("/elsewhere")) == (4, 1, [])
+    assert [b.at - a.at > least for a, b, least in zip(tries, tries[1:], [0.75, 1.5, 0.95])] == [True] * 3
+    assert s.paid("w")["last_error"] is None
     s.receiver.answers["/w"] = 410
     s.put("/t/key/last", 1)
     until(lambda: s.node.ask("GET", "/hooks/w", token=s.admin).status == 404, "410 does not delete the hook")
@@ -289,10 +292,10 @@ def a_receiver_that_never_answers_delays_nobody(s):
     s.put_many("t", [f"k{number}" for number in range(200)])
     s.events("quick", 200)
     # Its first requests have not timed out yet.
-    same((len(s.receiver.wait("/silent", 8)), s.metric("hook_failures_total")), (8, 0))
-    same(s.ask(200, "GET", "/hooks/silent").json["owed"], 200)
+    assert (len(s.receiver.wait("/silent", 8)), s.metric("hook_failures_total")) == (8, 0)
+    assert s.ask(200, "GET", "/hooks/silent").json["owed"] == 200
     if options.long:
-        same(s.wait_hook("silent", lambda hook: hook["last_error"])["last_error"], "Timeout was reached")
+        assert s.wait_hook("silent", lambda hook: hook["last_error"])["last_error"] == "Timeout was reached"
 
 
 @case
@@ -307,8 +310,8 @@ def parallel_sets_how_many_requests_a_webhook_has_in_flight(s):
         for name, count in counts.items():
             posts = s.receiver.at(f"/{name}")
             # After 15 s the first requests time out, and others take their places.
-            same([post for post in posts[count:] if post.at < posts[0].at + 10], [])
-        same({name: s.ask(200, "GET", f"/hooks/{name}").json["parallel"] for name in counts}, counts)
+            assert [post for post in posts[count:] if post.at < posts[0].at + 10] == []
+        assert {name: s.ask(200, "GET", f"/hooks/{name}").json["parallel"] for name in counts} == counts
         s.ask(204, "DELETE", "/hooks/quick")
 
     s.start()
@@ -336,9 +339,9 @@ def parallel_is_only_for_webhooks_and_keeps_the_order_of_each_log(s):
         s.ask(200, "POST", "/t/append", {"keys": keys, "value": number})
     posts = [post.json for post in s.receiver.wait("/w", 100)]
     for key in keys:
-        same([post["value"] for post in posts if post["key"] == key], list(range(10)))
+        assert [post["value"] for post in posts if post["key"] == key] == list(range(10))
     s.webhook("w", "t/*", status=200)
-    same("parallel" in s.ask(200, "GET", "/hooks/w").json, False)
+    assert "parallel" not in s.ask(200, "GET", "/hooks/w").json
 
 
 def check_all_arrives(s, name, states, entries):
@@ -356,16 +359,16 @@ def check_all_arrives(s, name, states, entries):
             ["the log"] if firsts != entries else []
         )
 
-    with suppress(Failure):
+    with suppress(AssertionError):
         until(lambda: not missing(), "", seconds=150 if options.long else 60, pause=0.2)
-    same(missing(), [])
+    assert missing() == []
 
 
 def write_until_killed(s, node, states, entries, kill):
     """Writes, deletes and appends. After 300 of them, `kill` runs beside them."""
     killer = threading.Thread(target=kill)
     start = len(states) * 1000
-    with closing(Connection(node)) as http, suppress(OSError, Failure):
+    with closing(Connection(node)) as http, suppress(OSError, AssertionError):
         for number in range(start, start + 10**6):
             key = f"k{number // 2 % 500}"
             states.pop(key, None)
@@ -381,7 +384,7 @@ def write_until_killed(s, node, states, entries, kill):
             if number > start + 400 and not killer.is_alive():
                 break
     if not killer.ident:
-        raise Failure("the writes failed before the kill")
+        raise AssertionError("the writes failed before the kill")
     killer.join()
 
 
@@ -424,7 +427,7 @@ def a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(s):
     s.events("w", before + 2)
     s.put("/t/key/end", 1)
     until(lambda: ("Updated", "end") in s.events("w"), "no event")
-    same(sorted(set(s.events("w")[before:])), [("Expired", "later"), ("Expired", "long"), ("Updated", "end")])
+    assert sorted(set(s.events("w")[before:])) == [("Expired", "later"), ("Expired", "long"), ("Updated", "end")]
     s.wait_hook("failing", lambda hook: hook["owed"] == 5)
 
 
@@ -443,23 +446,23 @@ def only_what_was_missed_is_pushed(s):
     s.wait_checkpoint()
     # The last second of the wait is real.
     s.node.advance_clock(max(0, start + 59 - s.node.now()))
-    same(sorted(s.lengths("p", 2)), [4, 5])
-    same([post.at + s.node.ahead_s - start >= 59.99 for post in s.receiver.posts], [True, True])
-    same(sorted(int(post.headers["ttl"]) // 100 for post in s.receiver.posts), [35, 864])
+    assert sorted(s.lengths("p", 2)) == [4, 5]
+    assert [post.at + s.node.ahead_s - start >= 59.99 for post in s.receiver.posts] == [True, True]
+    assert sorted(int(post.headers["ttl"]) // 100 for post in s.receiver.posts) == [35, 864]
     s.push("p", "inbox/*", unless="online/ada", status=200)
     s.webhook("online", "online/*")
     with closing(Connection(s.node)) as page:
         page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=s.admin))
-        same(page.head().status, 200)
+        assert page.head().status == 200
         s.events("online", 1)
         s.webhook("witness", "inbox/*")
         s.put("/inbox/key/while-online", "666666")
         s.append("/inbox/append/log", "666666")
         s.events("witness", 2)
         s.paid("p")
-    same(s.events("online", 2), [("Updated", "ada"), ("Expired", "ada")])
+    assert s.events("online", 2) == [("Updated", "ada"), ("Expired", "ada")]
     s.put("/inbox/key/offline", "7777777")
-    same(s.lengths("p", 3)[2:], [7])
+    assert s.lengths("p", 3)[2:] == [7]
     s.receiver.answers["/p"] = 404
     s.put("/inbox/key/last", "1")
     until(lambda: s.node.ask("GET", "/hooks/p", token=s.admin).status == 404, "404 does not delete a push hook")
@@ -486,10 +489,10 @@ def a_push_hook_owes_100_changes_and_sends_one_a_second_after_ten(s):
     s.push("log", "logs/one", wait="1m")
     with closing(Connection(s.node)) as http:
         http.send(b"".join(request("POST", "/logs/append/one", {"value": "x" * n}, s.admin) for n in range(1, 151)))
-        same({http.read().status for _ in range(150)}, {201})
+        assert {http.read().status for _ in range(150)} == {201}
     s.wait_checkpoint()
     s.node.advance_clock(60)
-    same(s.lengths("log", 3)[:3], [51, 52, 53])
+    assert s.lengths("log", 3)[:3] == [51, 52, 53]
 
 
 @case
@@ -517,8 +520,8 @@ def a_push_follows_no_redirect_and_uses_no_proxy_and_no_connection_of_a_webhook(
     s.receiver.answers["/p"] = lambda _: (307, {"Location": s.receiver.url + "/inside"})
     s.push("p", "t/*")
     s.put("/t/key/k", 1)
-    same(s.wait_hook("p", lambda hook: hook["last_error"])["last_error"], "The receiver answered 307")
-    same(s.receiver.at("/inside"), [])
+    assert s.wait_hook("p", lambda hook: hook["last_error"])["last_error"] == "The receiver answered 307"
+    assert s.receiver.at("/inside") == []
     s.node.kill()
     s.start("--push-contact", "mailto:ops@example.org", "--push-allow", "192.0.2.0/24")
     s.webhook("w", "u/first", url=f"http://localhost:{s.receiver.port}/w")
@@ -527,7 +530,7 @@ def a_push_follows_no_redirect_and_uses_no_proxy_and_no_connection_of_a_webhook(
     s.events("w", 1)
     s.put("/u/key/second", 1)
     assert "address is not allowed" in s.wait_hook("second", lambda hook: hook["last_error"])["last_error"]
-    same(s.receiver.at("/second"), [])
+    assert s.receiver.at("/second") == []
 
 
 @case
@@ -538,13 +541,13 @@ def a_hook_keeps_to_the_rights_of_its_maker(s):
     s.ask(403, "PUT", "/hooks/w", {"topics": ["open/*"], "url": s.receiver.url}, ada)
     s.push("p", "inbox/bob/*", token=ada, status=403)
     s.push("p", "inbox/ada/*", unless="inbox/bob/online", token=ada, status=403)
-    same(s.push("p", "inbox/*", token=ada)["url"], s.receiver.url)
+    assert s.push("p", "inbox/*", token=ada)["url"] == s.receiver.url
     s.put("/inbox/key/bob/1", "1")
     s.put("/inbox/key/ada/1", "22")
-    same(s.lengths("p", 1), [2])
+    assert s.lengths("p", 1) == [2]
     s.paid("p", token=ada)
     s.push("p", "inbox/ada/*", wait="1m", token=ada, status=200)
-    same(s.ask(200, "GET", "/hooks", token=narrow).json, {"hooks": [], "next": None})
+    assert s.ask(200, "GET", "/hooks", token=narrow).json == {"hooks": [], "next": None}
     s.ask(404, "DELETE", "/hooks/p", token=narrow)
     s.push("p", "inbox/other", token=narrow, status=409)
     s.ask(404, "GET", "/hooks/p", token=s.signed("bob"))
@@ -553,16 +556,16 @@ def a_hook_keeps_to_the_rights_of_its_maker(s):
     s.ask(200, "PUT", "/inbox", {"read": "admin"})
     s.node.advance_clock(60)
     s.paid("p", token=s.signed("ada"))
-    same(s.lengths("p", 1), [2])
+    assert s.lengths("p", 1) == [2]
     (listed,) = s.ask(200, "GET", "/admin/hooks").json["hooks"]
-    same((listed["owner"], listed["kind"]), ("app:ada", "push"))
+    assert (listed["owner"], listed["kind"]) == ("app:ada", "push")
     s.ask(204, "DELETE", "/admin/hooks/" + listed["id"])
     for number in range(32):
         s.push(f"h{number:02}", "open/*", token=ada)
     s.push("more", "open/*", token=ada, status=429)
     first = s.ask(200, "GET", "/hooks?limit=30", token=ada).json
     rest = s.ask(200, "GET", "/hooks?cursor=" + first["next"], token=ada).json
-    same((len(first["hooks"]), [hook["name"] for hook in rest["hooks"]], rest["next"]), (30, ["h30", "h31"], None))
+    assert (len(first["hooks"]), [hook["name"] for hook in rest["hooks"]], rest["next"]) == (30, ["h30", "h31"], None)
 
 
 @case
@@ -577,19 +580,19 @@ def a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(s):
     for name, token in {**tokens, "key": key["key"]}.items():
         s.push(name, "t/*", token=token)
     s.restart()
-    same(names(), sorted(tokens))
+    assert names() == sorted(tokens)
     for path, body, name in [
         ("/logout", {}, "one"),
         ("/logout", {"all": True}, "all"),
         ("/password", {"secret": ADMIN, "new_secret": "another secret"}, "password"),
     ]:
-        same(s.node.ask("POST", path, body, tokens[name]).status // 100, 2)
-    same(s.node.ask("DELETE", "/admin/users/deleted", token=s.admin).status // 100, 2)
+        assert s.node.ask("POST", path, body, tokens[name]).status // 100 == 2
+    assert s.node.ask("DELETE", "/admin/users/deleted", token=s.admin).status // 100 == 2
     s.ask(204, "DELETE", "/apikeys/" + key["id"], token=tokens["key"])
     until(lambda: s.metric("hooks") == 1, "ended hooks stay", pause=0.05)
     s.put("/t/key/k", 1)
     s.receiver.wait("/one", 1)
-    same((names(), len(s.receiver.posts)), (["one"], 1))
+    assert (names(), len(s.receiver.posts)) == (["one"], 1)
 
 
 @case
@@ -618,7 +621,7 @@ def mistakes_are_refused_and_the_push_key_is_kept(s):
     s.start(*PUSH, shards=2)
     key = s.ask(200, "GET", "/push-key", token="").json
     s.restart()
-    same((s.ask(200, "GET", "/push-key", token="").json, len(key["key"])), (key, 87))
+    assert (s.ask(200, "GET", "/push-key", token="").json, len(key["key"])) == (key, 87)
 
 
 def burst(s, count):
@@ -628,7 +631,7 @@ def burst(s, count):
     s.webhook("dead", "t/*", url="http://127.0.0.1:9/")
     mallory, keys = s.token("mallory"), [str(number).ljust(1000, "k") for number in range(count)]
     for start in range(0, count, 50):
-        same(s.node.ask("POST", "/t/store", dict.fromkeys(keys[start : start + 50], 1), mallory).status // 100, 2)
+        assert s.node.ask("POST", "/t/store", dict.fromkeys(keys[start : start + 50], 1), mallory).status // 100 == 2
     for entry in range(5):
         s.append("/t/append/" + "log".ljust(1010, "g"), entry, token=mallory)
     s.ask(200, "DELETE", "/t/key/" + keys[-1], token=mallory)
@@ -648,7 +651,7 @@ def a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(s):
     until(lambda: any(post.json["key"] == "alice" for post in s.receiver.at("/w")), "alice waits behind the burst")
     permits.release(100_000)
     check_all_arrives(s, "w", states, entries)
-    same((s.paid("w")["stopped"], s.metric("hooks_stopped"), "pool_full" in s.node.log()), (False, 0, False))
+    assert (s.paid("w")["stopped"], s.metric("hooks_stopped"), "pool_full" in s.node.log()) == (False, 0, False)
 
 
 @case
@@ -671,7 +674,7 @@ def a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burst(s):
 def deletions_that_had_no_room_outlast_many_later_ones(s):
     keys = delete_in_a_burst(s, "256MiB")
     check_all_arrives(s, "w", dict.fromkeys(keys), [])
-    same("missed deletions" in s.node.log(), False)
+    assert "missed deletions" not in s.node.log()
 
 
 @case
@@ -708,7 +711,7 @@ def what_a_full_webhook_has_missed_arrives_after_a_kill(s):
     s.receiver.answers["/w"] = lambda post: (204 if post.json["key"] == "alice" else 500, {})
     s.restart()
     s.append("/t/append/alice", "hers", token=s.token("alice"))
-    same(s.events("w", 1), [("Appended", "alice")])
+    assert s.events("w", 1) == [("Appended", "alice")]
     del s.receiver.answers["/w"]
     s.webhook("w", "t/*", status=200)
     check_all_arrives(s, "w", states, entries)
@@ -734,7 +737,7 @@ def a_burst_of_120000_keys_arrives_whole(s):
     s.put_many("t", keys)
     until(lambda: len(s.receiver.posts) >= len(keys), "the hook does not go on", s.node, seconds=600, pause=0.5)
     check_all_arrives(s, "w", dict.fromkeys(keys, 1), [])
-    same(len(s.receiver.posts) < 2 * len(keys), True)
+    assert len(s.receiver.posts) < 2 * len(keys)
 
 
 def sender(s, nodes):
@@ -749,7 +752,7 @@ def sender(s, nodes):
 def one_node_sends_and_any_node_takes_requests(s):
     s.start_three()
     with ThreadPoolExecutor(3) as pool:
-        same(len(set(pool.map(lambda node: s.ask(200, "GET", "/push-key", node=node).body, s.nodes))), 1)
+        assert len(set(pool.map(lambda node: s.ask(200, "GET", "/push-key", node=node).body, s.nodes))) == 1
     s.node = s.nodes[2]
     s.webhook("w", "t/*", "strong/*")
     s.ask(200, "PUT", "/strong", {"consistency": "strong"})
@@ -763,9 +766,9 @@ def one_node_sends_and_any_node_takes_requests(s):
     s.ask(204, "POST", "/hooks/p", {"seen": "inbox/log", "offset": s.append("/inbox/append/log", "1")}, node=others[0])
     s.append("/inbox/append/log", "22")
     s.wait_hook("p", lambda hook: hook["owed"] >= 1, node=others[1])
-    same(s.lengths("p", 1), [2])
+    assert s.lengths("p", 1) == [2]
     s.paid("p", node=others[1])
-    same(sorted(key for _, key in s.events("w")), "k0 k1 k2 log log log s0 s1 s2".split())
+    assert sorted(key for _, key in s.events("w")) == "k0 k1 k2 log log log s0 s1 s2".split()
 
 
 @case(mode="cluster")
@@ -784,7 +787,7 @@ def another_node_takes_over_and_every_last_state_and_entry_arrives(s):
     check_all_arrives(s, "w", states, entries)
     second = sender(s, others)
     first.start().wait_ready()
-    same(sender(s, s.nodes).name, second.name)
+    assert sender(s, s.nodes).name == second.name
     s.receiver.answers["/w"] = 503
     end = time.monotonic() + (60 if options.long else 3)
     s.node = first
@@ -792,7 +795,7 @@ def another_node_takes_over_and_every_last_state_and_entry_arrives(s):
     time.sleep(max(0, end - time.monotonic()))
     del s.receiver.answers["/w"]
     check_all_arrives(s, "w", states, entries)
-    same(s.events("w").count(("Updated", "old")), 1)
+    assert s.events("w").count(("Updated", "old")) == 1
 
 
 main(Scene, at_once=1 if "--cluster" in sys.argv else 4)

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 sys.path[0] += "/.."
-from harness import MEASURING, SEED, TOP, Failure, until
+from harness import MEASURING, SEED, TOP, until
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, Stream, granted
 from harness.members import PATIENCE_S, Member, eventually
@@ -54,14 +54,14 @@ class Scene(ExitStack):
 
     def start(self, *words, migrates=True):
         if migrates:
-            same(self.migrate().returncode, 0)
+            assert self.migrate().returncode == 0
         self.node = Member(1, [binary(), *words], self.home, shards=2)
         self.node.environment, self.nodes = self.environment, [self.node]
         self.callback(self.node.kill)
         return self.node.start().wait_ready()
 
     def start_cluster(self, count, replicas=None):
-        same(self.migrate().returncode, 0)
+        assert self.migrate().returncode == 0
         cluster = Spread(binary(), self.home, count, "--engine", engine(), replicas=replicas, env=self.environment)
         self.nodes = self.enter_context(cluster).nodes
         self.node = self.nodes[0]
@@ -160,21 +160,20 @@ def a_commit_is_applied_and_a_rollback_is_not(s):
     ]:
         s.sql(f"SELECT needletail.{call}")
         found = stream.event()
-        same((found["event"], found["key"], found.get("value", {}).get("value")), (event, "a/b", value))
-    same(stream.next(), ("Expired", "a/b"))
+        assert (found["event"], found["key"], found.get("value", {}).get("value")) == (event, "a/b", value)
+    assert stream.next() == ("Expired", "a/b")
     log = s.listen("shop/log")
     s.sql("SET needletail.notify = off; SELECT needletail.append('shop/log', to_jsonb(n)) FROM generate_series(1, 3) n")
-    same(
-        [(event["event"], event["value"]) for event in (log.event() for _ in range(3))],
-        [("Appended", n) for n in (1, 2, 3)],
-    )
+    assert [(event["event"], event["value"]) for event in (log.event() for _ in range(3))] == [
+        ("Appended", n) for n in (1, 2, 3)
+    ]
     s.drain("SELECT needletail.append('shop/log', '[4]', keep => 2), needletail.delete('shop/absent')")
-    same(s.entries("shop/log", offset=-1), [3, [4]])
+    assert s.entries("shop/log", offset=-1) == [3, [4]]
     s.drain(
         "SELECT needletail.delete('shop/log'), needletail.append('shop/log', '5'), needletail.publish('shop/log', '6'),"
         " needletail.append('shop/log', '7'), needletail.put('shop/\u00e9', '1'), needletail.put('shop/e\u0301', '2')"
     )
-    same([s.entries("shop/log"), s.get("shop/%C3%A9"), s.get("shop/e%CC%81"), s.get("shop/no")], [[5, 7], 1, 2, 404])
+    assert [s.entries("shop/log"), s.get("shop/%C3%A9"), s.get("shop/e%CC%81"), s.get("shop/no")] == [[5, 7], 1, 2, 404]
     s.node.drain()
 
 
@@ -200,19 +199,21 @@ def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
         "publish('t/k', '1')",
         "mirror('mine', 't', 'id', '{v}')",
     ):
-        same((call, guest.refusal(f"SELECT needletail.{call}")), (call, "42501"))
-    same(guest.refusal(f"CREATE TRIGGER mine AFTER INSERT ON mine FOR EACH ROW EXECUTE FUNCTION {handler}()"), "42501")
+        assert (call, guest.refusal(f"SELECT needletail.{call}")) == (call, "42501")
+    assert (
+        guest.refusal(f"CREATE TRIGGER mine AFTER INSERT ON mine FOR EACH ROW EXECUTE FUNCTION {handler}()") == "42501"
+    )
     for sql in (
         "SELECT needletail.mirror('secrets', 't', 'id', '{id}')",
         "SELECT needletail.outbox_read(1, 1, 1)",
         "SELECT needletail.enqueue('put', 'files/x', '1', NULL, NULL)",
         "TABLE needletail.outbox",
     ):
-        same((sql, app.refusal(sql)), (sql, "22023" if "files" in sql else "42501"))
+        assert (sql, app.refusal(sql)) == (sql, "22023" if "files" in sql else "42501")
     with open(TOP + "/Sources/Server/HTTPAPI/TableName.swift") as file:
         reserved = [name + "/k" for name in re.findall(r'(?:packed|equals)\("(.+?)"\)', file.read())]
     for topic in ["files/admin/a", "_accounts/admin", ".x/k", "t", "t/", "/k", "a b/k", "t/" + "k" * 1025, *reserved]:
-        same((topic, app.refusal(f"SELECT needletail.put('{topic}', '1')")), (topic, "22023"))
+        assert (topic, app.refusal(f"SELECT needletail.put('{topic}', '1')")) == (topic, "22023")
 
     # A user who is there first does not get to read what follows.
     alice = granted("alice")
@@ -220,19 +221,15 @@ def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
     s.node.expect(201, "POST", "/items/append/log", {"value": 0}, alice)
     guest("INSERT INTO items VALUES (1, 'one', 'no')")
     s.drain("SELECT needletail.append('items/log', '1')")
-    same(s.entries("items/log"), [0])
+    assert s.entries("items/log") == [0]
     s.drain("SELECT needletail.delete('items/log'), needletail.append('items/log', '1')")
     for path in ("/items/key/1", "/items/log/log"):
-        same(
-            [
-                s.node.ask("GET", path, None, token).status
-                for token in (None, alice, granted("b", needletail="backend"))
-            ],
-            [401, 403, 200],
-        )
+        assert [
+            s.node.ask("GET", path, None, token).status for token in (None, alice, granted("b", needletail="backend"))
+        ] == [401, 403, 200]
     s.rules("items", read="public", write="admin")
     record = s.node.expect(200, "GET", "/items/key/1").json
-    same((record["value"], record["owner"], s.entries("items/log")), ({"v": "one"}, "node:postgres", [1]))
+    assert (record["value"], record["owner"], s.entries("items/log")) == ({"v": "one"}, "node:postgres", [1])
 
 
 @case
@@ -243,12 +240,12 @@ def an_append_never_replaces_the_log_of_another_owner(s):
     for table in "unruled", "owned":
         s.node.expect(201, "POST", f"/{table}/append/log", {"value": 1}, backend)
         s.drain(f"SELECT needletail.append('{table}/log', '2')")
-        same(s.entries(f"{table}/log"), [1])
-        same("read rule to granted" in s.sql.one("DELETE FROM needletail.failed RETURNING reason"), True)
+        assert s.entries(f"{table}/log") == [1]
+        assert "read rule to granted" in s.sql.one("DELETE FROM needletail.failed RETURNING reason")
         s.rules(table, read="granted")
         s.drain(f"SELECT needletail.append('{table}/log', '2')")
         s.node.expect(201, "POST", f"/{table}/append/log", {"value": 3}, backend)
-        same(s.entries(f"{table}/log"), [1, 2, 3])
+        assert s.entries(f"{table}/log") == [1, 2, 3]
 
 
 @case
@@ -259,9 +256,9 @@ def no_role_gains_the_rights_of_another(s):
     thief = s.session("thief")
     thief("SET client_min_messages = error")
     thief("CREATE SCHEMA needletail")
-    same("another role owns the schema" in s.migrate().stderr, True)
+    assert "another role owns the schema" in s.migrate().stderr
     thief("DROP SCHEMA needletail")
-    same(s.migrate().returncode, 0)
+    assert s.migrate().returncode == 0
 
     # A mirror turns each value into JSON, and so runs this cast.
     thief(
@@ -269,7 +266,7 @@ def no_role_gains_the_rights_of_another(s):
         " $$ ALTER ROLE thief SUPERUSER; SELECT json '1' $$; CREATE CAST (bait AS json) WITH FUNCTION bite;"
         "CREATE TABLE trap (id int PRIMARY KEY, v bait); INSERT INTO trap VALUES (1, 'x')"
     )
-    same(s.sql.refusal("SELECT needletail.mirror('trap', 't', 'id', '{v}')"), "42501")
+    assert s.sql.refusal("SELECT needletail.mirror('trap', 't', 'id', '{v}')") == "42501"
     s.sql(
         "CREATE TABLE items (id int PRIMARY KEY, v text); SELECT needletail.mirror('items', 't', 'id', '{v}');"
         "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO thief"
@@ -283,14 +280,14 @@ def no_role_gains_the_rights_of_another(s):
     # The new owner puts the guard back, so only the check of the owner is in its way.
     guard = s.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
     thief(f"ALTER TABLE items DROP v CASCADE, ADD v bait; {guard}; INSERT INTO items VALUES (1, 'x')")
-    same(s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'"), [["t"], ["t"]])
+    assert s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'") == [["t"], ["t"]]
     s.sql("DROP TABLE items")
     thief(f"ALTER TABLE trap RENAME TO items; {guard}; UPDATE items SET id = 2")
-    same(
-        (s.waiting(), s.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'")),
-        (0, "1"),
+    assert (s.waiting(), s.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'")) == (
+        0,
+        "1",
     )
-    same(s.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'"), "f")
+    assert s.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'") == "f"
 
 
 @case
@@ -300,7 +297,7 @@ def a_mirror_follows_its_table(s):
           CREATE FUNCTION even() RETURNS trigger LANGUAGE plpgsql AS
               $$ BEGIN UPDATE "a%b" SET "n'" = 10 WHERE id = NEW.id AND "n'" = 9; RETURN NULL; END $$;
           CREATE TRIGGER even AFTER UPDATE ON "a%b" FOR EACH ROW EXECUTE FUNCTION even()""")
-    same(s.sql.refusal("""SELECT needletail.mirror('"a%b"', 'm', 'note', '{id}')"""), "42P10")
+    assert s.sql.refusal("""SELECT needletail.mirror('"a%b"', 'm', 'note', '{id}')""") == "42P10"
     for sql, expected in [
         ("""SELECT needletail.mirror('"a%b"', 'm', 'id', ARRAY['n'''])""", {"x": 1, "y": 2}),
         ("""UPDATE "a%b" SET id = 'z' WHERE id = 'x'""", {"z": 1, "y": 2}),
@@ -309,21 +306,22 @@ def a_mirror_follows_its_table(s):
         ("""SELECT needletail.unmirror('"a%b"'); INSERT INTO "a%b" VALUES ('v', 4)""", {"w": 3}),
     ]:
         s.drain(sql)
-        same(s.records("m"), {key: {"n'": value} for key, value in expected.items()})
+        assert s.records("m") == {key: {"n'": value} for key, value in expected.items()}
 
     s.sql("CREATE TABLE names (id text PRIMARY KEY); SELECT needletail.mirror('names', 'names', 'id', '{id}')")
-    same(
-        [s.sql.refusal(f"INSERT INTO names VALUES (repeat('x', {length}))") for length in (0, 1024, 1025)],
-        ["22023", None, "22023"],
-    )
+    assert [s.sql.refusal(f"INSERT INTO names VALUES (repeat('x', {length}))") for length in (0, 1024, 1025)] == [
+        "22023",
+        None,
+        "22023",
+    ]
 
     # A keyword of PL/pgSQL, and a writer whose settings give keys and values another form.
     s.drain("""CREATE TABLE odd ("i""d%" bytea PRIMARY KEY, begin float8); SELECT needletail.mirror('odd', 'odd', 'i"d%', '{begin}');
             INSERT INTO odd VALUES ('a', 1), ('b', 2); SET bytea_output = escape; SET extra_float_digits = -15;
             DELETE FROM odd WHERE begin = 1; UPDATE odd SET begin = 2.25""")
-    same(s.records("odd"), {"\\x62": {"begin": 2.25}})
+    assert s.records("odd") == {"\\x62": {"begin": 2.25}}
     s.drain("ALTER TABLE odd RENAME TO old; CREATE TABLE odd (LIKE old); INSERT INTO old VALUES ('c', 3)")
-    same(s.records("odd"), {"\\x62": {"begin": 2.25}, "\\x63": {"begin": 3}})
+    assert s.records("odd") == {"\\x62": {"begin": 2.25}, "\\x63": {"begin": 3}}
 
 
 # Migrations of a mirrored table
@@ -370,16 +368,16 @@ def check_mirrored(s, session, table="orders"):
     for sql, keys in writes(table):
         session(sql)
         s.drain()
-        same((sql, s.records("orders") or {}), (sql, dict.fromkeys(keys, {"item": "tea", "state": "new"})))
+        assert (sql, s.records("orders") or {}) == (sql, dict.fromkeys(keys, {"item": "tea", "state": "new"}))
 
 
 def check_refused(session, migration):
     try:
         session(migration)
     except SQLError as error:
-        same((str(error), HINT in str(error)), (str(error), True))
+        assert (str(error), HINT in str(error)) == (str(error), True)
     else:
-        raise Failure(f"{migration} was not refused")
+        raise AssertionError(f"{migration} was not refused")
 
 
 @case
@@ -403,7 +401,7 @@ def a_mirror_survives_a_rename_and_keeps_its_fields(s):
         remake_orders(s, owner)
         owner(migration)
         check_mirrored(s, owner, table)
-    same(s.sql("TABLE needletail.failed"), [])
+    assert s.sql("TABLE needletail.failed") == []
 
 
 @case
@@ -430,7 +428,7 @@ def a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
         owner("TRUNCATE orders;" + migration)
         writer("INSERT INTO shop.orders VALUES (1, 'tea', 'paid'); COMMIT")
         s.drain()
-        same(s.records("orders"), {"k1": {"item": "tea", "state": "paid"}})
+        assert s.records("orders") == {"k1": {"item": "tea", "state": "paid"}}
 
 
 @case
@@ -446,10 +444,10 @@ def a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
         s.sql(migration)
         for sql, _ in writes("shop.orders"):
             s.drain(sql)
-            same(s.get("orders/k2"), 404)
+            assert s.get("orders/k2") == 404
         s.has_problems("outbox_failed")
         reasons = s.sql("DELETE FROM needletail.failed RETURNING reason")
-        same((migration, [cause in reason for (reason,) in reasons]), (migration, [True]))
+        assert (migration, [cause in reason for (reason,) in reasons]) == (migration, [True])
         s.has_problems()
     remake_orders(s, owner)
     s.node.drain()
@@ -474,7 +472,7 @@ def an_old_snapshot_does_not_hide_a_new_owner(s):
         s.sql("BEGIN; ALTER TABLE shop.orders OWNER TO heir; ROLLBACK; ALTER TABLE shop.orders ADD more int")
         writer("INSERT INTO shop.orders VALUES (1, 'tea', 'new'); COMMIT")
         s.drain()
-        same(list(s.records("orders")), ["k1"])
+        assert list(s.records("orders")) == ["k1"]
 
         guard = s.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
         writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
@@ -483,7 +481,7 @@ def an_old_snapshot_does_not_hide_a_new_owner(s):
             f"ALTER TABLE shop.orders DROP state CASCADE, ADD state heir.bait DEFAULT 'x'; {guard}"
         )
         writer("INSERT INTO shop.orders VALUES (2); COMMIT")
-        same(s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'"), [["t"]])
+        assert s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'") == [["t"]]
 
 
 @case
@@ -509,7 +507,7 @@ def a_lost_right_stops_the_mirror_and_no_write(s):
         s.sql(migration)
         for sql, _ in writes("shop.orders"):
             s.drain(sql)
-            same(s.get("orders/k2"), 404)
+            assert s.get("orders/k2") == 404
         eventually(
             lambda: s.sql(f"SELECT FROM needletail.failed WHERE topic = 'orders/*' AND reason LIKE '%{cause}%'"),
             f"{migration} is not reported",
@@ -548,10 +546,13 @@ def rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
     ]:
         owner(sql)
     # A row that stays never leaves the page.
-    same(owner("SELECT topic FROM needletail.outbox WHERE verb = 'delete' ORDER BY 1"), [["orders/k1"], ["orders/k2"]])
+    assert owner("SELECT topic FROM needletail.outbox WHERE verb = 'delete' ORDER BY 1") == [
+        ["orders/k1"],
+        ["orders/k2"],
+    ]
     owner("COMMIT")
     s.drain()
-    same(sorted(s.records("orders")), ["k3", "k4"])
+    assert sorted(s.records("orders")) == ["k3", "k4"]
 
 
 @case
@@ -615,7 +616,7 @@ def mirrors_of_the_first_version_are_upgraded(s):
     s.sql(
         "ALTER TABLE stranger.odd OWNER TO owner; GRANT SELECT ON stranger.odd TO stranger; GRANT USAGE ON SCHEMA stranger TO owner"
     )
-    same(owner.refusal("INSERT INTO stranger.odd VALUES (9, 0)"), "42501")
+    assert owner.refusal("INSERT INTO stranger.odd VALUES (9, 0)") == "42501"
     owner("ROLLBACK")
     s.sql("ALTER TABLE stranger.odd OWNER TO stranger")
     s.has_problems("outbox_failed")
@@ -624,7 +625,7 @@ def mirrors_of_the_first_version_are_upgraded(s):
     check_refused(stranger, 'ALTER TABLE odd DROP "n\'"')
     stranger("INSERT INTO odd VALUES (3, 0)")
     s.drain()
-    same(s.records("odd"), {f"'%\\/{key}": {"n'": 0} for key in (1, 2, 3)})
+    assert s.records("odd") == {f"'%\\/{key}": {"n'": 0} for key in (1, 2, 3)}
 
 
 # Problems
@@ -635,16 +636,16 @@ def what_fails_or_waits_is_a_problem(s):
     s.start("--max-value", "1KiB", migrates=False)
     s.has_problems("outbox_not_migrated")
     both = s.migrate(OUTBOX_URL=s.url, DATABASE_URL=s.url)
-    same((both.stdout.count("went from"), s.migrate().stdout.count("already")), (2, 1))
+    assert (both.stdout.count("went from"), s.migrate().stdout.count("already")) == (2, 1)
     s.has_problems()
     s.drain(
         "SELECT needletail.put('t/k', '1'), needletail.append('t/k', '2'), needletail.put('t/k', '3'),"
         " needletail.put('t/long', to_jsonb(repeat('x', 2000)));"
         "INSERT INTO needletail.outbox (verb, topic, value) VALUES ('put', '_accounts/a', '1'), ('put', 'files/a', '1')"
     )
-    same(
-        (s.get("t/k"), s.sql("SELECT topic FROM needletail.failed ORDER BY id")),
-        (3, [["t/k"], ["t/long"], ["_accounts/a"], ["files/a"]]),
+    assert (s.get("t/k"), s.sql("SELECT topic FROM needletail.failed ORDER BY id")) == (
+        3,
+        [["t/k"], ["t/long"], ["_accounts/a"], ["files/a"]],
     )
     s.has_problems("outbox_failed")
     # An operator tries them again, and they fail again.
@@ -661,11 +662,11 @@ def what_fails_or_waits_is_a_problem(s):
     time.sleep(1.2)
     s.drain("ALTER FUNCTION needletail.gone RENAME TO outbox_read")
     s.has_problems()
-    same(s.node.log().count("problem began name=outbox_away"), 1)
+    assert s.node.log().count("problem began name=outbox_away") == 1
     s.postgres.stop()
     try:
         s.has_problems("outbox_away")
-        same(s.get("t/k"), 3)
+        assert s.get("t/k") == 3
     finally:
         s.postgres.start()
     s.has_problems()
@@ -677,21 +678,18 @@ def what_fails_or_waits_is_a_problem(s):
         f"postgres://u:{PASSWORD}/d",
     ):
         ran = s.migrate(OUTBOX_URL=url)
-        same((ran.returncode, "OUTBOX_URL" in ran.stderr, PASSWORD in ran.stdout + ran.stderr), (1, True, False))
+        assert (ran.returncode, "OUTBOX_URL" in ran.stderr, PASSWORD in ran.stdout + ran.stderr) == (1, True, False)
 
 
 @case
 def a_value_that_is_no_utf8_is_refused_at_the_call(s):
     s.sql("CREATE DATABASE bytes ENCODING SQL_ASCII TEMPLATE template0")
-    same(s.migrate(OUTBOX_URL=s.postgres.url("bytes")).returncode, 0)
+    assert s.migrate(OUTBOX_URL=s.postgres.url("bytes")).returncode == 0
     with closing(Session(s.postgres.url("bytes"))) as sql:
-        same(
-            [
-                sql.refusal(f"SELECT needletail.put('t/k', to_jsonb({text}))")
-                for text in ("chr(129)", "chr(195) || chr(169)")
-            ],
-            ["22021", None],
-        )
+        assert [
+            sql.refusal(f"SELECT needletail.put('t/k', to_jsonb({text}))")
+            for text in ("chr(129)", "chr(195) || chr(169)")
+        ] == ["22021", None]
 
 
 @case
@@ -709,10 +707,10 @@ def a_key_that_must_wait_holds_no_other_up(s):
     )
     eventually(lambda: s.get("t/other") == 404, "the other key waits too")
     s.has_problems("outbox_behind")
-    same((s.waiting(), s.node.metric("outbox_lag_seconds") >= 60), (1501, True))
+    assert (s.waiting(), s.node.metric("outbox_lag_seconds") >= 60) == (1501, True)
     s.node.expect(200, "DELETE", "/ballast/keys?prefix=", None, s.admin)
     s.drain()
-    same([len(entry) for entry in s.entries("t/log")], [900000] + [200] * 1500)
+    assert [len(entry) for entry in s.entries("t/log")] == [900000] + [200] * 1500
     s.has_problems()
 
 
@@ -721,11 +719,11 @@ def a_user_at_the_quota_holds_no_append_up(s):
     s.start("--quota-bytes", "64KiB")
     s.rules("t", read="granted", write="granted")
     user = granted("17", write=["t/*"])
-    same(s.node.ask("POST", "/t/append/log", {"value": "x" * 60_000}, user).status < 300, True)
+    assert s.node.ask("POST", "/t/append/log", {"value": "x" * 60_000}, user).status < 300
     s.node.expect(507, "POST", "/t/append/log", {"value": "x" * 9000}, user)
     for count in 9000, 10:
         s.drain(f"SELECT needletail.append('t/log', to_jsonb(repeat('x', {count})))")
-    same([len(entry) for entry in s.entries("t/log")], [60_000, 9000, 10])
+    assert [len(entry) for entry in s.entries("t/log")] == [60_000, 9000, 10]
     s.node.expect(507, "POST", "/t/append/log", {"value": "x"}, user)
 
 
@@ -743,10 +741,10 @@ def appends_arrive_once_after_a_crash_and_a_restore(s):
     s.drain("SELECT needletail.append('t/log', to_jsonb(n)) FROM generate_series(2, 4) n")
     s.node.kill()
     s.sql("INSERT INTO needletail.outbox OVERRIDING SYSTEM VALUE TABLE kept; SELECT needletail.append('t/log', '5')")
-    same(s.waiting(), 4)
+    assert s.waiting() == 4
     s.node.start().wait_ready()
     s.drain()
-    same(s.entries("t/log"), [1, 2, 3, 4, 5])
+    assert s.entries("t/log") == [1, 2, 3, 4, 5]
 
     s.sql = Session(s.postgres.url("postgres"))
     s.sql(f"DROP DATABASE {s.database} WITH (FORCE)")
@@ -754,7 +752,7 @@ def appends_arrive_once_after_a_crash_and_a_restore(s):
     s.postgres.run("psql", "-1qf", "dump.sql", s.url)
     s.sql = s.session()
     s.drain("SELECT needletail.append('t/log', '6')")
-    same(s.entries("t/log"), [1, 2, 3, 4, 5, 6])
+    assert s.entries("t/log") == [1, 2, 3, 4, 5, 6]
 
 
 @case
@@ -764,11 +762,11 @@ def a_node_without_the_url_does_not_load_libpq(s):
             return "libpq" in maps.read()
 
     s.start()
-    same(has_libpq(), True)
+    assert has_libpq() is True
     s.node.drain()
     del s.environment["OUTBOX_URL"]
     s.node.start().wait_ready()
-    same(has_libpq(), False)
+    assert has_libpq() is False
 
 
 # The long forms
@@ -825,17 +823,16 @@ def append_through(s, faults, topics):
                 f"{topic} lacks entries",
             )
             # The sort is stable, so each client's entries keep the order that they have in the log.
-            same(
-                sorted(s.entries(topic, node), key=lambda entry: entry[0]),
-                [[int(text) for text in row] for row in rows],
-            )
-    same(s.sql("TABLE needletail.failed"), [])
+            assert sorted(s.entries(topic, node), key=lambda entry: entry[0]) == [
+                [int(text) for text in row] for row in rows
+            ]
+    assert s.sql("TABLE needletail.failed") == []
     print(f"{sum(done)} transactions, {total} committed, {len(faults)} faults")
 
 
 def await_work(s):
     """Returns in the middle of a batch, if there is one soon."""
-    with suppress(Failure):
+    with suppress(AssertionError):
         until(lambda: s.sql("SELECT FROM needletail.outbox WHERE number > 0 LIMIT 1"), "", seconds=2, pause=0)
 
 
@@ -889,7 +886,7 @@ def check_takeover(s, fault):
     print(f"{fault.name}: another node applied the next call after {seconds:.2f} s")
     s.drain()
     if MEASURING and seconds > TAKEOVER_S_MAX:
-        raise Failure(f"the takeover took more than {TAKEOVER_S_MAX} s")
+        raise AssertionError(f"the takeover took more than {TAKEOVER_S_MAX} s")
 
 
 @case(mode="long", measures="too")
@@ -942,7 +939,7 @@ def a_large_mirror_ends_equal_to_its_table(s):
                 )
             )
             if state not in (None, "23505", "40P01"):
-                raise Failure(f"a change was refused with {state}")
+                raise AssertionError(f"a change was refused with {state}")
 
     def compare():
         s.drain()
@@ -1006,16 +1003,16 @@ def a_second_node_gets_no_calls_until_migrate_hands_the_outbox_over(s):
     s.has_problems()
     # On a busy machine the lease must not run out.
     s.sql("UPDATE needletail.outbox_lease SET ends_at = now() + '1 h'")
-    same("It stays with" in s.migrate().stdout, True)
+    assert "It stays with" in s.migrate().stdout
     s.node.drain()
     s.sql("UPDATE needletail.outbox_lease SET ends_at = now(); SELECT needletail.put('t/k', '1')")
     other.drain()
     s.has_problems("outbox_taken", node=other.start().wait_ready())
-    same(s.waiting(), 1)
+    assert s.waiting() == 1
 
-    same("goes to the next" in s.migrate().stdout, True)
+    assert "goes to the next" in s.migrate().stdout
     s.drain()
-    same(s.records("t", other), {"k": 1})
+    assert s.records("t", other) == {"k": 1}
     s.has_problems(node=other)
     s.has_problems("outbox_taken", node=s.node.start().wait_ready())
 
@@ -1040,7 +1037,7 @@ def the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_survivor
     second.drain()
     second.start().wait_ready()
     s.drain("SELECT needletail.append('t/log', '4')")
-    same((s.entries("t/log", second), "outbox_taken" in first.log() + second.log()), ([1, 2, 3, 4], False))
+    assert (s.entries("t/log", second), "outbox_taken" in first.log() + second.log()) == ([1, 2, 3, 4], False)
 
 
 # Measurements
@@ -1100,7 +1097,7 @@ def the_cost_of_a_mirrored_write(s):
     measure("no mirror")
     s.sql("SELECT needletail.mirror('t', 't', 'id', '{item, state}')")
     measure("without a guard")
-    same(s.migrate().returncode, 0)
+    assert s.migrate().returncode == 0
     measure("with a guard")
     s.sql("ALTER TABLE t RENAME state TO status")
     measure("after a rename")

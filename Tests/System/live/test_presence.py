@@ -36,28 +36,27 @@ def a_key_lives_while_its_stream_is_open_and_then_expires_once(scene):
     )
     for stream in holder, watcher:
         events = [stream.event() for _ in KEYS]
-        same(
-            sorted((event["key"], event["value"]["value"], event["value"]["owner"]) for event in events),
-            [(key, True, "alice") for key in KEYS],
-        )
+        assert sorted((event["key"], event["value"]["value"], event["value"]["owner"]) for event in events) == [
+            (key, True, "alice") for key in KEYS
+        ]
     scene.is_quiet(watcher, "online", seconds=0.7)
     left = time.monotonic()
     holder.close()
-    same(sorted(watcher.next() for _ in KEYS), [("Expired", key) for key in KEYS])
-    same(time.monotonic() - left >= 0.29, True)
+    assert sorted(watcher.next() for _ in KEYS) == [("Expired", key) for key in KEYS]
+    assert time.monotonic() - left >= 0.29
     scene.is_quiet(watcher, "online")
-    same(node.ask("GET", "/online/count").json, {"count": 1})
+    assert node.ask("GET", "/online/count").json == {"count": 1}
 
 
 @case
 def a_second_tab_and_a_reload_make_no_event(scene):
     node = scene.start()
     watcher, tab = watch(node), hold(node, scene.alice)
-    same(watcher.next(), ("Updated", "alice"))
+    assert watcher.next() == ("Updated", "alice")
     second = Socket(node, scene.alice, "/online/subscribe/none?hold=online/alice&linger=300ms")
     # The WebSocket's own hold is known to be counted once a later one is.
     third = Socket(node, scene.alice)
-    same(third("hold", table="online", key="alice", linger="300ms"), 200)
+    assert third("hold", table="online", key="alice", linger="300ms") == 200
     tab.close()
     third.close()
     scene.is_quiet(watcher, "online", seconds=0.7)
@@ -68,7 +67,7 @@ def a_second_tab_and_a_reload_make_no_event(scene):
         time.sleep(0.1)
         tab = hold(node, scene.alice, linger="1m")
     scene.is_quiet(watcher, "online")
-    same(node.ask("GET", "/online/key/alice").json["version"], 1)
+    assert node.ask("GET", "/online/key/alice").json["version"] == 1
 
 
 @case
@@ -77,16 +76,16 @@ def a_write_keeps_the_hold_and_a_ttl_does_not_end_it(scene):
     scene.put("/online/key/alice?ttl=1h", "was there")
     tab = hold(node, scene.alice)
     record = node.ask("GET", "/online/key/alice").json
-    same((record["value"], "expires_at" in record), ("was there", False))
+    assert (record["value"], "expires_at" in record) == ("was there", False)
     scene.put("/online/key/alice?ttl=1h", "away")
     until(lambda: "expires_at" not in node.ask("GET", "/online/key/alice").json, "the record keeps its TTL")
     watcher = watch(node)
-    same(watcher.event()["value"]["value"], "away")
-    same(scene.status("DELETE", "/online/key/alice"), 200)
-    same(watcher.next(), ("Deleted", "alice"))
+    assert watcher.event()["value"]["value"] == "away"
+    assert scene.status("DELETE", "/online/key/alice") == 200
+    assert watcher.next() == ("Deleted", "alice")
     scene.put("/online/key/alice", "back")
     tab.close()
-    same([watcher.next(), watcher.next()], [("Updated", "alice"), ("Expired", "alice")])
+    assert [watcher.next(), watcher.next()] == [("Updated", "alice"), ("Expired", "alice")]
 
 
 @case
@@ -108,21 +107,18 @@ def a_hold_needs_the_right_to_write_and_never_ends_the_record_of_another(scene):
         ("&".join(f"hold=t/{n}" for n in range(17)), scene.alice, 400),
     ]:
         Stream(node, f"/subscribe?{path}", token, status=status)
-    same(Socket(node, scene.bob, "/subscribe?hold=online/k0").receive(), 1008)
-    same(
-        [
-            Socket(node, token)("hold", table=table, key="k0")
-            for token, table in [(None, "online"), (scene.bob, "online"), (guest, "rooms")]
-        ],
-        [401, 401, 403],
-    )
+    assert Socket(node, scene.bob, "/subscribe?hold=online/k0").receive() == 1008
+    assert [
+        Socket(node, token)("hold", table=table, key="k0")
+        for token, table in [(None, "online"), (scene.bob, "online"), (guest, "rooms")]
+    ] == [401, 401, 403]
     trap = hold(node, scene.bob, "bait", "1ms")
-    same(scene.status("DELETE", "/online/key/bait", token=scene.bob), 200)
+    assert scene.status("DELETE", "/online/key/bait", token=scene.bob) == 200
     scene.put("/online/key/bait", "hers")
     trap.close()
     until(lambda: scene.status("GET", "/online/key/mine") == 404, "the hold of a refused stream stays")
     time.sleep(0.5)
-    same(node.ask("GET", "/online/count").json, {"count": len(KEYS) + 1})
+    assert node.ask("GET", "/online/count").json == {"count": len(KEYS) + 1}
 
 
 @case
@@ -131,43 +127,37 @@ def a_hold_ends_with_its_token_and_with_its_right(scene):
     scene.rules("online", write="granted")
     watcher, brief = watch(node), hold(node, granted("ann", 120, write=["online/ann"]), "ann")
     node.advance_clock(90)
-    same(brief.message()[0], "expiring")
+    assert brief.message()[0] == "expiring"
     node.advance_clock(30)
-    same([name for name, _ in iter(brief.message, None)], ["expired"])
-    same([watcher.next(), watcher.next()], [("Updated", "ann"), ("Expired", "ann")])
+    assert [name for name, _ in iter(brief.message, None)] == ["expired"]
+    assert [watcher.next(), watcher.next()] == [("Updated", "ann"), ("Expired", "ann")]
     socket_ = Socket(node, granted("ann", write=["online/ann"]))
-    same(
-        [
-            socket_("hold", table="online", key="ann", linger="1ms"),
-            socket_("auth", token=granted("ann", write=["online/*"])),
-            socket_("ping"),
-            socket_("auth", token=granted("ann", write=["online/bob"])),
-            socket_.receive(),
-        ],
-        [200] * 4 + [1008],
-    )
-    same([watcher.next(), watcher.next()], [("Updated", "ann"), ("Expired", "ann")])
+    assert [
+        socket_("hold", table="online", key="ann", linger="1ms"),
+        socket_("auth", token=granted("ann", write=["online/*"])),
+        socket_("ping"),
+        socket_("auth", token=granted("ann", write=["online/bob"])),
+        socket_.receive(),
+    ] == [200] * 4 + [1008]
+    assert [watcher.next(), watcher.next()] == [("Updated", "ann"), ("Expired", "ann")]
     tab = hold(node, granted("ann", write=["online/ann"]), "ann")
     scene.rules("online", write="admin")
-    same([tab.message(), watcher.next(), watcher.next()], [None, ("Updated", "ann"), ("Expired", "ann")])
+    assert [tab.message(), watcher.next(), watcher.next()] == [None, ("Updated", "ann"), ("Expired", "ann")]
 
 
 @case
 def a_socket_holds_and_releases_keys(scene):
     node = scene.start()
     socket_, name = Socket(node, scene.alice), {"table": "online", "key": "alice"}
-    same(
-        [
-            socket_("release", **name),
-            socket_("hold", **name, linger="1ms"),
-            socket_("hold", **name, linger="1ms"),
-            socket_("subscribe", **name),
-            socket_.event()["initial"],
-        ],
-        [404, 200, 200, 200, True],
-    )
-    same([socket_("release", **name), socket_.event()["event"], socket_("release", **name)], [200, "Expired", 404])
-    same([socket_("hold", table="t", key=str(number)) for number in [*range(17), 0]], [200] * 16 + [413, 200])
+    assert [
+        socket_("release", **name),
+        socket_("hold", **name, linger="1ms"),
+        socket_("hold", **name, linger="1ms"),
+        socket_("subscribe", **name),
+        socket_.event()["initial"],
+    ] == [404, 200, 200, 200, True]
+    assert [socket_("release", **name), socket_.event()["event"], socket_("release", **name)] == [200, "Expired", 404]
+    assert [socket_("hold", table="t", key=str(number)) for number in [*range(17), 0]] == [200] * 16 + [413, 200]
     hasty = Socket(node, scene.alice)
     hasty.send(
         b"".join(
@@ -176,7 +166,7 @@ def a_socket_holds_and_releases_keys(scene):
             for op, more in [("hold", {"linger": "1ms"}), ("release", {})]
         )
     )
-    same([hasty.receive()["status"] for _ in KEYS * 2], [200] * 16)
+    assert [hasty.receive()["status"] for _ in KEYS * 2] == [200] * 16
     until(lambda: node.ask("GET", "/hasty/count").json == {"count": 0}, "a hold that was released at once stays")
 
 
@@ -191,13 +181,13 @@ def after_a_restart_the_linger_begins_anew(scene):
         began = node.now()
         node = scene.start("--test-routes", shards=shards, ahead_s=node.ahead_s)
         watcher, tabs = watch(node, table), [hold(node, scene.alice, KEYS[0], "60s", table)]
-        same(sorted(watcher.next() for _ in KEYS), [("Updated", key) for key in KEYS])
+        assert sorted(watcher.next() for _ in KEYS) == [("Updated", key) for key in KEYS]
         node.advance_clock(max(0, began + 59 - node.now()))
-        same(sorted(watcher.next() for _ in KEYS[1:]), [("Expired", key) for key in KEYS[1:]])
-        same(node.now() - began >= 60, True)
+        assert sorted(watcher.next() for _ in KEYS[1:]) == [("Expired", key) for key in KEYS[1:]]
+        assert node.now() - began >= 60
         scene.is_quiet(watcher, table)
     node.kill()
-    same(scene.start(ahead_s=node.ahead_s).ask("GET", "/online1/keys").json, [KEYS[0], "marker"])
+    assert scene.start(ahead_s=node.ahead_s).ask("GET", "/online1/keys").json == [KEYS[0], "marker"]
 
 
 def written(node):
@@ -222,7 +212,7 @@ def holders_that_stay_cause_no_write(scene):
         return written(node) == before
 
     until(rests, "the node goes on writing")
-    same(node.ask("GET", "/online/count").json, {"count": len(tabs)})
+    assert node.ask("GET", "/online/count").json == {"count": len(tabs)}
 
 
 # Three nodes
@@ -237,7 +227,7 @@ def messages_and_holds_reach_across_nodes(scene):
         watchers = [watch(node, table) for node in nodes]
 
         def all_get(*event):
-            same([watcher.next() for watcher in watchers], [event] * 3)
+            assert [watcher.next() for watcher in watchers] == [event] * 3
 
         first = hold(nodes[1], scene.alice, table=table, linger="1s")
         all_get("Updated", "alice")
@@ -260,18 +250,18 @@ def the_holders_of_a_dead_node_expire_unless_they_come_back(scene):
     watchers = [watch(node) for node in nodes[1:]]
     tabs = [hold(nodes[0], scene.alice, key, "2s") for key in KEYS]
     for watcher in watchers:
-        same(sorted(watcher.next() for _ in KEYS), [("Updated", key) for key in KEYS])
+        assert sorted(watcher.next() for _ in KEYS) == [("Updated", key) for key in KEYS]
     nodes[0].kill()
     tabs = [hold(nodes[2], scene.alice, KEYS[0], "2s")]
     for watcher in watchers:
-        same(sorted(watcher.next() for _ in KEYS[1:]), [("Expired", key) for key in KEYS[1:]])
+        assert sorted(watcher.next() for _ in KEYS[1:]) == [("Expired", key) for key in KEYS[1:]]
     nodes[0].start().wait_ready()
     time.sleep(4)
     scene.put("/online/key/marker", 1)
-    same([watcher.next() for watcher in watchers], [("Updated", "marker")] * 2)
-    same(nodes[0].ask("GET", "/online/keys").json, [KEYS[0], "marker"])
+    assert [watcher.next() for watcher in watchers] == [("Updated", "marker")] * 2
+    assert nodes[0].ask("GET", "/online/keys").json == [KEYS[0], "marker"]
     tabs[0].close()
-    same([watcher.next() for watcher in watchers], [("Expired", KEYS[0])] * 2)
+    assert [watcher.next() for watcher in watchers] == [("Expired", KEYS[0])] * 2
 
 
 @case(mode="cluster")
@@ -282,12 +272,12 @@ def a_key_that_is_held_on_a_single_node_outlives_the_first_join(scene):
     scene.node = first.start().wait_ready()
     scene.log_in()
     watcher, tab = watch(first), hold(first, scene.alice)
-    same(watcher.next(), ("Updated", "alice"))
+    assert watcher.next() == ("Updated", "alice")
     second.start(first).wait_ready()
     # The second node would end the hold after its linger and two turns of two seconds.
     scene.is_quiet(watcher, "online", seconds=6)
     tab.close()
-    same(watcher.next(), ("Expired", "alice"))
+    assert watcher.next() == ("Expired", "alice")
 
 
 @case(mode="cluster")
@@ -295,14 +285,14 @@ def a_node_that_was_frozen_brings_its_holders_back_and_ends_no_others(scene):
     nodes = scene.start_three()
     watcher = watch(nodes[1])
     tabs = [hold(node, scene.alice, node.name) for node in nodes]
-    same(sorted(watcher.next() for _ in nodes), [("Updated", node.name) for node in nodes])
+    assert sorted(watcher.next() for _ in nodes) == [("Updated", node.name) for node in nodes]
     nodes[0].signal(signal.SIGSTOP)
-    same(watcher.next(), ("Expired", "node1"))
+    assert watcher.next() == ("Expired", "node1")
     nodes[0].signal(signal.SIGCONT)
-    same(watcher.next(), ("Updated", "node1"))
+    assert watcher.next() == ("Updated", "node1")
     scene.is_quiet(watcher, "online", seconds=5)
     tabs[0].close()
-    same(watcher.next(), ("Expired", "node1"))
+    assert watcher.next() == ("Expired", "node1")
 
 
 main(Scene)

@@ -21,7 +21,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 sys.path[0] += "/.."
 from attacks.socket_talk import frame
-from harness import MEASURING, SEED, TIMEOUT_S, TOP, Failure, until
+from harness import MEASURING, SEED, TIMEOUT_S, TOP, until
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN
 from harness.node import Node
@@ -88,7 +88,7 @@ class App:
         for post in self.receiver.at("/pusher", accepted=True):
             body = sdk.validate_webhook(post.headers["x-pusher-key"], post.headers["x-pusher-signature"], post.body)
             if not body:
-                raise Failure(f"the SDK refuses {post}")
+                raise AssertionError(f"the SDK refuses {post}")
             found += [event for event in body["events"] if event["channel"] == channel]
         return found
 
@@ -188,11 +188,13 @@ def events_reach_their_channels_in_order_but_not_their_sender(app):
     one.join("news")
     one.join("private-orders")
     two.join("private-orders")
-    same(app.sdk.trigger(["news", "private-orders", "news"], "text", text, two.id), {})
-    same((one.hears("news", "text"), one.hears("private-orders", "text")), ([text], [text]))
-    same(app.sdk.trigger_batch([{"channel": "private-orders", "name": "text", "data": str(n)} for n in range(10)]), {})
-    same(two.hears("private-orders", "text", 10), list("0123456789"))
-    same(one.hears("news", "text"), [text])
+    assert app.sdk.trigger(["news", "private-orders", "news"], "text", text, two.id) == {}
+    assert (one.hears("news", "text"), one.hears("private-orders", "text")) == ([text], [text])
+    assert (
+        app.sdk.trigger_batch([{"channel": "private-orders", "name": "text", "data": str(n)} for n in range(10)]) == {}
+    )
+    assert two.hears("private-orders", "text", 10) == list("0123456789")
+    assert one.hears("news", "text") == [text]
 
 
 @case(measures="too")
@@ -204,9 +206,9 @@ def an_encrypted_channel_carries_what_only_its_clients_can_read(app):
         name: base64.b64decode(value)
         for name, value in json.loads(client.hears("private-encrypted-chart", "result")[0]).items()
     }
-    same(
-        json.loads(nacl.secret.SecretBox(base64.b64decode(key)).decrypt(box["ciphertext"], box["nonce"])), {"pulse": 61}
-    )
+    assert json.loads(nacl.secret.SecretBox(base64.b64decode(key)).decrypt(box["ciphertext"], box["nonce"])) == {
+        "pulse": 61
+    }
 
 
 @case(measures="too")
@@ -217,40 +219,35 @@ def each_node_counts_the_channels_and_members_of_all(app):
         client.join("count;b")
     for _ in app.nodes:
         sdk = app.sdk
-        same(sdk.channels_info("count"), {"channels": {"count;b": {}}})
-        same(sdk.channels_info("presence-count", ["user_count"]), {"channels": {"presence-count.a": {"user_count": 2}}})
-        same(
-            sdk.channel_info("presence-count.a", ["user_count", "subscription_count"]),
-            {"occupied": True, "user_count": 2, "subscription_count": 3},
-        )
-        same((sdk.channel_info("count;b"), sdk.channel_info("count")), ({"occupied": True}, {"occupied": False}))
-        same(sdk.users_info("presence-count.a"), {"users": [{"id": "ann"}, {"id": "b/ö b"}]})
-        same(sdk.users_info("presence-count"), {"users": []})
+        assert sdk.channels_info("count") == {"channels": {"count;b": {}}}
+        assert sdk.channels_info("presence-count", ["user_count"]) == {
+            "channels": {"presence-count.a": {"user_count": 2}}
+        }
+        assert sdk.channel_info("presence-count.a", ["user_count", "subscription_count"]) == {
+            "occupied": True,
+            "user_count": 2,
+            "subscription_count": 3,
+        }
+        assert (sdk.channel_info("count;b"), sdk.channel_info("count")) == ({"occupied": True}, {"occupied": False})
+        assert sdk.users_info("presence-count.a") == {"users": [{"id": "ann"}, {"id": "b/ö b"}]}
+        assert sdk.users_info("presence-count") == {"users": []}
     node, info = app.nodes[-1], "user_count,subscription_count"
-    same(
-        node.ask(
-            *signed(
-                "POST", "events", {"name": "n", "data": "", "channels": ["count;b", "presence-count.a"], "info": info}
-            )
-        ).json,
-        {
-            "channels": {
-                "count;b": {"subscription_count": 3},
-                "presence-count.a": {"user_count": 2, "subscription_count": 3},
-            }
-        },
-    )
-    same(
-        node.ask(
-            *signed("POST", "batch_events", {"batch": [event(), event(channel="count;b", info="subscription_count")]})
-        ).json,
-        {"batch": [{}, {"subscription_count": 3}]},
-    )
+    assert node.ask(
+        *signed("POST", "events", {"name": "n", "data": "", "channels": ["count;b", "presence-count.a"], "info": info})
+    ).json == {
+        "channels": {
+            "count;b": {"subscription_count": 3},
+            "presence-count.a": {"user_count": 2, "subscription_count": 3},
+        }
+    }
+    assert node.ask(
+        *signed("POST", "batch_events", {"batch": [event(), event(channel="count;b", info="subscription_count")]})
+    ).json == {"batch": [{}, {"subscription_count": 3}]}
     token = node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
-    same(
-        node.ask("GET", "/admin/channels", token=token).json["channels"]["presence-count.a"],
-        {"user_count": 2, "subscription_count": 3},
-    )
+    assert node.ask("GET", "/admin/channels", token=token).json["channels"]["presence-count.a"] == {
+        "user_count": 2,
+        "subscription_count": 3,
+    }
 
 
 @case(measures="too")
@@ -274,7 +271,7 @@ def the_backend_gets_all_six_webhooks(app):
     app.awaits_webhook("cache_miss", "cache-price")
     app.sdk.trigger("cache-price", "price", "12", two.id)
     two.join("cache-price")
-    same(two.hears("cache-price", "price")[0], "12")
+    assert two.hears("cache-price", "price")[0] == "12"
 
 
 @case(measures="too")
@@ -287,9 +284,9 @@ def a_user_gets_a_message_and_is_disconnected(app):
     until(lambda: said, "the client is not signed in")
     client.join("#server-to-user-ann")
     app.sdk.trigger("#server-to-user-ann", "hello", "you")
-    same(client.hears("#server-to-user-ann", "hello"), ["you"])
+    assert client.hears("#server-to-user-ann", "hello") == ["you"]
     # This SDK leaves /apps/ID out of the path.
-    same(app.nodes[0].ask(*signed("POST", "users/ann/terminate_connections", {})).json, {})
+    assert app.nodes[0].ask(*signed("POST", "users/ann/terminate_connections", {})).json == {}
     until(lambda: client.connection.state != "connected", "the client stays")
 
 
@@ -330,9 +327,9 @@ def wrong_requests_are_refused_and_send_nothing(app):
         (404, signed("GET", "nothing")),
         (404, signed("GET", "events")),
     ]:
-        same((node.ask(*arguments).status, arguments), (status, arguments))
-    same(node.ask(*signed("POST", "events", event(data="x" * 10240), age_s=500)).status, 200)
-    same(client.hears("refusals", "n"), ["x" * 10240])
+        assert (node.ask(*arguments).status, arguments) == (status, arguments)
+    assert node.ask(*signed("POST", "events", event(data="x" * 10240), age_s=500)).status == 200
+    assert client.hears("refusals", "n") == ["x" * 10240]
 
 
 def joined(node, *channels):
@@ -341,30 +338,30 @@ def joined(node, *channels):
     socket.receive()
     for channel in channels:
         socket.send(frame(json.dumps({"event": "pusher:subscribe", "data": {"channel": channel}}).encode()))
-        same(socket.receive()["event"], "pusher_internal:subscription_succeeded")
+        assert socket.receive()["event"] == "pusher_internal:subscription_succeeded"
     return closing(socket)
 
 
 @case(measures="too")
 def the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
     def post(path, body):
-        same(app.nodes[0].ask(*signed("POST", path, body)).json, {})
+        assert app.nodes[0].ask(*signed("POST", path, body)).json == {}
 
-    same(len(LONGEST), 100 * 1024)
+    assert len(LONGEST) == 100 * 1024
     with joined(app.nodes[-1], "long99") as socket:
         for data in LONGEST, '"' * len(LONGEST):
             post("batch_events", {"batch": [event(channel="long99", name=str(n), data=data) for n in range(10)]})
             for n in range(10):
-                same(socket.receive(), {"event": str(n), "channel": "long99", "data": data})
+                assert socket.receive() == {"event": str(n), "channel": "long99", "data": data}
         post("events", {"name": "n", "channels": [f"long{n}" for n in range(100)], "data": LONGEST})
-        same(socket.receive()["data"], LONGEST)
+        assert socket.receive()["data"] == LONGEST
     post("events", event(channel="cache-long", data=LONGEST))
     with joined(app.nodes[0], "cache-long") as socket:
-        same(socket.receive()["data"], LONGEST)
+        assert socket.receive()["data"] == LONGEST
     client = Client(app)
     client.join("private-encrypted-long")
     post("events", event(channel="private-encrypted-long", data=LONGEST))
-    same(client.hears("private-encrypted-long", "n"), [LONGEST])
+    assert client.hears("private-encrypted-long", "n") == [LONGEST]
 
 
 @case(measures="too")
@@ -386,7 +383,7 @@ def damaged_requests_get_an_answer(app):
             signed("POST", path, body),
             (method, "/" + damaged(target[1:], ["", "%", "%00", "%ff", "&", "=", "/", "?"])),
         ]:
-            same((arguments, app.nodes[0].ask(*arguments).status in (200, 400, 401, 404)), (arguments, True))
+            assert (arguments, app.nodes[0].ask(*arguments).status in (200, 400, 401, 404)) == (arguments, True)
 
 
 @case(measures="too")
@@ -400,9 +397,9 @@ def an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
             "the stream does not begin",
         )
         app.sdk.trigger("world", "first", "a")
-        same(next(stream.events()), {"event": "first", "data": "a"})
-    same(node.ask("POST", "/pusher/publish/world", {"value": {"event": "second", "data": "b"}}, token).status, 202)
-    same(client.hears("world", "second"), ["b"])
+        assert next(stream.events()) == {"event": "first", "data": "a"}
+    assert node.ask("POST", "/pusher/publish/world", {"value": {"event": "second", "data": "b"}}, token).status == 202
+    assert client.hears("world", "second") == ["b"]
 
 
 @case(shared=alone)
@@ -448,7 +445,7 @@ def clients_cannot_fill_the_node_with_webhooks(app):
         client.pysher.unsubscribe("private-flood")
     # A hundred fit into 1 MiB.
     dropped = metric("hook_drops_total")
-    same((dropped, 40 <= dropped < 60), (dropped, True))
+    assert (dropped, 40 <= dropped < 60) == (dropped, True)
     # An eighth of the memory is about 5,000 keys.
     for turn in range(60):
         with closing(Socket(node, path=f"/app/{KEY}?protocol=7")) as socket:
@@ -458,16 +455,18 @@ def clients_cannot_fill_the_node_with_webhooks(app):
                     for n in range(100)
                 )
             )
-            same([socket.receive()["event"] for _ in range(101)][1:], ["pusher_internal:subscription_succeeded"] * 100)
+            assert [socket.receive()["event"] for _ in range(101)][1:] == [
+                "pusher_internal:subscription_succeeded"
+            ] * 100
     until(lambda: "hooks fall behind" in node.log(), "the hook takes every channel_occupied")
-    same((metric("hooks_owed") < 5700, metric("hooks_stopped"), metric("hook_drops_total")), (True, 0, dropped))
+    assert (metric("hooks_owed") < 5700, metric("hooks_stopped"), metric("hook_drops_total")) == (True, 0, dropped)
 
 
 @case(shared=lambda home: alone(home, "--rate", "1/s,5"))
 def the_rate_limits_strangers_but_not_the_backend(app):
     node = app.nodes[0]
     until(lambda: node.ask(*signed("GET", "channels", secret="another")).status == 429, "a stranger has no limit")
-    same({node.ask(*signed("POST", "events", event())).status for _ in range(20)}, {200})
+    assert {node.ask(*signed("POST", "events", event())).status for _ in range(20)} == {200}
 
 
 @case(shared=lambda home: alone(home, "--pusher-max-event", "20KiB", "--max-value", "16KiB"))
@@ -482,7 +481,7 @@ def a_refusal_for_size_names_its_limit(app):
         ("batch_events", {"batch": [event()] * 11}, "Batch too large"),
     ]:
         error = app.nodes[0].ask(*signed("POST", path, body)).json["error"]
-        same((error, words in error), (error, True))
+        assert (error, words in error) == (error, True)
 
 
 @contextmanager
@@ -515,9 +514,9 @@ def pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(node, path
     away_ms = back["ms"] - reports("closed")[0]["ms"]
     print(f"pusher-js was away for {away_ms:.0f} ms")
     if MEASURING:
-        same(away_ms < 3000, True)
-    same(node.ask(*signed("POST", "events", event(channel="news", data=LONGEST))).status, 200)
-    same(until(lambda: reports("n"), "no event arrives")[0]["data"], json.loads(LONGEST))
+        assert away_ms < 3000
+    assert node.ask(*signed("POST", "events", event(channel="news", data=LONGEST))).status == 200
+    assert until(lambda: reports("n"), "no event arrives")[0]["data"] == json.loads(LONGEST)
 
 
 main(shared=running)

@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 
 sys.path[0] += "/.."
 from attacks.socket_talk import frame
-from harness import MEASURING, SEED, TIMEOUT_S, Failure, until
+from harness import MEASURING, SEED, TIMEOUT_S, until
 from harness.channels import APP, KEY, PATH, SUCCEEDED, Client, call, message, signin, subscription, trigger
 from harness.http1 import Origin
 from harness.limits import limited
@@ -88,18 +88,18 @@ def events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(scene
         trigger(node, channel, "first", '{"a":"é\\n"}', socket_id=clients[0].id)
         trigger(node, channel, "second", "text")
         for client in clients[1:]:
-            same(client.next(), ("first", channel, '{"a":"é\\n"}'))
-        same([client.next() for client in clients], [("second", channel, "text")] * 4)
+            assert client.next() == ("first", channel, '{"a":"é\\n"}')
+        assert [client.next() for client in clients] == [("second", channel, "text")] * 4
     clients[0].say("pusher:unsubscribe", {"channel": "news"})
-    same(clients[0].heard(), [])
+    assert clients[0].heard() == []
     trigger(node, "news")
     trigger(node, "private-orders")
-    same(clients[1].next()[1], "news")
-    same(clients[0].next()[1], "private-orders")
+    assert clients[1].next()[1] == "news"
+    assert clients[0].next()[1] == "private-orders"
     for client in clients[1:]:
         client.close()
     node.process.terminate()
-    same(clients[0].next(), 4100)
+    assert clients[0].next() == 4100
     node.drain()
 
 
@@ -108,17 +108,17 @@ def a_member_with_two_tabs_is_one_member_and_leaves_with_the_last(scene):
     node = scene.start()
     alice = Client(node).join(ROOM, "alice", {"name": "Alice"})
     first = Client(node).join(ROOM, 7, {"name": "Bob"})
-    same(alice.next(), (ADDED, ROOM, {"user_id": "7", "user_info": {"name": "Bob"}}))
+    assert alice.next() == (ADDED, ROOM, {"user_id": "7", "user_info": {"name": "Bob"}})
     second = Client(node).join(ROOM, "7", {"name": "Bob"})
     for client in alice, first, second:
-        same(client.members[ROOM], {"alice": {"name": "Alice"}, "7": {"name": "Bob"}})
+        assert client.members[ROOM] == {"alice": {"name": "Alice"}, "7": {"name": "Bob"}}
     first.close()
     Client(node).join(ROOM, "a/b {c}").close()
-    same([alice.next()[0], alice.next()], [ADDED, (REMOVED, ROOM, {"user_id": "a/b {c}"})])
-    same(users(node), ["7", "alice"])
+    assert [alice.next()[0], alice.next()] == [ADDED, (REMOVED, ROOM, {"user_id": "a/b {c}"})]
+    assert users(node) == ["7", "alice"]
     second.say("pusher:unsubscribe", {"channel": ROOM})
-    same(alice.next(), (REMOVED, ROOM, {"user_id": "7"}))
-    same(users(node), ["alice"])
+    assert alice.next() == (REMOVED, ROOM, {"user_id": "7"})
+    assert users(node) == ["alice"]
     node.kill()
     node = scene.start()
     until(lambda: users(node) == [], "a member outlives a crash")
@@ -141,26 +141,26 @@ def a_client_that_joins_and_leaves_without_waiting_ends_as_it_asked(scene):
     client.join(ROOM, "bob", "back")
     while watcher.members[ROOM].get("bob") != "back":
         watcher.next()
-    same(sorted(client.members[ROOM]), ["bob", "watcher"])
+    assert sorted(client.members[ROOM]) == ["bob", "watcher"]
 
 
 @case
 def client_events_reach_the_others_ten_times_a_second(scene):
     node = scene.start("--pusher-client-events")
     sender, hearer = (Client(node).join("private-a").join(ROOM, name) for name in ("alice", "bob"))
-    same(sender.next()[0], ADDED)
+    assert sender.next()[0] == ADDED
     sender.say("client-typing", {"is": True}, channel=ROOM)
-    same((hearer.next(), hearer.last["user_id"]), (("client-typing", ROOM, '{"is": true}'), "alice"))
+    assert (hearer.next(), hearer.last["user_id"]) == (("client-typing", ROOM, '{"is": true}'), "alice")
     hearer.say("client-text", "plain", channel="private-a")
-    same((sender.next(), "user_id" in sender.last), (("client-text", "private-a", "plain"), False))
+    assert (sender.next(), "user_id" in sender.last) == (("client-text", "private-a", "plain"), False)
     began = time.monotonic()
     sender.send(b"".join(message("client-count", number, channel="private-a") for number in range(100)))
     refused = sender.heard()
-    same({(event, data["code"]) for event, _, data in refused}, {("pusher:error", 4301)})
+    assert {(event, data["code"]) for event, _, data in refused} == {("pusher:error", 4301)}
     counts = [int(hearer.next()[2]) for _ in range(100 - len(refused))]
-    same(counts, sorted(counts))
+    assert counts == sorted(counts)
     if not 9 <= len(counts) <= 11 + 10 * (time.monotonic() - began):
-        raise Failure(f"{len(counts)} events have passed")
+        raise AssertionError(f"{len(counts)} events have passed")
 
 
 @case
@@ -168,28 +168,28 @@ def a_cache_channel_begins_with_its_last_event(scene):
     node = scene.start("--pusher-client-events")
     for channel, user in ("cache-a", None), ("private-cache-a", None), ("presence-cache-a", "alice"):
         early = Client(node).join(channel, user)
-        same(early.next()[:2], ("pusher:cache_miss", channel))
+        assert early.next()[:2] == ("pusher:cache_miss", channel)
         for data in "old", "new":
             trigger(node, channel, data=data)
-            same(early.next(), ("news", channel, data))
-        same(Client(node).join(channel, user).next(), ("news", channel, "new"))
+            assert early.next() == ("news", channel, data)
+        assert Client(node).join(channel, user).next() == ("news", channel, "new")
 
 
 @case
 def a_user_gets_messages_and_is_terminated(scene):
     node = scene.start()
     tabs, bob = [Client(node).sign_in("alice", user_info={"a": 1}) for _ in range(3)], Client(node).sign_in("bob")
-    same(bob.refusal({"channel": "#server-to-user-alice"}), 401)
-    same(Client(node).refusal(subscription("1.1", "#server-to-user-alice")), 401)
+    assert bob.refusal({"channel": "#server-to-user-alice"}) == 401
+    assert Client(node).refusal(subscription("1.1", "#server-to-user-alice")) == 401
     bob.say("pusher:signin", signin(bob.id, "alice"))
-    same(bob.error()[0], 4009)
+    assert bob.error()[0] == 4009
     tabs[0].join("#server-to-user-alice")
     trigger(node, "#server-to-user-alice")
-    same(tabs[0].next(), ("news", "#server-to-user-alice", ""))
-    same(tabs[1].join(ROOM).members[ROOM], {"alice": {"a": 1}})
-    same(call(node, "users/alice/terminate_connections", {}).status, 200)
-    same([(tab.error()[0], tab.next()) for tab in tabs], [(4009, 4009)] * 3)
-    same(bob.heard(), [])
+    assert tabs[0].next() == ("news", "#server-to-user-alice", "")
+    assert tabs[1].join(ROOM).members[ROOM] == {"alice": {"a": 1}}
+    assert call(node, "users/alice/terminate_connections", {}).status == 200
+    assert [(tab.error()[0], tab.next()) for tab in tabs] == [(4009, 4009)] * 3
+    assert bob.heard() == []
     until(lambda: users(node) == [], "a terminated member stays")
 
 
@@ -209,7 +209,7 @@ def a_restore_into_a_running_node_leaves_its_webhook_url(scene):
         subprocess.run([binary(), *words], cwd=scene.home, env=ENVIRONMENT, check=True, capture_output=True)
     client = Client(new).join("after")
     paths = until(lambda: {post.path for post in receiver.posts[:] if b'"after"' in post.body}, "no webhook comes")
-    same((paths, stayer.heard(), client.heard()), ({"/new"}, [], []))
+    assert (paths, stayer.heard(), client.heard()) == ({"/new"}, [], [])
 
 
 # Refusals and limits
@@ -220,8 +220,8 @@ def what_pusher_refuses_is_refused(scene):
     node = scene.start("--pusher-client-events")
     for path, code in ("/app/other?protocol=7", 4001), (f"/app/{KEY}?protocol=4", 4007):
         socket = Socket(node, path=path)
-        same((socket.receive()["data"]["code"], socket.receive()), (code, code))
-    same([node.ask("GET", path).status for path in (PATH, "/app/other")], [426, 404])
+        assert (socket.receive()["data"]["code"], socket.receive()) == (code, code)
+    assert [node.ask("GET", path).status for path in (PATH, "/app/other")] == [426, 404]
     client, other = Client(node), Client(node).join("news").join("private-a").join("private-encrypted-a")
     good = subscription(client.id, ROOM, "alice")
     for data in [
@@ -233,18 +233,18 @@ def what_pusher_refuses_is_refused(scene):
         good | {"channel_data": '{"user_id":"admin"}'},
         good | {"auth": "other" + good["auth"][len(KEY) :]},
     ]:
-        same((data, client.refusal(data)), (data, 401))
+        assert (data, client.refusal(data)) == (data, 401)
     for name in "a/b", "a*", "*", "", "x" * 165, "a b", "#a", "member/{presence-room}/", "../default/a", "é":
-        same((name, client.refusal(subscription(client.id, name))), (name, 400))
+        assert (name, client.refusal(subscription(client.id, name))) == (name, 400)
     for user, info, status in (None, None, 400), ("", None, 400), ("u" * 129, None, 400), ("a", "i" * 1025, 413):
-        same(client.refusal(subscription(client.id, ROOM, user, info)), status)
+        assert client.refusal(subscription(client.id, ROOM, user, info)) == status
     for data in signin(other.id, "alice"), signin(client.id, ""), {}:
         client.say("pusher:signin", data)
-        same(client.error()[0], 4009)
+        assert client.error()[0] == 4009
     client.join("news").join("private-encrypted-a")
     for channel in "news", "private-encrypted-a", "private-a", None:
         client.say("client-a", 1, channel=channel)
-        same(client.error()[1][:21], "Client event rejected")
+        assert client.error()[1][:21] == "Client event rejected"
     client.join("private-a")
     for name, data in ("client-a", "x" * 10_241), ("client-" + "a" * 194, 1), ("news", 1), (SUCCEEDED, 1):
         client.say(name, data, channel="private-a")
@@ -252,12 +252,12 @@ def what_pusher_refuses_is_refused(scene):
     client.send(frame(b"{"))
     client.error()
     client.say("client-longest", "\0" * 10_240, channel="private-a")
-    same(other.next(), ("client-longest", "private-a", "\0" * 10_240))
+    assert other.next() == ("client-longest", "private-a", "\0" * 10_240)
     client.say("client-a", "x" * 70_000, channel="private-a")
-    same(client.next(), 1009)
+    assert client.next() == 1009
     client = Client(scene.start(name="without")).join("private-a")
     client.say("client-a", 1, channel="private-a")
-    same("--pusher-client-events" in client.error()[1], True)
+    assert "--pusher-client-events" in client.error()[1]
 
 
 @case
@@ -267,8 +267,8 @@ def a_connection_has_100_channels_and_a_channel_100_members(scene):
     client.send(
         b"".join(message("pusher:subscribe", subscription(client.id, f"presence-{n}", "a")) for n in range(100))
     )
-    same({client.next()[0] for _ in range(100)}, {SUCCEEDED})
-    same(client.refusal({"channel": "one-more"}), 403)
+    assert {client.next()[0] for _ in range(100)} == {SUCCEEDED}
+    assert client.refusal({"channel": "one-more"}) == 403
     client.say("pusher:unsubscribe", {"channel": "presence-0"})
     client.join("one-more")
     statuses = set()
@@ -276,8 +276,8 @@ def a_connection_has_100_channels_and_a_channel_100_members(scene):
         statuses.add(client.refusal({"channel": "more"}))
     members = [Client(node).join(ROOM, number) for number in range(100)]
     late = Client(node)
-    same(late.refusal(subscription(late.id, ROOM, 100)), 403)
-    same(len(late.join(ROOM, 99).members[ROOM]), len(members))
+    assert late.refusal(subscription(late.id, ROOM, 100)) == 403
+    assert len(late.join(ROOM, 99).members[ROOM]) == len(members)
 
 
 @case
@@ -290,10 +290,10 @@ def subscriptions_count_as_client_memory_and_write_nothing(scene):
         if any(client.next() == 4100 for _ in range(100)):
             break
     else:
-        raise Failure("4 MiB hold 20,000 subscriptions")
-    same(scene.metric("log_written_bytes_total"), written)
+        raise AssertionError("4 MiB hold 20,000 subscriptions")
+    assert scene.metric("log_written_bytes_total") == written
     trigger(node, "news")
-    same(first.next()[0], "news")
+    assert first.next()[0] == "news"
     for client in [first, *greedy]:
         client.close()
     node.drain()
@@ -311,7 +311,7 @@ def strangers_who_do_not_read_a_long_cached_event_delay_nobody(scene):
         scene.callback(stranger.close)
         stranger.send(b"".join(message("pusher:subscribe", {"channel": channel}) for channel in caches))
         trigger(node, "news", "long", data)
-        same(honest.next(), ("long", "news", data))
+        assert honest.next() == ("long", "news", data)
 
 
 @case
@@ -320,11 +320,11 @@ def a_slow_client_is_told_to_reconnect_and_misses_nothing_before(scene):
     slow, quick, count = Client(node).join("news"), Client(node).join("news"), 0
     while node.ask("GET", "/pusher/subscribers/news", token=scene.admin).json["count"] == 2:
         trigger(node, "news", str(count), "x" * 10_000)
-        same(quick.next()[0], str(count))
+        assert quick.next()[0] == str(count)
         count += 1
     heard = [event[0] for event in iter(slow.next, 4100)]
-    same(heard, [str(number) for number in range(len(heard))])
-    same(0 < len(heard) < count, True)
+    assert heard == [str(number) for number in range(len(heard))]
+    assert 0 < len(heard) < count
 
 
 @case
@@ -332,8 +332,8 @@ def the_many_clients_of_one_address_are_closed_when_they_make_a_channel_late(sce
     node = scene.start("--bandwidth", "4Mbit")
     many, other = [Client(node).join("news") for _ in range(100)], Client(Origin(node, "127.0.0.2")).join("news")
     trigger(node, "news", data="x" * 10_000)
-    same(other.next()[0], "news")
-    same({said if said == 4100 else said[0] for said in (client.next() for client in many)}, {"news", 4100})
+    assert other.next()[0] == "news"
+    assert {said if said == 4100 else said[0] for said in (client.next() for client in many)} == {"news", 4100}
 
 
 @case(measures="too")
@@ -379,13 +379,13 @@ def signed_members_in_rooms_of_100_join_and_stay(scene):
     for number, member in enumerate(members):
         room, first = member.members[f"presence-{number // 100}"], number - number % 100
         while len(room) < 100:
-            same(member.next()[0], ADDED)
-        same(room, {f"user{n}": {"name": f"User {n}"} for n in range(first, first + 100)})
+            assert member.next()[0] == ADDED
+        assert room == {f"user{n}": {"name": f"User {n}"} for n in range(first, first + 100)}
         room.clear()
         beat(number)
-    same(
-        (scene.metric("streams_open"), node.ask("GET", "/admin/problems", token=scene.admin).json["problems"]),
-        (count, []),
+    assert (scene.metric("streams_open"), node.ask("GET", "/admin/problems", token=scene.admin).json["problems"]) == (
+        count,
+        [],
     )
 
 
@@ -401,13 +401,13 @@ def a_signed_user_has_one_share_on_all_sockets_and_leaves_that_of_the_address(sc
             client.send(b"".join(message("pusher:subscribe", {"channel": f"{n:0150}"}) for n in range(50)))
             if any(client.next() == 4100 for _ in range(50)):
                 return count
-        raise Failure("the share has no end")
+        raise AssertionError("the share has no end")
 
     # A socket takes about 50 KB, and one user gets a quarter of the memory.
     count = fill(lambda number: Client(Origin(node, f"127.1.0.{number + 1}")).join(f"presence-{number}", "mallory"))
-    same((count, 5 <= count <= 14), (count, True))
+    assert (count, 5 <= count <= 14) == (count, True)
     fill(lambda _: Client(node))
-    same(fill(lambda _: Client(node).join("private-a")) > 0, True)
+    assert fill(lambda _: Client(node).join("private-a")) > 0
 
 
 @case
@@ -443,11 +443,11 @@ def a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answer(sce
         while select.select([], [client.socket], [], 0.5)[1]:
             client.send(ping * 100)
             sent += 100
-            same(sent < 2_000_000, True)
+            assert sent < 2_000_000
         used = scene.metric("client_memory_used_bytes")
-        same((used, used < 1200 << 10), (used, True))
+        assert (used, used < 1200 << 10) == (used, True)
         for _ in range(sent):
-            same(client.receive(), pong)
+            assert client.receive() == pong
 
 
 @case
@@ -460,7 +460,7 @@ def a_client_that_is_half_a_mebibyte_behind_still_hears_of_a_new_member(scene):
         witness.next()
     bob = Client(node).join(ROOM, "bob")
     added = witness.next()
-    same([client.next() for _ in range(61)][-1], added)
+    assert [client.next() for _ in range(61)][-1] == added
     bob.close()
 
 
@@ -476,17 +476,17 @@ def http_and_redis_share_the_channels(scene):
         link("AUTH", "admin", ADMIN)
     hearer("SUBSCRIBE", "__topic__:pusher/private-a")
     trigger(node, "private-a", "sold", "7")
-    same(client.next(), ("sold", "private-a", "7"))
-    same([json.loads(stream.message()[1]), json.loads(hearer.reply()[2])], [{"event": "sold", "data": "7"}] * 2)
+    assert client.next() == ("sold", "private-a", "7")
+    assert [json.loads(stream.message()[1]), json.loads(hearer.reply()[2])] == [{"event": "sold", "data": "7"}] * 2
     for value, event in [
         ({"event": "a", "data": {"b": [1]}}, ("a", '{"b":[1]}')),
         ("text", ("message", "text")),
         ({"event": "pusher:error"}, ("message", '{"event":"pusher:error"}')),
     ]:
-        same(publish(node, backend, "private-a", value), 202)
-        same(client.next()[::2], event)
+        assert publish(node, backend, "private-a", value) == 202
+        assert client.next()[::2] == event
     redis("PUBLISH", "__topic__:pusher/private-a", '{"event":"c","data":"d"}')
-    same(client.next(), ("c", "private-a", "d"))
+    assert client.next() == ("c", "private-a", "d")
 
 
 @case
@@ -494,9 +494,9 @@ def a_log_with_the_name_of_a_channel_does_not_disturb_its_clients(scene):
     node = scene.start()
     client = Client(node).join("news")
     for _ in range(8):
-        same(node.ask("POST", "/pusher/append/news", {"value": "x" * 200_000}, scene.admin).status, 201)
+        assert node.ask("POST", "/pusher/append/news", {"value": "x" * 200_000}, scene.admin).status == 201
         trigger(node, "news")
-        same(client.next(), ("news", "news", ""))
+        assert client.next() == ("news", "news", "")
 
 
 @case
@@ -516,8 +516,8 @@ def a_read_rule_opens_only_public_channels(scene):
         for token, status in (None, 401), (user, 403), (guest, 403):
             Stream(node, f"/pusher/subscribe/{key}", token, status=status)
     for rule in "authenticated", "public":
-        same(node.ask("PUT", "/pusher", {"read": rule, "write": "authenticated"}, scene.admin).status, 200)
-        same(node.ask("GET", "/pusher", token=scene.admin).json["read"], rule)
+        assert node.ask("PUT", "/pusher", {"read": rule, "write": "authenticated"}, scene.admin).status == 200
+        assert node.ask("GET", "/pusher", token=scene.admin).json["read"] == rule
         stranger = None if rule == "public" else user
         for key in hidden:
             Stream(node, f"/pusher/subscribe/{key}", user, status=403)
@@ -525,12 +525,12 @@ def a_read_rule_opens_only_public_channels(scene):
             Stream(node, "/subscribe?topic=pusher/*", stranger),
             Stream(node, "/pusher/subscribe/private-a", guest),
         )
-        same(node.ask("PUT", f"/{rule}", {"read": "owner"}, scene.admin).status, 200)
-        same(b"secret" in node.ask("GET", "/pusher/store", token=stranger).body, False)
-        same([publish(node, token, "news", 1) for token in (None, user, guest)], [401, 403, 403])
-        same(node.ask("PUT", "/pusher/key/news", {"value": 1}, user).status, 403)
-        same(publish(node, guest, "private-a", 1), 202)
-        same(own.next(), ("Published", "private-a"))
+        assert node.ask("PUT", f"/{rule}", {"read": "owner"}, scene.admin).status == 200
+        assert b"secret" not in node.ask("GET", "/pusher/store", token=stranger).body
+        assert [publish(node, token, "news", 1) for token in (None, user, guest)] == [401, 403, 403]
+        assert node.ask("PUT", "/pusher/key/news", {"value": 1}, user).status == 403
+        assert publish(node, guest, "private-a", 1) == 202
+        assert own.next() == ("Published", "private-a")
 
         def hears():
             trigger(node, ROOM)
@@ -538,16 +538,16 @@ def a_read_rule_opens_only_public_channels(scene):
             return select.select([everything.socket], [], [], 0.2)[0]
 
         until(hears, "a public channel is not heard")
-        same(everything.next(), ("Published", "news"))
+        assert everything.next() == ("Published", "news")
     redis = Redis(node)
     redis("PSUBSCRIBE", "__topic__:*")
     trigger(node, "private-a")
     trigger(node, "news")
-    same(redis.reply()[2], "__topic__:pusher/news")
+    assert redis.reply()[2] == "__topic__:pusher/news"
     try:
-        raise Failure(f"a stranger publishes: {Redis(node)('PUBLISH', '__topic__:pusher/news', 1)}")
+        raise AssertionError(f"a stranger publishes: {Redis(node)('PUBLISH', '__topic__:pusher/news', 1)}")
     except Refusal:
-        same(member.next()[0], "news")
+        assert member.next()[0] == "news"
 
 
 @case
@@ -558,30 +558,29 @@ def no_other_table_is_reached(scene):
         client.send(frame(json.dumps({"id": 1, "op": op, "table": "default", "key": "a"}).encode()))
         client.error()
     client.say("pusher:subscribe", {"channel": "b", "table": "default", "prefix": ""})
-    same(client.next()[0], SUCCEEDED)
+    assert client.next()[0] == SUCCEEDED
     for table in "default", "app", "pusher":
         for key in "a", "b":
-            same(node.ask("PUT", f"/{table}/key/{key}", {"value": {"event": "x"}}, scene.admin).status, 201)
-    same(node.ask("POST", "/default/publish/a", {"value": 1}, scene.admin).status, 202)
+            assert node.ask("PUT", f"/{table}/key/{key}", {"value": {"event": "x"}}, scene.admin).status == 201
+    assert node.ask("POST", "/default/publish/a", {"value": 1}, scene.admin).status == 202
     trigger(node, "a")
-    same([client.next()[:2], client.heard()], [("news", "a"), []])
+    assert [client.next()[:2], client.heard()] == [("news", "a"), []]
 
 
 @case
 def without_the_variables_the_paths_are_ordinary_and_private_channels_stay_closed(scene):
     node = scene.start()
     trigger(node, "private-cache-a", data="a secret")
-    same(node.ask("PUT", "/pusher", {"read": "public"}, scene.admin).status, 200)
+    assert node.ask("PUT", "/pusher", {"read": "public"}, scene.admin).status == 200
     node.drain()
     node = scene.start(env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY})
     Socket(node, path=PATH, status=404)
     user = granted("alice")
-    same([node.ask("PUT", f"/{table}/key/a", {"value": 1}, user).status for table in ("app", "apps")], [201, 201])
-    same(
-        [b"a secret" in node.ask("GET", "/pusher/store", token=token).body for token in (scene.admin, user, None)],
-        [True, False, False],
-    )
-    same(node.ask("PUT", "/pusher/key/member%2F%7Bpresence-room%7D%2Fbob", {"value": 1}, user).status, 403)
+    assert [node.ask("PUT", f"/{table}/key/a", {"value": 1}, user).status for table in ("app", "apps")] == [201, 201]
+    assert [
+        b"a secret" in node.ask("GET", "/pusher/store", token=token).body for token in (scene.admin, user, None)
+    ] == [True, False, False]
+    assert node.ask("PUT", "/pusher/key/member%2F%7Bpresence-room%7D%2Fbob", {"value": 1}, user).status == 403
 
 
 # Several nodes
@@ -650,19 +649,19 @@ def events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
     clients = [Client(node).sign_in("alice") for node in cluster.nodes]
     for client in clients:
         for channel in channels:
-            same(client.join(channel).next()[0], "pusher:cache_miss")
+            assert client.join(channel).next()[0] == "pusher:cache_miss"
     for sender, node in zip(clients, reversed(cluster.nodes)):
         sender.say("client-a", "b", channel=channels[0])
         others = [client for client in clients if client is not sender]
-        same([client.next() for client in others], [("client-a", channels[0], "b")] * 3)
+        assert [client.next() for client in others] == [("client-a", channels[0], "b")] * 3
         trigger(node, channels[0], "c", socket_id=sender.id)
-        same([client.next()[0] for client in others], ["c"] * 3)
+        assert [client.next()[0] for client in others] == ["c"] * 3
     newcomer = cluster.add()
 
     def all_hear():
         for channel in channels:
             trigger(newcomer, channel, data=(data := str(time.monotonic())))
-            same([client.next() for client in clients], [("news", channel, data)] * 4)
+            assert [client.next() for client in clients] == [("news", channel, data)] * 4
         return data
 
     until(
@@ -679,8 +678,8 @@ def events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
         lambda: Client(cluster.strangers(channels[-1], "pusher")[0]).join(channels[-1]).next()[2] == data,
         "the cache is old",
     )
-    same(call(newcomer, "users/alice/terminate_connections", {}).status, 200)
-    same([(client.error()[0], client.next()) for client in clients], [(4009, 4009)] * 4)
+    assert call(newcomer, "users/alice/terminate_connections", {}).status == 200
+    assert [(client.error()[0], client.next()) for client in clients] == [(4009, 4009)] * 4
 
 
 @case(mode="cluster")
@@ -724,7 +723,7 @@ def a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene):
     native = bytes_each("native", lambda node, number: Socket(node, path=f"/default/subscribe/private-user.{number}"))
     pusher = bytes_each("pusher", lambda node, number: Client(node).join(f"private-user.{number}"))
     print(f"a native listener takes {native} bytes, and a Pusher client {pusher}")
-    same(pusher - native <= 1000, True)
+    assert pusher - native <= 1000
 
 
 main(scene)

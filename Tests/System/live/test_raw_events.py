@@ -39,10 +39,10 @@ def raw_data_is_the_value_and_cannot_forge_an_event(scene):
         for stream in streams:
             while (message := stream.message())[0] == "lagged":
                 pass
-            same(message, (None, data))
-    same(Stream(node, "/t/subscribe/k?raw=true").message(), (None, long))
-    same(scene.status("DELETE", "/t/key/k"), 200)
-    same([stream.message() for stream in streams], [(None, "")] * 3)
+            assert message == (None, data)
+    assert Stream(node, "/t/subscribe/k?raw=true").message() == (None, long)
+    assert scene.status("DELETE", "/t/key/k") == 200
+    assert [stream.message() for stream in streams] == [(None, "")] * 3
 
 
 @case
@@ -58,10 +58,10 @@ def many_raw_or_named_streams_of_a_long_record_share_its_memory(scene):
     before = peak_mb()
     for query in ("event=news", "raw=true"):
         streams = [Stream(node, f"/t/subscribe/k?{query}") for _ in range(100)]
-        same(long in streams[-1].message()[1], True)
+        assert long in streams[-1].message()[1]
         for stream in streams:
             stream.close()
-    same(max(peak_mb() - before, 40), 40)
+    assert max(peak_mb() - before, 40) == 40
 
 
 @case
@@ -73,21 +73,21 @@ def named_events_keep_their_names_after_a_reconnect(scene):
     )
     listening(node, "/t/subscribers/k", 2)
     scene.put("/t/key/a%0Ab/c", "x")
-    same(each.message(), ("t/a%0Ab/c", "x"))
+    assert each.message() == ("t/a%0Ab/c", "x")
     name, data = all_one.message()
-    same((name, json.loads(data)["key"]), ("news", "a\nb/c"))
+    assert (name, json.loads(data)["key"]) == ("news", "a\nb/c")
 
     def gets_an_id():
         """Events carry none until every shard has answered the subscription."""
         scene.put("/t/key/k", "y")
-        same(each.message(), ("t/k", "y"))
+        assert each.message() == ("t/k", "y")
         return each.id
 
     until(gets_an_id, "no event has an id")
     each.close()
     scene.put("/t/key/missed", "z")
     again = Stream(node, "/subscribe?topic=t/*&event=*&raw=true", headers=[f"Last-Event-ID: {each.id}"])
-    same(again.message(), ("t/missed", "z"))
+    assert again.message() == ("t/missed", "z")
     for query in ["event=reset", "event=lagged", "event=bye", "event=", "event=a%0Ab", "event=" + "n" * 129, "raw=yes"]:
         Stream(node, f"/t/subscribe?{query}", status=400)
     Socket(node, path="/t/subscribe?raw=true", status=400)
@@ -96,21 +96,21 @@ def named_events_keep_their_names_after_a_reconnect(scene):
 @case
 def a_holder_reads_the_entries_of_a_log_raw(scene):
     node = scene.start()
-    same(scene.status("POST", "/t/append/log", "<li>1</li>"), 201)
+    assert scene.status("POST", "/t/append/log", "<li>1</li>") == 201
     stream = Stream(node, "/t/subscribe/log?from=start&raw=true&event=*&hold=online/alice", scene.alice)
-    same([stream.message(), stream.message()[0]], [("t/log", "<li>1</li>"), "following"])
-    same(
-        [scene.status("POST", "/t/append/log", {"value": 2}), scene.status("POST", "/t/publish/log", "typing")],
-        [201, 202],
-    )
-    same([stream.message(), stream.message()], [("t/log", '{"value":2}'), ("t/log", "typing")])
-    same(scene.status("POST", "/t/append/log", "missed"), 201)
+    assert [stream.message(), stream.message()[0]] == [("t/log", "<li>1</li>"), "following"]
+    assert [scene.status("POST", "/t/append/log", {"value": 2}), scene.status("POST", "/t/publish/log", "typing")] == [
+        201,
+        202,
+    ]
+    assert [stream.message(), stream.message()] == [("t/log", '{"value":2}'), ("t/log", "typing")]
+    assert scene.status("POST", "/t/append/log", "missed") == 201
     again = Stream(
         node, "/t/subscribe/log?raw=true&hold=t/log&linger=1ms", scene.alice, [f"Last-Event-ID: {stream.id}"]
     )
-    same(again.message(), (None, "missed"))
+    assert again.message() == (None, "missed")
     again.close()
-    same([stream.message(), stream.message()], [("t/log", "missed"), ("t/log", "")])
+    assert [stream.message(), stream.message()] == [("t/log", "missed"), ("t/log", "")]
 
 
 @case
@@ -118,7 +118,7 @@ def each_named_origin_may_send_credentials_also_when_refused(scene):
     node = scene.start("--cors-origin", "https://a.example,http://b.example:8080")
 
     def allowed(answer):
-        same(answer.headers["vary"], "Origin")
+        assert answer.headers["vary"] == "Origin"
         return answer.headers.get("access-control-allow-origin"), answer.headers.get("access-control-allow-credentials")
 
     scene.rules("own", read="owner")
@@ -139,7 +139,7 @@ def each_named_origin_may_send_credentials_also_when_refused(scene):
             ]
         ]
         answers += [Stream(node, path, scene.alice, header).answer for path in ("/t/subscribe", "/own/subscribe/k")]
-        same({allowed(answer) for answer in answers}, {(expected and origin, expected)})
+        assert {allowed(answer) for answer in answers} == {(expected and origin, expected)}
 
 
 @case
@@ -147,14 +147,16 @@ def a_star_among_the_origins_lets_all_others_read_without_credentials(scene):
     node = scene.start("--cors-origin", "*,https://a.example")
     for origin, expected in [("https://a.example", ("https://a.example", "true")), ("https://c.example", ("*", None))]:
         headers = node.ask("GET", "/health", headers=[f"Origin: {origin}"]).headers
-        same((headers["access-control-allow-origin"], headers.get("access-control-allow-credentials")), expected)
+        assert (headers["access-control-allow-origin"], headers.get("access-control-allow-credentials")) == expected
 
 
 # Messages that are not stored
 
 
 def fill(scene, count, value):
-    same(scene.node.ask("POST", "/t/store", {f"k{number}": value for number in range(count)}, scene.alice).status, 200)
+    assert (
+        scene.node.ask("POST", "/t/store", {f"k{number}": value for number in range(count)}, scene.alice).status == 200
+    )
 
 
 def stalled(node):
@@ -169,10 +171,10 @@ def messages_reach_a_listener_that_still_gets_its_records(scene):
     paths = "/t/subscribe", "/subscribe?topic=t/*&topic=t/z*&topic=t/z0"
     listeners = [kind(stalled(node), path=path) for kind in (Stream, Socket) for path in paths]
     keys = [f"z{number}" for number in range(8)]
-    same({scene.status("POST", f"/t/publish/{key}", 1) for key in keys}, {202})
+    assert {scene.status("POST", f"/t/publish/{key}", 1) for key in keys} == {202}
     for listener in listeners:
         events = [listener.event() for _ in range(800 + len(keys))]
-        same(sorted(event["key"] for event in events if event["event"] == "Published"), keys)
+        assert sorted(event["key"] for event in events if event["event"] == "Published") == keys
 
 
 @case
@@ -184,10 +186,10 @@ def a_message_during_a_replay_arrives_and_moves_no_id(scene):
     first.close()
     fill(scene, 500, "x" * 1000)
     stream = Stream(stalled(node), "/t/subscribe", last_id=first.id)
-    same(scene.status("POST", "/t/publish/z", 1), 202)
+    assert scene.status("POST", "/t/publish/z", 1) == 202
     events = [(stream.next()[0], stream.id) for _ in range(501)]
-    same([name for name, _ in events if name != "Updated"], ["Published"])
-    same(len({event_id for name, event_id in events if name == "Updated"}), 500)
+    assert [name for name, _ in events if name != "Updated"] == ["Published"]
+    assert len({event_id for name, event_id in events if name == "Updated"}) == 500
 
 
 @case
@@ -197,7 +199,7 @@ def a_message_right_after_the_head_reaches_the_stream(scene):
     for number in range(300):
         stream = Stream(node, f"/t/subscribe/k{number}")
         publisher.expect(202, "POST", f"/t/publish/k{number}", {"value": 1}, scene.alice)
-        same(stream.next(), ("Published", f"k{number}"))
+        assert stream.next() == ("Published", f"k{number}")
         stream.close()
 
 
@@ -206,8 +208,8 @@ def lost_messages_are_counted_before_a_listing_begins_again(scene):
     node = scene.start("--stream-buffer", "64KiB", shards=1)
     fill(scene, 800, "x" * 1000)
     stream = Stream(stalled(node), "/t/subscribe")
-    same(stream.next(), ("Updated", "k0"))
-    same({scene.status("POST", "/t/publish/z", "x" * 30_000) for _ in range(30)}, {202})
+    assert stream.next() == ("Updated", "k0")
+    assert {scene.status("POST", "/t/publish/z", "x" * 30_000) for _ in range(30)} == {202}
     # This change finds the buffer full, and is counted too.
     scene.put("/t/key/k0", 1)
     count = 0
@@ -216,7 +218,7 @@ def lost_messages_are_counted_before_a_listing_begins_again(scene):
         count += (
             1 if event["event"] == "Published" or event.get("value", {}).get("value") == 1 else event.get("skipped", 0)
         )
-    same(count, 31)
+    assert count == 31
 
 
 @case
@@ -228,15 +230,12 @@ def a_message_reaches_every_protocol_from_every_protocol(scene):
     for channel in "u/k", "k", "__keyspace@0__:k":
         redis("PUBLISH", channel, "not for browsers")
     redis("PUBLISH", "__topic__:u/k", b"\xff\x00")
-    same(stream.message(), (None, "/wA="))
-    same(scene.status("POST", "/t/publish/k", "x" * 70_000), 413)
-    same(
-        [
-            refusal(redis, "PUBLISH", *words)
-            for words in [("__topic__:t", 1), ("__topic__:_accounts/a", 1), ("__topic__:t/k", "x" * 70_000)]
-        ],
-        ["ERR"] * 3,
-    )
+    assert stream.message() == (None, "/wA=")
+    assert scene.status("POST", "/t/publish/k", "x" * 70_000) == 413
+    assert [
+        refusal(redis, "PUBLISH", *words)
+        for words in [("__topic__:t", 1), ("__topic__:_accounts/a", 1), ("__topic__:t/k", "x" * 70_000)]
+    ] == ["ERR"] * 3
 
 
 @case
@@ -246,19 +245,16 @@ def a_message_needs_the_rights_that_a_record_would(scene):
     scene.rules("rooms", read="granted", write="granted")
     scene.put("/own/key/hers", 1)
     guest = granted("guest", read=["rooms/7"], write=["rooms/7"])
-    same(
-        [
-            node.ask("POST", "/own/publish/k", {"value": 1}).status,
-            scene.status("POST", "/own/publish/hers", 1, scene.bob),
-            scene.status("POST", "/rooms/publish/7", 1),
-            scene.status("POST", "/rooms/publish/8", 1, guest),
-            Socket(node)("publish", table="own", key="k", value=1),
-            Socket(node, guest)("publish", table="rooms", key="8", value=1),
-        ],
-        [401, 401, 403, 403, 401, 403],
-    )
+    assert [
+        node.ask("POST", "/own/publish/k", {"value": 1}).status,
+        scene.status("POST", "/own/publish/hers", 1, scene.bob),
+        scene.status("POST", "/rooms/publish/7", 1),
+        scene.status("POST", "/rooms/publish/8", 1, guest),
+        Socket(node)("publish", table="own", key="k", value=1),
+        Socket(node, guest)("publish", table="rooms", key="8", value=1),
+    ] == [401, 401, 403, 403, 401, 403]
     for command in [("PUBLISH", "__topic__:own/hers", 1), ("PUBLISH", "__topic__:rooms/7", 1)]:
-        same(refusal(scene.redis("bob"), *command), "NOPERM")
+        assert refusal(scene.redis("bob"), *command) == "NOPERM"
     bobs, guests, redis = (
         Stream(node, "/own/subscribe", scene.bob),
         Stream(node, "/rooms/subscribe/7", guest),
@@ -270,12 +266,12 @@ def a_message_needs_the_rights_that_a_record_would(scene):
         lambda: node.ask("GET", "/rooms/subscribers/7", token=scene.admin).json == {"count": 1},
         "the guest does not listen",
     )
-    same(scene.status("POST", "/rooms/publish/7", "secret", guest), 202)
-    same(guests.event()["value"]["owner"], "app:guest")
-    same(scene.redis("alice")("PUBLISH", "__topic__:own/k", "secret"), 0)
-    same(scene.status("POST", "/own/publish/k", "his", scene.bob), 202)
-    same(bobs.event()["value"]["value"], "his")
-    same(texts(redis.reply())[2:], ["__topic__:own/k", '"his"'])
+    assert scene.status("POST", "/rooms/publish/7", "secret", guest) == 202
+    assert guests.event()["value"]["owner"] == "app:guest"
+    assert scene.redis("alice")("PUBLISH", "__topic__:own/k", "secret") == 0
+    assert scene.status("POST", "/own/publish/k", "his", scene.bob) == 202
+    assert bobs.event()["value"]["value"] == "his"
+    assert texts(redis.reply())[2:] == ["__topic__:own/k", '"his"']
 
 
 @case
@@ -285,10 +281,10 @@ def a_message_is_not_replayed(scene):
     stream, other = Stream(node, "/t/subscribe/k"), Stream(node, "/t/subscribe/k")
     stream.event(), other.event()
     stream.close()
-    same(scene.status("POST", "/t/publish/k", "typing"), 202)
+    assert scene.status("POST", "/t/publish/k", "typing") == 202
     scene.put("/t/key/k", 2)
     event = Stream(node, "/t/subscribe/k", headers=[f"Last-Event-ID: {stream.id}"]).event()
-    same((event["event"], event["value"]["value"], other.next()), ("Updated", 2, ("Published", "k")))
+    assert (event["event"], event["value"]["value"], other.next()) == ("Updated", 2, ("Published", "k"))
 
 
 @case
@@ -305,11 +301,11 @@ def a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_record(
         received = lost = 0
         while received + lost < count:
             event = stream.event()
-            same(event["event"] in ("Published", "lagged"), True)
+            assert event["event"] in ("Published", "lagged")
             received, lost = received + (event["event"] == "Published"), lost + event.get("skipped", 0)
-        same((received + lost, lost > 0), (count, True))
+        assert (received + lost, lost > 0) == (count, True)
     scene.put("/t/key/k", 1)
-    same([stream.next() for stream in streams], [("Updated", "k")] * 2)
+    assert [stream.next() for stream in streams] == [("Updated", "k")] * 2
 
 
 # Credentials that expire
@@ -323,17 +319,17 @@ def a_stream_that_outlives_its_token_shows_only_public_records(scene):
     )
     redis = scene.redis()
     redis("SET", "hidden", 1)
-    same(node.ask("GET", "/default/key/hidden").status != 200, True)
+    assert node.ask("GET", "/default/key/hidden").status != 200
     streams, idle = (
         [Stream(node, "/default/subscribe", short), Socket(node, short, "/default/subscribe")],
         Socket(node, short),
     )
-    same([stream.event()["key"] for stream in streams], ["hidden"] * 2)
+    assert [stream.event()["key"] for stream in streams] == ["hidden"] * 2
     node.advance_clock(601)
     redis("SET", "hidden", 2)
-    same(idle("subscribe"), 200)
+    assert idle("subscribe") == 200
     scene.put("/default/key/public", 1)
-    same([stream.event()["key"] for stream in [*streams, idle]], ["public"] * 3)
+    assert [stream.event()["key"] for stream in [*streams, idle]] == ["public"] * 3
 
 
 @case
@@ -347,29 +343,29 @@ def a_stream_ends_when_a_new_rule_denies_one_of_its_topics(scene):
         paths = [f"/subscribe?topic=open/k&topic={table}/{key}" for key in KEYS]
         streams = [Stream(node, path, token) for path in paths]
         sockets = [Socket(node, token, paths[0]), Socket(node, token)]
-        same(sockets[1]("subscribe", table=table, key="k0"), 200)
+        assert sockets[1]("subscribe", table=table, key="k0") == 200
         allowed = Stream(node, paths[0], scene.alice if rule == "owner" else scene.admin)
-        same({listener.event()["event"] for listener in [*streams, *sockets, allowed]}, {"Updated"})
+        assert {listener.event()["event"] for listener in [*streams, *sockets, allowed]} == {"Updated"}
         scene.rules(table, read=rule)
-        same([stream.message() for stream in streams], [None] * len(KEYS))
-        same([socket_.receive() for socket_ in sockets], [1008, 1008])
+        assert [stream.message() for stream in streams] == [None] * len(KEYS)
+        assert [socket_.receive() for socket_ in sockets] == [1008, 1008]
         scene.put(f"/{table}/key/k0", 2)
-        same(allowed.next(), ("Updated", "k0"))
+        assert allowed.next() == ("Updated", "k0")
 
 
 @case
 def a_new_rule_ends_a_listing_and_the_readers_of_a_log(scene):
     node = scene.start()
     fill(scene, 800, "x" * 1000)
-    same(scene.status("POST", "/t/append/log", 1), 201)
+    assert scene.status("POST", "/t/append/log", 1) == 201
     paths = "/t/subscribe", "/t/subscribe/log", "/t/log/log?offset=now&live=sse"
     streams = [Stream(stalled(node), path, scene.bob) for path in paths]
-    same(all(stream.message() for stream in streams), True)
+    assert all(stream.message() for stream in streams)
     scene.rules("t", read="admin")
     for stream in streams:
         # The node cuts off a client that takes long to read its last events.
         with suppress(ConnectionError):
-            same(len(list(stream.events())) < 799, True)
+            assert len(list(stream.events())) < 799
 
 
 @case
@@ -381,12 +377,12 @@ def a_redis_subscriber_ends_with_its_api_key(scene):
     for command, word in ("HELLO", "3"), ("SUBSCRIBE", "__topic__:t/k"), ("AUTH", key):
         subscriber.socket.sendall(f"*2\r\n${len(command)}\r\n{command}\r\n${len(word)}\r\n{word}\r\n".encode())
     until(lambda: subscriber.line() == b"+OK", "the key is refused")
-    same(scene.status("POST", "/t/publish/k", 77), 202)
+    assert scene.status("POST", "/t/publish/k", 77) == 202
     until(lambda: subscriber.line() == b"77", "no message comes")
     node.advance_clock(86_401)
     scene.log_in()
-    same(scene.status("POST", "/t/publish/k", 2), 202)
-    same(subscriber.socket.recv(100), b"")
+    assert scene.status("POST", "/t/publish/k", 2) == 202
+    assert subscriber.socket.recv(100) == b""
 
 
 main(Scene)

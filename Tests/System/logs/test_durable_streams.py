@@ -15,7 +15,7 @@ import time
 from contextlib import closing
 
 sys.path[0] += "/.."
-from harness import SEED, Failure, until
+from harness import SEED, until
 from harness.http1 import Answer, Connection, request
 from harness.listeners import SIGNING_KEY, EventReader, granted
 from harness.members import ADMIN, PATIENCE_S, Member, eventually
@@ -57,7 +57,7 @@ class Client:
     def __call__(self, status, *request):
         answer = self.ask(*request)
         if answer.status != status:
-            raise Failure(f"{request[:3]} was answered {answer}, not {status}")
+            raise AssertionError(f"{request[:3]} was answered {answer}, not {status}")
         return answer
 
     def fork(self, status, path, source, fields={}):
@@ -88,11 +88,11 @@ def rules_owners_and_topic_lists_hold(home):
         nobody(401, "PUT", "/t/log/a")
         alice(201, "PUT", "/t/log/a", {**TEXT, "Stream-Closed": "true"}, "secret")
         shown = nobody(200, "GET", "/t/log/a").headers
-        same((shown["Cache-Control"][:7], shown["Content-Security-Policy"][:7]), ("public,", "sandbox"))
+        assert (shown["Cache-Control"][:7], shown["Content-Security-Policy"][:7]) == ("public,", "sandbox")
         for method in "PUT", "POST", "DELETE":
             bob(401, method, "/t/log/a", TEXT, "x")
-        same(node.ask("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status, 200)
-        same(alice(200, "GET", "/t/log/a").headers["Cache-Control"][:8], "private,")
+        assert node.ask("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status == 200
+        assert alice(200, "GET", "/t/log/a").headers["Cache-Control"][:8] == "private,"
         for method, query in (
             ("HEAD", ""),
             ("GET", ""),
@@ -101,11 +101,11 @@ def rules_owners_and_topic_lists_hold(home):
         ):
             nobody(401, method, "/t/log/a" + query)
             bob(403, method, "/t/log/a" + query)
-        same(nobody(200, "GET", "/t/log/a?access_token=" + log_in(node, "alice")).body, b"secret")
+        assert nobody(200, "GET", "/t/log/a?access_token=" + log_in(node, "alice")).body == b"secret"
         bob.fork(403, "/open/log/stolen", "/t/log/a")
         bob(404, "GET", "/open/log/stolen")
 
-        same(node.ask("PUT", "/g", {"read": "granted", "write": "granted"}, log_in(node, "admin")).status, 200)
+        assert node.ask("PUT", "/g", {"read": "granted", "write": "granted"}, log_in(node, "admin")).status == 200
         writer = Client(node, granted("carol", read=["g/mine*"], write=["g/mine*", "g/other"]))
         for key in "mine", "other":
             writer(201, "PUT", "/g/log/" + key, TEXT, "x")
@@ -123,7 +123,7 @@ def a_delete_that_names_entries_leaves_the_log(home):
         offset = alice(201, "PUT", "/t/log/a", TEXT, "kept").headers["Stream-Next-Offset"]
         for query in f"offset={offset}", f"before={offset}", "other=1&limit=1", "offset=", "offset", "%6fffset=1":
             alice(400, "DELETE", "/t/log/a?" + query)
-        same(alice(200, "GET", "/t/log/a").body, b"kept")
+        assert alice(200, "GET", "/t/log/a").body == b"kept"
         alice(204, "DELETE", "/t/log/a?other=1")
 
 
@@ -133,10 +133,10 @@ def a_live_reader_gets_nothing_after_its_table_is_closed(home):
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a", TEXT)
         stream = events(Client(node).open("GET", "/t/log/a?offset=-1&live=sse"))
-        same(next(stream)[0], "control")
-        same(node.ask("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status, 200)
+        assert next(stream)[0] == "control"
+        assert node.ask("PUT", "/t", {"read": "owner"}, log_in(node, "admin")).status == 200
         alice(204, "POST", "/t/log/a", {**TEXT, "Stream-Closed": "true"}, "secret")
-        same([event for event in stream if event[0] == "data"], [])
+        assert [event for event in stream if event[0] == "data"] == []
 
 
 @case
@@ -145,16 +145,12 @@ def pages_of_other_origins_may_send_and_see_the_fields(home):
         page = {"Origin": "https://example.com"}
         allowed = Client(node)(204, "OPTIONS", "/t/log/a", {**page, "Access-Control-Request-Method": "POST"}).headers
         exposed = Client(node)(404, "GET", "/t/log/a", page).headers
-        same(
-            {"Authorization", "Producer-Id"}
-            - set(", ".join(allowed.get_all("Access-Control-Allow-Headers")).split(", ")),
-            set(),
-        )
-        same(
-            {"ETag", "Stream-Next-Offset"}
-            - set(", ".join(exposed.get_all("Access-Control-Expose-Headers")).split(", ")),
-            set(),
-        )
+        assert {"Authorization", "Producer-Id"} - set(
+            ", ".join(allowed.get_all("Access-Control-Allow-Headers")).split(", ")
+        ) == set()
+        assert {"ETag", "Stream-Next-Offset"} - set(
+            ", ".join(exposed.get_all("Access-Control-Expose-Headers")).split(", ")
+        ) == set()
 
 
 @case
@@ -166,13 +162,13 @@ def the_three_ways_reach_one_log_and_retention_gives_410(home):
         redis("AUTH", ADMIN)
         redis("XADD", "a", "*", "name", "value")
         alice(204, "POST", "/default/log/a", JSON, " [3, [4]] ")
-        same(alice.messages("/default/log/a"), [1, {"name": "value"}, 3, [4]])
-        same((redis("XLEN", "a"), alice(200, "GET", f"/default/log/a?offset={first}").json[1:]), (4, [3, [4]]))
+        assert alice.messages("/default/log/a") == [1, {"name": "value"}, 3, [4]]
+        assert (redis("XLEN", "a"), alice(200, "GET", f"/default/log/a?offset={first}").json[1:]) == (4, [3, [4]])
         alice(204, "POST", "/default/log/a?keep=2", JSON, "5")
         alice(410, "GET", f"/default/log/a?offset={first}")
         alice.fork(201, "/default/log/b", "/default/log/a")
-        same((alice.messages("/default/log/a"), alice.messages("/default/log/b")), ([[4], 5], [[4], 5]))
-        same(node.ask("PUT", "/default/key/plain", {"value": 1}, token).status, 201)
+        assert (alice.messages("/default/log/a"), alice.messages("/default/log/b")) == ([[4], 5], [[4], 5])
+        assert node.ask("PUT", "/default/key/plain", {"value": 1}, token).status == 201
         for method in "GET", "PUT", "POST", "DELETE":
             alice(409, method, "/default/log/plain", JSON, "1")
 
@@ -190,8 +186,8 @@ def a_slow_reader_gets_every_byte_and_then_the_end(home):
             alice(204, "POST", "/t/log/a", TEXT, text)
         alice(204, "POST", "/t/log/a", {"Stream-Closed": "true"})
         found = list(stream)
-        same(b"".join(data for name, data in found if name == "data") == b"".join(texts), True)
-        same(json.loads(found[-1][1])["streamClosed"], True)
+        assert b"".join(data for name, data in found if name == "data") == b"".join(texts)
+        assert json.loads(found[-1][1])["streamClosed"] is True
 
 
 @case
@@ -207,10 +203,10 @@ def pipelined_requests_keep_their_order_around_a_long_poll(home):
                 + request("GET", path + "?offset=now&live=long-poll")
                 + request("DELETE", path, None, token)
             )
-            same((link.read().status, link.read().status, link.read().json), (201, 204, [0, 1]))
+            assert (link.read().status, link.read().status, link.read().json) == (201, 204, [0, 1])
             until(lambda: node.ask("GET", "/t/subscribers/" + key).json["count"] == 1, "the poll does not wait")
             Client(node, token)(204, "POST", path, JSON, "2")
-            same((link.read().json, link.read().status), ([2], 204))
+            assert (link.read().json, link.read().status) == ([2], 204)
 
 
 @case
@@ -221,8 +217,8 @@ def a_drain_answers_a_long_poll_and_ends_events(home):
         stream = events(Client(node).open("GET", "/t/log/a?offset=now&live=sse"))
         until(lambda: node.ask("GET", "/t/subscribers/a").json["count"] == 2, "the readers do not wait")
         node.drain()
-        same(link.read().status, 204)
-        same([data for _, data in stream if b"streamClosed" in data], [])
+        assert link.read().status == 204
+        assert [data for _, data in stream if b"streamClosed" in data] == []
 
 
 @case
@@ -236,10 +232,9 @@ def a_long_fork_is_exact_and_counts_against_its_maker(home):
         alice.fork(507, "/t/log/hers", "/t/log/source")
         alice(404, "GET", "/t/log/hers")
         bob.fork(201, "/t/log/his", "/t/log/source", {"Stream-Fork-Offset": offsets[17], "Stream-Fork-Sub-Offset": "5"})
-        same(
+        assert (
             b"".join(chunk.body for chunk in bob.chunks("/t/log/his", offsets[2]))
-            == b"".join(parts[3:18]) + parts[18][:5],
-            True,
+            == b"".join(parts[3:18]) + parts[18][:5]
         )
         bob.fork(507, "/t/log/second", "/t/log/his")
         for status, key in (201, "second"), (201, "third"), (507, "fourth"):
@@ -256,7 +251,7 @@ def a_deleted_source_is_free_however_its_last_fork_has_ended(home):
         alice(201, "PUT", "/t/log/source", JSON, '"secret"')
         alice.fork(201, "/u/log/fork", "/t/log/source")
         alice(204, "DELETE", "/t/log/source")
-        same(alice(200, "GET", "/t/key/source").json["value"]["count"], 0)
+        assert alice(200, "GET", "/t/key/source").json["value"]["count"] == 0
         alice(409, "PUT", "/t/log/source")
         alice(200, "DELETE", "/u/key/fork")
         alice(201, "PUT", "/u/log/fork")
@@ -269,7 +264,7 @@ def new_producers_end_at_the_quota(home):
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a?keep=1", JSON)
         statuses = [alice.ask("POST", "/t/log/a", producer(0, f"{number:0200}"), "1").status for number in range(100)]
-        same((statuses[0], statuses[-1]), (200, 507))
+        assert (statuses[0], statuses[-1]) == (200, 507)
 
 
 class Producing(threading.Thread):
@@ -301,7 +296,7 @@ class Producing(threading.Thread):
     def go_on(self, more):
         goal = self.count + more
         eventually(lambda: self.count >= goal or self.refusal, "the producer gets nowhere")
-        same(self.refusal, None)
+        assert self.refusal is None
 
     def end(self):
         self.is_running = False
@@ -336,8 +331,8 @@ def an_append_that_a_full_node_refuses_is_not_stored(home):
             1,
         ):
             statuses = [alice.ask("POST", "/t/log/a", fields, str(value)).status for _ in range(3)]
-            same((statuses, alice.messages("/t/log/a").count(value)), (statuses, int(min(statuses) < 300)))
-        same(507 in statuses, True)
+            assert (statuses, alice.messages("/t/log/a").count(value)) == (statuses, int(min(statuses) < 300))
+        assert 507 in statuses
 
 
 @case
@@ -361,7 +356,7 @@ def an_append_that_a_full_disk_refuses_is_not_stored(home):
                         == 200
                     ):
                         count += 1
-                same(alice(200, "GET", "/t/key/a").json["value"]["count"], count)
+                assert alice(200, "GET", "/t/key/a").json["value"]["count"] == count
             disk.free()
             shutil.rmtree(f"{disk.path}/{size}")
     finally:
@@ -372,7 +367,7 @@ def an_append_that_a_full_disk_refuses_is_not_stored(home):
 def the_description_of_the_api_says_that_a_read_may_give_events(home):
     with start(home) as node:
         read = node.ask("GET", "/openapi.json").json["paths"]["/{table}/log/{key}"]["get"]
-        same(list(read["responses"]["200"]["content"]), ["application/json", "text/event-stream"])
+        assert list(read["responses"]["200"]["content"]) == ["application/json", "text/event-stream"]
 
 
 @case
@@ -397,12 +392,12 @@ def an_entry_that_is_too_long_as_json_gets_304_or_413_and_can_be_skipped(home):
         for value in "before", bytes(1_500_000), "after":
             redis("XADD", "s", "*", "f", value)
         first = nobody(200, "GET", "/default/log/s")
-        same(first.json, [{"f": "before"}])
+        assert first.json == [{"f": "before"}]
         path = "/default/log/s?offset=" + first.headers["Stream-Next-Offset"]
         nobody(304, "GET", path, {"If-None-Match": "*"})
-        same(
-            nobody.messages("/default/log/s", nobody(413, "GET", path).headers["Stream-Next-Offset"]), [{"f": "after"}]
-        )
+        assert nobody.messages("/default/log/s", nobody(413, "GET", path).headers["Stream-Next-Offset"]) == [
+            {"f": "after"}
+        ]
 
 
 @case
@@ -412,9 +407,9 @@ def events_end_at_an_entry_that_can_never_be_sent(home):
         alice(201, "PUT", "/t/log/a", TEXT)
         with closing(alice.open("GET", "/t/log/a?offset=now&live=sse")) as reply:
             alice(204, "POST", "/t/log/a", TEXT, "\n" * 1_500_000)
-            same([name for name, _ in events(reply)], ["control"])
+            assert [name for name, _ in events(reply)] == ["control"]
         alice(413, "GET", "/t/log/a?offset=-1&live=sse")
-        same(len(alice(200, "GET", "/t/log/a").body), 1_500_000)
+        assert len(alice(200, "GET", "/t/log/a").body) == 1_500_000
 
 
 @case
@@ -429,7 +424,7 @@ def many_readers_of_long_entries_each_get_their_own(home):
         for number, reader in enumerate(readers):
             reader.send(request("GET", "/t/log/a?offset=" + offsets[number % 3]))
         for number, reader in enumerate(readers):
-            same(reader.read().body, b"%d" % (number % 3) * 1_200_000)
+            assert reader.read().body == b"%d" % (number % 3) * 1_200_000
 
 
 @case
@@ -448,7 +443,7 @@ def a_producer_doubles_and_loses_nothing_over_kills(home):
         wanted = producing.end()
         alice(204, "POST", "/t/log/a", producer(wanted[-1]), "0")
         alice(409, "POST", "/t/log/a", {**JSON, "Stream-Seq": "a"}, "0")
-        same(alice.messages("/t/log/a"), [-1] + wanted)
+        assert alice.messages("/t/log/a") == [-1] + wanted
 
 
 @case
@@ -476,15 +471,15 @@ def producers_readers_and_forks_change_nodes_in_a_cluster(home):
             stream = events(clients[1].open("GET", f"{path}?offset={offset}&live=sse"))
             for number in range(3):
                 offset = clients[number](200, "POST", path, producer(number), str(number)).headers["Stream-Next-Offset"]
-                same(clients[number - 1](200, "GET", f"{path}?offset={offset}").json, [])
+                assert clients[number - 1](200, "GET", f"{path}?offset={offset}").json == []
                 clients[number - 1](204, "POST", path, producer(number), str(number))
             clients[2](204, "POST", path, {"Stream-Closed": "true"})
-            same([message for name, data in stream if name == "data" for message in json.loads(data)], [0, 1, 2])
+            assert [message for name, data in stream if name == "data" for message in json.loads(data)] == [0, 1, 2]
             clients[2].fork(201, f"/{table}/log/fork", path)
             clients[0](204, "DELETE", path)
             clients[1](409, "PUT", path)
             clients[1](204, "POST", f"/{table}/log/fork", JSON, "3")
-            same(clients[1].messages(f"/{table}/log/fork"), [-1, 0, 1, 2, 3])
+            assert clients[1].messages(f"/{table}/log/fork") == [-1, 0, 1, 2, 3]
             clients[2](204, "DELETE", f"/{table}/log/fork")
             clients[0](201, "PUT", path, JSON)
 
@@ -493,7 +488,7 @@ def producers_readers_and_forks_change_nodes_in_a_cluster(home):
         nodes[0].kill()
         producing.go_on(30)
         wanted = producing.end()
-        same(clients[2].messages("/strong/log/a"), wanted)
+        assert clients[2].messages("/strong/log/a") == wanted
     finally:
         for node in nodes:
             node.kill()
@@ -520,7 +515,7 @@ def a_renewed_log_keeps_its_entries_although_it_expired_on_a_member_that_was_alo
         # Each node has a second to write its journal.
         time.sleep(1.5)
         other.kill()
-        same(one.redis("PERSIST", "log"), 1)
+        assert one.redis("PERSIST", "log") == 1
         time.sleep(1.5)
         one.kill()
         other.start()
@@ -530,7 +525,7 @@ def a_renewed_log_keeps_its_entries_although_it_expired_on_a_member_that_was_alo
         for node in nodes:
             node.wait_ready()
             eventually(lambda: node.redis("XLEN", "log") == 20, "the renewal does not arrive")
-            same(len(node.redis("XRANGE", "log", "-", "+")), 20)
+            assert len(node.redis("XRANGE", "log", "-", "+")) == 20
     finally:
         for node in nodes:
             node.kill()

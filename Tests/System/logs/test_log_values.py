@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 sys.path[0] += "/.."
 from cluster.logs import fill, numbers
-from harness import MEASURING, Failure, resp, until
+from harness import MEASURING, resp, until
 from harness.http1 import Connection
 from harness.members import ADMIN, Redis
 from harness.node import Node
@@ -52,7 +52,7 @@ def refusal(redis, *words):
         redis(*words)
     except resp.Refusal as error:
         return str(error)
-    raise Failure(f"{words[0]} was not refused")
+    raise AssertionError(f"{words[0]} was not refused")
 
 
 @case
@@ -74,9 +74,9 @@ def a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(place
     def check(node):
         redis = Redis(node)
         for key in keys:
-            same(numbers(redis, key), [n for n in range(21, 102) if n not in (26, 99)])
-            same((redis("XPENDING", key, "group")[0], redis("TTL", key) > 0), (3, True))
-        same((redis("DBSIZE"), sorted(redis("KEYS", "*"))), (6, keys))
+            assert numbers(redis, key) == [n for n in range(21, 102) if n not in (26, 99)]
+            assert (redis("XPENDING", key, "group")[0], redis("TTL", key) > 0) == (3, True)
+        assert (redis("DBSIZE"), sorted(redis("KEYS", "*"))) == (6, keys)
 
     for shards in [3, 1]:
         node.kill()
@@ -98,8 +98,8 @@ def however_a_log_ends_its_owner_gets_the_quota_back(place):
         fill(ada, "log", 200, 1000)
         ada("XGROUP", "CREATE", "log", "group", 0)
         keys, left = ada.left()
-        same((keys, 200_000 < whole[1] - left < 230_000), (whole[0] - 1, True))
-        same(200_000 < ada("MEMORY", "USAGE", "log") < 230_000, True)
+        assert (keys, 200_000 < whole[1] - left < 230_000) == (whole[0] - 1, True)
+        assert 200_000 < ada("MEMORY", "USAGE", "log") < 230_000
         admin.pipeline(*ending)
         until(lambda: ada.left() == whole, f"pages stay after {ending}", pause=0.05)
 
@@ -122,21 +122,21 @@ def each_record_takes_64_more_bytes_of_the_quota(place):
     node = place.node(*options)
     ada = User(node)
     eleven = [word for letter in "abcdefghijk" for word in ("k" + letter, "v")]
-    same(("quota" in refusal(ada, "MSET", *eleven), ada.left()), (True, (100, 670)))
+    assert ("quota" in refusal(ada, "MSET", *eleven), ada.left()) == (True, (100, 670))
     ada("MSET", *eleven[:20])
-    same("quota" in refusal(ada, "SET", "k", ""), True)
+    assert "quota" in refusal(ada, "SET", "k", "")
     ada("SET", "ka", "w")
     ada("DEL", "kb")
-    same(ada.left(), (91, 67))
+    assert ada.left() == (91, 67)
     node.kill()
-    same(User(place.node(*options)).left(), (91, 67))
+    assert User(place.node(*options)).left() == (91, 67)
 
 
 @case
 def a_quota_above_a_quarter_of_a_shard_gives_a_warning(place):
     for quota, warns in ("8MiB", False), ("9MiB", True):
         node = place.node("--max-memory", "64MiB", "--quota-bytes", quota, shards=2)
-        same("warn one quota can fill" in node.log(), warns)
+        assert ("warn one quota can fill" in node.log()) == warns
         node.kill()
 
 
@@ -144,10 +144,10 @@ def a_quota_above_a_quarter_of_a_shard_gives_a_warning(place):
 def a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(place):
     ada = User(place.node(*QUOTA))
     fill(ada, "log", 10, 100_000)
-    same("quota" in refusal(ada, "XADD", "log", "*", "n", f"{10:100000}"), True)
+    assert "quota" in refusal(ada, "XADD", "log", "*", "n", f"{10:100000}")
     for n in range(10, 30):
         ada("XADD", "log", "MAXLEN", 10, "*", "n", f"{n:100000}")
-    same(numbers(ada, "log"), list(range(20, 30)))
+    assert numbers(ada, "log") == list(range(20, 30))
 
 
 @case
@@ -158,10 +158,10 @@ def a_log_stops_at_the_memory_limit_and_loses_nothing(place):
             redis("XADD", "log", "*", "n", f"{count:10000}")
             count += 1
     except resp.Refusal as error:
-        same(str(error)[:3], "OOM")
-    same((300 < count < 1000, numbers(redis, "log")), (True, list(range(count))))
+        assert str(error)[:3] == "OOM"
+    assert (300 < count < 1000, numbers(redis, "log")) == (True, list(range(count)))
     redis("XTRIM", "log", "MAXLEN", 10)
-    same(redis("XLEN", "log"), 10)
+    assert redis("XLEN", "log") == 10
     until(lambda: accepts(redis), "the memory of trimmed entries does not come back", pause=0.05)
 
 
@@ -173,7 +173,7 @@ def a_log_that_is_deleted_or_overwritten_can_be_filled_again_at_once(place):
     for ending in [[("DEL", "log", *others)], [("SET", "log", 1), ("DEL", "log")]]:
         for _ in range(12):
             fill(redis, "log", 400, 10_000)
-            same(redis("XLEN", "log"), 400)
+            assert redis("XLEN", "log") == 400
             for words in ending:
                 redis(*words)
 
@@ -193,11 +193,11 @@ def eviction_takes_whole_logs_and_never_a_part(place):
         for n in range(15):
             redis("XADD", key, "*", "n", f"{n:20000}")
     left = [key for key in keys if redis("EXISTS", key)]
-    same(8 <= len(left) < 30, True)
+    assert 8 <= len(left) < 30
     for key in left:
         found = numbers(redis, key)
-        same(found, list(range(15 - len(found), 15)))
-        same(redis("XLEN", key), len(found))
+        assert found == list(range(15 - len(found), 15))
+        assert redis("XLEN", key) == len(found)
 
 
 @case
@@ -209,12 +209,12 @@ def a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
         redis("COPY", "short", target)
         redis("RENAME", target, "moved")
         redis("XADD", "moved", "*", "n", 3)
-        same((numbers(redis, "moved"), numbers(redis, "short")), ([0, 1, 2, 3], [0, 1, 2]))
+        assert (numbers(redis, "moved"), numbers(redis, "short")) == ([0, 1, 2, 3], [0, 1, 2])
     for words in [("MOVE", "long", 1)] + [
         (verb, "long", to) for verb in ["COPY", "RENAME"] for to in ["{long}1", "a", "b", "c"]
     ]:
-        same("cannot be renamed" in refusal(redis, *words), True)
-    same((redis("TYPE", "long"), numbers(redis, "long"), redis("DBSIZE")), ("stream", list(range(30)), 3))
+        assert "cannot be renamed" in refusal(redis, *words)
+    assert (redis("TYPE", "long"), numbers(redis, "long"), redis("DBSIZE")) == ("stream", list(range(30)), 3)
     for words in [
         ("GET", "long"),
         ("LPUSH", "long", 1),
@@ -222,7 +222,7 @@ def a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
         ("SORT", "long"),
         ("ZUNION", 2, "a", "long"),
     ]:
-        same(refusal(redis, *words)[:9], "WRONGTYPE")
+        assert refusal(redis, *words)[:9] == "WRONGTYPE"
 
 
 @case
@@ -231,7 +231,7 @@ def old_entries_go_although_nobody_writes(place):
     ada = User(node)
     whole = ada.left()
     for _ in range(50):
-        same(node.ask("POST", "/default/append/log?keep_for=2s", {"value": "x" * 2000}, ada.token).status, 201)
+        assert node.ask("POST", "/default/append/log?keep_for=2s", {"value": "x" * 2000}, ada.token).status == 201
     node.kill()
     ada = User(place.node(*QUOTA))
     until(lambda: ada("XLEN", "log") == 0 and whole[1] - ada.left()[1] < 1000, "old entries stay", pause=0.05)
@@ -251,19 +251,19 @@ def deleted_entries_cost_only_the_reader_who_passes_them(place):
         threads = list(pathlib.Path(f"/proc/{node.process.pid}/task").glob("*/schedstat"))
         used = lambda: sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
         before = used()
-        same(ada(*words), [])
+        assert ada(*words) == []
         return used() - before
 
     # Both ids are equally hard to find, but only the first is deleted.
     far, near = (processor_s("XCLAIM", "s", "g", "c", 0, *[number] * 1000) for number in (2, 1))
     if MEASURING and far > 3 * near + 0.03:
-        raise Failure(f"XCLAIM took {far:.2f} s for a deleted id, and {near:.2f} s for another")
+        raise AssertionError(f"XCLAIM took {far:.2f} s for a deleted id, and {near:.2f} s for another")
     ids = lambda entries: [entry[0] for entry in entries]
-    same(ids(ada("XRANGE", "s", "-", "+")), ["1-0", f"{count}-0"])
-    same(ids(ada("XREVRANGE", "s", "+", 5)), [f"{count}-0"])
-    same(ids(ada("XREAD", "STREAMS", "s", 1)[0][1]), [f"{count}-0"])
-    same(refusal(ada, "XREAD", "STREAMS", *["s"] * 1000, *[1] * 1000)[:28], "ERR too many deleted entries")
-    same(ada("XTRIM", "s", "MINID", "~", count), 1)
+    assert ids(ada("XRANGE", "s", "-", "+")) == ["1-0", f"{count}-0"]
+    assert ids(ada("XREVRANGE", "s", "+", 5)) == [f"{count}-0"]
+    assert ids(ada("XREAD", "STREAMS", "s", 1)[0][1]) == [f"{count}-0"]
+    assert refusal(ada, "XREAD", "STREAMS", *["s"] * 1000, *[1] * 1000)[:28] == "ERR too many deleted entries"
+    assert ada("XTRIM", "s", "MINID", "~", count) == 1
 
 
 @case
@@ -272,9 +272,9 @@ def a_group_that_the_quota_refuses_leaves_nothing_behind(place):
     ada("XADD", "old", "*", "f", 1)
     ada("SET", "ballast", "x" * (ada.left()[1] - 1000))
     for key in "new", "old":
-        same(refusal(ada, "XGROUP", "CREATE", key, "g" * 500, 0, "MKSTREAM")[:3], "OOM")
+        assert refusal(ada, "XGROUP", "CREATE", key, "g" * 500, 0, "MKSTREAM")[:3] == "OOM"
     info = ada("XINFO", "STREAM", "old")
-    same((ada("EXISTS", "new"), info[info.index("groups") + 1]), (0, 0))
+    assert (ada("EXISTS", "new"), info[info.index("groups") + 1]) == (0, 0)
 
 
 @case
@@ -284,10 +284,10 @@ def a_restore_that_the_quota_refuses_keeps_the_old_value(place):
     payload = ada("DUMP", "s").encode(errors="surrogateescape")
     ada("SET", "k", "old")
     ada("SET", "ballast", "x" * (ada.left()[1] - 1000))
-    same(refusal(ada, "RESTORE", "k", 0, payload, "REPLACE")[:3], "OOM")
-    same(ada("GET", "k"), "old")
+    assert refusal(ada, "RESTORE", "k", 0, payload, "REPLACE")[:3] == "OOM"
+    assert ada("GET", "k") == "old"
     ada("DEL", "ballast")
-    same((ada("RESTORE", "k", 0, payload, "REPLACE"), ada("XLEN", "k")), ("OK", 1))
+    assert (ada("RESTORE", "k", 0, payload, "REPLACE"), ada("XLEN", "k")) == ("OK", 1)
 
 
 @case(mode="memory")

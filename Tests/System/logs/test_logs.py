@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from urllib.parse import quote
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import EventReader, Socket, Stream
 from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually
@@ -62,7 +62,7 @@ class Writer(Connection):
             for _ in batch:
                 answer = self.read()
                 if answer.status != 201:
-                    raise Failure(f"an append was answered {answer}")
+                    raise AssertionError(f"an append was answered {answer}")
                 offsets.append(answer.json["offset"])
         return offsets
 
@@ -73,12 +73,12 @@ class Reader:
 
     def values(self, count):
         events = [self.next() for _ in range(count)]
-        same([event for event in events if event["event"] != "Appended"], [])
+        assert [event for event in events if event["event"] != "Appended"] == []
         return [event["value"] for event in events]
 
     def expect(self, kind, **members):
         event = self.next()
-        same({name: event.get(name) for name in ["event", *members]}, {"event": kind, **members})
+        assert {name: event.get(name) for name in ["event", *members]} == {"event": kind, **members}
         return event
 
     def backlog(self):
@@ -86,7 +86,7 @@ class Reader:
         values = []
         while (event := self.next())["event"] == "Appended":
             values.append(event["value"])
-        same(event["event"], "following")
+        assert event["event"] == "following"
         return values
 
     def by_key(self, count, ignored=("following",)):
@@ -94,7 +94,7 @@ class Reader:
         while count:
             event = self.next()
             if event["event"] not in ignored:
-                same(event["event"], "Appended")
+                assert event["event"] == "Appended"
                 found.setdefault(event["key"], []).append(event["value"])
                 count -= 1
         return found
@@ -133,7 +133,9 @@ def a_client_that_accepts_gzip_gets_the_description_of_a_large_public_log(home):
             # Around the size at which entries go to pages, and on both shards.
             for count in range(1, 13):
                 writer.append(f"t/{key}", "x" * 3000)
-                same(writer.do(200, "GET", f"/t/key/{key}", None, ["Accept-Encoding: gzip"])["value"]["count"], count)
+                assert (
+                    writer.do(200, "GET", f"/t/key/{key}", None, ["Accept-Encoding: gzip"])["value"]["count"] == count
+                )
 
 
 @case
@@ -141,16 +143,19 @@ def a_log_shows_its_size_and_offsets_but_no_entries(home):
     with start(home) as node:
         alice = Writer(node)
         offsets = alice.append("t/a/b?ttl=1h", 1, "two", {"n": 3})
-        same((offsets, all(re.fullmatch(r"\d{16}_\d{16}", offset) for offset in offsets)), (sorted(set(offsets)), True))
+        assert (offsets, all(re.fullmatch(r"\d{16}_\d{16}", offset) for offset in offsets)) == (
+            sorted(set(offsets)),
+            True,
+        )
         expiry = alice.do(200, "GET", "/t/key/a/b")["expires_at"]
         offsets += alice.append("t/a/b", None)
         record = alice.do(200, "GET", "/t/key/a/b")
-        same((record["type"], record["owner"], record["expires_at"]), ("log", "alice", expiry))
-        same(record["value"], {"count": 4, "bytes": 17, "first": ZERO, "last": offsets[3], "closed": False})
-        same(alice.do(200, "GET", "/t/store"), {"a/b": record})
-        same(alice.do(200, "POST", "/t/keys", ["a/b"]), {"a/b": record})
+        assert (record["type"], record["owner"], record["expires_at"]) == ("log", "alice", expiry)
+        assert record["value"] == {"count": 4, "bytes": 17, "first": ZERO, "last": offsets[3], "closed": False}
+        assert alice.do(200, "GET", "/t/store") == {"a/b": record}
+        assert alice.do(200, "POST", "/t/keys", ["a/b"]) == {"a/b": record}
         for word, offset in [("start", ZERO), ("end", offsets[3]), ("-1", offsets[2]), ("-9", ZERO)]:
-            same(alice.do(200, "GET", f"/t/key/a/b?from={word}"), record | {"offset": offset})
+            assert alice.do(200, "GET", f"/t/key/a/b?from={word}") == record | {"offset": offset}
 
 
 @case
@@ -179,7 +184,7 @@ def a_wrong_append_is_refused_and_adds_nothing(home):
             "subscribe/log?from=t/other:start",
         ]:
             alice.do(400, "GET", "/t/" + target)
-        same(alice.do(200, "GET", "/t/key/log")["value"]["count"], 1)
+        assert alice.do(200, "GET", "/t/key/log")["value"]["count"] == 1
         alice.do(201, "POST", "/t/append/log", one, ['If-Match: "1"'])
 
 
@@ -204,7 +209,7 @@ def a_reader_begins_where_it_asks_and_goes_on_live(home):
                 for kind in [Events, Talk]
             ]
             for reader, first in readers:
-                same(reader.backlog(), list(range(first, 600)))
+                assert reader.backlog() == list(range(first, 600))
             body = b'{"value":{\n"a":\r\n1}}'
             offset = alice.do(201, "POST", f"/t/append/{key}", body)["offset"]
             for reader, _ in readers:
@@ -222,7 +227,7 @@ def entries_of_any_length_keep_their_order(home):
                 reader.expect("following", offset=ZERO)
             alice.append(f"t/{key}", *values)
             for reader in readers + [Events(node, f"/t/subscribe/{key}?from=start")]:
-                same(reader.values(len(values)) == values, True)
+                assert reader.values(len(values)) == values
 
 
 @case
@@ -246,7 +251,7 @@ def the_id_of_any_event_resumes_64_logs_after_a_kill(home):
         Writer(node).spread(entries[640:])
         for count in [500, 1, 471]:
             last_id = read(node, count)
-    same(found, grouped(entries))
+    assert found == grouped(entries)
 
 
 @case
@@ -256,12 +261,14 @@ def a_reader_that_has_got_no_entry_yet_misses_none(home):
         alice.append("t/old", "before")
         paths = ["/t/subscribe/old", "/t/subscribe/new?from=end"]
         readers = [Events(node, path) for path in paths]
-        same([reader.backlog() for reader in readers], [[], []])
+        assert [reader.backlog() for reader in readers] == [[], []]
     with start(home) as node:
         Writer(node).spread([("t/old", 1), ("t/new", 1)])
         for path, reader in zip(paths, readers):
-            same(Events(node, path, reader.link.id).backlog(), [1])
-            same(Talk(node, f"{path}{'&' if '?' in path else '?'}lastEventId={quote(reader.link.id)}").backlog(), [1])
+            assert Events(node, path, reader.link.id).backlog() == [1]
+            assert Talk(node, f"{path}{'&' if '?' in path else '?'}lastEventId={quote(reader.link.id)}").backlog() == [
+                1
+            ]
 
 
 @case
@@ -272,7 +279,7 @@ def logs_and_keys_share_a_stream_and_each_resumes_in_its_way(home):
         alice.append("t/log", 1, 2)
         alice.do(201, "PUT", "/t/key/state", {"value": "old"})
         reader = Events(node, path)
-        same(sorted(reader.next()["event"] for _ in range(4)), ["Appended", "Updated", "following", "following"])
+        assert sorted(reader.next()["event"] for _ in range(4)) == ["Appended", "Updated", "following", "following"]
         for _ in range(2):
             alice.append("u/log", 3)
             reader.expect("Appended", table="u")
@@ -280,14 +287,14 @@ def logs_and_keys_share_a_stream_and_each_resumes_in_its_way(home):
         reader.expect("Updated")
         alice.append("t/log", 4)
         reader = Events(node, path, reader.link.id)
-        same(sorted(reader.next()["event"] for _ in range(3)), ["Appended", "following", "following"])
+        assert sorted(reader.next()["event"] for _ in range(3)) == ["Appended", "following", "following"]
     with start(home) as node:
         Writer(node).append("t/log", 5)
         reader = Events(node, path, reader.link.id)
         reader.expect("reset", key=None)
         events = [reader.next() for _ in range(5)]
-        same([event["value"] for event in events if event["event"] == "Appended"], [5])
-        same(sorted(event["key"] for event in events if event.get("initial")), ["log", "state"])
+        assert [event["value"] for event in events if event["event"] == "Appended"] == [5]
+        assert sorted(event["key"] for event in events if event.get("initial")) == ["log", "state"]
 
 
 @case
@@ -301,12 +308,12 @@ def a_slow_reader_gets_every_entry_and_costs_little_memory(home):
         alice.append("t/kk", "ready")
         until(lambda: alice.do(200, "GET", "/t/subscribers/k0")["count"] == 23, "the readers have not subscribed")
         for reader in idle + readers[:2]:
-            same([reader.next()["event"] for _ in range(3)], ["following"] * 3)
+            assert [reader.next()["event"] for _ in range(3)] == ["following"] * 3
         readers[2].next()
         alice.spread(entries)
         # Together they are 75 MB behind. With its memory for clients full, the node would close them.
         for reader in readers + idle[:2]:
-            same(reader.by_key(3000) == grouped(entries), True)
+            assert reader.by_key(3000) == grouped(entries)
 
 
 @case
@@ -318,7 +325,7 @@ def many_readers_of_one_busy_log_miss_nothing(home):
         writer = threading.Thread(target=Writer(node).append, args=["t/busy", *range(1500)])
         writer.start()
         for reader in readers[::60] + [Events(node, "/t/subscribe/busy?from=start")]:
-            same(reader.by_key(1500), {"busy": list(range(1500))})
+            assert reader.by_key(1500) == {"busy": list(range(1500))}
         writer.join()
 
 
@@ -328,14 +335,14 @@ def under_a_prefix_logs_are_listed_followed_and_replayed(home):
         alice = Writer(node)
         last = alice.append("t/room/1", 0)[0]
         reader = Events(node, "/t/subscribe?prefix=room/")
-        same(reader.expect("Updated", initial=True)["value"]["value"]["last"], last)
+        assert reader.expect("Updated", initial=True)["value"]["value"]["last"] == last
         entries = [(f"t/room/{number % 5}", "x" * 3000 * (number == 7) + str(number)) for number in range(50)]
         alice.spread(entries)
-        same(reader.by_key(50), grouped(entries))
+        assert reader.by_key(50) == grouped(entries)
         alice.append("t/room/1", "seen")
-        same(reader.values(1), ["seen"])
+        assert reader.values(1) == ["seen"]
         alice.append("t/room/9", "missed", "too")
-        same(Events(node, "/t/subscribe?prefix=room/", reader.link.id).values(2), ["missed", "too"])
+        assert Events(node, "/t/subscribe?prefix=room/", reader.link.id).values(2) == ["missed", "too"]
 
 
 @case
@@ -344,17 +351,17 @@ def retention_drops_old_entries_and_a_reader_of_them_is_told(home):
         alice = Writer(node)
         offsets = alice.append("t/count?keep=3", *range(5)) + alice.append("t/count?keep_for=1d", 5)
         shown = alice.do(200, "GET", "/t/key/count")["value"]
-        same((shown["count"], shown["first"], shown["keep"], shown["keep_for_ms"]), (3, offsets[2], 3, 86_400_000))
-        same(Events(node, "/t/subscribe/count?from=start").backlog(), [3, 4, 5])
-        same(Events(node, f"/t/subscribe/count?from={offsets[2]}").backlog(), [3, 4, 5])
+        assert (shown["count"], shown["first"], shown["keep"], shown["keep_for_ms"]) == (3, offsets[2], 3, 86_400_000)
+        assert Events(node, "/t/subscribe/count?from=start").backlog() == [3, 4, 5]
+        assert Events(node, f"/t/subscribe/count?from={offsets[2]}").backlog() == [3, 4, 5]
         reader = Events(node, f"/t/subscribe/count?from={offsets[1]}")
         reader.expect("reset", table="t", key="count", offset=offsets[2])
-        same(reader.backlog(), [3, 4, 5])
+        assert reader.backlog() == [3, 4, 5]
         alice.append("t/count?keep=0", 6)
-        same(reader.values(1), [6])
-        same(alice.do(200, "GET", "/t/key/count")["value"]["count"], 4)
+        assert reader.values(1) == [6]
+        assert alice.do(200, "GET", "/t/key/count")["value"]["count"] == 4
         alice.append("t/bytes?keep_bytes=25", *["12345678"] * 5)
-        same(alice.do(200, "GET", "/t/key/bytes")["value"]["bytes"], 20)
+        assert alice.do(200, "GET", "/t/key/bytes")["value"]["bytes"] == 20
         alice.append("t/age?keep_for=100ms", 1)
         until(lambda: alice.do(200, "GET", "/t/key/age")["value"]["count"] == 0, "an old entry stays", pause=0.05)
 
@@ -371,10 +378,10 @@ def a_reader_hears_that_its_log_is_gone_and_follows_the_next(home):
         reader.expect("Deleted")
         Events(node, "/t/subscribe/k", old_id).expect("Deleted")
         alice.append("t/k", 2)
-        same(reader.values(1), [2])
+        assert reader.values(1) == [2]
         late = Events(node, "/t/subscribe/k", old_id)
         late.expect("reset", key="k")
-        same(late.backlog(), [2])
+        assert late.backlog() == [2]
         alice.do(201, "PUT", "/t/key/k", {"value": "plain"})
         reader.expect("Updated")
         alice.do(200, "DELETE", "/t/key/k")
@@ -401,7 +408,7 @@ def a_reader_gets_the_later_entries_of_a_log_that_is_renamed_over_its_own(home):
         for number, source in enumerate(sources):
             redis("RENAME", source, "k")
             reader.expect("reset", key="k")
-            same(reader.values(1), [number])
+            assert reader.values(1) == [number]
 
 
 @case
@@ -414,34 +421,34 @@ def after_reset_a_reader_gets_no_entry_before_its_offset(home):
             unknown = offsets[seen][:-1] + "7"
             reader = Events(node, f"/t/subscribe/k?from={unknown}")
             reader.expect("reset", key="k", offset=unknown)
-            same(reader.backlog(), values[seen + 1 :])
-            same(alice.do(200, "GET", f"/t/key/k?from={unknown}")["offset"], unknown)
+            assert reader.backlog() == values[seen + 1 :]
+            assert alice.do(200, "GET", f"/t/key/k?from={unknown}")["offset"] == unknown
         from_future = Events(node, "/t/subscribe/k?from=" + "9" * 16 + "_" + "9" * 16)
         from_future.expect("reset", offset=offsets[-1])
         from_future.expect("following")
         alice.append("t/k", "new")
-        same([reader.values(1), from_future.values(1)], [["new"], ["new"]])
+        assert [reader.values(1), from_future.values(1)] == [["new"], ["new"]]
 
 
 @case
 def one_websocket_appends_and_follows_many_logs(home):
     with start(home) as node:
-        same(Talk(node).ask("append", key="a", value=1)["status"], 401)
+        assert Talk(node).ask("append", key="a", value=1)["status"] == 401
         talk = Talk(node, token=Writer(node).own)
         answers = [
             talk.ask("append", key=key, value=number, keep=5, keepFor="1h", ttl="1h")
             for number in range(8)
             for key in "abcd"
         ]
-        same({answer["status"] for answer in answers}, {201})
+        assert {answer["status"] for answer in answers} == {201}
         for members in [{"keep": "x"}, {"keepBytes": -1}, {"from": "start"}]:
-            same(talk.ask("append", key="a", value=1, **members)["status"], 400)
+            assert talk.ask("append", key="a", value=1, **members)["status"] == 400
         for members in [{"prefix": "a", "from": "start"}, {"keys": ["a", "b"], "from": ZERO}, {"key": "a", "from": 1}]:
-            same(talk.ask("subscribe", **members)["status"], 400)
+            assert talk.ask("subscribe", **members)["status"] == 400
         talk.ask("subscribe", key="a", **{"from": answers[-8]["offset"]})
-        same(talk.backlog(), [7])
+        assert talk.backlog() == [7]
         talk.ask("subscribe", keys=["b", "c"], **{"from": -2})
-        same(talk.by_key(4), {"b": [6, 7], "c": [6, 7]})
+        assert talk.by_key(4) == {"b": [6, 7], "c": [6, 7]}
         talk.expect("following")
         talk.ask("subscribe", prefix="a", initial=False)
         talk.ask("unsubscribe", key="b")
@@ -458,19 +465,19 @@ def a_repeated_idempotency_key_appends_nothing(home):
         Writer(node, "admin").do(200, "PUT", "/t", {"write": "authenticated"})
         for log in ["t/a", "t/b", "t/c", "u/a"]:
             offset, is_replay = alice.append_once(log, 1, "k", headers=["If-None-Match: *"])
-            same(is_replay, False)
-            same(alice.append_once(log, 1, "k", headers=["If-None-Match: *"]), (offset, True))
+            assert is_replay is False
+            assert alice.append_once(log, 1, "k", headers=["If-None-Match: *"]) == (offset, True)
             alice.append_once(log, 2, "k", 409)
-        same(bob.append_once("t/a", 2, "k")[1], False)
+        assert bob.append_once("t/a", 2, "k")[1] is False
         bob.append_once("u/a", 1, "k", 401)
         alice.append_once("t/a", 3, "k" * 255)
         for key in ["", "k" * 256]:
             alice.append_once("t/a", 4, key, 400)
         alice.append_once("t/a", 4, "refused", 412, ["If-None-Match: *"])
-        same(alice.append_once("t/a", 4, "refused")[1], False)
-        same(Events(node, "/t/subscribe/a?from=start").backlog(), [1, 2, 3, 4])
+        assert alice.append_once("t/a", 4, "refused")[1] is False
+        assert Events(node, "/t/subscribe/a?from=start").backlog() == [1, 2, 3, 4]
         alice.do(200, "DELETE", "/t/key/a")
-        same(alice.append_once("t/a", 1, "k")[1], True)
+        assert alice.append_once("t/a", 1, "k")[1] is True
         alice.do(404, "GET", "/t/key/a")
 
 
@@ -486,10 +493,10 @@ def an_idempotency_key_lasts_five_minutes_through_a_trim_and_a_crash(home):
     with start(home, "--test-routes", shards=3) as node:
         node.advance_clock(200)
         alice = Writer(node)
-        same(alice.append_once("t/a", "x", "k"), (first["a"], True))
-        same(alice.append_once("t/b", "x" * 50_000, "k"), (first["b"], True))
+        assert alice.append_once("t/a", "x", "k") == (first["a"], True)
+        assert alice.append_once("t/b", "x" * 50_000, "k") == (first["b"], True)
         node.advance_clock(101)
-        same(Writer(node).append_once("t/a", "other", "k")[1], False)
+        assert Writer(node).append_once("t/a", "other", "k")[1] is False
 
 
 @case
@@ -502,8 +509,8 @@ def idempotency_keys_count_against_the_quota_until_they_expire(home):
             ).status
 
         alice = Writer(node)
-        same({append(alice, key) for key in range(400)}, {201, 507})
-        same(alice.append_once("t/k", 1, 0)[1], True)
+        assert {append(alice, key) for key in range(400)} == {201, 507}
+        assert alice.append_once("t/k", 1, 0)[1] is True
         node.advance_clock(301)
         alice = Writer(node)
         for key in range(400, 600):
@@ -517,7 +524,7 @@ def only_those_who_may_read_a_log_get_its_entries(home):
         Writer(node, "admin").do(200, "PUT", "/t", {"read": "owner"})
         keys = [f"k{number}" for number in range(4)]
         early = Events(node, "/t/subscribe?from=start&key=mine&key=" + "&key=".join(keys), token=bob.own)
-        same({early.next()["event"] for _ in range(5)}, {"following"})
+        assert {early.next()["event"] for _ in range(5)} == {"following"}
         under = Events(node, "/t/subscribe", token=bob.own)
         talk = Talk(node, token=bob.own)
         for key in keys:
@@ -526,12 +533,12 @@ def only_those_who_may_read_a_log_get_its_entries(home):
             bob.do(403, "GET", f"/t/key/{key}?from=start")
             bob.expect(401, "GET", f"/t/subscribe/{key}?from=start")
             talk.ask("subscribe", key=key, **{"from": "start"})
-            same(Events(node, f"/t/subscribe/{key}?from=-2", token=alice.own).values(1), ["secret"])
+            assert Events(node, f"/t/subscribe/{key}?from=-2", token=alice.own).values(1) == ["secret"]
         talk.ask("subscribe", key="mine", **{"from": "start"})
         talk.expect("following", key="mine")
         bob.append("t/mine", "his")
         for reader in [early, under, talk]:
-            same(reader.values(1), ["his"])
+            assert reader.values(1) == ["his"]
 
 
 @case
@@ -544,12 +551,16 @@ def entries_of_redis_are_objects(home):
         reader = Events(node, "/default/subscribe/jobs?from=start")
         reader.expect("following")
         ids = [redis("XADD", "jobs", "*", "n", number, "text", 'a\n"b"') for number in range(3)]
-        same(reader.values(3), [{"n": str(number), "text": 'a\n"b"'} for number in range(3)])
+        assert reader.values(3) == [{"n": str(number), "text": 'a\n"b"'} for number in range(3)]
         redis("XDEL", "jobs", ids[2])
         redis("EXPIRE", "jobs", 1000)
         redis("XADD", "jobs", "*", "n", "last")
-        same(reader.values(1), [{"n": "last"}])
-        same([value["n"] for value in Events(node, "/default/subscribe/jobs?from=start").backlog()], ["0", "1", "last"])
+        assert reader.values(1) == [{"n": "last"}]
+        assert [value["n"] for value in Events(node, "/default/subscribe/jobs?from=start").backlog()] == [
+            "0",
+            "1",
+            "last",
+        ]
 
 
 @case
@@ -558,13 +569,14 @@ def a_closed_log_says_so_after_its_last_entry(home):
         alice = Writer(node)
         offset = alice.append("t/answer", "one\ntwo")[0]
         reader, raw = [Events(node, "/t/subscribe/answer?from=start" + form) for form in ["", "&raw=true&event=token"]]
-        same(
-            (reader.backlog(), raw.link.message(), raw.link.message()[0]),
-            (["one\ntwo"], ("token", "one\ntwo"), "following"),
+        assert (reader.backlog(), raw.link.message(), raw.link.message()[0]) == (
+            ["one\ntwo"],
+            ("token", "one\ntwo"),
+            "following",
         )
         offset = alice.append("t/answer", {"value": 3})[0]
         alice.expect(204, "POST", "/t/log/answer", None, alice.own, ["Stream-Closed: true", "Content-Length: 0"])
-        same((raw.link.message(), raw.link.message()[0]), (("token", '{"value":3}'), "closed"))
+        assert (raw.link.message(), raw.link.message()[0]) == (("token", '{"value":3}'), "closed")
         reader.expect("Appended")
         reader.expect("Closed", offset=offset)
         Events(node, "/t/subscribe/answer", reader.link.id).expect("Closed", offset=offset)
@@ -591,9 +603,9 @@ def a_long_log_streams_over_http2(home):
         ) as curl:
             reader = Reader(EventReader(line[:-1] for line in curl.stdout))
             try:
-                same(reader.backlog() == values[:1000], True)
+                assert reader.backlog() == values[:1000]
                 alice.append("t/k", *values[1000:])
-                same(reader.values(500) == values[1000:], True)
+                assert reader.values(500) == values[1000:]
             finally:
                 curl.kill()
 
@@ -622,12 +634,12 @@ def in_a_cluster_all_nodes_append_and_an_id_resumes_on_any(home):
                 # The reader leaves the node that wrote before the next one can have the entries.
                 for node, part in [(nodes[turn % 3], values[:30]), (nodes[(turn + 1) % 3], values[30:])]:
                     reader = Events(node, path, last_id)
-                    same(reader.by_key(len(part)) == {"k": part}, True)
+                    assert reader.by_key(len(part)) == {"k": part}
                     last_id = reader.link.id
                     reader.link.close()
-            same(entries, sorted(entries))
+            assert entries == sorted(entries)
             for reader in [steady, under]:
-                same([(event["offset"], event["value"]) for event in (reader.next() for _ in entries)] == entries, True)
+                assert [(event["offset"], event["value"]) for event in (reader.next() for _ in entries)] == entries
 
 
 main()

@@ -33,7 +33,7 @@ def send(scene, requests, token=None):
     """As one pipeline, so that their events meet in a round."""
     http = Connection(scene.node)
     http.send(b"".join(request(*one, token or scene.alice) for one in requests))
-    same({http.read().status for _ in requests} - {200, 201, 202}, set())
+    assert {http.read().status for _ in requests} - {200, 201, 202} == set()
     http.close()
 
 
@@ -62,12 +62,12 @@ def entries(reader, count):
 
 def hear(readers, values):
     for reader in readers:
-        same([entry["value"] for entry in entries(reader, len(values))], values)
+        assert [entry["value"] for entry in entries(reader, len(values))] == values
 
 
 def subscribed(node):
     socket = Socket(node)
-    same(socket("subscribe", table="t", key="log", **{"from": "end"}), 200)
+    assert socket("subscribe", table="t", key="log", **{"from": "end"}) == 200
     return following(socket)
 
 
@@ -113,11 +113,11 @@ def each_kind_gets_its_own_ids(scene, shards):
         values = fresh(count)
         send(scene, appends(values[:10]) + others + appends(values[10:]))
         for reader in raw:
-            same([reader.message()[1] for _ in values], values)
+            assert [reader.message()[1] for _ in values] == values
         for reader, path, shape in readers:
             got = entries(reader, count)
-            same([entry["value"] for entry in got], values)
-            same([entry["id"] for entry in got if not re.fullmatch(shape, entry["id"])], [])
+            assert [entry["value"] for entry in got] == values
+            assert [entry["id"] for entry in got if not re.fullmatch(shape, entry["id"])] == []
             if path and count > 1:
                 resumed = Stream(node, path, last_id=got[count // 2 - 1]["id"])
                 hear([resumed], values[count // 2 :])
@@ -126,7 +126,7 @@ def each_kind_gets_its_own_ids(scene, shards):
     second, third = (
         {reader.id for reader, path, _ in readers if path and path.endswith(key)} for key in ("second", "third")
     )
-    same(second & third, set())
+    assert second & third == set()
 
 
 for count_ in 1, 3:
@@ -183,8 +183,8 @@ def messages_a_deletion_and_a_replacement_keep_their_places_among_entries(scene)
         heard = [
             [{**(event := reader.event()), "id": event.get("id") or reader.id} for _ in names] for reader in readers
         ]
-        same([event["event"] for event in heard[0]], names)
-        same(heard, [heard[0]] * len(readers))
+        assert [event["event"] for event in heard[0]] == names
+        assert heard == [heard[0]] * len(readers)
 
 
 @case
@@ -210,7 +210,7 @@ def the_unsent_entries_of_many_readers_are_in_memory_once(scene):
         hear([first, last], append(scene, 20, 1000))
     # Each of them is a megabyte behind.
     grown = memory(scene) - before
-    same(grown < len(stopped) * 400_000 or grown, True)
+    assert (grown < len(stopped) * 400_000 or grown) is True
 
 
 @case
@@ -222,16 +222,16 @@ def each_kind_of_reader_gets_pages_with_its_own_ids(scene):
     both = following(Stream(node, "/t/subscribe?key=log&key=second"), 2)
     sockets = [subscribed(node) for _ in range(COPIES)]
     for values in fresh(1, 2000), fresh(300), fresh(20, 5000) + fresh(2, 20_000) + fresh(20):
-        same(node.ask("POST", "/t/log/log", values, scene.alice).status, 204)
+        assert node.ask("POST", "/t/log/log", values, scene.alice).status == 204
         # The first reader has a form, so its bytes are made for it alone.
         heard = [entries(reader, len(values)) for reader in alike]
-        same([entry["value"] for entry in heard[0]], values)
-        same(heard, [heard[0]] * len(alike))
-        same({entry["id"].count("~") for entry in entries(both, len(values))}, {2})
+        assert [entry["value"] for entry in heard[0]] == values
+        assert heard == [heard[0]] * len(alike)
+        assert {entry["id"].count("~") for entry in entries(both, len(values))} == {2}
         for socket in sockets:
             got = entries(socket, len(values))
-            same([entry["value"] for entry in got], values)
-            same("~" in got[-1]["id"], False)
+            assert [entry["value"] for entry in got] == values
+            assert "~" not in got[-1]["id"]
 
 
 @case
@@ -243,7 +243,7 @@ def pages_of_readers_at_nearby_offsets_are_in_memory_once_and_then_gone(scene):
     pairs = [stalled(node, f"/t/subscribe/log?from={offset}") for offset in offsets[:40]]
     hear([Stream(node, WHOLE)], values)
     grown = memory(scene) - before
-    same(64_000 < grown < 2 * len(pairs) * 25_000 or grown, True)
+    assert (64_000 < grown < 2 * len(pairs) * 25_000 or grown) is True
     for place, pair in enumerate(pairs):
         hear(pair, values[place + 1 :])
         for reader in pair:
@@ -266,11 +266,11 @@ def unsent_pages_bring_back_no_entry_that_is_gone(scene):
 
     fill()
     check()
-    same(redis("XDEL", "log", *range(10, 401, 10)), 40)
+    assert redis("XDEL", "log", *range(10, 401, 10)) == 40
     check()
-    same(redis("XTRIM", "log", "MAXLEN", 260), 100)
+    assert redis("XTRIM", "log", "MAXLEN", 260) == 100
     check()
-    same(redis("DEL", "log"), 1)
+    assert redis("DEL", "log") == 1
     fill()
     check()
 
@@ -300,7 +300,7 @@ def a_reader_that_loses_its_right_gets_no_further_pages(scene):
     scene.rules("t", read="owner")
     hear([owner], values[1:100])
     # The owner's unsent pages now follow those of the other reader, which gets only what it had.
-    same(any(other.receive() == 1008 for _ in range(400)), True)
+    assert any(other.receive() == 1008 for _ in range(400))
     hear([owner], values[100:])
 
 
@@ -314,12 +314,12 @@ def over_tls_a_reader_gets_its_waiting_entries_in_one_record(scene):
     kinds = (Stream, LOG), (Socket, LOG), (Stream, LOG + "&event=entry")
     readers = [following(kind(secure, path=path)) for kind, path in kinds * COPIES]
     # The entries of one write wait together, however busy the machine is.
-    same(node.ask("POST", "/t/log/log", fresh(16), scene.alice).status, 204)
+    assert node.ask("POST", "/t/log/log", fresh(16), scene.alice).status == 204
     for reader in readers:
         # OpenSSL returns at most one record for each read.
         while b"Appended" not in (record := reader.socket.recv(1 << 16)):
-            same(len(record) > 0, True)
-        same(record.count(b"Appended"), 16)
+            assert len(record) > 0
+        assert record.count(b"Appended") == 16
 
 
 main(Scene)

@@ -39,7 +39,7 @@ def start(home, *options):
 
 
 def write(node, key, value=1):
-    same(node.ask("PUT", f"/orders/key/{key}", {"value": value}, BACKEND).status, 201)
+    assert node.ask("PUT", f"/orders/key/{key}", {"value": value}, BACKEND).status == 201
 
 
 def customer(name, seconds=3600):
@@ -75,10 +75,10 @@ def a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
     with start(home) as node:
         token = customer("51")
         # This is how the console asks for local mode.
-        same(node.ask("POST", "/auth/admin", {}).status, 400)
+        assert node.ask("POST", "/auth/admin", {}).status == 400
         for _ in range(3):
             answer = node.ask("GET", f"/subscribe?topic=orders/51/*&topic=orders/52/*&access_token={token}")
-            same(answer.json["error"], NOT_IN_READ_LIST + " (topic orders/52/*)")
+            assert answer.json["error"] == NOT_IN_READ_LIST + " (topic orders/52/*)"
         row = (
             "refused",
             "app:51",
@@ -92,14 +92,18 @@ def a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
             "GET /subscribe",
         )
         for query in ["", "user=51", "user=app:51", "topic=orders/52/7", "topic=orders/5*", "topic=orders&user=51"]:
-            same(activity(node, query, "kind user address topic status reason count read write request"), [row])
+            assert activity(node, query, "kind user address topic status reason count read write request") == [row]
         for query in ["user=5", "topic=orders/51/7", "topic=order", "topic=orders&user=52"]:
-            same(activity(node, query), [])
+            assert activity(node, query) == []
         for typo in ["/subscribe?topic=orders/51/*?access_token=", "/orders/subscribe/a&access_token="]:
-            same(node.ask("GET", typo + token).status, 401)
-        same(token[:20] in node.ask("GET", "/admin/activity", token=ADMIN).body.decode(), False)
-        same([node.ask("GET", "/admin/activity", token=one).status for one in (None, token, BACKEND)], [401, 403, 403])
-        same(node.ask("GET", "/admin/activity?limit=0", token=ADMIN).status, 400)
+            assert node.ask("GET", typo + token).status == 401
+        assert token[:20] not in node.ask("GET", "/admin/activity", token=ADMIN).body.decode()
+        assert [node.ask("GET", "/admin/activity", token=one).status for one in (None, token, BACKEND)] == [
+            401,
+            403,
+            403,
+        ]
+        assert node.ask("GET", "/admin/activity?limit=0", token=ADMIN).status == 400
 
 
 @case
@@ -108,22 +112,21 @@ def a_refused_token_names_its_user_only_if_its_signature_is_good(home):
         path = "/subscribe?topic=orders/51/*"
         expired = granted("a+b@shop", exp=1_700_000_000, read=["orders/51/*"])
         reason = "The token expired at 2023-11-14T22:13:20.000Z"
-        same(node.ask("GET", path, token=expired).json["error"], reason)
+        assert node.ask("GET", path, token=expired).json["error"] == reason
         Socket(node, path=f"/ws?access_token={expired}")
-        same(Socket(node)("auth", token=expired), 401)
-        same(
-            activity(node, "user=a%2Bb@shop", "request reason read"),
-            [(sent, reason, ["orders/51/*"]) for sent in ["ws:auth", "GET /ws", "GET /subscribe"]],
-        )
+        assert Socket(node)("auth", token=expired) == 401
+        assert activity(node, "user=a%2Bb@shop", "request reason read") == [
+            (sent, reason, ["orders/51/*"]) for sent in ["ws:auth", "GET /ws", "GET /subscribe"]
+        ]
         node.ask("GET", path, token=granted("52", nbf=4_000_000_000))
-        same(activity(node, "user=52"), [("refused", "app:52", "orders/51/*", 401)])
+        assert activity(node, "user=52") == [("refused", "app:52", "orders/51/*", 401)]
         node.ask("GET", path, token=customer("53").rpartition(".")[0] + "." + expired.rpartition(".")[2])
-        same(activity(node, "user=53"), [])
-        same((None, None) in activity(node, "topic=orders/51/1", "user read"), True)
+        assert activity(node, "user=53") == []
+        assert (None, None) in activity(node, "topic=orders/51/1", "user read")
         login = Connection(node).token("alice", SECRET)
         node.advance_clock(7200)
         node.ask("GET", path, token=login)
-        same(activity(node, "user=alice"), [("refused", "alice", "orders/51/*", 401)])
+        assert activity(node, "user=alice") == [("refused", "alice", "orders/51/*", 401)]
 
 
 @case
@@ -132,19 +135,19 @@ def refusals_from_any_shard_keep_their_user_and_key(home):
         http, socket = Connection(node), Socket(node, customer("ws"))
         http.send(b"".join(request("PUT", f"/orders/key/{key}", {"value": SECRET}, customer(key)) for key in KEYS))
         for key in KEYS:
-            same(http.read().json["error"].endswith(f"(topic orders/{key})"), True)
-            same(socket.reply("get", table="orders", key=key)["error"], f"{NOT_IN_READ_LIST} (topic orders/{key})")
-            same(
-                sorted(activity(node, f"topic=orders/{key}", "user status read")),
-                [(f"app:{key}", 403, [f"orders/{key}/*"]), ("app:ws", 403, ["orders/ws/*"])],
-            )
-        same(socket("subscribe", table="orders", keys=["ws/1", "ключ"]), 403)
-        same(activity(node, "user=ws&limit=1", "topic request"), [("orders/ключ", "ws:subscribe")])
+            assert http.read().json["error"].endswith(f"(topic orders/{key})")
+            assert socket.reply("get", table="orders", key=key)["error"] == f"{NOT_IN_READ_LIST} (topic orders/{key})"
+            assert sorted(activity(node, f"topic=orders/{key}", "user status read")) == [
+                (f"app:{key}", 403, [f"orders/{key}/*"]),
+                ("app:ws", 403, ["orders/ws/*"]),
+            ]
+        assert socket("subscribe", table="orders", keys=["ws/1", "ключ"]) == 403
+        assert activity(node, "user=ws&limit=1", "topic request") == [("orders/ключ", "ws:subscribe")]
         http.expect(400, "PUT", "/orders/key/k", {SECRET: 1}, BACKEND)
         http.expect(400, "GET", f"/orders/key/k?{SECRET}=1", token=BACKEND)
         http.expect(404, "DELETE", "/orders/key/absent", token=BACKEND)
-        same(activity(node, "user=shop", "status"), [(400,), (400,)])
-        same(SECRET in node.ask("GET", "/admin/activity", token=ADMIN).body.decode(), False)
+        assert activity(node, "user=shop", "status") == [(400,), (400,)]
+        assert SECRET not in node.ask("GET", "/admin/activity", token=ADMIN).body.decode()
 
 
 @case
@@ -155,14 +158,14 @@ def a_shared_connection_blames_no_earlier_user(home):
         for key in KEYS:
             for method, path, body in [("POST", "/orders/store", {key: 1}), ("GET", f"/orders/log/{key}", None)]:
                 error = http.expect(403, method, path, body, customer(key)).json["error"]
-                same((error.endswith(f"(topic orders/{key})"), error.count("(topic")), (True, 1))
-            same(activity(node, f"user={key}", "topic"), [(f"orders/{key}",)] * 2)
+                assert (error.endswith(f"(topic orders/{key})"), error.count("(topic")) == (True, 1)
+            assert activity(node, f"user={key}", "topic") == [(f"orders/{key}",)] * 2
         http.expect(403, "PUT", "/file/x/y", b"text", customer("bob"))
-        same(activity(node, "user=bob", "request"), [("PUT /file/x/y",)])
+        assert activity(node, "user=bob", "request") == [("PUT /file/x/y",)]
         http.expect(401, "POST", "/auth/admin", {"secret": "a wrong password"})
         http.expect(403, "GET", "/ws", headers=["Origin: x (topic orders/alice/1)", *UPGRADE])
         http.expect(413, "PUT", "/orders/key/long", headers=["Content-Length: 999999999"])
-        same((activity(node, "user=alice"), activity(node, "topic=orders/alice/*")), ([], []))
+        assert (activity(node, "user=alice"), activity(node, "topic=orders/alice/*")) == ([], [])
 
 
 @case
@@ -172,19 +175,18 @@ def a_stream_shows_its_age_its_last_event_and_its_token(home):
         stream = Stream(node, "/subscribe?topic=orders/51/*", granted("51", exp=expiry, read=["orders/51/*"]))
         other = Stream(node, "/subscribe?topic=orders/52/7", customer("52"))
         write(node, "15/1")
-        same(
-            connections(node, "user=51", "topics last_event token_expires read"),
-            [(["orders/51/*"], None, expiry * 1000, ["orders/51/*"])],
-        )
-        same(connections(node, "topic=orders/15/1"), [])
-        same(connections(node, "topic=orders/51/1"), [("app:51", ["orders/51/*"])])
-        same(connections(node, "topic=orders/52*"), [("app:52", ["orders/52/7"])])
+        assert connections(node, "user=51", "topics last_event token_expires read") == [
+            (["orders/51/*"], None, expiry * 1000, ["orders/51/*"])
+        ]
+        assert connections(node, "topic=orders/15/1") == []
+        assert connections(node, "topic=orders/51/1") == [("app:51", ["orders/51/*"])]
+        assert connections(node, "topic=orders/52*") == [("app:52", ["orders/52/7"])]
         node.advance_clock(10)
         before = node.now() - 1
         write(node, "51/1")
-        same(stream.next(), ("Updated", "51/1"))
+        assert stream.next() == ("Updated", "51/1")
         [(age_ms, last_event)] = connections(node, "user=51", "age_ms last_event")
-        same((age_ms >= 10_000, before <= last_event / 1000 <= node.now() + 1), (True, True))
+        assert (age_ms >= 10_000, before <= last_event / 1000 <= node.now() + 1) == (True, True)
         other.close()
 
 
@@ -196,17 +198,14 @@ def a_stream_that_the_node_ends_is_recorded_once(home):
             path = f"/subscribe?topic=orders/{user}/*"
             streams += [Stream(node, path, customer(user, seconds)), Socket(node, customer(user, seconds), path)]
         Stream(node, "/subscribe?topic=orders/leaves/*", customer("leaves")).close()
-        same(node.ask("POST", "/token/revoke", {"sub": "revoked"}, ADMIN).status, 200)
+        assert node.ask("POST", "/token/revoke", {"sub": "revoked"}, ADMIN).status == 200
         until(lambda: activity(node, names="count") == [(2,)], "the revocation is missing", node)
         node.advance_clock(601)
         until(lambda: not connections(node, "topic=orders"), "a stream is open", node)
-        same(
-            activity(node, names="kind topic count reason"),
-            [
-                ("ended", "orders/expires/*", 2, "The token expired, and the client had not renewed it"),
-                ("ended", "orders/revoked/*", 2, "The token was revoked, or its login has ended"),
-            ],
-        )
+        assert activity(node, names="kind topic count reason") == [
+            ("ended", "orders/expires/*", 2, "The token expired, and the client had not renewed it"),
+            ("ended", "orders/revoked/*", 2, "The token was revoked, or its login has ended"),
+        ]
 
 
 @case
@@ -219,13 +218,10 @@ def a_slow_listener_lags_and_is_then_ended(home):
             return len(activity(node)) == 2
 
         until(is_ended, "the listener is not ended", node)
-        same(
-            [
-                (kind, topic, "too slow" in reason)
-                for kind, topic, reason in activity(node, "user=51", "kind topic reason")
-            ],
-            [("ended", "orders/51/*", True), ("lagged", "orders/51/*", True)],
-        )
+        assert [
+            (kind, topic, "too slow" in reason)
+            for kind, topic, reason in activity(node, "user=51", "kind topic reason")
+        ] == [("ended", "orders/51/*", True), ("lagged", "orders/51/*", True)]
         stream.close()
 
 
@@ -237,31 +233,28 @@ def a_stream_that_is_told_to_come_back_later_is_a_refusal(home):
             Stream(node, "/subscribe?topic=orders/51/*", customer("51"), ["X-Forwarded-For: 203.0.113.9"]).close()
             return activity(node, names="user address topic status")
 
-        same(until(is_refused, "no stream is refused", node), [("app:51", "203.0.113.9", "orders/51/*", 429)])
+        assert until(is_refused, "no stream is refused", node) == [("app:51", "203.0.113.9", "orders/51/*", 429)]
 
 
 @case
 def a_page_of_a_wrong_origin_is_recorded_and_logged_once_a_minute(home):
     with start(home) as node:
         path, wrong = "/subscribe?topic=orders/51/*", "Origin: https://www.shop.example"
-        same(Stream(node, path, customer("51"), [f"Origin: {SHOP}"]).answer.headers["timing-allow-origin"], SHOP)
+        assert Stream(node, path, customer("51"), [f"Origin: {SHOP}"]).answer.headers["timing-allow-origin"] == SHOP
         node.ask("GET", "/needletail.js", headers=["Origin: https://proxy.example", "Sec-Fetch-Site: same-origin"])
-        same(activity(node), [])
-        same("timing-allow-origin" in Stream(node, path, customer("51"), [wrong]).answer.headers, False)
+        assert activity(node) == []
+        assert "timing-allow-origin" not in Stream(node, path, customer("51"), [wrong]).answer.headers
         for _ in range(5):
             node.ask("OPTIONS", path, headers=[wrong, "Access-Control-Request-Method: GET"])
-        same(node.ask("GET", channels.PATH, headers=[wrong, *UPGRADE]).status, 403)
+        assert node.ask("GET", channels.PATH, headers=[wrong, *UPGRADE]).status == 403
         reason = "A page of the origin https://www.shop.example may not connect: add it to --cors-origin"
-        same(
-            set(activity(node, names="user topic status count reason")),
-            {
-                ("app:51", "orders/51/*", None, 1, reason),
-                (None, "orders/51/*", None, 5, reason),
-                (None, None, 403, 1, reason),
-            },
-        )
+        assert set(activity(node, names="user topic status count reason")) == {
+            ("app:51", "orders/51/*", None, 1, reason),
+            (None, "orders/51/*", None, 5, reason),
+            (None, None, 403, 1, reason),
+        }
         # A new minute may begin meanwhile.
-        same(node.log().count("warn origin refused origin=https://www.shop.example") in (1, 2), True)
+        assert node.log().count("warn origin refused origin=https://www.shop.example") in (1, 2)
 
 
 @case
@@ -270,9 +263,9 @@ def pusher_and_redis_clients_are_found_too(home):
         client = channels.Client(node)
         client.sign_in("51")
         client.join("private-orders.51")
-        same(client.refusal({"channel": "private-orders.52", "auth": "wrong"}), 401)
-        same(activity(node, "user=51"), [("refused", "pusher:51", "pusher/private-orders.52", 401)])
-        same(connections(node, "topic=pusher/private-orders.51", "user"), [("pusher:51",)])
+        assert client.refusal({"channel": "private-orders.52", "auth": "wrong"}) == 401
+        assert activity(node, "user=51") == [("refused", "pusher:51", "pusher/private-orders.52", 401)]
+        assert connections(node, "topic=pusher/private-orders.51", "user") == [("pusher:51",)]
         Connection(node).token("alice", SECRET)
         redis = Redis(node)
         redis("AUTH", "alice", SECRET)
@@ -280,7 +273,7 @@ def pusher_and_redis_clients_are_found_too(home):
             with suppress(Refusal):
                 redis("SET", key, SECRET)
         [(command, reason, count)] = activity(node, "user=alice", "request reason count")
-        same((command, reason.split()[0], count), ("SET", "NOPERM", len(KEYS)))
+        assert (command, reason.split()[0], count) == ("SET", "NOPERM", len(KEYS))
 
 
 @case
@@ -300,14 +293,14 @@ def a_flood_of_refusals_pushes_out_no_other_row(home):
                         request("GET", f"/subscribe?topic=orders/{batch}-{one}", token=token) for one in range(100)
                     )
                 )
-                same({http.read().status for _ in range(100)}, {status})
+                assert {http.read().status for _ in range(100)} == {status}
             counts = [
                 count
                 for of, count, topic in activity(node, names="status count topic")
                 if of == status and "*" not in (topic or "")
             ]
-            same((len(counts), sum(counts)), (7, 100_000))
-        same((len(before), before <= set(activity(node))), (4, True))
+            assert (len(counts), sum(counts)) == (7, 100_000)
+        assert (len(before), before <= set(activity(node))) == (4, True)
 
 
 @case
@@ -322,14 +315,14 @@ def the_log_level_changes_while_the_node_runs(home):
                 http.expect(403, "GET", "/subscribe?topic=orders/52/*", token=customer("51"))
             return node.log()[before:].count("(topic orders/52/*)")
 
-        same((admin("CONFIG", "GET", "loglevel")[1], logged()), ("info", 0))
+        assert (admin("CONFIG", "GET", "loglevel")[1], logged()) == ("info", 0)
         admin("CONFIG", "SET", "loglevel", "debug")
         until(lambda: logged() == len(clients), "an open connection is not logged", node)
         with suppress(Refusal):
             admin("CONFIG", "SET", "loglevel", "loud")
-        same(admin("CONFIG", "GET", "loglevel")[1], "debug")
+        assert admin("CONFIG", "GET", "loglevel")[1] == "debug"
         admin("CONFIG", "SET", "loglevel", "warning")
-        same((admin("CONFIG", "GET", "loglevel")[1], logged()), ("warn", 0))
+        assert (admin("CONFIG", "GET", "loglevel")[1], logged()) == ("warn", 0)
 
 
 @case
@@ -339,29 +332,28 @@ def the_history_has_what_happened_before_anybody_looked(home):
         node.advance_clock(3600)
         write(node, "second")
         points = node.ask("GET", "/metrics?history=1").json["points"]
-        same((points[0]["time"] / 1000 <= started + 1, points[0]["keys"], points[-1]["keys"]), (True, 0, 2))
+        assert (points[0]["time"] / 1000 <= started + 1, points[0]["keys"], points[-1]["keys"]) == (True, 0, 2)
 
 
 @case
 def a_cluster_answers_for_all_its_nodes(home):
     with Spread(binary(), home, 3, *PRIVATE, env={"JWT_SECRET": SIGNING_KEY}) as cluster:
         first = cluster.nodes[0]
-        same(first.ask("PUT", "/money", {"consistency": "strong"}, ADMIN).status, 200)
+        assert first.ask("PUT", "/money", {"consistency": "strong"}, ADMIN).status == 200
         write(first, "first")
         streams = [Stream(node, "/subscribe?topic=orders/51/*", customer("51")) for node in cluster.nodes]
         for table in ["orders", "money"]:
             for node in cluster.nodes:
                 answer = node.ask("PUT", f"/{table}/key/first", {"value": 1}, customer("51"))
-                same(answer.json["error"].endswith(f"(topic {table}/first)"), True)
-            same(
-                sorted(activity(first, f"user=51&topic={table}", "node read")),
-                sorted((node.address, ["orders/51/*"]) for node in cluster.nodes),
+                assert answer.json["error"].endswith(f"(topic {table}/first)")
+            assert sorted(activity(first, f"user=51&topic={table}", "node read")) == sorted(
+                (node.address, ["orders/51/*"]) for node in cluster.nodes
             )
         times = activity(first, "user=51", "time")
-        same(activity(first, "user=51&limit=2", "time"), sorted(times, reverse=True)[:2])
-        same(len(connections(first, "all=1&user=51")), len(streams))
+        assert activity(first, "user=51&limit=2", "time") == sorted(times, reverse=True)[:2]
+        assert len(connections(first, "all=1&user=51")) == len(streams)
         cluster.nodes[2].kill()
-        same(first.ask("GET", "/admin/activity", token=ADMIN).json["silent"], [cluster.nodes[2].address])
+        assert first.ask("GET", "/admin/activity", token=ADMIN).json["silent"] == [cluster.nodes[2].address]
 
 
 main()

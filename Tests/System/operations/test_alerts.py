@@ -46,13 +46,13 @@ def the_queries_of_the_dashboard_are_valid():
     with tempfile.NamedTemporaryFile("w") as file:
         json.dump({"groups": [{"name": "dashboard", "rules": rules}]}, file)
         file.flush()
-        same(bool(rules), True)
+        assert rules
         promtool("check", "rules", file.name)
 
 
 @case
 def the_guide_says_what_to_do_for_each_alert():
-    same(alerts_in("docs/guides/alerts.md"), alerts_in("deploy/alerts.yaml"))
+    assert alerts_in("docs/guides/alerts.md") == alerts_in("deploy/alerts.yaml")
 
 
 main()

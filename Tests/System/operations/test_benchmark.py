@@ -18,7 +18,7 @@ from urllib.request import urlopen
 from xml.etree import ElementTree
 
 sys.path[0] += "/.."
-from harness import MEASURING, SEED, Failure, slow_link
+from harness import MEASURING, SEED, slow_link
 from harness.limits import limited
 from harness.members import Member, enter_own_network, run
 from harness.node import Node, Server
@@ -104,7 +104,7 @@ class Result:
     def __init__(self, *words, launcher=()):
         ran = bench(*words, "--json", "--quiet", launcher=launcher)
         if not ran.stdout:
-            raise Failure(f"it ended with {ran.returncode}, and without a result: {ran.stderr}")
+            raise AssertionError(f"it ended with {ran.returncode}, and without a result: {ran.stderr}")
         self.code = ran.returncode
         self.text = ran.stdout
         self.json = json.loads(ran.stdout)
@@ -131,7 +131,7 @@ class Result:
     def expect(self, holds, what):
         if not holds:
             without_buckets = re.sub(r'"buckets":[][\d,]*', "", self.text)
-            raise Failure(f"{what}; it ended with {self.code}:\n{without_buckets}")
+            raise AssertionError(f"{what}; it ended with {self.code}:\n{without_buckets}")
 
     def expect_answer(self, code, beginning):
         self.expect(self.answer.startswith(beginning), f"the answer does not begin with {beginning!r}")
@@ -344,14 +344,14 @@ def three_results_give_one_table_and_one_chart(home):
             Path(home, file).write_text(result.text)
     files = [f"{home}/{file}" for file in labels]
     ran = bench("--compare", *files, "--html", home + "/page.html")
-    same((ran.returncode, ran.stderr), (0, ""))
+    assert (ran.returncode, ran.stderr) == (0, "")
     for pattern in [".*".join(names), r"^push p99(.*\d){3}", r"^GET p99(.*\d){3}"]:
         if not re.search(pattern, ran.stdout, re.M):
-            raise Failure(f"no line matches {pattern}:\n{ran.stdout}")
+            raise AssertionError(f"no line matches {pattern}:\n{ran.stdout}")
     page = Path(home, "page.html").read_text()
-    same("<VPS>" in page, False)
+    assert "<VPS>" not in page
     chart_text = "".join(read_chart(page).itertext())
-    same([name for name in names if name not in chart_text], [])
+    assert [name for name in names if name not in chart_text] == []
 
 
 @case
@@ -375,7 +375,7 @@ def a_mistake_gets_one_line_and_no_crash(home):
     for words in mistakes:
         ran = bench(*words, "--quiet")
         if ran.returncode not in (1, 64) or ran.stdout or ran.stderr.count("\n") != 1:
-            raise Failure(f"{words} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}")
+            raise AssertionError(f"{words} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}")
 
 
 HAS_NETWORK = enter_own_network()

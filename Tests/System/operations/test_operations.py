@@ -43,7 +43,7 @@ def refusals(node):
 
 
 def logged(node):
-    same(SECRET in node.log(), False)
+    assert SECRET not in node.log()
     return sorted(
         (event["method"], event["path"], event["principal"], str(event["status"])) for event in refusals(node)
     )
@@ -102,8 +102,8 @@ def pipelined_refusals_are_logged_with_their_own_request(home):
                     ("PUT", f"/default/key/own-{key}", "bob", "412"),
                 ]
             http.send(b"".join(requests))
-            same([http.read().status for _ in requests], [401, 201, 404, 400, 412] * len(KEYS))
-            same(logged(node), sorted(expected))
+            assert [http.read().status for _ in requests] == [401, 201, 404, 400, 412] * len(KEYS)
+            assert logged(node) == sorted(expected)
 
 
 @case
@@ -112,22 +112,19 @@ def a_refusal_is_logged_with_its_reason_and_without_secrets(home):
         http, bob = with_records_of_alice(node)
         http.expect(200, "PUT", "/closed", {"read": "admin"}, http.token("admin", SECRET))
         error = http.expect(403, "GET", f"/closed/subscribe?access_token={bob}").json["error"]
-        same(refusals(node)[0]["reason"], error)
+        assert refusals(node)[0]["reason"] == error
         http.expect(400, "PUT", "/t/key/k", {SECRET: 1}, bob)
         http.expect(401, "POST", "/auth/alice", {"secret": SECRET + "?"})
         http.expect(401, "POST", "/default/store", dict.fromkeys(KEYS, 1), bob)
         http.expect(413, "PUT", f"/t/key/long?ttl={SECRET}", headers=["Content-Length: 999999999"])
-        same(
-            logged(node),
-            [
-                ("GET", "/closed/subscribe", "bob", "403"),
-                ("POST", "/auth/alice", "-", "401"),
-                ("POST", "/default/store", "bob", "401"),
-                ("PUT", "/t/key/k", "bob", "400"),
-                ("PUT", "/t/key/long", "-", "413"),
-            ],
-        )
-        same(bob in node.log(), False)
+        assert logged(node) == [
+            ("GET", "/closed/subscribe", "bob", "403"),
+            ("POST", "/auth/alice", "-", "401"),
+            ("POST", "/default/store", "bob", "401"),
+            ("PUT", "/t/key/k", "bob", "400"),
+            ("PUT", "/t/key/long", "-", "413"),
+        ]
+        assert bob not in node.log()
 
 
 @case
@@ -148,14 +145,11 @@ def refused_commands_are_logged_once(home):
             for _ in commands:
                 with suppress(Refusal):
                     redis.reply()
-            same(
-                logged(node),
-                [
-                    ("CONFIG", "-", "bob", "NOPERM"),
-                    ("MSET", "k0", "bob", "NOPERM"),
-                    *[("SET", key, "bob", "NOPERM") for key in KEYS],
-                ],
-            )
+            assert logged(node) == [
+                ("CONFIG", "-", "bob", "NOPERM"),
+                ("MSET", "k0", "bob", "NOPERM"),
+                *[("SET", key, "bob", "NOPERM") for key in KEYS],
+            ]
 
 
 @case
@@ -163,7 +157,7 @@ def a_key_cannot_forge_a_line_of_the_log(home):
     with start_logging(home, "--resp", f":{(port := free_port())}") as node:
         with suppress(Refusal):
             Redis(types.SimpleNamespace(port=port))("GET", "a\n\x1b\x9b")
-        same(logged(node), [("GET", "a%0A%1B%C2%9B", "-", "DENIED")])
+        assert logged(node) == [("GET", "a%0A%1B%C2%9B", "-", "DENIED")]
 
 
 @case
@@ -175,10 +169,10 @@ def refused_operations_of_a_websocket_are_logged(home):
         operations += [{"op": "get", "table": "default", "key": "absent"}, {"op": "auth", "token": SECRET}]
         socket.pipeline(*operations)
         until(lambda: len(refusals(node)) > len(KEYS), "refusals are missing", node)
-        same(
-            logged(node),
-            [("ws:auth", "-", "bob", "401"), *[("ws:put", f"default/{key}", "bob", "401") for key in KEYS]],
-        )
+        assert logged(node) == [
+            ("ws:auth", "-", "bob", "401"),
+            *[("ws:put", f"default/{key}", "bob", "401") for key in KEYS],
+        ]
 
 
 @case
@@ -196,14 +190,14 @@ def a_flood_of_refusals_is_a_hundred_lines_a_second(home):
         until(has_skipped, "no line was left out", pause=0.05)
         seconds = collections.Counter(event["time"][:19] for event in refusals(node))
         # A line may be counted in one second and stamped in the next, on each shard.
-        same(max(seconds.values()) <= 102 and sum(seconds.values()) <= 100 * (len(seconds) + 1) < sent + 300, True)
+        assert max(seconds.values()) <= 102 and sum(seconds.values()) <= 100 * (len(seconds) + 1) < sent + 300
 
 
 @case
 def refusals_are_not_logged_at_info(home):
     with start(home).wait_ready() as node:
-        same(node.ask("GET", "/admin/users").status, 401)
-        same(" refused " in node.log(), False)
+        assert node.ask("GET", "/admin/users").status == 401
+        assert " refused " not in node.log()
 
 
 @case
@@ -224,7 +218,7 @@ def only_the_operations_listener_serves_metrics_and_the_admin(home):
             for path in ["/t/key/k", "/health", "/"]:
                 http.expect(200, "GET", path)
         for at, expected in [(port, "200"), (node.port, "404")]:
-            same(
+            assert (
                 subprocess.check_output(
                     [
                         "curl",
@@ -236,23 +230,23 @@ def only_the_operations_listener_serves_metrics_and_the_admin(home):
                         f"http://127.0.0.1:{at}/stats",
                     ],
                     text=True,
-                ),
-                expected,
+                )
+                == expected
             )
         listen = f"127.0.0.1:{node.port}"
         subprocess.run(
             [TOP + "/deploy/healthcheck"], env={"NEEDLETAIL_LISTEN": listen}, check=True, capture_output=True
         )
-        same(status(NEEDLETAIL_LISTEN=listen, NEEDLETAIL_OPERATIONS=f":{port}")[0], 0)
+        assert status(NEEDLETAIL_LISTEN=listen, NEEDLETAIL_OPERATIONS=f":{port}")[0] == 0
         code, lines = status(f"http://{listen}")
-        same((code, "--operations" in lines[0]), (2, True))
+        assert (code, "--operations" in lines[0]) == (2, True)
         node.drain()
 
 
 @case
 def an_operations_listener_that_others_reach_ends_local_mode(home):
     with Node(binary(), home + "/data", "--operations", f":{free_port()}", env={"NEEDLETAIL_SIGNUP": ""}) as node:
-        same("made_by=nobody" in node.wait_listening().log() and "no TLS" in node.log(), True)
+        assert "made_by=nobody" in node.wait_listening().log() and "no TLS" in node.log()
 
 
 @case
@@ -266,7 +260,7 @@ def beside_a_public_listener_a_redis_client_of_the_operations_listener_must_log_
             until(lambda: http.ask("GET", "/ready").status == 200, "the node is not ready", node)
 
         wait_ready()
-        same(Redis(types.SimpleNamespace(port=port))("SET", "k", 1), "OK")
+        assert Redis(types.SimpleNamespace(port=port))("SET", "k", 1) == "OK"
         node.kill()
         node.words[1] = "0.0.0.0:0"
         node.listening = r"listening.*0\.0\.0\.0:(\d+)"
@@ -277,7 +271,7 @@ def beside_a_public_listener_a_redis_client_of_the_operations_listener_must_log_
             answer = redis("SET", "k", 2)
         except Refusal as refusal:
             answer = str(refusal)
-        same("DENIED" in answer or "NOAUTH" in answer, True)
+        assert "DENIED" in answer or "NOAUTH" in answer
 
 
 @case
@@ -286,21 +280,21 @@ def status_says_that_all_is_well_until_memory_is_full(home):
         url, redis = f"http://127.0.0.1:{node.port}", Redis(node)
         redis("SET", "greeting", "hello")
         code, lines = status(url)
-        same((code, len(lines), lines[0], "1 key in" in lines[2]), (0, 5, "All is well.", True))
+        assert (code, len(lines), lines[0], "1 key in" in lines[2]) == (0, 5, "All is well.", True)
         with suppress(Refusal):
             for number in range(1000):
                 redis("SET", number, "x" * 100_000)
         code, lines = status(url)
-        same((code, len(lines), lines[0].startswith("Memory is full")), (1, 5, True))
+        assert (code, len(lines), lines[0].startswith("Memory is full")) == (1, 5, True)
 
 
 @case
 def status_fails_for_a_node_that_is_frozen_or_gone(home):
     with start(home).wait_ready() as node:
         node.process.send_signal(signal.SIGSTOP)
-        same(status(f"127.0.0.1:{node.port}")[0], 2)
-    same(status(f"127.0.0.1:{node.port}")[0], 2)
-    same(status("--loud")[0], 64)
+        assert status(f"127.0.0.1:{node.port}")[0] == 2
+    assert status(f"127.0.0.1:{node.port}")[0] == 2
+    assert status("--loud")[0] == 64
 
 
 main()

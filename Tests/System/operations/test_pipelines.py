@@ -62,7 +62,7 @@ def store(node, values):
     http = Connection(node)
     for key, value in values.items():
         http.send(put(node, key, value))
-        same(http.read().status, 201)
+        assert http.read().status == 201
 
 
 def connect(node):
@@ -132,7 +132,7 @@ def mix_reads_and_writes(node):
     with ThreadPoolExecutor() as pool:
         pool.submit(http.send, b"".join(requests))
         for number, value in enumerate(expected):
-            same((number, read(http)), (number, value))
+            assert (number, read(http)) == (number, value)
     http.close()
 
 
@@ -164,12 +164,12 @@ def a_locked_key_delays_no_earlier_reply_and_no_later_write_overtakes_its_read(h
             # The reply before the locked key follows a plain reply, or one of the general path.
             other = connect_to(node, shard)
             other.send(get(key_on(shard + 1, "none")) + get(near) + get(held))
-            same([read(other), read(other)], [404, "near"])
+            assert [read(other), read(other)] == [404, "near"]
             http.send(b"".join(map(get, [near, far, near, held, far, near])) + put(node, held, "new") + get(held))
-            same([read(http) for _ in range(3)], ["near", "far", "near"])
-            same(bytes(http.unread), b"")
-        same([read(http) for _ in range(5)], ["held", "far", "near", 201, "new"])
-        same(read(other), "held")
+            assert [read(http) for _ in range(3)] == ["near", "far", "near"]
+            assert bytes(http.unread) == b""
+        assert [read(http) for _ in range(5)] == ["held", "far", "near", 201, "new"]
+        assert read(other) == "held"
 
 
 @case
@@ -181,14 +181,14 @@ def clients_that_leave_with_reads_in_flight_leave_nothing_to_the_next_ones(home)
             for _ in range(12):
                 http, _ = connect(node)
                 http.send(b"".join(map(get, [*keys, "held"] * 3)))
-                same(read(http), "k0")
+                assert read(http) == "k0"
                 http.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 http.close()
             later = [connect(node)[0] for _ in range(12)]
         for http in later:
             http.send(b"".join(map(get, keys)))
             http.socket.shutdown(socket.SHUT_WR)
-            same([read(http) for _ in keys], keys)
+            assert [read(http) for _ in keys] == keys
 
 
 @case
@@ -206,12 +206,12 @@ def each_read_of_a_pipeline_has_the_rights_of_its_own_token(home):
         other = connect_to(node, shard)
         for key in hidden:
             other.send(get(key, admin))
-            same(read(other), "secret")
+            assert read(other) == "secret"
             http.send(get(key, admin) + get(key) + b"".join(map(get, keys)))
-            same([read(http) for _ in range(2 + SHARDS)], ["secret", 401, *keys])
+            assert [read(http) for _ in range(2 + SHARDS)] == ["secret", 401, *keys]
         http.expect(200, "PUT", "/default", {"read": "admin"}, admin)
         http.send(b"".join(map(get, keys * 6)))
-        same({read(http) for _ in keys * 6}, {401})
+        assert {read(http) for _ in keys * 6} == {401}
 
 
 @case
@@ -228,7 +228,7 @@ def the_longest_keys_and_replies_pass_full_mailboxes(home):
         busy.read()
         for http, _ in clients:
             for value in [*values.values()] * 5:
-                same(read(http), value)
+                assert read(http) == value
 
 
 @case
@@ -243,11 +243,11 @@ def a_client_that_reads_nothing_is_served_only_up_to_its_bounds(home):
             pool.submit(slow.send, reads * 300)
             for _ in range(100):
                 http.send(reads)
-                same([read(http) for _ in values], [*values.values()])
-            same(metric(node, "client_memory_used_bytes") <= metric(node, "client_memory_limit_bytes"), True)
-            same(metric(node, "block_pool_used_bytes") < 1 << 20, True)
+                assert [read(http) for _ in values] == [*values.values()]
+            assert metric(node, "client_memory_used_bytes") <= metric(node, "client_memory_limit_bytes")
+            assert metric(node, "block_pool_used_bytes") < 1 << 20
             for value in [*values.values()] * 300:
-                same(read(slow), value)
+                assert read(slow) == value
 
 
 @case
@@ -269,9 +269,9 @@ def redis_replies_pass_a_muted_command_and_do_not_wait_for_a_blocked_one(home):
                     ["BLPOP", queue, 0],
                     ["GET", key],
                 )
-                same([redis.reply() for _ in range(5)], [key, "a", "b", key, "c"])
+                assert [redis.reply() for _ in range(5)] == [key, "a", "b", key, "c"]
                 pusher("RPUSH", queue, "job")
-                same([redis.reply(), redis.reply()], [[queue, "job"], key])
+                assert [redis.reply(), redis.reply()] == [[queue, "job"], key]
 
 
 @case
@@ -282,7 +282,7 @@ def a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(home):
         path = f"/default/subscribe/{key}"
         listeners = [Stream(node, path) for _ in range(SHARDS)]
         for listener in listeners:
-            same(listener.event()["value"]["value"], "first")
+            assert listener.event()["value"]["value"] == "first"
         # A shard takes fewer than these from its mailbox in one turn.
         numbers = list(range(100))
         with stopped_thread(node, "shard-1"):
@@ -291,7 +291,7 @@ def a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(home):
             node.process.terminate()
             until(lambda: " draining " in node.log(), "the node does not drain", node)
         for listener in listeners:
-            same([event["value"]["value"][0] for event in iter(listener.event, {"event": "bye"})], numbers)
+            assert [event["value"]["value"][0] for event in iter(listener.event, {"event": "bye"})] == numbers
             listener.close()
         node.process.wait(node.timeout_s)
 
@@ -310,10 +310,10 @@ def a_plain_read_that_is_too_long_for_a_redirect_is_refused(home):
                     b"".join(request("GET", one, headers=[f"Origin: {origin}"]) for one in ["/"] * earlier + [path])
                 )
                 replies = [http.read() for _ in range(earlier + 1)]
-                same([reply.status for reply in replies], [308] * earlier + [status])
-        same(replies[-1].headers["location"], "https://node" + longest)
+                assert [reply.status for reply in replies] == [308] * earlier + [status]
+        assert replies[-1].headers["location"] == "https://node" + longest
         http.send(b"GET / HTTP/1.1\r\nHost: " + b"h" * 16_300 + b"\r\n\r\n")
-        same(http.read().status, 403)
+        assert http.read().status == 403
 
 
 main()

@@ -18,7 +18,7 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 sys.path[0] += "/.."
-from harness import SEED, TOP, Failure, until
+from harness import SEED, TOP, until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection
 from harness.node import Node
@@ -70,7 +70,7 @@ def logged(node):
     """The problems that have begun and not ended. It reads only the log, so the node stays idle."""
     names = []
     for verb, name in re.findall(r" problem (began|ended) name=(\w+)", node.log()):
-        same((name, name in names), (name, verb == "ended"))
+        assert (name, name in names) == (name, verb == "ended")
         names.append(name) if verb == "began" else names.remove(name)
     return set(names)
 
@@ -88,30 +88,31 @@ def begins(node, *names):
     """Returns what the status prints."""
     wait(lambda: logged(node) >= set(names), f"{names} should begin", node)
     code, text = status(node)
-    same(code, 1)
+    assert code == 1
     for name in names:
-        same(
-            (name, f"({name}, for " in text, f'needletail_problem{{name="{name}"}} 1\n' in metrics(node)),
-            (name, True, True),
+        assert (name, f"({name}, for " in text, f'needletail_problem{{name="{name}"}} 1\n' in metrics(node)) == (
+            name,
+            True,
+            True,
         )
     return text
 
 
 def ends(node, *names):
     wait(lambda: not logged(node) & set(names), f"{names} should end", node)
-    same([name for name in names if f'name="{name}"' in metrics(node)], [])
+    assert [name for name in names if f'name="{name}"' in metrics(node)] == []
 
 
 def ends_a_minute_after(caused, node, name):
     """The last seconds are real, so the node must wake by itself."""
     node.advance_clock(max(0, caused + 57 - node.now()))
     ends(node, name)
-    same(node.now() - caused > 59.9, True)
+    assert node.now() - caused > 59.9
 
 
 def is_well(node):
     code, text = status(node)
-    same((code, text.split("\n")[0]), (0, "All is well."))
+    assert (code, text.split("\n")[0]) == (0, "All is well.")
 
 
 def listed(node, token):
@@ -126,26 +127,26 @@ def the_reference_has_a_row_for_each_problem(_):
     ):
         names = re.findall(r'case \w+ = "(\w+)"', code.read())
         rows = re.findall(r"^\| `(\w+)` \|", page.read().split("## Problems")[1].split("\n## ")[0], re.M)
-    same(sorted(rows), sorted(names))
+    assert sorted(rows) == sorted(names)
 
 
 @case
 def writes_refused_for_memory_are_a_problem_for_a_minute(home):
     with start(home, "--max-memory", "16MiB", shards=1).wait_ready() as node:
         redis, token, before_ms = admin_redis(node), log_in(node), time.time() * 1000
-        same(listed(node, token), [])
+        assert listed(node, token) == []
         with suppress(Refusal):
             for number in range(1000):
                 refused = node.now()
                 redis("SET", number, "x" * 100_000)
         begins(node, "memory_full")
         [problem] = listed(node, token)
-        same(list(problem), ["name", "since", "message", "remedy", "node"])
-        same(
-            (problem["node"], before_ms - 1 <= problem["since"] <= time.time() * 1000),
-            (f"{node.host}:{node.port}", True),
+        assert list(problem) == ["name", "since", "message", "remedy", "node"]
+        assert (problem["node"], before_ms - 1 <= problem["since"] <= time.time() * 1000) == (
+            f"{node.host}:{node.port}",
+            True,
         )
-        same((node.ask("GET", "/ready").status, node.ask("GET", "/admin/problems").status), (200, 401))
+        assert (node.ask("GET", "/ready").status, node.ask("GET", "/admin/problems").status) == (200, 401)
         redis("FLUSHALL")
         ends_a_minute_after(refused, node, "memory_full")
         is_well(node)
@@ -155,7 +156,7 @@ def writes_refused_for_memory_are_a_problem_for_a_minute(home):
 def a_slow_turn_is_a_problem_for_a_minute(home):
     with start(home, "--test-turn", "1s").wait_ready() as node:
         node.ask("GET", "/_test/compute?ms=1200", token=log_in(node, "ann"))
-        same("ann" in begins(node, "slow_turn"), False)
+        assert "ann" not in begins(node, "slow_turn")
         node.advance_clock(60)
         ends(node, "slow_turn")
         is_well(node)
@@ -169,10 +170,10 @@ def a_full_disk_is_a_problem_until_a_minute_after_it_has_room(home):
         faults.arm("pwrite", errno.ENOSPC)
         with suppress(OSError):
             node.ask("PUT", "/t/key/k", {"value": 1}, token)
-        same("no space" in begins(node, "disk_refuses_writes"), True)
+        assert "no space" in begins(node, "disk_refuses_writes")
         faults.disarm("pwrite")
         node.wait_ready()
-        same("in the last minute" in begins(node, "disk_refuses_writes"), True)
+        assert "in the last minute" in begins(node, "disk_refuses_writes")
         node.advance_clock(60)
         ends(node, "disk_refuses_writes")
         is_well(node)
@@ -190,8 +191,8 @@ def a_disk_is_low_under_a_twentieth_or_without_space_for_the_next_snapshot(home)
     with Node(binary(), home + "/disk/data", launcher=launcher, log=home + "/log", shards=1).wait_ready() as node:
         disk = f"/proc/{node.process.pid}/root{home}/disk"
         leave_free(4)
-        same(status(node)[0], 1)
-        same("under 5 %" in begins(node, "disk_low"), True)
+        assert status(node)[0] == 1
+        assert "under 5 %" in begins(node, "disk_low")
         os.remove(disk + "/ballast")
         ends(node, "disk_low")
         with closing(Redis(node, PATIENCE_S)) as redis:
@@ -216,7 +217,7 @@ def an_upload_that_declares_more_than_the_disk_has_is_no_problem(home):
             f"Content-Length: {31 << 40}\r\n\r\n".encode()
         )
         answer = link.read()
-        same((answer.status, b"disk" in answer.body), (507, True))
+        assert (answer.status, b"disk" in answer.body) == (507, True)
         is_well(node)
 
 
@@ -231,11 +232,11 @@ def a_disk_that_hangs_stalls_syncs_locks_snapshots_and_backups(home):
         until(lambda: faults.hits("sync"), "nothing is synced", node)
         backup.send(f"GET /admin/backup HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n\r\n".encode())
         hurry(lambda: logged(node), "nothing stalls", node)
-        same(node.now() - armed > 29, True)
+        assert node.now() - armed > 29
         hurry(lambda: logged(node) >= set(names), "not all stalls begin", node)
         begins(node, *names)
         faults.disarm("sync")
-        same(backup.read().status, 200)
+        assert backup.read().status == 200
         ends(node, *names)
         is_well(node)
 
@@ -245,7 +246,7 @@ def a_failed_snapshot_is_a_problem_until_one_succeeds(home):
     with start(home).wait_ready() as node:
         token = log_in(node)
         os.mkdir(node.directory + "/storage.db.new")
-        same(node.ask("POST", "/admin/snapshot", token=token).status, 503)
+        assert node.ask("POST", "/admin/snapshot", token=token).status == 503
         begins(node, "snapshot_failed")
         os.rmdir(node.directory + "/storage.db.new")
         node.advance_clock(60)
@@ -258,14 +259,14 @@ def a_failed_snapshot_is_a_problem_until_one_succeeds(home):
 def a_backup_is_overdue_after_two_days_also_after_a_restart(home):
     with start(home).wait_ready() as node:
         mark = node.directory + "/last-backup"
-        same(node.ask("GET", "/admin/backup", token=log_in(node)).status, 200)
+        assert node.ask("GET", "/admin/backup", token=log_in(node)).status == 200
         until(lambda: os.path.exists(mark), "the time is not stored", node)
         is_well(node)
         node.drain()
     os.utime(mark, (time.time() - 2 * 86400 + 5,) * 2)
     with start(home).wait_ready() as node:
         begins(node, "backup_overdue")
-        same(node.ask("GET", "/admin/backup", token=log_in(node)).status, 200)
+        assert node.ask("GET", "/admin/backup", token=log_in(node)).status == 200
         ends(node, "backup_overdue")
         until(lambda: time.time() - os.path.getmtime(mark) < 3600, "the time is not stored", node)
 
@@ -324,7 +325,7 @@ def make_certificate(home, days_past, days_left):
 def a_certificate_is_a_problem_in_the_last_fifth_of_its_life(home):
     make_certificate(home, 73, 17.5)
     with start(home, "--tls-cert", home + "/cert.pem", "--tls-key", home + "/key.pem").wait_ready() as node:
-        same("expires in 17 days" in begins(node, "certificate_expiring"), True)
+        assert "expires in 17 days" in begins(node, "certificate_expiring")
         make_certificate(home, 4, 2)
         node.process.send_signal(signal.SIGHUP)
         ends(node, "certificate_expiring")
@@ -341,7 +342,7 @@ def few_connections_are_a_problem_only_when_a_client_within_its_share_is_refused
             client.sendall(b"GET /health HTTP/1.1\r\nHost: node\r\n\r\n")
             if b" 503 " in client.recv(4096):
                 return
-        raise Failure("none is refused")
+        raise AssertionError("none is refused")
 
     with start(home, "--max-connections", "200").wait_ready() as node:
         with ExitStack() as clients:
@@ -371,7 +372,7 @@ def a_webhook_that_fails_for_one_key_is_a_problem_while_it_delivers_others(home)
         http.expect(201, "PUT", "/t/key/good", {"value": 1}, token)
         receiver.wait("/w", 2)
         until(lambda: state()[0] == 1, "the other key is not delivered")
-        same(state()[1], "The receiver answered 500")
+        assert state()[1] == "The receiver answered 500"
         hurry(lambda: "webhook_stalled" in logged(node), "the webhook is no problem", node)
 
 
@@ -384,11 +385,11 @@ def a_webhook_that_fails_is_a_problem_until_it_delivers(home):
         http.expect(201, "PUT", "/t/key/k", {"value": 1}, token)
         first = receiver.wait("/orders", 1)[0]
         hurry(lambda: "webhook_stalled" in logged(node), "the webhook is no problem", node)
-        same(node.now() - first.at > 29, True)
-        same("orders" in begins(node, "webhook_stalled"), False)
+        assert node.now() - first.at > 29
+        assert "orders" not in begins(node, "webhook_stalled")
         receiver.answers["/orders"] = 204
         # This makes it try at once.
-        same(node.ask("PUT", "/hooks/orders", hook, token).status, 200)
+        assert node.ask("PUT", "/hooks/orders", hook, token).status == 200
         ends(node, "webhook_stalled")
         is_well(node)
 
@@ -414,8 +415,8 @@ def client_memory_is_a_problem_only_when_the_admin_is_refused(home):
             node,
             pause=0.05,
         )
-        same((refuses(alice), node.ask("GET", "/metrics").json["problems"]), (True, []))
-        same(refuses(admin), True)
+        assert (refuses(alice), node.ask("GET", "/metrics").json["problems"]) == (True, [])
+        assert refuses(admin) is True
         begins(node, "client_memory_full")
         for connection in slow:
             connection.close()
@@ -453,22 +454,22 @@ def a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
                 f"PUT /file/alice/big HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {alice}\r\n"
                 "Content-Length: 2000000\r\n\r\n".encode()
             )
-            same(upload.read().status, 507)
+            assert upload.read().status == 507
         over_rate = 0
         while over_rate < 5:
             over_rate += http.ask("GET", "/t/key/k0", token=bob).status == 429
-        same(over_quota > 1, True)
-        same(node.ask("GET", "/metrics").json["over_limit"], {"quota": over_quota + 1, "rate": 5})
-        same("needletail_requests_refused_for_rate_total 5\n" in metrics(node), True)
-        same(
-            re.findall(r"warn (user over .*)", node.log()),
-            ["user over quota user=alice", "user over rate user=app:bob"],
-        )
+        assert over_quota > 1
+        assert node.ask("GET", "/metrics").json["over_limit"] == {"quota": over_quota + 1, "rate": 5}
+        assert "needletail_requests_refused_for_rate_total 5\n" in metrics(node)
+        assert re.findall(r"warn (user over .*)", node.log()) == [
+            "user over quota user=alice",
+            "user over rate user=app:bob",
+        ]
         # After the second try, the node knows since when the hook fails.
         tries = len(receiver.wait("/phone", 2))
         node.advance_clock(35)
         receiver.wait("/phone", tries + 1)
-        same(set(re.findall(r"problem began name=(\w+)", node.log())) - {"not_ready"}, set())
+        assert set(re.findall(r"problem began name=(\w+)", node.log())) - {"not_ready"} == set()
         is_well(node)
 
 
@@ -477,8 +478,8 @@ def the_keys_of_tenants_are_counted(home):
     with start(home).wait_ready() as node, closing(Connection(node, PATIENCE_S)) as http:
         token = http.token("alice", ADMIN)
         for key in KEYS:
-            same(http.ask("PUT", f"/v1/kv/{key}", b"1", token).status // 100, 2)
-        same((http.ask("GET", "/metrics").json["key_count"], http.ask("GET", "/stats").json["total_keys"]), (8, 0))
+            assert http.ask("PUT", f"/v1/kv/{key}", b"1", token).status // 100 == 2
+        assert (http.ask("GET", "/metrics").json["key_count"], http.ask("GET", "/stats").json["total_keys"]) == (8, 0)
 
 
 def skip_start(node):
@@ -533,7 +534,7 @@ def a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
         first, second, third = cluster.nodes
         wait(lambda: not listed(first, cluster.token), "a new cluster has problems", first)
         third.kill()
-        same(f"{third.address} is unreachable" in begins(first, "member_dead"), True)
+        assert f"{third.address} is unreachable" in begins(first, "member_dead")
         wait(
             lambda: (
                 {one["node"] for one in listed(first, cluster.token) if one["name"] == "member_dead"}
@@ -545,7 +546,7 @@ def a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
         redis = first.connect()
         second.kill()
         wait(refuses_a_write, "no write is refused", first)
-        same(begins(first, "not_ready", "groups_unreachable", "no_majority").splitlines()[-1].split()[0], "spread")
+        assert begins(first, "not_ready", "groups_unreachable", "no_majority").splitlines()[-1].split()[0] == "spread"
         second.start()
         third.start()
         ends(first, "not_ready", "groups_unreachable", "member_dead", "no_majority")
@@ -558,7 +559,7 @@ def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
 
     def changes_too_often():
         weight = next(weights)
-        same(second.redis("CLUSTER", "RESHARD", "node1", weight), "OK")
+        assert second.redis("CLUSTER", "RESHARD", "node1", weight) == "OK"
         # A new number would prove less: the next weight could take this one back before it is in a map.
         until(
             lambda: weight_at(first) == weight_at(second) == weight,
@@ -577,7 +578,7 @@ def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
         began = time.monotonic()
         for _ in range(3):
             changes_too_often()
-        same(time.monotonic() - began > 3, True)
+        assert time.monotonic() - began > 3
         begins(first, "map_keeps_changing")
         ends(first, "map_keeps_changing")
 
@@ -598,7 +599,7 @@ def tcp_memory_under_pressure_is_a_problem(home):
     with Node(binary(), home + "/data", launcher=launcher, shards=1) as node:
         is_well(node.wait_ready())
         set_pressure("yes")
-        same(status(node)[0], 1)
+        assert status(node)[0] == 1
         begins(node, "tcp_memory_pressure")
         set_pressure("no")
         ends(node, "tcp_memory_pressure")
@@ -615,7 +616,7 @@ def a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home):
         wait(lambda: first.ask("GET", "/membership?detail=1").json[second.address]["lag_ms"], "no sync", first)
         faults.arm("sync", HANG)
         second.ask("POST", "/t/store", dict.fromkeys(KEYS, 1), cluster.token)
-        same(f"{second.address} is unable to write to disk" in begins(first, "member_behind"), True)
+        assert f"{second.address} is unable to write to disk" in begins(first, "member_behind")
         faults.disarm("sync")
         ends(first, "member_behind")
         with open(first.directory + "/engine/engine.pid") as file:

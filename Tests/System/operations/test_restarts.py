@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection, Link, Origin, request
 from harness.members import ADMIN, ENVIRONMENT, eventually
@@ -47,7 +47,7 @@ class Scene(ExitStack):
         node.start()
         until(lambda: self.faults.hits("sync"), "the node does not load", node)
         yield
-        same(node.has_started(), False)
+        assert node.has_started() is False
         self.faults.disarm("sync")
         node.wait_started()
 
@@ -90,7 +90,7 @@ def a_single_node_on_all_addresses_starts_without_a_warning(s):
     node.words[1] = f"0.0.0.0:{node.port}"
     node.restart()
     node.refuse_lines(" warn ", "the start has a warning")
-    same(node.ask("GET", "/ready").status, 200)
+    assert node.ask("GET", "/ready").status == 200
 
 
 @case
@@ -104,7 +104,7 @@ def a_node_has_started_while_it_waits_for_its_cluster(s):
 @case
 def a_join_without_nats_names_the_true_cause(s):
     node = s.service("--engine", s.work + "/none", NEEDLETAIL_JOIN="127.0.0.1:1", **ENVIRONMENT)
-    same(node.process.wait(node.timeout_s), 1)
+    assert node.process.wait(node.timeout_s) == 1
     assert "join 127.0.0.1:1: there is no program at" in node.log(), node.log()
 
 
@@ -115,11 +115,11 @@ def clients_are_refused_after_a_start_that_failed(s):
     assert not is_refused(node.port)
     node.words += ["--tls-cert", "/none", "--tls-key", "/none"]
     node.start()
-    same(node.process.wait(node.timeout_s), 1)
+    assert node.process.wait(node.timeout_s) == 1
     assert is_refused(node.port) and not node.has_started()
     del node.words[-4:]
     node.start()
-    same(node.wait_started().ask("GET", "/ready").status, 200)
+    assert node.wait_started().ask("GET", "/ready").status == 200
 
 
 @case
@@ -129,7 +129,7 @@ def a_new_port_closes_the_old_one(s):
     node.words[1] = f"127.0.0.1:{node.port}"
     node.restart()
     assert is_refused(old)
-    same(node.ask("GET", "/ready").status, 200)
+    assert node.ask("GET", "/ready").status == 200
 
 
 # Restarts.
@@ -156,7 +156,7 @@ def every_new_connection_is_served_through_restarts(s):
             ends.set()
     for writer in writers:
         writer.result()
-    same(set(written), {201})
+    assert set(written) == {201}
 
 
 @case
@@ -179,8 +179,8 @@ def clients_wait_while_the_node_loads_and_get_no_error(s):
         http.send(request("GET", "/t/key/k", token=token))
         redis.send(encoded("AUTH", ADMIN) + encoded("SET", "k", "v"))
         until(lambda: queued_clients(node) == 0, "the kernel's queue fills up", node)
-    same(http.read().json["value"], "kept")
-    same([redis.line(), redis.line()], [b"+OK", b"+OK"])
+    assert http.read().json["value"] == "kept"
+    assert [redis.line(), redis.line()] == [b"+OK", b"+OK"]
 
 
 @case
@@ -192,14 +192,14 @@ def a_flood_of_connections_drops_no_waiting_client(s):
         for _ in range(200):
             s.enter_context(Origin(node, "127.0.0.2").connect(node.timeout_s))
         until(lambda: queued_clients(node) == 0, "the flood is not accepted", node)
-    same(client.read().status, 200)
+    assert client.read().status == 200
 
 
 @case
 def a_backends_handshake_passes_those_of_returning_listeners(s):
     node = s.service(*s.tls_options(), shards=1).wait_started()
     backend = "127.0.0.9"
-    same(put(Origin(node, backend, trusting()), admin_token(node), "k").status, 201)
+    assert put(Origin(node, backend, trusting()), admin_token(node), "k").status == 201
     hello = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
         trusting().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
@@ -220,7 +220,7 @@ def a_backends_handshake_passes_those_of_returning_listeners(s):
 
     until(are_all_answered, "a handshake is not answered", node)
     if (place := order.index(clients[-1].fileno())) > len(clients) // 3:
-        raise Failure(f"the backend waited for {place} other handshakes")
+        raise AssertionError(f"the backend waited for {place} other handshakes")
 
 
 # A full disk. `storage/disk-faults.py` has real ones.
@@ -236,16 +236,16 @@ def a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
         node.drain()
         node.refuse_lines("cut short", "the stop waited for space")
         node.start()
-        same(node.wait_started().ask("GET", "/t/key/old", token=admin_token(node)).status, 200)
+        assert node.wait_started().ask("GET", "/t/key/old", token=admin_token(node)).status == 200
         assert b"The disk is full" in put(node, token, "refused").body
-        same(node.ask("GET", "/ready").status, 503)
+        assert node.ask("GET", "/ready").status == 503
     s.faults.disarm("allocate")
     node.wait_ready()
     keys = ["old", *"abcdefgh"]
-    same({put(node, token, key).status for key in keys[1:]}, {201})
+    assert {put(node, token, key).status for key in keys[1:]} == {201}
     node.kill()
     node.start()
-    same(set(node.wait_started().ask("GET", "/t/store", token=token).json), set(keys))
+    assert set(node.wait_started().ask("GET", "/t/store", token=token).json) == set(keys)
 
 
 @case
@@ -254,12 +254,12 @@ def a_backup_on_a_full_disk_fails_instead_of_waiting(s):
     token = admin_token(node)
     put(node, token, "k")
     s.faults.arm("allocate", errno.ENOSPC)
-    same(node.ask("POST", "/admin/snapshot", b"", token).status, 503)
+    assert node.ask("POST", "/admin/snapshot", b"", token).status == 503
     for _ in range(2):
         assert b"no room for a snapshot" in node.ask("GET", "/admin/backup", token=token).body
         node.restart()
     s.faults.disarm("allocate")
-    same(node.wait_ready().ask("GET", "/admin/backup", token=token).status, 200)
+    assert node.wait_ready().ask("GET", "/admin/backup", token=token).status == 200
 
 
 @case
@@ -271,21 +271,21 @@ def a_member_starts_on_a_full_disk_and_joins_when_there_is_room(s):
     node = s.service("--engine", engine(), NEEDLETAIL_JOIN=f"127.0.0.1:{first.port}", **ENVIRONMENT)
     eventually(lambda: is_ready(node) and is_ready(first), "no cluster forms")
     token = admin_token(node.wait_started())
-    same(put(node, token, "old").status, 201)
+    assert put(node, token, "old").status == 201
     node.drain()
     s.faults.arm("allocate", errno.ENOSPC)
     s.faults.arm("cluster_sync", errno.ENOSPC)
     node.start()
-    same(node.wait_started().ask("GET", "/t/key/old", token=token).status, 200)
-    same(put(node, token, "refused").status, 503)
-    same(put(first, token, "meanwhile").status, 201)
+    assert node.wait_started().ask("GET", "/t/key/old", token=token).status == 200
+    assert put(node, token, "refused").status == 503
+    assert put(first, token, "meanwhile").status == 201
     s.faults.disarm("cluster_sync")
     s.faults.disarm("allocate")
     eventually(
         lambda: is_ready(node) and node.ask("GET", "/t/key/meanwhile", token=token).status == 200,
         "it does not catch up",
     )
-    same(put(node, token, "new").status, 201)
+    assert put(node, token, "new").status == 201
     eventually(lambda: first.ask("GET", "/t/key/new", token=token).status == 200, "its write does not spread")
 
 

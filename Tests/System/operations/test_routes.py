@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Stream
 from harness.node import Node
@@ -69,14 +69,14 @@ def a_slash_is_part_of_the_key_on_every_route(scene):
     keys = ["zoe/1", "zoe", "zoe/", "/", "a/key/that/is/longer/than/sixteen/bytes"]
     for key in keys:
         scene.http.expect(201, "PUT", f"/inbox/key/{key}", {"value": key}, scene.alice)
-    same(next(events)["key"], "zoe/1")
+    assert next(events)["key"] == "zoe/1"
     # Repeated reads take the shortcut for plain reads.
     scene.http.send(b"".join(request("GET", f"/inbox/key/{key}") for key in keys * 40))
-    same([scene.http.read().json["value"] for _ in keys * 40], keys * 40)
-    same(scene.ok("GET", "/inbox/key/zoe%2F1")["value"], "zoe/1")
+    assert [scene.http.read().json["value"] for _ in keys * 40] == keys * 40
+    assert scene.ok("GET", "/inbox/key/zoe%2F1")["value"] == "zoe/1"
     scene.ok("DELETE", "/inbox/key/zo%65/1", token=scene.alice)
     scene.http.expect(201, "PUT", "/key/key/a%20b/c", {"value": 1}, scene.alice)
-    same(scene.ok("GET", "/default/keys?prefix=key"), ["key/a b/c"])
+    assert scene.ok("GET", "/default/keys?prefix=key") == ["key/a b/c"]
 
 
 @TESTS.append
@@ -84,7 +84,7 @@ def every_key_of_a_batch_gets_its_ttl(scene):
     for path, table in [("/brief/store", "brief"), ("/", "default")]:
         scene.ok("POST", path + "?ttl=1h", {f"b{n}": n for n in range(20)}, scene.alice)
         records = scene.ok("GET", f"/{table}/store?prefix=b").values()
-        same([round((record["expires_at"] - record["timestamp"]) / 60_000) for record in records], [60] * 20)
+        assert [round((record["expires_at"] - record["timestamp"]) / 60_000) for record in records] == [60] * 20
     scene.http.expect(400, "POST", "/brief/store?ttl=soon", {"never": 1}, scene.alice)
     scene.ok("POST", "/brief/store?ttl=1ms", {"gone": 1}, scene.alice)
     until(lambda: scene.count("brief") == 20, "an expired key is counted")
@@ -94,21 +94,21 @@ def every_key_of_a_batch_gets_its_ttl(scene):
 def i_count_what_i_may_read_and_delete_what_i_may_change(scene):
     scene.store("shared", ["a/1", "a/2", "b/1"], scene.alice)
     scene.store("shared", ["a/3", "a"], scene.bob)
-    same([scene.count("shared"), scene.count("shared", "a/"), scene.count("absent")], [5, 3, 0])
+    assert [scene.count("shared"), scene.count("shared", "a/"), scene.count("absent")] == [5, 3, 0]
     scene.http.expect(401, "DELETE", "/shared/keys?prefix=")
     scene.http.expect(400, "DELETE", "/shared/keys", token=scene.admin)
     scene.http.expect(400, "DELETE", "/shared/keys?prefix", token=scene.admin)
     scene.ok("PUT", "/shared", {"read": "owner"}, scene.admin)
     scene.http.expect(401, "GET", "/shared/count")
-    same([scene.count("shared", "", who) for who in (scene.alice, scene.bob, scene.admin)], [3, 2, 5])
-    same([scene.delete("shared", "a/", scene.alice), scene.delete("absent", "", scene.alice)], [2, 0])
-    same(scene.ok("GET", "/shared/keys", token=scene.admin), ["a", "a/3", "b/1"])
+    assert [scene.count("shared", "", who) for who in (scene.alice, scene.bob, scene.admin)] == [3, 2, 5]
+    assert [scene.delete("shared", "a/", scene.alice), scene.delete("absent", "", scene.alice)] == [2, 0]
+    assert scene.ok("GET", "/shared/keys", token=scene.admin) == ["a", "a/3", "b/1"]
     scene.ok("PUT", "/shared", {"read": "granted", "write": "granted"}, scene.admin)
     guest = signed(scene.node, "guest", "--read", "shared/a*", "--write", "shared/a/*")
     scene.http.expect(403, "DELETE", "/shared/keys?prefix=b", token=guest)
     scene.http.expect(403, "DELETE", "/shared/keys?prefix=", token=scene.alice)
-    same([scene.count("shared", "", guest), scene.delete("shared", "", guest)], [2, 1])
-    same(scene.delete("shared", "", scene.admin), 2)
+    assert [scene.count("shared", "", guest), scene.delete("shared", "", guest)] == [2, 1]
+    assert scene.delete("shared", "", scene.admin) == 2
 
 
 @TESTS.append
@@ -117,8 +117,8 @@ def a_delete_by_prefix_leaves_what_i_may_not_read(scene):
     for read, deleted in [("admin", 0), ("owner", 1)]:
         scene.ok("PUT", "/blind", {"read": read, "write": "authenticated"}, scene.admin)
         scene.store("blind", ["his"], scene.bob)
-        same([read, scene.delete("blind", "", scene.bob)], [read, deleted])
-    same(scene.ok("GET", "/blind/keys", token=scene.admin), ["hers"])
+        assert [read, scene.delete("blind", "", scene.bob)] == [read, deleted]
+    assert scene.ok("GET", "/blind/keys", token=scene.admin) == ["hers"]
 
 
 @TESTS.append
@@ -127,12 +127,12 @@ def a_crowd_of_counts_does_not_keep_me_from_deleting(scene):
     crowd = [Connection(scene.node) for _ in range(300)]
     for http in crowd:
         http.send(request("GET", "/crowd/count?prefix=k"))
-    same(scene.delete("crowd", "other", scene.alice), 0)
+    assert scene.delete("crowd", "other", scene.alice) == 0
     for http in crowd:
         with closing(http):
             answer = http.read()
             if answer.status != 503:
-                same(answer.json, {"count": 30_000})
+                assert answer.json == {"count": 30_000}
 
 
 @TESTS.append
@@ -147,7 +147,7 @@ def a_stranger_who_asks_for_counts_and_leaves_does_not_keep_me_from_counting(sce
         http.close()
     for _ in range(3):
         with closing(Connection(scene.node)) as http:
-            same(http.expect(200, "GET", "/small/count", token=scene.alice).json, {"count": 1})
+            assert http.expect(200, "GET", "/small/count", token=scene.alice).json == {"count": 1}
     until(lambda: scene.http.ask("GET", "/small/count").status == 200, "the stranger's counts do not end")
 
 
@@ -161,21 +161,21 @@ def a_delete_by_prefix_stops_when_its_api_key_is_revoked(scene):
     with closing(Connection(scene.node)) as http:
         http.send(request("DELETE", "/revoked/keys?prefix=", token=made["key"]))
         until(lambda: scene.http.ask("GET", "/revoked/key/0/0").status == 404, "the delete does not begin")
-        same(scene.http.ask("DELETE", f"/apikeys/{made['id']}", token=scene.admin).status // 100, 2)
+        assert scene.http.ask("DELETE", f"/apikeys/{made['id']}", token=scene.admin).status // 100 == 2
         left = scene.count("revoked", "9/")
         status = http.read().status
     # On a busy machine the delete may have ended before the key did.
     if left:
-        same(status, 401)
-    same(scene.delete("revoked", "9/", scene.admin), left)
+        assert status == 401
+    assert scene.delete("revoked", "9/", scene.admin) == left
     scene.delete("revoked", "", scene.admin)
 
 
 @TESTS.append
 def the_records_of_redis_clients_are_neither_counted_nor_deleted_by_strangers(scene):
     Redis(scene.node)("SET", "session:1", "secret")
-    same([scene.count("default", "session"), scene.delete("default", "session", scene.alice)], [0, 0])
-    same(scene.count("default", "session", scene.admin), 1)
+    assert [scene.count("default", "session"), scene.delete("default", "session", scene.alice)] == [0, 0]
+    assert scene.count("default", "session", scene.admin) == 1
 
 
 @TESTS.append
@@ -184,7 +184,7 @@ def a_large_delete_gives_each_key_its_event_keeps_the_order_of_a_pipeline_and_su
     scene.store("large", [*keys, "other"], scene.alice)
     events = Stream(scene.node, "/large/subscribe?prefix=old/&initial=false").events()
     scene.store("large", ["old/0"], scene.alice)
-    same(next(events)["event"], "Updated")
+    assert next(events)["event"] == "Updated"
     scene.http.send(
         request("PUT", "/large/key/old/last", {"value": 1}, scene.alice)
         + request("GET", "/large/count")
@@ -195,14 +195,14 @@ def a_large_delete_gives_each_key_its_event_keeps_the_order_of_a_pipeline_and_su
     while missing:
         event = next(events)
         if "key" not in event:
-            raise Failure(f"the stream has skipped events: {event}")
+            raise AssertionError(f"the stream has skipped events: {event}")
         if event["event"] == "Deleted":
             missing.remove(event["key"])
-    same([scene.http.read().json for _ in range(4)][1:], [{"count": 30_002}, {"deleted": 30_001}, {"count": 1}])
+    assert [scene.http.read().json for _ in range(4)][1:] == [{"count": 30_002}, {"deleted": 30_001}, {"count": 1}]
     scene.store("large", [f"old/{n}" for n in range(1000)], scene.alice)
-    same(scene.delete("large", "old/", scene.alice), 1000)
+    assert scene.delete("large", "old/", scene.alice) == 1000
     scene.restart()
-    same(scene.ok("GET", "/large/keys"), ["other"])
+    assert scene.ok("GET", "/large/keys") == ["other"]
 
 
 @TESTS.append
@@ -224,7 +224,7 @@ def a_delete_by_prefix_does_not_break_into_a_transaction(scene):
     finally:
         stop.set()
         thread.join()
-    same(set(results), {len(keys)})
+    assert set(results) == {len(keys)}
 
 
 @TESTS.append
@@ -239,32 +239,31 @@ def the_admin_lists_the_tables_and_who_listens_to_what(scene):
     next(events)
     tables = scene.ok("GET", "/admin/tables", token=scene.admin)["tables"]
     usual = {"read": "public", "write": "owner", "consistency": "eventual"}
-    same(
-        [table for table in tables if table["name"].startswith(("list", "_"))],
-        [
-            {
-                "name": "list-a",
-                "keys": 0,
-                "bytes": 0,
-                "listeners": 0,
-                **usual,
-                "read": "owner",
-                "consistency": "strong",
-            },
-            {"name": "list-b", "keys": 2, "bytes": 6, "listeners": 1, **usual},
-            {"name": "list-c", "keys": 4000, "bytes": 24000, "listeners": 0, **usual},
-        ],
-    )
+    assert [table for table in tables if table["name"].startswith(("list", "_"))] == [
+        {
+            "name": "list-a",
+            "keys": 0,
+            "bytes": 0,
+            "listeners": 0,
+            **usual,
+            "read": "owner",
+            "consistency": "strong",
+        },
+        {"name": "list-b", "keys": 2, "bytes": 6, "listeners": 1, **usual},
+        {"name": "list-c", "keys": 4000, "bytes": 24000, "listeners": 0, **usual},
+    ]
     answer = scene.ok("GET", "/admin/connections?all=1", token=scene.admin)
     row, longest = (
         {row["address"]: row for row in answer["connections"]}["%s:%d" % http.socket.getsockname()]
         for http in (stream, many)
     )
-    same(
-        [sorted(row["topics"]), row["user"], row["node"], answer["silent"]],
-        [['list-b/"*', "list-b/k1", "list-d/k"], "app:bob", f"127.0.0.1:{scene.node.port}", []],
-    )
-    same([len(longest["topics"]), longest["topic_count"]], [16, 40])
+    assert [sorted(row["topics"]), row["user"], row["node"], answer["silent"]] == [
+        ['list-b/"*', "list-b/k1", "list-d/k"],
+        "app:bob",
+        f"127.0.0.1:{scene.node.port}",
+        [],
+    ]
+    assert [len(longest["topics"]), longest["topic_count"]] == [16, 40]
     scene.http.expect(404, "DELETE", f"/admin/connections/{row['address']}?node=elsewhere:1", token=scene.admin)
     scene.ok("DELETE", f"/admin/connections/{row['address']}?node={row['node']}", token=scene.admin)
     with suppress(ConnectionError):
@@ -277,8 +276,8 @@ def the_admin_lists_the_tables_and_who_listens_to_what(scene):
 def only_i_and_the_pages_of_my_node_get_the_admins_token_without_a_secret(scene):
     node, port = scene.node, scene.node.port
     for host in [f"127.0.0.1:{port}", f"localhost:{port}"]:
-        same(ask_for_admin(node, f"Origin: http://{host}", host=host).status, 200)
-    same(ask_for_admin(node, body=None).status, 200)
+        assert ask_for_admin(node, f"Origin: http://{host}", host=host).status == 200
+    assert ask_for_admin(node, body=None).status == 200
     for field in [
         "Origin: null",
         "Origin: http://evil.example",
@@ -290,17 +289,17 @@ def only_i_and_the_pages_of_my_node_get_the_admins_token_without_a_secret(scene)
         "X-Forwarded-For: 192.0.2.1",
         "Via: 1.1 proxy",
     ]:
-        same([field, ask_for_admin(node, field).status], [field, 403])
+        assert [field, ask_for_admin(node, field).status] == [field, 403]
     # DNS rebinding, and the proxy of another program's development server.
     for host in [f"evil.example:{port}", f"localhost.evil.example:{port}", "localhost:3000"]:
-        same([host, ask_for_admin(node, f"Origin: http://{host}", host=host).status], [host, 403])
-    same(ask_for_admin(node, host=f"evil.example:{port}").status, 403)
-    same(ask_for_admin(node, body={"secret": "a guess"}).status, 401)
+        assert [host, ask_for_admin(node, f"Origin: http://{host}", host=host).status] == [host, 403]
+    assert ask_for_admin(node, host=f"evil.example:{port}").status == 403
+    assert ask_for_admin(node, body={"secret": "a guess"}).status == 401
     if os.getuid() == 0:
         status = subprocess.check_output(
             ["curl", "-so", os.devnull, "-w%{http_code}", "-d{}", f"127.0.0.1:{port}/auth/admin"], user=65534, text=True
         )
-        same(status, "403")
+        assert status == "403"
 
 
 @TESTS.append
@@ -313,13 +312,13 @@ def what_the_admin_got_in_local_mode_is_valid_only_there_and_nothing_else_is(sce
         return [scene.http.ask("GET", "/admin/tables", token=each).status for each in credentials]
 
     local = with_key(scene.admin)
-    same(statuses(local), [200, 200])
+    assert statuses(local) == [200, 200]
     scene.restart(ADMIN_PASSWORD="a long secret")
-    same(ask_for_admin(scene.node).status, 400)
+    assert ask_for_admin(scene.node).status == 400
     remote = with_key(scene.http.token("admin", "a long secret"))
-    same(statuses(local + remote), [401, 401, 200, 200])
+    assert statuses(local + remote) == [401, 401, 200, 200]
     scene.restart()
-    same(statuses(local + remote), [200, 200, 401, 401])
+    assert statuses(local + remote) == [200, 200, 401, 401]
 
 
 @contextmanager

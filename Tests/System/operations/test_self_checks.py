@@ -12,7 +12,7 @@ import threading
 import time
 
 sys.path[0] += "/.."
-from harness import MEASURING, TIMEOUT_S, Failure, ftp, until
+from harness import MEASURING, TIMEOUT_S, ftp, until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.node import Node
@@ -95,25 +95,25 @@ def a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_itsel
             ftp.connect(node, "ann", SECRET),
         )
         listener = Stream(node, "/t/subscribe/k")
-        same(redis("MULTI"), "OK")
+        assert redis("MULTI") == "OK"
         http.expect(200, "GET", f"/_test/leak?n={100 << 20}", token=admin)
         # Nobody asks meanwhile: the node wakes by itself while the memory is above the margin.
         until(lambda: unexplained_bytes(node) > 64 << 20, "the leak is not in the metrics", node, pause=0.1)
         until(lambda: "unexplained_memory" in node.log(), "the leak is not logged", node)
-        same(problems(node, admin), ["unexplained_memory"])
-        same(http.expect(503, "PUT", "/t/key/a", {"value": 1}, ann).headers["retry-after"], "1")
+        assert problems(node, admin) == ["unexplained_memory"]
+        assert http.expect(503, "PUT", "/t/key/a", {"value": 1}, ann).headers["retry-after"] == "1"
         http.expect(503, "GET", "/t/count")
-        same("OOM" in error_of(redis, "SET", "a", 1), True)
-        same("EXECABORT" in error_of(redis, "EXEC"), True)
-        same([redis("PING"), socket_("put", table="t", key="a", value=1), socket_("ping")], ["PONG", 503, 200])
-        same(error_of(files.mkd, "folder")[:3], "451")
+        assert "OOM" in error_of(redis, "SET", "a", 1)
+        assert "EXECABORT" in error_of(redis, "EXEC")
+        assert [redis("PING"), socket_("put", table="t", key="a", value=1), socket_("ping")] == ["PONG", 503, 200]
+        assert error_of(files.mkd, "folder")[:3] == "451"
         # A browser gives up after any other status than 200.
-        same([message for message in iter(Stream(node, "/t/subscribe/k").message, None) if message[0] != "bye"], [])
-        same([node.ask("GET", path).status for path in ["/health", "/ready", "/membership"]], [200] * 3)
-        same(operator("SET", "b", 1), "OK")
+        assert [message for message in iter(Stream(node, "/t/subscribe/k").message, None) if message[0] != "bye"] == []
+        assert [node.ask("GET", path).status for path in ["/health", "/ready", "/membership"]] == [200] * 3
+        assert operator("SET", "b", 1) == "OK"
         http.expect(201, "POST", "/inbox/append/7", {"value": 1}, granted("backend", needletail="backend", write=["*"]))
         http.expect(201, "PUT", "/t/key/k", {"value": 1}, http.token("admin", SECRET))
-        same(listener.next(), ("Updated", "k"))
+        assert listener.next() == ("Updated", "k")
 
         http.expect(200, "GET", "/_test/leak?n=0", token=admin)
         until(
@@ -123,7 +123,7 @@ def a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_itsel
             seconds=10 if MEASURING else TIMEOUT_S,
             pause=0.1,
         )
-        same([problems(node, admin), redis("SET", "a", 1), unexplained_bytes(node) < 8 << 20], [[], "OK", True])
+        assert [problems(node, admin), redis("SET", "a", 1), unexplained_bytes(node) < 8 << 20] == [[], "OK", True]
         node.drain()
 
 
@@ -138,7 +138,7 @@ def records_and_password_hashes_are_no_leak(home):
         for number in range(20):
             node.ask("POST", f"/auth/user{number}", {"secret": SECRET})
             most = max(most, unexplained_bytes(node))
-        same(most < 16 << 20, True)
+        assert most < 16 << 20
         node.check_books()
         node.drain()
 
@@ -151,8 +151,8 @@ def a_slow_turn_is_logged_with_its_request_and_its_user_or_address(home):
         http.expect(200, "GET", SLOW, token=ann)
         stranger(node, "127.0.0.2").expect(200, "GET", SLOW)
         until(lambda: len(slow_turns(node)) == 2, "the turns are not logged", node)
-        same(slow_turns(node), [('"GET /_test/compute"', "ann"), ('"GET /_test/compute"', "127.0.0.2")])
-        same(problems(node, admin), ["slow_turn"])
+        assert slow_turns(node) == [('"GET /_test/compute"', "ann"), ('"GET /_test/compute"', "127.0.0.2")]
+        assert problems(node, admin) == ["slow_turn"]
         node.drain()
 
 
@@ -172,7 +172,7 @@ def after_a_long_step_a_user_rests_twice_as_long_on_every_protocol(home):
             other.expect(200, "GET", "/stats")
             next_request()
             # The step takes 0.2 s, and the rest 0.4 s. The first moment of a turn is free.
-            same(time.monotonic() - began > 0.58, True)
+            assert time.monotonic() - began > 0.58
         node.drain()
 
 
@@ -229,8 +229,8 @@ def a_stranger_rests_by_address_while_others_are_served(home):
             for newcomer in newcomers:
                 newcomer.expect(200, "GET", "/stats")
             has_rest_ended = select.select([same_address.socket], [], [], 0)[0]
-            same(same_address.read().status, 200)
-            same(time.monotonic() - began > 1.48, True)
+            assert same_address.read().status == 200
+            assert time.monotonic() - began > 1.48
             for newcomer in newcomers:
                 newcomer.expect(200, "GET", "/stats")
             return not has_rest_ended
@@ -244,9 +244,9 @@ def a_stranger_rests_by_address_while_others_are_served(home):
 def the_admin_is_no_problem_however_slow(home):
     with start(home) as node:
         admin = Connection(node).token("admin", SECRET)
-        same(node.ask("GET", SLOW, token=admin).status, 200)
+        assert node.ask("GET", SLOW, token=admin).status == 200
         until(lambda: "slow turn of the admin" in node.log(), "the turn is not logged", node)
-        same([slow_turns(node), problems(node, admin)], [[], []])
+        assert [slow_turns(node), problems(node, admin)] == [[], []]
         node.drain()
 
 
@@ -289,11 +289,11 @@ def the_shards_and_the_default_limits_fit_a_small_machine(home):
             return [int(re.search(rf" {name}=(\d+)", log)[1]) for name in ["shards", "memory", "client_memory"]]
 
     with start_in(512, "--shards", "64") as node:
-        same([node.process.wait(TIMEOUT_S) != 0, "use --shards 25 or fewer" in node.log()], [True, True])
-    same(chosen(512, "--shards", "8"), [8, 349, 58])
-    same(chosen(96), [1, 69, 32])
-    same(chosen(96, "--shards", "2", "--max-memory", "56MiB", "--client-memory", "19MiB"), [2, 56, 19])
-    same(chosen(512, "--shards", "6", "--max-memory", "300MiB"), [6, 300, 90])
+        assert [node.process.wait(TIMEOUT_S) != 0, "use --shards 25 or fewer" in node.log()] == [True, True]
+    assert chosen(512, "--shards", "8") == [8, 349, 58]
+    assert chosen(96) == [1, 69, 32]
+    assert chosen(96, "--shards", "2", "--max-memory", "56MiB", "--client-memory", "19MiB") == [2, 56, 19]
+    assert chosen(512, "--shards", "6", "--max-memory", "300MiB") == [6, 300, 90]
 
 
 @case
@@ -302,9 +302,9 @@ def memory_that_is_not_given_back_fails_a_clean_stop(home):
         node.ask("GET", "/_test/unbalance")
         try:
             node.drain()
-        except Failure as failure:
+        except AssertionError as failure:
             return same("left=client_memory_bytes:1 " in str(failure), True)
-        raise Failure("the stop was taken for clean")
+        raise AssertionError("the stop was taken for clean")
 
 
 main()

@@ -46,12 +46,12 @@ def run(home, *words, **variables):
 
 def succeeds(home, *words):
     ran = run(home, *words)
-    same(ran.returncode and ran.stderr, 0)
+    assert (ran.returncode and ran.stderr) == 0
     return ran.stdout.strip()
 
 
 def fails(ran, words):
-    same((ran.returncode != 0, words in ran.stderr or ran.stderr), (True, True))
+    assert (ran.returncode != 0, words in ran.stderr or ran.stderr) == (True, True)
 
 
 def get(node, path, **headers):
@@ -77,7 +77,7 @@ def commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
     with start(home, **tls) as node:
         for place in [[], ["--dir", node.directory + "/"]]:
             get(node, "/admin/users", Authorization="Bearer " + succeeds(home, "token", "--admin", *place))
-        same(metric(node, "last_backup_time_seconds"), 0)
+        assert metric(node, "last_backup_time_seconds") == 0
         began = int(time.time())
         succeeds(home, "backup", "night.backup")
         succeeds(home, "restore", "night.backup", "restored")
@@ -85,12 +85,14 @@ def commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
         ends = subprocess.check_output(
             ["openssl", "x509", "-noout", "-enddate", "-in", tls["NEEDLETAIL_TLS_CERT"]], text=True
         )
-        same(metric(node, "certificate_expiry_time_seconds"), ssl.cert_time_to_seconds(ends.strip().partition("=")[2]))
+        assert metric(node, "certificate_expiry_time_seconds") == ssl.cert_time_to_seconds(
+            ends.strip().partition("=")[2]
+        )
         # A URL that somebody types must still prove its name.
         fails(run(home, "status", f"https://127.0.0.1:{node.port}"), "certificate is refused")
         node.drain()
     with start(home, **tls) as node:
-        same(metric(node, "last_backup_time_seconds") >= began - 1, True)
+        assert metric(node, "last_backup_time_seconds") >= began - 1
 
 
 @case
@@ -107,21 +109,21 @@ def the_secrets_of_the_service_are_not_used_for_another_node(home):
         fails(run(home, "token", "--admin", NEEDLETAIL_SETTINGS="unreadable"), "try sudo")
         with Node(binary(), home + "/data", shards=1).wait_ready() as own:
             ran = run(home, "token", "--admin")
-            same("not for the service" in ran.stderr, True)
-            same(
-                [node.ask("GET", "/admin/users", token=ran.stdout.strip()).status for node in (own, service)],
-                [200, 401],
-            )
+            assert "not for the service" in ran.stderr
+            assert [node.ask("GET", "/admin/users", token=ran.stdout.strip()).status for node in (own, service)] == [
+                200,
+                401,
+            ]
 
 
 @case
 def migrate_takes_the_database_of_the_service_unless_one_is_named(home):
     with open(home + "/settings", "w") as settings:
         settings.write("OUTBOX_URL=postgres://127.0.0.1:1/d\n")
-    same(run(home, "migrate").returncode, 1)
+    assert run(home, "migrate").returncode == 1
     fails(run(home, "migrate"), "OUTBOX_URL")
     named = run(home, "migrate", DATABASE_URL="postgres://127.0.0.1:1/d")
-    same(("DATABASE_URL" in named.stderr, "OUTBOX_URL" in named.stderr), (True, False))
+    assert ("DATABASE_URL" in named.stderr, "OUTBOX_URL" in named.stderr) == (True, False)
 
 
 main()

@@ -76,13 +76,13 @@ def run(home, program, *words, text="", **variables):
 
 
 def begins(ran, code, pattern):
-    same((ran[0], bool(re.match(pattern, ran[1])) or ran[1]), (code, True))
+    assert (ran[0], bool(re.match(pattern, ran[1])) or ran[1]) == (code, True)
 
 
 def ask_table(home, command):
     """The lines of the reply to a Redis command on the table of the benchmark."""
     code, output = run(home, "-cli", text=f"select bench\n{command}\n")
-    same(code and output, 0)
+    assert (code and output) == 0
     return output.split()[1:]
 
 
@@ -100,32 +100,32 @@ def one_command_measures_the_service_and_leaves_no_key(home):
             r"delays +steal time .*, CPU quota .*, sync .*, wake-up .*\n"
             r"push p99 +[\d.]+ ms.*10 listeners.*\nGET p99 +[\d.]+ ms.*\nmemory +[\d.]+ MB +PASS",
         )
-        same(("step 2 of 2" in output, "\x1b" in output), (True, False))
+        assert ("step 2 of 2" in output, "\x1b" in output) == (True, False)
         begins(
             run(home, "-bench", "push", "--log", "--table", "bench", "--rate", "300", "--header", "X-A: b", *BRIEF),
             0,
             "(The load generator was the limit.*|Replies were so slow.*)?With 10 listeners",
         )
-        same(ask_table(home, "dbsize\nget key00000000"), ["1", "mine"])
+        assert ask_table(home, "dbsize\nget key00000000") == ["1", "mine"]
     with open(home + "/report.html") as file:
         page = file.read()
-    same([secret for secret in (PASSWORD, PRODUCTION["JWT_SECRET"], "eyJ") if secret in page + output], [])
-    same((page.count("<figure>"), os.stat(home + "/report.html").st_uid), (1, os.geteuid() or 1234))
+    assert [secret for secret in (PASSWORD, PRODUCTION["JWT_SECRET"], "eyJ") if secret in page + output] == []
+    assert (page.count("<figure>"), os.stat(home + "/report.html").st_uid) == (1, os.geteuid() or 1234)
     chart = ElementTree.parse(urllib.request.urlopen(re.search(r'href="(data:[^"]+)"', page)[1])).getroot()
-    same((chart.tag, "5 ms: promised" in "".join(chart.itertext())), ("{http://www.w3.org/2000/svg}svg", True))
+    assert (chart.tag, "5 ms: promised" in "".join(chart.itertext())) == ("{http://www.w3.org/2000/svg}svg", True)
 
 
 @case
 def an_interrupted_run_removes_its_keys_and_those_of_a_killed_run_expire(home):
     with service(home, JWT_SECRET="") as node:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGKILL):
-            same(ask_table(home, "dbsize"), ["0"])
+            assert ask_table(home, "dbsize") == ["0"]
             with started(home, "-bench", "--duration", "10m") as bench:
                 until(lambda: ask_table(home, "dbsize") == ["1000"], "the keys were not written", node, pause=0.05)
                 bench.send_signal(number)
-                same(bench.wait(60), -number if number == signal.SIGKILL else 1)
+                assert bench.wait(60) == (-number if number == signal.SIGKILL else 1)
         (key,) = ask_table(home, "randomkey")
-        same(int(ask_table(home, f"ttl {key}")[0]) > 0, True)
+        assert int(ask_table(home, f"ttl {key}")[0]) > 0
 
 
 @case
@@ -148,13 +148,13 @@ def refusals_come_first_with_the_reason_of_the_node(home):
         for kind in ([], ["--ws"], ["--h2", "5"]):
             begins(run(home, *push(), *kind), 1, r".*10 streams were refused with 401: \w")
         begins(run(home, "-bench", *BRIEF, "--html", "report.html"), 1, r"FAIL: a write was refused with 403: \w")
-        same(os.path.exists(home + "/report.html"), True)
+        assert os.path.exists(home + "/report.html")
 
 
 @case
 def a_node_with_few_connections_keeps_half_of_them(home):
     with service(home, "--max-connections", "64"):
-        same("half of the node's free connections" in run(home, "-bench", *BRIEF[2:])[1], True)
+        assert "half of the node's free connections" in run(home, "-bench", *BRIEF[2:])[1]
         begins(run(home, "-bench", "hold", *BRIEF, "--listeners", "80"), 1, r"\d+ streams were refused.*full")
 
 
@@ -164,7 +164,7 @@ def a_run_on_the_service_neither_evicts_nor_overwrites_records(home):
         begins(run(home, "-bench", "mixed", "--keys", "100000"), 1, ".*near its --max-memory")
         begins(run(home, "-bench", "resp", "--command", "set"), 1, ".*give the server's address")
         writes = "".join(f"*3\r\n$3\r\nSET\r\n$5\r\n{key:05}\r\n$1000\r\n{'v' * 1000}\r\n" for key in range(20_000))
-        same(run(home, "-cli", "--pipe", text=writes)[0], 0)
+        assert run(home, "-cli", "--pipe", text=writes)[0] == 0
         begins(run(home, "-bench", *BRIEF), 1, ".*near its --max-memory")
 
 
@@ -223,23 +223,24 @@ def root_writes_no_report_through_a_link(home):
             1,
             "(?s).*follows no link",
         )
-    same(os.path.exists(home + "/victim"), False)
+    assert not os.path.exists(home + "/victim")
 
 
 @case
 def the_cli_is_the_admin_of_the_service_and_of_no_other_server(home):
     with service(home) as node:
         value = "v" * 500_000
-        same(run(home, "-cli", "-x", "set", "long", text=value), (0, "OK\n"))
-        same(run(home, "-cli", "get", "long") == (0, value + "\n"), True)
+        assert run(home, "-cli", "-x", "set", "long", text=value) == (0, "OK\n")
+        assert run(home, "-cli", "get", "long") == (0, value + "\n")
         begins(
             run(home, "-cli", "--tls", "--insecure", "-p", str(node.port), "strlen", "long"), 1, "NOAUTH|NOPERM|DENIED"
         )
-        same(
-            run(home, "-cli", "--pipe", text="*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n" * 5000), (0, "5000 replies, 0 errors\n")
+        assert run(home, "-cli", "--pipe", text="*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n" * 5000) == (
+            0,
+            "5000 replies, 0 errors\n",
         )
         with started(home, "-cli", "watch", "default/n") as watch:
-            same("5000" in watch.stdout.readline(), True)
+            assert "5000" in watch.stdout.readline()
 
 
 @case
@@ -248,8 +249,8 @@ def the_cli_shows_a_client_certificate(home):
         digest = subprocess.check_output(["openssl", "x509", "-noout", "-hash", "-in", home + "/cert.pem"], text=True)
         os.symlink("cert.pem", f"{home}/{digest.strip()}.0")
         cli = ["-cli", "--tls", "-p", str(node.port), "--sni", "localhost", "--cacertdir", home]
-        same(run(home, *cli, "ping")[0], 1)
-        same(run(home, *cli, "--cert", "cert.pem", "--key", "key.pem", "ping"), (0, "PONG\n"))
+        assert run(home, *cli, "ping")[0] == 1
+        assert run(home, *cli, "--cert", "cert.pem", "--key", "key.pem", "ping") == (0, "PONG\n")
 
 
 main()

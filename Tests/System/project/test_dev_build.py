@@ -31,7 +31,7 @@ def dev(script, folder, *words, **variables):
 def check(script, ci, counts, folder):
     """Runs the script as a step beside one that passes."""
     _, lines = dev('beside good true; step other bash -c "$1"; summary', folder, script, CI=ci)
-    same(lines[-1], "%d passed, %d failed, %d skipped" % counts)
+    assert lines[-1] == "%d passed, %d failed, %d skipped" % counts
 
 
 for name, *row in [
@@ -56,17 +56,14 @@ def a_red_run_goes_on_and_ends_with_each_failure_and_its_command(folder):
     code, lines = dev(
         'step First bash -c "$1"; step good echo fine; step "the last" ls "no file"; summary', folder, own
     )
-    same(code, 1)
-    same(
-        lines[-7:-4],
-        [
-            "== failed: First; its output is in .build/logs/first.log",
-            "FAILED a case: its reason",
-            "repeat: program case",
-        ],
-    )
-    same(lines[-2:], ["repeat: ls no\\ file", "1 passed, 2 failed, 0 skipped"])
-    same(Path(folder, ".build/logs/good.log").read_text(), "fine\n")
+    assert code == 1
+    assert lines[-7:-4] == [
+        "== failed: First; its output is in .build/logs/first.log",
+        "FAILED a case: its reason",
+        "repeat: program case",
+    ]
+    assert lines[-2:] == ["repeat: ls no\\ file", "1 passed, 2 failed, 0 skipped"]
+    assert Path(folder, ".build/logs/good.log").read_text() == "fine\n"
 
 
 def run_swift_tests(folder, output):
@@ -84,16 +81,16 @@ def a_swift_test_that_fails_gets_a_command_of_its_own(folder):
         """✘ Test "a user's key (old) stays" with 2 test cases failed after 0.1 seconds with 1 issue.
 ✘ Test run with 3 tests in 1 suite failed after 0.2 seconds with 1 issue.""",
     )
-    same(
-        lines[-2:],
-        ["repeat: NEEDLETAIL_SEED=7 ./dev test --release 'a user.s key .old. stays'", "2 passed, 1 failed, 0 skipped"],
-    )
+    assert lines[-2:] == [
+        "repeat: NEEDLETAIL_SEED=7 ./dev test --release 'a user.s key .old. stays'",
+        "2 passed, 1 failed, 0 skipped",
+    ]
 
 
 @case
 def swift_tests_that_crash_have_failed(folder):
     lines = run_swift_tests(folder, "Fatal error: Index out of range")
-    same(lines[-2:], ["repeat: NEEDLETAIL_SEED=7 ./dev test --release 'SaveTests'", "0 passed, 1 failed, 0 skipped"])
+    assert lines[-2:] == ["repeat: NEEDLETAIL_SEED=7 ./dev test --release 'SaveTests'", "0 passed, 1 failed, 0 skipped"]
 
 
 def build(folder, prelude):
@@ -116,19 +113,19 @@ def build(folder, prelude):
 @case
 def a_build_replaces_what_another_has_left_as_the_release(folder):
     for old in "mkdir -p .build/release", "mkdir .build/other; ln -sfn other .build/release":
-        same(build(folder, old + "; echo old >.build/release/needletail")[0], 0)
-        same(Path(folder, ".build/release/needletail").read_text(), "new\n")
-    same(Path(folder, ".build/other/needletail").read_text(), "old\n")
+        assert build(folder, old + "; echo old >.build/release/needletail")[0] == 0
+        assert Path(folder, ".build/release/needletail").read_text() == "new\n"
+    assert Path(folder, ".build/other/needletail").read_text() == "old\n"
 
 
 @case
 def a_first_build_begins_with_the_modules_that_node_waits_for(folder):
-    same(build(folder, ""), (0, ["compiling below-Node", "compiling needletail needletail-cli"]))
+    assert build(folder, "") == (0, ["compiling below-Node", "compiling needletail needletail-cli"])
 
 
 @case
 def a_target_that_does_not_build_fails_the_build(folder):
-    same(build(folder, "swift_build() { echo error; return 1; }"), (1, ["error"]))
+    assert build(folder, "swift_build() { echo error; return 1; }") == (1, ["error"])
 
 
 @case

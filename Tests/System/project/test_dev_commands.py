@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 sys.path[0] += "/.."
-from harness import TOP, Failure, until
+from harness import TOP, until
 from harness.node import Server
 from harness.run import case, main, same
 
@@ -35,7 +35,7 @@ def serves(home, port, *words):
     server = Server(["./dev", *words], home + "/dev.log", port)
 
     def is_ready():
-        same(server.process.poll(), None)
+        assert server.process.poll() is None
         with suppress(OSError):
             return server.ask("GET", "/ready").status == 200
 
@@ -45,7 +45,7 @@ def serves(home, port, *words):
         server.process.terminate()
         code = server.process.wait()
         shutil.rmtree(f".build/cluster-{PORT}", ignore_errors=True)
-    same(code, 0)
+    assert code == 0
 
 
 def start(command, home):
@@ -55,9 +55,9 @@ def start(command, home):
     elif command == "cluster":
         serves(home, PORT + 2, "cluster", str(PORT))
     elif command in SCRIPTS:
-        same(Server(["bash", "-c", SCRIPTS[command]], home + "/dev.log").process.wait(), 0)
+        assert Server(["bash", "-c", SCRIPTS[command]], home + "/dev.log").process.wait() == 0
     else:
-        raise Failure("this program does not know how to try the command")
+        raise AssertionError("this program does not know how to try the command")
 
 
 os.chdir(TOP)
@@ -74,7 +74,7 @@ def swifts_own_commands_work_and_leave_the_build_of_dev_alone(home):
     script = """./dev build && before=$(stat -c %y .build/release/needletail) &&
         swift build && swift test --filter 'StartTests|TreeTests' && swift run needletail --version &&
         ./dev build && [ "$before" = "$(stat -c %y .build/release/needletail)" ]"""
-    same(Server(["bash", "-c", script], home + "/swift.log").process.wait(), 0)
+    assert Server(["bash", "-c", script], home + "/swift.log").process.wait() == 0
 
 
 main()

@@ -60,7 +60,7 @@ def each_error_counts_once_for_its_own_command(home):
                 redis("CONFIG", "RESETSTAT")
                 redis.post(*commands, ("ECHO", "done"))
                 until(lambda: redis.reply() == "done", "the replies do not end", pause=0)
-                same((redis.errors(), shards, commands), (expected, shards, commands))
+                assert (redis.errors(), shards, commands) == (expected, shards, commands)
 
 
 @case
@@ -74,7 +74,7 @@ def a_channel_counts_once_however_many_listen(home):
         listeners = [Redis(node) for _ in KEYS]
         for listener, key in zip(listeners, KEYS):
             listener.pipeline(("SUBSCRIBE", "all"), ("SUBSCRIBE", key), ("PSUBSCRIBE", "a*"), ("SSUBSCRIBE", "sharded"))
-        same(counts(), ("9", "1"))
+        assert counts() == ("9", "1")
         for listener in listeners[1:]:
             listener.close()
         until(lambda: counts() == ("2", "1"), "closed connections still count")
@@ -90,14 +90,14 @@ def the_peak_of_memory_outlasts_a_value_that_no_monitor_saw(home):
         redis("DEL", "long")
         until(lambda: int(redis.info()["used_memory"]) < 4_000_000, "the memory stays in use")
         info = redis.info()
-        same((int(info["used_memory_peak"]) >= 4_000_000, info["used_memory_peak_human"][-1]), (True, "M"))
+        assert (int(info["used_memory_peak"]) >= 4_000_000, info["used_memory_peak_human"][-1]) == (True, "M")
 
 
 @case
 def a_generated_password_has_a_digit_for_every_four_bits(home):
     with Node(binary(), home + "/data").wait_ready() as node:
         redis = Redis(node)
-        same([len(redis("ACL", "GENPASS", bits)) for bits in (1, 28, 256, 555, 4096)], [1, 7, 64, 139, 1024])
+        assert [len(redis("ACL", "GENPASS", bits)) for bits in (1, 28, 256, 555, 4096)] == [1, 7, 64, 139, 1024]
 
 
 main()

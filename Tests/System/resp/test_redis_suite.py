@@ -28,7 +28,7 @@ import tempfile
 from functools import partial
 
 sys.path[0] += "/.."
-from harness import TOP, Failure
+from harness import TOP
 from harness.node import Node, RedisServer
 from harness.ports import free_port
 from harness.run import Case, binary, main, option, options
@@ -166,7 +166,7 @@ def play(unit, tests):
     for name in (ours & theirs if theirs else ours).elements():
         yield f"{unit}: {name}", None
     for name in (theirs - ours).elements() if theirs else re.findall(r"^\[err\]: (.*)$", text, re.M):
-        yield f"{'' if name in explained or f'`{unit}`' in explained else '? '}{unit}: {name}", Failure()
+        yield f"{'' if name in explained or f'`{unit}`' in explained else '? '}{unit}: {name}", AssertionError()
 
 
 def units():

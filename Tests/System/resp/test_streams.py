@@ -97,12 +97,14 @@ def pending_entries_are_found_across_pages_holes_and_a_trimmed_start(home):
         redis("XTRIM", "s", "MINID", 400)
         kept = dict(redis("XRANGE", "s", "-", "+"))
         pending = [f"{n}-0" for n in numbers]
-        same(redis("XREADGROUP", "GROUP", "g", "ann", "STREAMS", "s", 0)[0][1], [[id, kept.get(id)] for id in pending])
+        assert redis("XREADGROUP", "GROUP", "g", "ann", "STREAMS", "s", 0)[0][1] == [
+            [id, kept.get(id)] for id in pending
+        ]
         _, claimed, deleted = redis("XAUTOCLAIM", "s", "g", "bob", 0, 0, "COUNT", 2000)
-        same([dict(claimed), deleted], [kept, [id for id in pending if id not in kept]])
+        assert [dict(claimed), deleted] == [kept, [id for id in pending if id not in kept]]
         # Rising, falling and repeated ids, of which the odd ones never existed.
         asked = [f"{n}-0" for n in [*range(1, 3100), *range(3100, 0, -5), 600, 600]]
-        same(redis("XCLAIM", "s", "g", "ann", 0, *asked, "JUSTID"), [id for id in asked if id in kept])
+        assert redis("XCLAIM", "s", "g", "ann", 0, *asked, "JUSTID") == [id for id in asked if id in kept]
 
 
 @case

@@ -63,14 +63,14 @@ def commands_across_shards_on_hidden_records_change_nothing_and_end_no_node(home
                     mallory("SET", keys["B"], 2)
                     with suppress(Refusal):
                         mallory(*(keys.get(word, word) for word in command.split()))
-                    same((command, owner("GET", keys["A"])), (command, "1"))
+                    assert (command, owner("GET", keys["A"])) == (command, "1")
         node.drain()
 
 
 @case
 def a_snapshot_ends_after_a_script_has_read_a_key_that_it_did_not_declare(home):
     with start(home) as node:
-        same(log_in(node, "admin")("EVAL", "#!lua flags=no-writes\nreturn redis.call('GET','other')", 1, "k"), None)
+        assert log_in(node, "admin")("EVAL", "#!lua flags=no-writes\nreturn redis.call('GET','other')", 1, "k") is None
         take_snapshot(node)
         node.drain()
 
@@ -89,8 +89,9 @@ def a_snapshot_ends_after_a_script_has_named_a_key_that_its_user_may_not_read(ho
 @case
 def a_script_may_have_the_flag_allow_key_locking(home):
     with start(home) as node:
-        same(
-            log_in(node, "admin")("EVAL", "#!lua flags=allow-key-locking\nreturn redis.call('INCR',KEYS[1])", 1, "k"), 1
+        assert (
+            log_in(node, "admin")("EVAL", "#!lua flags=allow-key-locking\nreturn redis.call('INCR',KEYS[1])", 1, "k")
+            == 1
         )
         node.drain()
 
@@ -101,9 +102,9 @@ def save_has_the_writes_that_came_before_it_in_a_pipeline(home):
         redis = log_in(node, "admin")
         for number in range(12):
             key = f"key{number}."
-            same(redis.pipeline(["SET", key, 1], ["SAVE"]), ["OK", "OK"])
+            assert redis.pipeline(["SET", key, 1], ["SAVE"]) == ["OK", "OK"]
             with open(home + "/data/dump.rdb", "rb") as dump:
-                same((key, key.encode() in dump.read()), (key, True))
+                assert (key, key.encode() in dump.read()) == (key, True)
         node.drain()
 
 
@@ -114,7 +115,7 @@ def save_sleeps_while_the_write_before_it_waits(home):
         redis, monitor = log_in(node, "admin"), log_in(node, "admin")
         monitor("MONITOR")
         for number in range(12):
-            same(redis.pipeline(["SET", number, 1], ["SAVE"]), ["OK", "OK"])
+            assert redis.pipeline(["SET", number, 1], ["SAVE"]) == ["OK", "OK"]
         redis("ECHO", "the end")
         attempts = sum(
             "SAVE" in str(line)
@@ -132,10 +133,10 @@ def no_message_follows_the_reply_to_quit(home):
             with closing(Redis(node)) as leaver:
                 leaver.post(["SET", number, 1], ["PSUBSCRIBE", "*"], ["QUIT"])
                 publisher.pipeline(*[["PUBLISH", "news", "late"]] * 50)
-                same(leaver.reply(), "OK")
+                assert leaver.reply() == "OK"
                 while leaver.reply() != "OK":
                     pass
-                same(leaver.unread + leaver.socket.recv(100), b"")
+                assert leaver.unread + leaver.socket.recv(100) == b""
 
 
 @case
@@ -159,7 +160,7 @@ def a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
                 ],
             ):
                 redis.post([name, key, *bounds])
-                same((name, key, redis.line()[:10]), (name, key, b"-WRONGTYPE"))
+                assert (name, key, redis.line()[:10]) == (name, key, b"-WRONGTYPE")
 
 
 @case
@@ -173,14 +174,14 @@ def a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home):
             redis = Redis(node)
             redis.pipeline(["SET", "key", value], ["MULTI"], *commands)
             redis.post(["EXEC"])
-            same(redis.line(), b"*%d" % len(commands))
+            assert redis.line() == b"*%d" % len(commands)
             replies = set()
             for _ in commands:
                 try:
                     replies.add(redis.reply())
                 except Refusal as refusal:
                     replies.add(str(refusal).split()[0])
-            same(replies - {"OK"}, {value, "OOM"})
+            assert replies - {"OK"} == {value, "OOM"}
 
 
 main()

@@ -36,7 +36,7 @@ def put_all(cluster, node, table, values):
     answers = pipeline(
         node, [request("PUT", f"/{table}/key/{key}", {"value": value}, cluster.token) for key, value in values.items()]
     )
-    same([answer for answer in answers if answer.status > 201], [])
+    assert [answer for answer in answers if answer.status > 201] == []
 
 
 def get_all(cluster, node, table, keys):
@@ -89,9 +89,9 @@ def under_load(cluster, nodes, count):
                 start = time.monotonic()
                 link.expect(201, "PUT", f"/shop/key/{key}", {"value": values[key]}, cluster.token)
                 times.append(time.monotonic() - start)
-                same(
-                    (key, link.expect(200, "GET", f"/shop/key/{key}", token=cluster.token).json["value"]),
-                    (key, values[key]),
+                assert (key, link.expect(200, "GET", f"/shop/key/{key}", token=cluster.token).json["value"]) == (
+                    key,
+                    values[key],
                 )
                 time.sleep(0.005)
 
@@ -129,9 +129,9 @@ def damage_and_mend(cluster, victim_of):
         node.redis("RPUSH", "list", node.port)
         node.redis("XADD", "stream", "*", "port", node.port)
     until(lambda: get_all(cluster, victim_of("2"), "audited", values) == values, "the writes do not arrive")
-    same(audit(cluster.nodes[0]), 0)
+    assert audit(cluster.nodes[0]) == 0
     for key, drop, found in [("1", 0, 1000), ("2", 1, 404)]:
-        same(victim_of(key).ask("GET", f"/_test/damage?n={key}&drop={drop}").status, 200)
+        assert victim_of(key).ask("GET", f"/_test/damage?n={key}&drop={drop}").status == 200
         until(lambda: get_all(cluster, victim_of(key), "audited", [key]) == {key: found}, "the record is not damaged")
     # An audit compares only what all members have confirmed, which takes some seconds.
     until(
@@ -142,14 +142,14 @@ def damage_and_mend(cluster, victim_of):
         "nothing is mended",
         pause=1,
     )
-    same(cluster.nodes[0].metric("cluster_audit_differences_total"), 2)
-    same(cluster.nodes[0].log().count("a copy differs table=audited key="), 2)
+    assert cluster.nodes[0].metric("cluster_audit_differences_total") == 2
+    assert cluster.nodes[0].log().count("a copy differs table=audited key=") == 2
 
 
 @case
 def the_audit_mends_a_record_that_changed_on_one_of_three_nodes(folder):
     with Spread(binary(), folder, 3, "--test-routes", replicas=None) as cluster:
-        same(cluster.map["number"], 0)
+        assert cluster.map["number"] == 0
         damage_and_mend(cluster, lambda key: cluster.nodes[int(key)])
 
 
@@ -171,7 +171,7 @@ def the_audit_finds_no_difference_in_long_collections(folder):
         put_all(cluster, cluster.nodes[0], "audited", {"1": 1})
         until(lambda: get_all(cluster, cluster.nodes[1], "audited", ["1"]) == {"1": 1}, "the write does not arrive")
         cluster.nodes[1].ask("GET", "/_test/damage?n=1&drop=1")
-        same(until(lambda: audit(cluster.nodes[0]), "nothing is found", pause=1), 1)
+        assert until(lambda: audit(cluster.nodes[0]), "nothing is found", pause=1) == 1
 
 
 @case
@@ -179,9 +179,9 @@ def with_a_map_the_audit_mends_a_holder_and_operators_see_each_share(folder):
     with Spread(binary(), folder, 4, "--test-routes", replicas=3) as cluster:
         damage_and_mend(cluster, lambda key: cluster.holders(key, "audited")[0])
         node = cluster.nodes[1]
-        same([node.metric(f"cluster_groups_{name}") for name in ("held", "moving", "short_of_copies")], [96, 0, 0])
+        assert [node.metric(f"cluster_groups_{name}") for name in ("held", "moving", "short_of_copies")] == [96, 0, 0]
         status = subprocess.run([binary(), "status", node.address], capture_output=True, text=True)
-        same(status.stdout.splitlines()[-1], "spread   3 copies, this node holds 96 of 128 groups, none moving")
+        assert status.stdout.splitlines()[-1] == "spread   3 copies, this node holds 96 of 128 groups, none moving"
         cluster.nodes[3].kill()
         until(lambda: node.metric("cluster_groups_short_of_copies") == 96, "no copy is missed", node, pause=0.1)
 
@@ -205,7 +205,7 @@ def every_key_is_read_written_and_heard_through_every_node(folder):
         for number, node in enumerate(cluster.nodes):
             values = {f"k{key}": number for key in range(2000)}
             put_all(cluster, node, "shop", values)
-            same(get_all(cluster, node, "shop", values), values)
+            assert get_all(cluster, node, "shop", values) == values
             until(
                 lambda: all(listener.state == values for listener in listeners), "a listener misses a change", pause=0.1
             )
@@ -238,7 +238,7 @@ def every_key_is_read_written_and_heard_through_every_node(folder):
                     start = time.perf_counter()
                     link.ask("PUT", f"/{table}/key/k1", {"value": number}, cluster.token)
                     while listener.state.get("k1") != number:
-                        same(listener.heard.acquire(timeout=10), True)
+                        assert listener.heard.acquire(timeout=10) is True
                     times.append(listener.heard_at - start)
                     time.sleep(0.002)
             print(f"push to a node {name}: p50 {statistics.median(times) * 1000:.2f} ms")
@@ -259,11 +259,11 @@ def six_nodes_hold_nearly_twice_what_three_hold(folder):
                     ],
                 )
                 if any(answer.status != 201 for answer in answers):
-                    same({answer.status for answer in answers} - {201}, {507})
+                    assert {answer.status for answer in answers} - {201} == {507}
                     break
             counts.append(start)
     print(f"records until the first refusal: {counts[0]} on three nodes, {counts[1]} on six")
-    same(counts[1] >= 1.8 * counts[0], True)
+    assert counts[1] >= 1.8 * counts[0]
 
 
 @case(mode="six")
@@ -277,7 +277,7 @@ def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(f
         until(lambda: sum(map(key_count, others)) == 3 * len(keys), "the writes do not arrive", pause=0.1)
         grown = node.received() - before
         print(f"it received {grown} of {1000 * len(keys)} bytes")
-        same(0 < grown <= 100 * len(keys), True)
+        assert 0 < grown <= 100 * len(keys)
 
 
 @case(mode="six")
@@ -302,7 +302,7 @@ def a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right
             f"{len(times)} writes, the longest {max(times):.2f} s;",
             f"copies of groups moved: {joined} at the join, {forgotten} at FORGET, of a share of 64",
         )
-        same([max(times) <= 3, max(joined, forgotten) <= 1.05 * 64], [True, True])
+        assert [max(times) <= 3, max(joined, forgotten) <= 1.05 * 64] == [True, True]
 
 
 main()

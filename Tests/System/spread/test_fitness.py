@@ -67,7 +67,7 @@ def a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
             f"GET /shop/subscribe/{heard} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {cluster.token}\r\n\r\n".encode()
         )
         lines = stream.lines(stream.head())
-        same(b'"old"' in next_value(lines), True)
+        assert b'"old"' in next_value(lines)
 
         disk.fill()
         wait(
@@ -88,13 +88,13 @@ def a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
         store(cluster, "shop", KEYS + ["added"], "new")
         for node in (first, second):
             wait(lambda: read(cluster, node, KEYS + ["added"]) == {"new"}, "old values are read")
-            same(node.ask("GET", "/shop/count", None, cluster.token).json["count"], len(KEYS) + 1)
+            assert node.ask("GET", "/shop/count", None, cluster.token).json["count"] == len(KEYS) + 1
         while b'"new"' not in next_value(lines):
             pass
 
         disk.free()
         wait(lambda: is_ready(full), "the node does not become ready", full)
-        same(read(cluster, full, KEYS), {"new"})
+        assert read(cluster, full, KEYS) == {"new"}
         cluster.settle()
 
 
@@ -112,11 +112,11 @@ def miss_writes(home, leave, come_back):
 
         def is_back():
             is_primary = absent.address in primaries(others[0])
-            same([read(cluster, node, KEYS) for node in others], [{"new"}] * 2)
+            assert [read(cluster, node, KEYS) for node in others] == [{"new"}] * 2
             return is_primary and is_ready(absent)
 
         until(is_back, "the node does not return", absent, PATIENCE_S)
-        same(read(cluster, absent, KEYS), {"new"})
+        assert read(cluster, absent, KEYS) == {"new"}
 
 
 @case
@@ -156,10 +156,10 @@ def the_map_rests_and_reshard_works_while_one_link_is_cut(home):
         first.cut([second])
         wait(lambda: [node.hears() for node in nodes] == [2, 2, 3], "the link is not cut")
         # The engines may need an election first, and no map changes during one.
-        same(second.redis("CLUSTER", "RESHARD", third.name, 2), "OK")
+        assert second.redis("CLUSTER", "RESHARD", third.name, 2) == "OK"
         wait(lambda: held()[2] > 120, "no group moves")
         until(rests, "the map keeps changing", seconds=30)
-        same(min(held()) > 0, True)
+        assert min(held()) > 0
 
 
 HAS_NETWORK = enter_own_network()

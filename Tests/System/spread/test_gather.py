@@ -15,7 +15,7 @@ from collections import Counter
 from contextlib import ExitStack, closing
 
 sys.path[0] += "/.."
-from harness import Failure, ftp, until
+from harness import ftp, until
 from harness.http1 import Connection, request
 from harness.listeners import Socket
 from harness.node import Node
@@ -44,8 +44,8 @@ def values(node, table, token=None):
 def eventually(find, expected, what):
     try:
         until(lambda: find() == expected, what, seconds=60, pause=0.1)
-    except Failure:
-        same(find(), expected)
+    except AssertionError:
+        assert find() == expected
 
 
 class Scene(ExitStack):
@@ -71,7 +71,7 @@ class Scene(ExitStack):
     def store(self, table, records, token=None):
         for start in range(0, len(records), 1000):
             batch = dict(list(records.items())[start : start + 1000])
-            same(self.nodes[0].ask("POST", f"/{table}/store", batch, token or self.admin).status // 100, 2)
+            assert self.nodes[0].ask("POST", f"/{table}/store", batch, token or self.admin).status // 100 == 2
 
     def put(self, table, key, value, token=None, node=None):
         return ask(node or self.nodes[0], 201, "PUT", f"/{table}/key/{key}", {"value": value}, token or self.admin)
@@ -111,7 +111,7 @@ class Scene(ExitStack):
 
     def check_files(self, node, token):
         for name, (_, content) in self.files.items():
-            same(ask(node, 200, "GET", f"/file/ada/{name}", token=token).body == content, True)
+            assert ask(node, 200, "GET", f"/file/ada/{name}", token=token).body == content
 
     def run(self, *words, code=0, says=""):
         ended = subprocess.run(
@@ -123,7 +123,7 @@ class Scene(ExitStack):
             timeout=600,
         )
         if ended.returncode != code or says not in ended.stderr:
-            raise Failure(f"{words[0]} ended with {ended.returncode}: {ended.stderr}")
+            raise AssertionError(f"{words[0]} ended with {ended.returncode}: {ended.stderr}")
 
 
 @case
@@ -132,21 +132,21 @@ def files_and_debts_from_before_the_map_go_to_their_holders(s):
     eventually(lambda: s.owed(s.nodes[3], "early"), 50, "what is owed")
     del s.receiver.answers["/early"]
     eventually(lambda: s.owed(s.nodes[3], "early"), 0, "what is owed")
-    same(s.sent("early"), Counter(f"{kind}{n}" for kind in ("sent", "owed") for n in range(50)))
+    assert s.sent("early") == Counter(f"{kind}{n}" for kind in ("sent", "owed") for n in range(50))
 
 
 @case
 def every_node_lists_each_record_once_and_in_order(s):
     for node in s.nodes:
-        same(ask(node, 200, "GET", "/books/keys").json, sorted(BOOKS))
-        same(list(values(node, "books").items()) == sorted(BOOKS.items()), True)
-        same(s.count(node, "books", "?prefix=a/"), 1500)
+        assert ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS)
+        assert list(values(node, "books").items()) == sorted(BOOKS.items())
+        assert s.count(node, "books", "?prefix=a/") == 1500
     keys, path = [], "/books/keys?prefix=b/&limit=400"
     while path:
         page = ask(s.nodes[len(keys) // 400], 200, "GET", path)
         keys += page.json
         path = "link" in page.headers and re.match("<(.*)>", page.headers["link"])[1]
-    same(keys, sorted(key for key in BOOKS if key.startswith("b/")))
+    assert keys == sorted(key for key in BOOKS if key.startswith("b/"))
 
 
 @case
@@ -155,19 +155,19 @@ def a_node_finds_a_table_of_which_it_has_never_had_a_record(s):
         s.put(table, "k", 1, node=s.cluster.holders("k", table)[0])
         return s.cluster.strangers("k", table)[0]
 
-    same(ask(stranger("rare1"), 200, "GET", "/rare1/keys").json, ["k"])
-    same(s.count(stranger("rare2"), "rare2"), 1)
-    same(ask(stranger("rare3"), 200, "DELETE", "/rare3/keys?prefix=", token=s.admin).json, {"deleted": 1})
-    same(Socket(stranger("rare4")).reply("keys", table="rare4")["keys"], ["k"])
+    assert ask(stranger("rare1"), 200, "GET", "/rare1/keys").json == ["k"]
+    assert s.count(stranger("rare2"), "rare2") == 1
+    assert ask(stranger("rare3"), 200, "DELETE", "/rare3/keys?prefix=", token=s.admin).json == {"deleted": 1}
+    assert Socket(stranger("rare4")).reply("keys", table="rare4")["keys"] == ["k"]
     ask(stranger("rare5"), 200, "GET", "/rare5")
     ask(stranger("rare6"), 409, "PUT", "/rare6", {"consistency": "strong"}, s.admin)
     tables = ask(stranger("rare7"), 200, "GET", "/admin/tables", token=s.admin).json["tables"]
-    same(
-        {table["name"]: table["keys"] for table in tables if table["name"] in ("books", "rare3", "rare7")},
-        {"books": len(BOOKS), "rare7": 1},
-    )
+    assert {table["name"]: table["keys"] for table in tables if table["name"] in ("books", "rare3", "rare7")} == {
+        "books": len(BOOKS),
+        "rare7": 1,
+    }
     ask(s.nodes[0], 404, "GET", "/never/keys")
-    same(s.count(s.nodes[0], "never"), 0)
+    assert s.count(s.nodes[0], "never") == 0
 
 
 @case
@@ -190,10 +190,10 @@ def lists_and_deletions_keep_to_the_rules_on_every_holder(s):
         )
         eventually(lambda: s.count(node, "shelf", token=narrow), 20, "a count")
         eventually(lambda: len(ask(node, 200, "GET", "/v1/kv", token=s.ada).json), 20, "a private list")
-        same(ask(node, 200, "GET", "/v1/kv", token=s.bob).json, [])
+        assert ask(node, 200, "GET", "/v1/kv", token=s.bob).json == []
         ask(node, 401, "GET", "/notes/keys")
-    same(ask(s.nodes[1], 200, "DELETE", "/notes/keys?prefix=n/", token=s.bob).json, {"deleted": 40})
-    same([s.count(node, "notes", token=s.admin) for node in s.nodes], [40] * 4)
+    assert ask(s.nodes[1], 200, "DELETE", "/notes/keys?prefix=n/", token=s.bob).json == {"deleted": 40}
+    assert [s.count(node, "notes", token=s.admin) for node in s.nodes] == [40] * 4
 
 
 @case
@@ -201,11 +201,11 @@ def a_list_shows_a_strong_write_and_the_write_that_a_token_names(s):
     ask(s.nodes[0], 200, "PUT", "/ledger", {"consistency": "strong"}, s.admin)
     for n in range(12):
         s.put("ledger", f"k{n}", n, node=s.nodes[n % 4])
-        same(len(values(s.nodes[(n + 1) % 4], "ledger")), n + 1)
+        assert len(values(s.nodes[(n + 1) % 4], "ledger")) == n + 1
         token = s.put("drafts", f"k{n}", n, node=s.nodes[n % 4]).headers["x-needletail-token"]
-        same(
-            len(ask(s.nodes[(n + 2) % 4], 200, "GET", "/drafts/keys", headers=["X-Needletail-Token: " + token]).json),
-            n + 1,
+        assert (
+            len(ask(s.nodes[(n + 2) % 4], 200, "GET", "/drafts/keys", headers=["X-Needletail-Token: " + token]).json)
+            == n + 1
         )
 
 
@@ -217,14 +217,14 @@ def only_the_holders_keep_a_files_bytes_and_every_node_serves_them(s):
     for node in s.nodes:
         s.check_files(node, s.ada)
         part = ask(node, 206, "GET", "/file/ada/pics/0.bin", token=s.ada, headers=["Range: bytes=1000000-2200000"])
-        same(part.body == s.files["pics/0.bin"][1][1_000_000:2_200_001], True)
+        assert part.body == s.files["pics/0.bin"][1][1_000_000:2_200_001]
         ask(node, 403, "GET", "/file/ada/pics/1.bin", token=s.bob)
     with closing(ftp.connect(s.nodes[1], "ada", ADMIN)) as client:
         client.rename("pics", "old pics")
         client.rename("old pics", "photos")
         s.files = {name.replace("pics", "photos"): file for name, file in s.files.items()}
-        same(len(client.nlst("photos")), 16)
-        same(all(ftp.fetch(client, name) == content for name, (_, content) in s.files.items()), True)
+        assert len(client.nlst("photos")) == 16
+        assert all(ftp.fetch(client, name) == content for name, (_, content) in s.files.items())
     s.await_bytes_on_holders()
 
 
@@ -242,8 +242,8 @@ def each_change_is_sent_once_and_any_node_shows_all_that_is_owed(s):
     for path in "/orders", "/plain":
         s.receiver.wait(path, 200, accepted=True)
     eventually(lambda: [s.owed(node, "orders") for node in s.nodes], [0] * 4, "what is owed")
-    same((s.sent("orders"), s.sent("plain")), (Counter(keys), Counter(keys)))
-    same([node.metric("hook_deliveries_total") > 0 for node in s.nodes], [True] * 4)
+    assert (s.sent("orders"), s.sent("plain")) == (Counter(keys), Counter(keys))
+    assert [node.metric("hook_deliveries_total") > 0 for node in s.nodes] == [True] * 4
 
 
 @case
@@ -253,27 +253,27 @@ def no_push_goes_to_a_user_who_is_online_at_another_node(s):
     s.webhook("witness", "inbox/*")
     with closing(Connection(s.cluster.holders("ada", "online")[0])) as page:
         page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=s.ada))
-        same(page.head().status, 200)
+        assert page.head().status == 200
         # This answer comes after all nodes have heard of the hold.
         s.webhook("later", "nothing/*")
         s.store("inbox", {f"k{n}": n for n in range(30)})
         s.receiver.wait("/witness", 30)
         time.sleep(1)
         eventually(lambda: s.owed(s.nodes[0], "push", s.ada), 0, "what is owed")
-        same(s.receiver.at("/push"), [])
+        assert s.receiver.at("/push") == []
     until(lambda: s.put("inbox", "late", 1) and s.receiver.at("/push"), "no push comes", pause=0.3)
 
 
 def check_restored(s, node, admin, expected):
     ada = log_in(node, "ada")
-    same(node.ask("POST", "/auth/bob", {"secret": "not his secret"}).status, 401)
+    assert node.ask("POST", "/auth/bob", {"secret": "not his secret"}).status == 401
     for table, records in expected.items():
         eventually(lambda: values(node, table, admin), records, "a restored table")
-    same(ask(node, 200, "GET", "/v1/kv/mine", token=ada).body, b"private")
+    assert ask(node, 200, "GET", "/v1/kv/mine", token=ada).body == b"private"
     ask(node, 401, "GET", "/diary/keys")
-    same(list(values(node, "diary", ada)), ["monday"])
-    same(ask(node, 200, "GET", "/vault").json["consistency"], "strong")
-    same([json.loads(entry) for entry in entries(node)], [f"{n:03}" * 700 for n in range(120)])
+    assert list(values(node, "diary", ada)) == ["monday"]
+    assert ask(node, 200, "GET", "/vault").json["consistency"] == "strong"
+    assert [json.loads(entry) for entry in entries(node)] == [f"{n:03}" * 700 for n in range(120)]
     for table in ("everywhere", "ledger"):
         eventually(lambda: entries(node, table), entries(node), "a log with an age limit")
         eventually(
@@ -339,8 +339,8 @@ def a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_
         eventually(lambda: len(entries(new.nodes[2])), 121, "a restored log")
         ask(new.nodes[0], 201, "PUT", "/books/key/new", {"value": 1}, new.token)
         s.receiver.wait("/restored", 1)
-    same(s.sent("restored"), {"new": 1})
-    same([name for name in os.listdir(s.home) if "restore" in name], [])
+    assert s.sent("restored") == {"new": 1}
+    assert [name for name in os.listdir(s.home) if "restore" in name] == []
 
 
 @case
@@ -357,8 +357,8 @@ def during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
 
     def read():
         node = s.nodes[len(written) % 4]
-        same(ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS), True)
-        same(s.count(node, "books"), len(BOOKS))
+        assert ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS)
+        assert s.count(node, "books") == len(BOOKS)
         s.check_files(node, s.ada)
 
     def repeat(step):
@@ -380,16 +380,16 @@ def during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
         ends.set()
         for worker in workers:
             worker.join()
-    same(errors, [])
+    assert errors == []
     del s.receiver.answers["/stuck"]
     eventually(lambda: set(written) - set(s.sent("moving")), set(), "the changes")
     eventually(lambda: len(s.sent("stuck")), 100, "the debts")
     repeated = sum(s.sent("moving").values()) - len(written)
     print(f"{repeated} of {len(written)} changes were sent again during the join")
-    same(set(s.sent("stuck").values()), {1})
+    assert set(s.sent("stuck").values()) == {1}
     # A sender that loses a group quickly repeats its last changes. The receiver must be able to tell.
-    same(len({(post.json["key"], post.headers["webhook-id"]) for post in s.receiver.at("/moving")}), len(written))
-    same(ask(s.nodes[4], 200, "GET", "/books/keys").json, sorted(BOOKS))
+    assert len({(post.json["key"], post.headers["webhook-id"]) for post in s.receiver.at("/moving")}) == len(written)
+    assert ask(s.nodes[4], 200, "GET", "/books/keys").json == sorted(BOOKS)
     s.await_bytes_on_holders()
 
 
@@ -405,11 +405,11 @@ def after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_answe
     first, second = s.cluster.holders("a/0000", "books")
     node = s.cluster.strangers("a/0000", "books")[0]
     first.kill()
-    same(ask(node, 200, "GET", "/books/keys").json, sorted(BOOKS))
+    assert ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS)
     s.check_files(node, s.ada)
     del s.receiver.answers["/death"]
     eventually(lambda: len(s.sent("death")), 200, "the debts")
-    same({count for key, count in s.sent("death").items() if key.startswith("old")}, {1})
+    assert {count for key, count in s.sent("death").items() if key.startswith("old")} == {1}
 
     second.kill()
     for path in (

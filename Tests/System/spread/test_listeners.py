@@ -14,7 +14,7 @@ import time
 from contextlib import nullcontext, suppress
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.resp import Redis, Refusal
@@ -42,7 +42,7 @@ class Cluster(Spread):
         answer = self.connections[node].ask(
             method, f"/{table}/{verb}/{key}", None if value is None else {"value": value}, token
         )
-        same((key, answer.status // 100), (key, 2))
+        assert (key, answer.status // 100) == (key, 2)
 
     def put(self, table, key, value, token=alice):
         self.write("PUT", table, key, value, token)
@@ -59,7 +59,7 @@ class Cluster(Spread):
                 )
 
     def rules(self, table, **rules):
-        same(self.nodes[0].ask("PUT", f"/{table}", rules, self.token).status, 200)
+        assert self.nodes[0].ask("PUT", f"/{table}", rules, self.token).status == 200
         for node in self.living:
             until(lambda: node.ask("GET", f"/{table}/keys").status == 401, "a node lacks the rule")
 
@@ -91,7 +91,7 @@ class Mirror(threading.Thread):
 
     def run(self):
         has_lagged = False
-        with suppress(Failure, OSError, TypeError):
+        with suppress(AssertionError, OSError, TypeError):
             while True:
                 name, key, value = change(self.stream)
                 if name == "reset":
@@ -107,7 +107,7 @@ class Mirror(threading.Thread):
 
     def ends_at(self, truth):
         until(lambda: self.values == truth, "a listener does not end at the true state", None, 30)
-        same(self.faults, [])
+        assert self.faults == []
 
 
 @case
@@ -115,15 +115,15 @@ def every_node_tells_the_state_of_a_key_and_then_its_changes(cluster):
     cluster.fill("one", {"k": 1})
     streams = [Stream(node, "/one/subscribe/k") for node in cluster.nodes for _ in range(2)]
     sockets = [Socket(node) for node in cluster.nodes]
-    same([socket("subscribe", table="one", key="k") for socket in sockets], [200] * 4)
-    same({change(one) for one in streams + sockets}, {("Updated", "k", 1)})
+    assert [socket("subscribe", table="one", key="k") for socket in sockets] == [200] * 4
+    assert {change(one) for one in streams + sockets} == {("Updated", "k", 1)}
     for node in cluster.nodes:
-        same(node.ask("GET", "/one/subscribers/k").json, {"count": 12})
+        assert node.ask("GET", "/one/subscribers/k").json == {"count": 12}
     cluster.put("one", "k", 2)
     cluster.write("DELETE", "one", "k")
     cluster.put("one", "k", 3)
     for one in streams + sockets:
-        same([change(one) for _ in range(3)], [("Updated", "k", 2), ("Deleted", "k", None), ("Updated", "k", 3)])
+        assert [change(one) for _ in range(3)] == [("Updated", "k", 2), ("Deleted", "k", None), ("Updated", "k", 3)]
 
 
 @case
@@ -139,7 +139,7 @@ def a_table_of_many_pages_is_listed_once_while_it_changes(cluster):
         cluster.put("pages", key, truth[key])
     for mirror in mirrors:
         mirror.ends_at(truth)
-    same([mirror.resets for mirror in mirrors], [0] * len(mirrors))
+    assert [mirror.resets for mirror in mirrors] == [0] * len(mirrors)
 
 
 @case
@@ -148,9 +148,9 @@ def a_listener_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
     whole = [Stream(node, "/later/subscribe") for node in cluster.nodes]
     for key in [*KEYS, "{room}1"]:
         cluster.put("later", key, 1)
-    same({change(stream) for stream in tagged}, {("Updated", "{room}1", 1)})
+    assert {change(stream) for stream in tagged} == {("Updated", "{room}1", 1)}
     for stream in whole:
-        same(changes(stream, len(KEYS) + 1), updates([*KEYS, "{room}1"], 1))
+        assert changes(stream, len(KEYS) + 1) == updates([*KEYS, "{room}1"], 1)
 
 
 @case
@@ -159,7 +159,7 @@ def a_listener_without_initial_records_misses_no_write_after_the_head(cluster):
     for key in KEYS:
         stream = Stream(cluster.stranger(key, "now"), f"/now/subscribe/{key}?initial=false")
         cluster.put("now", key, 2)
-        same(change(stream), ("Updated", key, 2))
+        assert change(stream) == ("Updated", key, 2)
         stream.close()
 
 
@@ -172,20 +172,20 @@ def a_listener_that_reconnects_gets_what_it_missed(cluster):
         changes(stream, count)
     cluster.put("again", "k0", 2)
     for stream in streams.values():
-        same(change(stream), ("Updated", "k0", 2))
+        assert change(stream) == ("Updated", "k0", 2)
         stream.close()
     cluster.put("again", "k0", 3)
     cluster.put("again", "k0", 4)
     for path, stream in streams.items():
         again = Stream(node, path, headers=[f"Last-Event-ID: {stream.id}"])
-        same([change(again), change(again)], [("Updated", "k0", 3), ("Updated", "k0", 4)])
+        assert [change(again), change(again)] == [("Updated", "k0", 3), ("Updated", "k0", 4)]
 
 
 @case
 def long_values_and_a_reader_that_falls_behind_end_at_the_newest_state(cluster):
     cluster.fill("long", {"k": "a" * 900_000})
     streams = [Stream(cluster.stranger("k", "long"), path) for path in ("/long/subscribe/k", "/long/subscribe")]
-    same([change(stream)[2] == "a" * 900_000 for stream in streams], [True, True])
+    assert [change(stream)[2] == "a" * 900_000 for stream in streams] == [True, True]
     for number in range(60):
         cluster.put("long", "k", f"{number:03}" * 10_000)
     for stream in streams:
@@ -201,29 +201,29 @@ def a_log_is_followed_from_any_place_on_any_node(cluster):
     node = cluster.stranger("k", "logs")
     whole, tail, prefix = (Stream(node, "/logs/subscribe" + rest) for rest in ("/k?from=start", "/k?from=-2", ""))
     for stream, expected in (whole, entries), (tail, entries[-2:]):
-        same([change(stream)[2] for _ in expected], expected)
-        same(stream.next(), ("following", "k"))
-    same(prefix.next(), ("Updated", "k"))
+        assert [change(stream)[2] for _ in expected] == expected
+        assert stream.next() == ("following", "k")
+    assert prefix.next() == ("Updated", "k")
     for entry in "short", "y" * 5000:
         cluster.write("POST", "logs", "k", entry, verb="append")
-        same({change(stream) for stream in (whole, tail, prefix)}, {("Appended", "k", entry)})
+        assert {change(stream) for stream in (whole, tail, prefix)} == {("Appended", "k", entry)}
     cluster.write("POST", "logs", "k", "missed", verb="append")
     for other in cluster.nodes:
         again = Stream(other, "/logs/subscribe/k", headers=[f"Last-Event-ID: {whole.id}"])
-        same(sorted([change(again), change(again)]), [("Appended", "k", "missed"), ("following", "k", None)])
+        assert sorted([change(again), change(again)]) == [("Appended", "k", "missed"), ("following", "k", None)]
 
 
 @case
 def an_expiry_and_a_strong_write_are_heard_once(cluster):
-    same(cluster.nodes[0].ask("PUT", "/strong", {"consistency": "strong"}, cluster.token).status, 200)
+    assert cluster.nodes[0].ask("PUT", "/strong", {"consistency": "strong"}, cluster.token).status == 200
     for table in "strong", "brief":
         streams = [Stream(node, f"/{table}/subscribe/k") for node in cluster.nodes]
-        same(cluster.holders("k", table)[0].ask("PUT", f"/{table}/key/k?ttl=2s", {"value": 1}, alice).status, 201)
-        same({(change(stream), change(stream)[0]) for stream in streams}, {(("Updated", "k", 1), "Expired")})
+        assert cluster.holders("k", table)[0].ask("PUT", f"/{table}/key/k?ttl=2s", {"value": 1}, alice).status == 201
+        assert {(change(stream), change(stream)[0]) for stream in streams} == {(("Updated", "k", 1), "Expired")}
         tab = Stream(cluster.stranger("k", table), f"/subscribe?hold={table}/k&linger=1ms", alice)
-        same({change(stream) for stream in streams}, {("Updated", "k", True)})
+        assert {change(stream) for stream in streams} == {("Updated", "k", True)}
         tab.close()
-        same({change(stream)[0] for stream in streams}, {"Expired"})
+        assert {change(stream)[0] for stream in streams} == {"Expired"}
 
 
 @case
@@ -239,11 +239,11 @@ def a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
             writer.send(
                 b"".join(request("PUT", f"/burst/key/{key}", {"value": [value, "x" * 3000]}, alice) for key in truth)
             )
-            same({writer.read().status for _ in truth}, {201})
+            assert {writer.read().status for _ in truth} == {201}
     finally:
         node.process.send_signal(signal.SIGCONT)
     mirror.ends_at(dict.fromkeys(truth, 399))
-    same(mirror.resets > 0, True)
+    assert mirror.resets > 0
     node.wait_ready()
     cluster.settle()
 
@@ -260,15 +260,15 @@ def nobody_hears_of_a_record_that_the_rules_hide(cluster):
         for token, keys in ((alice, mine), (bob, theirs))
     ]
     for stream, keys in streams:
-        same(changes(stream, len(keys)), updates(keys, 1))
+        assert changes(stream, len(keys)) == updates(keys, 1)
     for key in KEYS:
         cluster.put("own", key, 2, alice if key in mine else bob)
     for stream, keys in streams:
-        same(changes(stream, len(keys)), updates(keys, 2))
+        assert changes(stream, len(keys)) == updates(keys, 2)
     for node in cluster.nodes:
         Stream(node, "/own/subscribe", status=401)
         Stream(node, "/own/subscribe/k0", bob, status=403)
-        same(Socket(node, bob, "/own/subscribe/k0").receive(), 1008)
+        assert Socket(node, bob, "/own/subscribe/k0").receive() == 1008
 
     cluster.rules("lists", read="granted")
     cluster.fill("lists", dict.fromkeys(KEYS, 1))
@@ -276,7 +276,7 @@ def nobody_hears_of_a_record_that_the_rules_hide(cluster):
     streams = [Stream(node, "/lists/subscribe", granted("carol", read=["lists/k1*"])) for node in cluster.nodes]
     for value in 1, 2:
         for stream in streams:
-            same(changes(stream, len(named)), updates(named, value))
+            assert changes(stream, len(named)) == updates(named, value)
         for key in KEYS:
             cluster.put("lists", key, value + 1)
 
@@ -287,23 +287,23 @@ def a_new_rule_holds_for_a_stream_that_is_open(cluster):
     cluster.fill("closing", {"{k}bob": 1}, bob)
     node = cluster.stranger("k", "closing")
     anonymous, signed = Stream(node, "/closing/subscribe/k"), Stream(node, "/closing/subscribe", bob)
-    same((change(anonymous), len(changes(signed, 2))), (("Updated", "k", 1), 2))
+    assert (change(anonymous), len(changes(signed, 2))) == (("Updated", "k", 1), 2)
     owner, other = (Stream(node, "/closing/subscribe/k", token) for token in (alice, bob))
-    same([change(owner), change(other)], [("Updated", "k", 1)] * 2)
+    assert [change(owner), change(other)] == [("Updated", "k", 1)] * 2
     cluster.rules("closing", read="owner")
-    same(other.message(), None)
+    assert other.message() is None
     cluster.put("closing", "k", 2)
-    same(change(owner), ("Updated", "k", 2))
+    assert change(owner) == ("Updated", "k", 2)
     cluster.put("closing", "{k}bob", 2, bob)
-    same((anonymous.message(), change(signed)), (None, ("Updated", "{k}bob", 2)))
+    assert (anonymous.message(), change(signed)) == (None, ("Updated", "{k}bob", 2))
 
 
 @case
 def a_message_right_after_the_head_reaches_a_stream_on_any_node(cluster):
     for number, node in enumerate(cluster.nodes * 5):
         stream = Stream(node, f"/early/subscribe?prefix={number}-")
-        same(node.ask("POST", f"/early/publish/{number}-k", {"value": 1}, alice).status, 202)
-        same(change(stream), ("Published", f"{number}-k", 1))
+        assert node.ask("POST", f"/early/publish/{number}-k", {"value": 1}, alice).status == 202
+        assert change(stream) == ("Published", f"{number}-k", 1)
         stream.close()
 
 
@@ -314,10 +314,10 @@ def a_private_space_is_heard_only_by_its_user(cluster):
     streams = [[Stream(other, "/v1/subscribe", token) for other in cluster.nodes] for token in tokens]
     for value, token in enumerate(tokens):
         for key in KEYS:
-            same(node.ask("PUT", f"/v1/kv/{key}", str(value).encode(), token).status // 100, 2)
+            assert node.ask("PUT", f"/v1/kv/{key}", str(value).encode(), token).status // 100 == 2
     for value, own in enumerate(streams):
         for stream in own:
-            same(changes(stream, len(KEYS)), updates(KEYS, str(value)))
+            assert changes(stream, len(KEYS)) == updates(KEYS, str(value))
 
 
 @case
@@ -331,23 +331,23 @@ def a_message_reaches_each_listener_once_and_only_from_a_writer_of_the_key(clust
     readers = [node.connect() for node in cluster.nodes for _ in range(2)]
     for reader, words in zip(readers, itertools.cycle([("SUBSCRIBE", "__topic__:chat/k"), ("SSUBSCRIBE", "room")])):
         reader(*words)
-    same({change(stream) for stream in streams}, {("Updated", "k", 1)})
+    assert {change(stream) for stream in streams} == {("Updated", "k", 1)}
     for node in cluster.nodes:
-        same(node.ask("POST", "/chat/publish/k", {"value": 0}, bob).status, 401)
+        assert node.ask("POST", "/chat/publish/k", {"value": 0}, bob).status == 401
         writer, intruder = Redis(node), Redis(node)
-        same([writer("AUTH", "fay", password), intruder("AUTH", "gil", password)], ["OK", "OK"])
+        assert [writer("AUTH", "fay", password), intruder("AUTH", "gil", password)] == ["OK", "OK"]
         with suppress(Refusal):
             intruder("PUBLISH", "__topic__:chat/k", "0")
-            raise Failure("another user has published on the key")
-        same(node.ask("POST", "/chat/publish/k", {"value": node.port}, owner).status, 202)
+            raise AssertionError("another user has published on the key")
+        assert node.ask("POST", "/chat/publish/k", {"value": node.port}, owner).status == 202
         node.redis("SPUBLISH", "room", node.port)
-        same({change(stream) for stream in streams}, {("Published", "k", node.port)})
-        same({int(reader.reply()[2]) for reader in readers}, {node.port})
+        assert {change(stream) for stream in streams} == {("Published", "k", node.port)}
+        assert {int(reader.reply()[2]) for reader in readers} == {node.port}
         writer("PUBLISH", "__topic__:chat/k", "text")
-        same({change(stream) for stream in streams}, {("Published", "k", "text")})
-        same({reader.reply()[2] for reader in readers[::2]}, {"text"})
+        assert {change(stream) for stream in streams} == {("Published", "k", "text")}
+        assert {reader.reply()[2] for reader in readers[::2]} == {"text"}
     cluster.put("chat", "k", 2, owner)
-    same({change(stream) for stream in streams}, {("Updated", "k", 2)})
+    assert {change(stream) for stream in streams} == {("Updated", "k", 2)}
 
 
 @case
@@ -355,17 +355,17 @@ def a_key_is_held_from_a_node_that_lacks_it(cluster):
     node, holder = cluster.stranger("alice", "online"), cluster.holders("alice", "online")[0]
     watchers = [Stream(one, "/online/subscribe/alice") for one in cluster.nodes]
     tab = Stream(node, "/subscribe?hold=online/alice&linger=1ms", alice)
-    same(holder.ask("GET", "/online/key/alice").status, 200)
-    same({change(watcher) for watcher in watchers}, {("Updated", "alice", True)})
+    assert holder.ask("GET", "/online/key/alice").status == 200
+    assert {change(watcher) for watcher in watchers} == {("Updated", "alice", True)}
     Stream(node, "/subscribe?hold=online/alice", bob, status=401)
-    same(holder.ask("PUT", "/online/key/alice?ttl=1s", {"value": "away"}, alice).status, 201)
+    assert holder.ask("PUT", "/online/key/alice?ttl=1s", {"value": "away"}, alice).status == 201
     time.sleep(3)
-    same(holder.ask("GET", "/online/key/alice").status, 200)
+    assert holder.ask("GET", "/online/key/alice").status == 200
     tab.close()
     for watcher in watchers:
         while (event := change(watcher))[0] == "Updated":
-            same(event[2], "away")
-        same(event[0], "Expired")
+            assert event[2] == "away"
+        assert event[0] == "Expired"
 
 
 def under_load(cluster, table, event):
@@ -391,20 +391,20 @@ def under_load(cluster, table, event):
 def listeners_and_held_keys_follow_their_groups_to_a_new_node(cluster):
     cluster.nodes[1].redis("SET", "plain", 1)
     plain, tab = Stream(cluster.nodes[1], "/default/subscribe/plain", cluster.token), Socket(cluster.nodes[1], alice)
-    same([tab("hold", table="here", key=key, linger="1ms") for key in KEYS[:16]], [200] * 16)
-    same(change(plain)[0], "Updated")
+    assert [tab("hold", table="here", key=key, linger="1ms") for key in KEYS[:16]] == [200] * 16
+    assert change(plain)[0] == "Updated"
     mirrors, truth = under_load(cluster, "join", lambda: (cluster.add(), cluster.settle()))
     for mirror in mirrors.values():
         # Writes that reach a holder on two ways may overtake each other, and the older one is no change there.
         mirror.faults = [(key, last, value) for key, last, value in mirror.faults if value <= last]
         mirror.ends_at(truth)
-        same(mirror.resets > 0, True)
+        assert mirror.resets > 0
     cluster.nodes[1].redis("SET", "plain", 2)
-    same(change(plain)[0], "Updated")
+    assert change(plain)[0] == "Updated"
     watcher = Stream(cluster.nodes[-1], "/here/subscribe")
-    same(changes(watcher, 16), updates(KEYS[:16], True))
+    assert changes(watcher, 16) == updates(KEYS[:16], True)
     tab.close()
-    same(sorted(watcher.next() for _ in range(16)), sorted(("Expired", key) for key in KEYS[:16]))
+    assert sorted(watcher.next() for _ in range(16)) == sorted(("Expired", key) for key in KEYS[:16])
 
 
 @case
@@ -419,16 +419,16 @@ def listeners_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is
     )
     cluster.fill("death", {other: 1})
     stream, calm, log = (Stream(node, f"/death/subscribe/{rest}") for rest in ("k", other, "%7Bk%7Dlog?from=start"))
-    same([change(stream), change(calm)], [("Updated", "k", 1), ("Updated", other, 1)])
-    same([change(log)[2], log.next()[0]], [1, "following"])
-    same(change(Stream(second, "/death/subscribe/%7Bk%7Dlog?from=start"))[2], 1)
+    assert [change(stream), change(calm)] == [("Updated", "k", 1), ("Updated", other, 1)]
+    assert [change(log)[2], log.next()[0]] == [1, "following"]
+    assert change(Stream(second, "/death/subscribe/%7Bk%7Dlog?from=start"))[2] == 1
     first.kill()
-    same([change(stream), change(stream)], [("reset", None, None), ("Updated", "k", 1)])
+    assert [change(stream), change(stream)] == [("reset", None, None), ("Updated", "k", 1)]
     cluster.put("death", "k", 2)
     cluster.put("death", other, 2)
-    same([change(stream), change(calm)], [("Updated", "k", 2), ("Updated", other, 2)])
+    assert [change(stream), change(calm)] == [("Updated", "k", 2), ("Updated", other, 2)]
     second.kill()
-    same([change(stream)[0], change(stream)[0], stream.message()], ["reset", "bye", None])
+    assert [change(stream)[0], change(stream)[0], stream.message()] == ["reset", "bye", None]
 
 
 @case(mode="time")

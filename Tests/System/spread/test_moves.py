@@ -14,7 +14,7 @@ import time
 from contextlib import closing, contextmanager
 
 sys.path[0] += "/.."
-from harness import SEED, Failure, until
+from harness import SEED, until
 from harness.http1 import Connection, request
 from harness.node import Node
 from harness.receiver import Receiver
@@ -81,7 +81,7 @@ class Scene:
                     for key in own
                 ],
             )
-            same([answer for answer in answers if answer.status > 204], [])
+            assert [answer for answer in answers if answer.status > 204] == []
         self.records.update({(table, key): value for key, value in values.items()})
 
     def append(self, table, key, count):
@@ -89,7 +89,7 @@ class Scene:
         with closing(self.holders(table, key)[0].connect()) as redis:
             redis("SELECT", table)
             for _ in range(count):
-                same(type(redis("XADD", key, "*", "text", "x" * 3000)), str)
+                assert type(redis("XADD", key, "*", "text", "x" * 3000)) == str
             if (table, key) not in self.logs:
                 redis("XGROUP", "CREATE", key, "readers", 0)
         self.logs[table, key] = self.logs.get((table, key), 0) + count
@@ -98,7 +98,7 @@ class Scene:
         for _ in range(count):
             path, body = f"/file/admin/f{len(self.files)}", random.Random(f"{SEED} {len(self.files)}").randbytes(size)
             answer = (node or self.cluster.living[0]).ask("PUT", path, body, self.cluster.token)
-            same(answer.status, 201)
+            assert answer.status == 201
             self.files[path], self.versions[path] = body, answer.json["id"]
         return self
 
@@ -113,19 +113,16 @@ class Scene:
         """Every living node gives every record, log and file."""
         self.check_through_every_node()
         for node in self.cluster.living:
-            same(
-                [
-                    path
-                    for path, body in self.files.items()
-                    if node.ask("GET", path, None, self.cluster.token).body != body
-                ],
-                [],
-            )
+            assert [
+                path
+                for path, body in self.files.items()
+                if node.ask("GET", path, None, self.cluster.token).body != body
+            ] == []
             with closing(node.connect()) as redis:
                 redis("READONLY")
                 for (table, key), count in self.logs.items():
                     redis("SELECT", table)
-                    same(len(redis("XRANGE", key, "-", "+")), count)
+                    assert len(redis("XRANGE", key, "-", "+")) == count
 
     def fill_lightly(self):
         self.write("shop", {f"k{key}": key + 1 for key in range(300)})
@@ -167,8 +164,8 @@ class Scene:
         for node in self.cluster.living:
             try:
                 until(lambda: not self.difference(node), "", seconds=30, pause=0.3)
-            except Failure:
-                raise Failure(f"{node.directory}: {self.difference(node)}") from None
+            except AssertionError:
+                raise AssertionError(f"{node.directory}: {self.difference(node)}") from None
             names = [name for name, value in self.records.items() if value] + list(self.logs)
             count = sum(node in self.holders(*name) for name in names)
             if is_swept:
@@ -179,7 +176,7 @@ class Scene:
     def check_through_every_node(self):
         """Also the nodes that do not hold a record answer with it."""
         for node in self.cluster.living:
-            same(self.wrong_record(node, list(self.records)), None)
+            assert self.wrong_record(node, list(self.records)) is None
 
     def wait_map(self, holds, what):
         def is_there():
@@ -189,7 +186,7 @@ class Scene:
         self.cluster.map = eventually(is_there, what, self.cluster.living[0])
 
     def set_replicas(self, value, count):
-        same(self.cluster.living[-1].redis("CONFIG", "SET", "replicas", value), "OK")
+        assert self.cluster.living[-1].redis("CONFIG", "SET", "replicas", value) == "OK"
         self.wait_map(lambda map: all(len(group) == count for group in map["groups"]), f"groups lack {count} holders")
         self.cluster.settle()
 
@@ -224,7 +221,7 @@ def four_nodes(folder):
 
 @case(shared=four_nodes, follows=True)
 def each_node_has_its_share_and_nothing_else(scene):
-    same([held(scene.cluster.map, node) for node in scene.cluster.nodes], [64] * 4)
+    assert [held(scene.cluster.map, node) for node in scene.cluster.nodes] == [64] * 4
     scene.check()
 
 
@@ -233,7 +230,7 @@ def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(s
     node = scene.cluster.nodes[0]
     keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
     # Every node reads all strong writes.
-    same(scene.ask("PUT", "/shop", {"logs": "eventual"}).status, 200)
+    assert scene.ask("PUT", "/shop", {"logs": "eventual"}).status == 200
     before = node.received()
     scene.write("shop", dict.fromkeys(keys, "x" * 3000))
     for number in range(20):
@@ -242,8 +239,8 @@ def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(s
     written = 3000 * (len(keys) + sum(count for (_, key), count in scene.logs.items() if key.startswith("pages")))
     grown = node.received() - before
     print(f"it received {grown} of {written} bytes")
-    same(0 < grown < written / 10, True)
-    same(scene.ask("PUT", "/shop", {"logs": "strong"}).status, 200)
+    assert 0 < grown < written / 10
+    assert scene.ask("PUT", "/shop", {"logs": "strong"}).status == 200
     scene.write("shop", dict.fromkeys(keys))
 
 
@@ -253,10 +250,9 @@ def a_new_node_copies_only_its_share_and_the_others_free_it(scene):
     before = scene.cluster.map
     node = scene.cluster.add()
     scene.cluster.settle()
-    same(
-        [set(new) - set(old) - {node.address} for old, new in zip(before["groups"], scene.cluster.map["groups"])],
-        [set()] * 128,
-    )
+    assert [
+        set(new) - set(old) - {node.address} for old, new in zip(before["groups"], scene.cluster.map["groups"])
+    ] == [set()] * 128
     share = sum(
         len(str(value)) + 100
         for name, value in scene.records.items()
@@ -264,7 +260,7 @@ def a_new_node_copies_only_its_share_and_the_others_free_it(scene):
     ) + sum(3100 * count for name, count in scene.logs.items() if name[0] != "default" and node in scene.holders(*name))
     moved = node.metric("cluster_moved_bytes_total")
     print(f"it copied {moved:.0f} bytes for a share of about {share}")
-    same(0 < moved <= 1.05 * share, True)
+    assert 0 < moved <= 1.05 * share
     scene.check()
 
 
@@ -283,9 +279,9 @@ def after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(scen
 @case(shared=four_nodes, follows=True)
 def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
     first, node = scene.cluster.nodes[1], scene.cluster.nodes[0]
-    same("Unknown node" in refusal(first, "CLUSTER", "RESHARD", "nobody", 0), True)
-    same("The weight" in refusal(first, "CLUSTER", "RESHARD", "node1", "nan"), True)
-    same(first.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
+    assert "Unknown node" in refusal(first, "CLUSTER", "RESHARD", "nobody", 0)
+    assert "The weight" in refusal(first, "CLUSTER", "RESHARD", "node1", "nan")
+    assert first.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
     scene.wait_map(lambda map: held(map, node) == 0, "the node is not emptied")
     scene.change(2)
     scene.check()
@@ -295,7 +291,7 @@ def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
         "pages of logs stay behind",
         node,
     )
-    same(first.redis("CLUSTER", "RESHARD", "node1", 1), "OK")
+    assert first.redis("CLUSTER", "RESHARD", "node1", 1) == "OK"
     scene.cluster.settle()
     scene.check()
 
@@ -303,12 +299,12 @@ def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
 @case(shared=four_nodes, follows=True)
 def the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(scene):
     node = scene.cluster.nodes[2]
-    same(node.redis("CONFIG", "SET", "heal-after", "2s"), "OK")
+    assert node.redis("CONFIG", "SET", "heal-after", "2s") == "OK"
     node.kill()
     scene.cluster.settle()
     scene.change(3)
     scene.check(is_swept=False)
-    same(scene.cluster.living[0].redis("CONFIG", "SET", "heal-after", "600"), "OK")
+    assert scene.cluster.living[0].redis("CONFIG", "SET", "heal-after", "600") == "OK"
     node.start()
     node.wait_ready()
     scene.cluster.settle()
@@ -324,19 +320,19 @@ def a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not
     other.kill()
     wait_dead(cluster)
     first = cluster.living[0]
-    same(first.redis("CLUSTER", "FORGET", names[0]), "OK")
+    assert first.redis("CLUSTER", "FORGET", names[0]) == "OK"
     eventually(lambda: len(first.ask("GET", "/membership").json) == 4, "the node is not forgotten")
-    same("last copy" in refusal(first, "CLUSTER", "FORGET", names[1]), True)
-    same(first.redis("CLUSTER", "RESHARD"), "OK")
+    assert "last copy" in refusal(first, "CLUSTER", "FORGET", names[1])
+    assert first.redis("CLUSTER", "RESHARD") == "OK"
     lost = sum(set(group) == {one.address, other.address} for group in cluster.map["groups"])
     eventually(lambda: held(first.map(), other) == lost, "the other groups are not healed", first)
-    same(first.map()["groups"][group_of("k0", "shop")], [other.address])
-    same(scene.ask("GET", "/shop/key/k0").status, 503)
+    assert first.map()["groups"][group_of("k0", "shop")] == [other.address]
+    assert scene.ask("GET", "/shop/key/k0").status == 503
     # Its disk is not mounted.
     os.rename(other.directory, other.directory + ".away")
     with Node(binary(), other.directory, first.address, env=cluster.env, shards=1, port=other.port) as empty:
         eventually(lambda: empty.process.poll() is not None, "an empty node takes the last holder's place", empty)
-        same("last copy" in empty.log(), True)
+        assert "last copy" in empty.log()
     shutil.rmtree(other.directory, ignore_errors=True)
     os.rename(other.directory + ".away", other.directory)
     other.start()
@@ -347,7 +343,7 @@ def a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not
 
 @case(shared=four_nodes, follows=True)
 def config_set_changes_the_number_of_copies(scene):
-    same("must be auto, all" in refusal(scene.cluster.living[0], "CONFIG", "SET", "replicas", 1), True)
+    assert "must be auto, all" in refusal(scene.cluster.living[0], "CONFIG", "SET", "replicas", 1)
     for value, count in [("all", 4), ("auto", 3)]:
         scene.set_replicas(value, count)
         scene.check()
@@ -355,12 +351,12 @@ def config_set_changes_the_number_of_copies(scene):
 
 @case(shared=four_nodes, follows=True)
 def a_table_begins_to_be_spread_at_any_time_and_stops_only_while_it_is_empty(scene):
-    same(scene.ask("GET", "/default").json["spread"], False)
-    same(scene.ask("PUT", "/default", {"spread": True}).json["spread"], True)
+    assert scene.ask("GET", "/default").json["spread"] is False
+    assert scene.ask("PUT", "/default", {"spread": True}).json["spread"] is True
     scene.unspread = set()
     scene.check()
-    same(scene.ask("PUT", "/shop", {"spread": False}).status, 409)
-    same(scene.ask("PUT", "/small", {"spread": False}).json["spread"], False)
+    assert scene.ask("PUT", "/shop", {"spread": False}).status == 409
+    assert scene.ask("PUT", "/small", {"spread": False}).json["spread"] is False
     scene.unspread = {"small"}
     scene.write("small", {f"k{key}": 1 for key in range(50)})
     scene.check()
@@ -373,15 +369,15 @@ def await_status(node, *texts):
 
     try:
         return until(find, "", seconds=PATIENCE_S, pause=0.2)
-    except Failure:
-        raise Failure(f"the status lacks {texts}:\n{node.status()}") from None
+    except AssertionError:
+        raise AssertionError(f"the status lacks {texts}:\n{node.status()}") from None
 
 
 def await_reply(node, text, *words):
     try:
         until(lambda: text in refusal(node, *words), "", seconds=PATIENCE_S, pause=0.2)
-    except Failure:
-        raise Failure(f"{words} gets {refusal(node, *words)}, not {text}") from None
+    except AssertionError:
+        raise AssertionError(f"{words} gets {refusal(node, *words)}, not {text}") from None
 
 
 def remove(cluster, node):
@@ -399,15 +395,15 @@ def going_back_to_one_node_keeps_every_file(folder):
     with Spread(binary(), folder, 3, "--ttl", "10s", replicas=2, shards=1) as cluster:
         one, *others = cluster.nodes
         scene = Scene(cluster).fill_lightly().upload(150, 300_000, others[0])
-        same(one.redis("CONFIG", "SET", "replicas", "all"), "OK")
+        assert one.redis("CONFIG", "SET", "replicas", "all") == "OK"
         eventually(lambda: one.map()["replicas"] == 3, "the map stays")
-        same("2 would be left" in refusal(one, "CLUSTER", "RESHARD", "node2", 0), True)
+        assert "2 would be left" in refusal(one, "CLUSTER", "RESHARD", "node2", 0)
         await_status(one, "holds 128 of 128 groups, none moving", "copies   complete")
-        same(scene.copies_on([one]), 1)
+        assert scene.copies_on([one]) == 1
         for node in others:
             node.drain()
         await_reply(one, "FORGET needs a majority", "CLUSTER", "FORGET", "node2")
-        same(one.redis("CLUSTER", "FORGET", "node2", "FORCE"), "OK")
+        assert one.redis("CLUSTER", "FORGET", "node2", "FORCE") == "OK"
         eventually(lambda: "single node" in one.log()[one.run_start :], "it does not go on alone", one)
         scene.read_all()
         await_status(one, "All is well.")
@@ -429,17 +425,17 @@ def forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(folder
         two = [node.wait_ready() for node in others][0]
         wait_dead(cluster)
         await_reply(two, "last copy of 3 files", "CLUSTER", "FORGET", "node1")
-        same(two.redis("CLUSTER", "FORGET", "node1", "FORCE"), "OK")
+        assert two.redis("CLUSTER", "FORGET", "node1", "FORCE") == "OK"
         await_status(two, "No live node has the contents of 3 files", "too few of 0 groups and 3 files")
         await_reply(two, "OK", "CONFIG", "SET", "replicas", 2)
         cluster.add()
         cluster.settle()
         for path in lost:
-            same(scene.ask("DELETE", path).status // 100, 2)
+            assert scene.ask("DELETE", path).status // 100 == 2
             del scene.files[path]
         for node in cluster.living:
             await_status(node, "All is well.", "copies   complete")
-        same(scene.copies_on(cluster.living) >= 2, True)
+        assert scene.copies_on(cluster.living) >= 2
 
 
 @case(added_by="long")
@@ -448,7 +444,7 @@ def an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_o
         node, *others = cluster.nodes
         scene, ends = Scene(cluster), threading.Event()
         receiver.answers["/shop"] = 503
-        same(scene.ask("PUT", "/hooks/shop", {"topics": ["shop/k*"], "url": receiver.url + "/shop"}).status, 201)
+        assert scene.ask("PUT", "/hooks/shop", {"topics": ["shop/k*"], "url": receiver.url + "/shop"}).status == 201
         scene.fill_lightly().upload(100, 300_000)
         before = list(scene.files)
 
@@ -459,10 +455,10 @@ def an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_o
         uploader = threading.Thread(target=upload)
         uploader.start()
         try:
-            same(node.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
+            assert node.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
             await_status(node, "holds 0 of 128 groups")
-            same(scene.copies_on(others, before), 2)
-            same([one["weight"] for one in node.ask("GET", "/membership?detail=1").json.values()], [0, 1, 1])
+            assert scene.copies_on(others, before) == 2
+            assert [one["weight"] for one in node.ask("GET", "/membership?detail=1").json.values()] == [0, 1, 1]
             remove(cluster, node)
         finally:
             ends.set()
@@ -490,12 +486,12 @@ def a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(folder):
             eventually(
                 lambda: "no room for more groups" in small.log()[small.run_start :], "it takes all groups", small
             )
-            same(node.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
-            same("holds 0 " in await_status(node, "no progress"), False)
+            assert node.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
+            assert "holds 0 " not in await_status(node, "no progress")
             cluster.add()
             await_status(node, "holds 0 of 128 groups")
             remove(cluster, node)
-            same(scene.copies_on(cluster.living) >= 2, True)
+            assert scene.copies_on(cluster.living) >= 2
             scene.read_all()
     finally:
         disk.unmount()
@@ -512,10 +508,10 @@ def a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_delete
             cluster.folder = disk.path
             node, _ = cluster.nodes[0], cluster.add()
             await_status(node, "All is well.", "copies   complete")
-            same(node.ask("PUT", "/file/admin/large", bytes(80 << 20), cluster.token).status, 201)
+            assert node.ask("PUT", "/file/admin/large", bytes(80 << 20), cluster.token).status == 201
             await_status(node, "(files_missing, ")
-            same(node.ask("DELETE", "/file/admin/large", token=cluster.token).status // 100, 2)
-            same("files_missing" in await_status(node, "copies   complete"), False)
+            assert node.ask("DELETE", "/file/admin/large", token=cluster.token).status // 100 == 2
+            assert "files_missing" not in await_status(node, "copies   complete")
     finally:
         disk.unmount()
 
@@ -534,7 +530,7 @@ def with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_h
             ),
             "a group lacks a zone",
         )
-        same({address: one["zone"] for address, one in scene.ask("GET", "/membership?detail=1").json.items()}, zones)
+        assert {address: one["zone"] for address, one in scene.ask("GET", "/membership?detail=1").json.items()} == zones
         eventually(lambda: scene.ask("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
         scene.write("bank", {f"k{key}": key + 1 for key in range(20)})
         scene.fill_lightly().upload(100, 50_000)
@@ -545,9 +541,9 @@ def with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_h
         wait_dead(cluster)
         scene.read_all()
         await_status(cluster.living[0], "too few of 128 groups and 100 files\n", "CLUSTER RESHARD")
-        same(cluster.living[0].redis("CLUSTER", "RESHARD"), "OK")
+        assert cluster.living[0].redis("CLUSTER", "RESHARD") == "OK"
         await_status(cluster.living[0], "copies   complete")
-        same(scene.copies_on(cluster.living), 3)
+        assert scene.copies_on(cluster.living) == 3
 
 
 @case(added_by="long")
@@ -560,28 +556,28 @@ def a_write_whose_replicas_have_no_majority_is_refused_with_that_reason(folder):
         with closing(one.connect()) as redis:
             redis("SELECT", "shop")
             try:
-                raise Failure(f"INCR gives {redis('INCR', 'n')}")
+                raise AssertionError(f"INCR gives {redis('INCR', 'n')}")
             except Refusal as error:
-                same("replicas of this key" in str(error), True)
+                assert "replicas of this key" in str(error)
             await_status(one, f"read-modify-writes refused in {refusing} groups", "CLUSTER RESHARD")
-            same(one.redis("CLUSTER", "RESHARD"), "OK")
+            assert one.redis("CLUSTER", "RESHARD") == "OK"
             await_status(one, "copies   complete", "none moving")
-            same(redis("INCR", "n"), 1)
+            assert redis("INCR", "n") == 1
 
 
 @case(added_by="long")
 def with_auto_every_record_outlives_half_of_six_nodes_and_force_lets_the_rest_go_on(folder):
     with Spread(binary(), folder, 6, replicas=None, shards=1) as cluster:
-        same(cluster.map["replicas"], 4)
+        assert cluster.map["replicas"] == 4
         scene = Scene(cluster).fill()
         scene.check()
         for node in cluster.nodes[::2]:
             node.kill()
         scene.check_through_every_node()
         wait_dead(cluster)
-        same([name for name in scene.records if not scene.holders(*name)], [])
+        assert [name for name in scene.records if not scene.holders(*name)] == []
         scene.check()
-        same(cluster.living[0].redis("CLUSTER", "FORGET", "node1", "FORCE"), "OK")
+        assert cluster.living[0].redis("CLUSTER", "FORGET", "node1", "FORCE") == "OK"
         cluster.settle()
         scene.change(1)
         scene.check()
@@ -593,11 +589,11 @@ def force_without_holders(folder, survivor_count):
         # While a member is dead, a node keeps the newer records of the groups that it gives away.
         dead.kill()
         wait_dead(cluster)
-        same(emptied.redis("CLUSTER", "RESHARD"), "OK")
+        assert emptied.redis("CLUSTER", "RESHARD") == "OK"
         cluster.settle()
         keys = [f"k{key}" for key in range(200)]
         scene.write("shop", dict.fromkeys(keys, 1))
-        same(emptied.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
+        assert emptied.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
         scene.wait_map(lambda map: held(map, emptied) == 0, "the node is not emptied")
         scene.write("shop", dict.fromkeys(keys))
         scene.check(is_swept=False)
@@ -605,7 +601,7 @@ def force_without_holders(folder, survivor_count):
             node.kill()
         lost = sum(set(group) == {node.address for node in holders[-2:]} for group in cluster.map["groups"])
         wait_dead(cluster)
-        same(emptied.redis("CLUSTER", "FORGET", os.path.basename(dead.directory), "FORCE"), "OK")
+        assert emptied.redis("CLUSTER", "FORGET", os.path.basename(dead.directory), "FORCE") == "OK"
 
         def listed():
             """A table without records may be unknown."""
@@ -615,12 +611,12 @@ def force_without_holders(folder, survivor_count):
             answer = scene.ask("GET", "/shop/keys")
             return [] if answer.status == 404 else answer.json
 
-        same(listed(), [])
-        same(f"groups lost count={lost} " in emptied.log()[emptied.run_start :], True)
+        assert listed() == []
+        assert f"groups lost count={lost} " in emptied.log()[emptied.run_start :]
         emptied.kill()
         emptied.start()
         emptied.wait_ready()
-        same(listed(), [])
+        assert listed() == []
 
 
 @case

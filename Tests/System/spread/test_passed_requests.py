@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 sys.path[0] += "/.."
-from harness import SEED, Failure, until
+from harness import SEED, until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, granted
 from harness.run import binary, case, main, same
@@ -40,7 +40,7 @@ def stranger(cluster, table, key="k"):
 
 
 def set_rules(cluster, table, **rules):
-    same(cluster.nodes[0].ask("PUT", f"/{table}", rules, cluster.token).status, 200)
+    assert cluster.nodes[0].ask("PUT", f"/{table}", rules, cluster.token).status == 200
 
 
 def pipeline(node, requests):
@@ -55,13 +55,13 @@ def a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_it(cl
     with link(stranger(cluster, "shop")) as client:
         client.expect(404, "GET", "/shop/key/k")
         made = client.expect(201, "PUT", "/shop/key/k?ttl=1h", {"value": {"a": 1}}, alice)
-        same([made.json["owner"], "expires_at" in made.json], ["app:alice", True])
+        assert [made.json["owner"], "expires_at" in made.json] == ["app:alice", True]
         client.expect(304, "GET", "/shop/key/k", headers=["If-None-Match: " + made.headers["etag"]])
         client.expect(401, "PUT", "/shop/key/k", {"value": 2}, bob)
-        same(client.expect(412, "PUT", "/shop/key/k", {"value": 2}, alice, ['If-Match: "7"']).json, made.json)
-        same(client.expect(200, "PATCH", "/shop/key/k", {"b": 2}, alice).json["value"], {"a": 1, "b": 2})
+        assert client.expect(412, "PUT", "/shop/key/k", {"value": 2}, alice, ['If-Match: "7"']).json == made.json
+        assert client.expect(200, "PATCH", "/shop/key/k", {"b": 2}, alice).json["value"] == {"a": 1, "b": 2}
         client.send(request("HEAD", "/shop/key/k"))
-        same(int(client.head().headers["content-length"]), len(client.expect(200, "GET", "/shop/key/k").body))
+        assert int(client.head().headers["content-length"]) == len(client.expect(200, "GET", "/shop/key/k").body)
         client.expect(200, "DELETE", "/shop/key/k", token=alice)
         client.expect(404, "GET", "/shop/key/k")
 
@@ -78,9 +78,9 @@ def a_node_that_has_never_seen_a_table_finds_its_records(cluster):
             ],
         ),
     ]:
-        same(cluster.holders("k", table)[0].ask("PUT", f"/{table}/key/k", {"value": 5}, cluster.token).status, 201)
+        assert cluster.holders("k", table)[0].ask("PUT", f"/{table}/key/k", {"value": 5}, cluster.token).status == 201
         found = read(stranger(cluster, table))
-        same(found["value"], 5)
+        assert found["value"] == 5
 
 
 @case
@@ -89,7 +89,9 @@ def a_token_shows_its_write_on_every_node(cluster):
         for path, body in [("PUT /seen/key/k", {"value": number}), ("POST /seen/store", {"j": number, "l": 0, "m": 0})]:
             token = writer.ask(*path.split(), body, cluster.token).headers["x-needletail-token"]
             key = "k" if "value" in body else "j"
-            same(reader.ask("GET", f"/seen/key/{key}", headers=["X-Needletail-Token: " + token]).json["value"], number)
+            assert (
+                reader.ask("GET", f"/seen/key/{key}", headers=["X-Needletail-Token: " + token]).json["value"] == number
+            )
 
 
 @case
@@ -103,16 +105,16 @@ def a_pipeline_keeps_its_order(cluster):
             request("GET", path),
         ]
         expected += [{"a": number}, {"a": number, "b": number}, {"a": number, "b": number}]
-    same([answer.json.get("value", answer) for answer in pipeline(cluster.nodes[1], requests)], expected)
+    assert [answer.json.get("value", answer) for answer in pipeline(cluster.nodes[1], requests)] == expected
 
 
 @case
 def a_pipeline_of_long_reads_costs_the_holder_little(cluster):
     node, holder = stranger(cluster, "long"), cluster.holders("k", "long")[0]
-    same(node.ask("PUT", "/long/key/k", {"value": "x" * (1 << 20)}, cluster.token).status, 201)
+    assert node.ask("PUT", "/long/key/k", {"value": "x" * (1 << 20)}, cluster.token).status == 201
     before = holder.peak_mib()
-    same({answer.status for answer in pipeline(node, [request("GET", "/long/key/k")] * 100)}, {200})
-    same(max(holder.peak_mib() - before, 30), 30)
+    assert {answer.status for answer in pipeline(node, [request("GET", "/long/key/k")] * 100)} == {200}
+    assert max(holder.peak_mib() - before, 30) == 30
 
 
 @case
@@ -137,10 +139,9 @@ def the_holder_checks_rules_owners_and_topic_lists(cluster):
     with link(stranger(cluster, "mine")) as client:
         client.expect(201, "PUT", "/mine/key/k", {"value": 1}, granted("alice"))
         for path in ["/mine/key/k", "/mine/subscribers/k"]:
-            same(
-                [client.ask("GET", path, token=token).status for token in (None, granted("bob"), granted("alice"))],
-                [401, 403, 200],
-            )
+            assert [
+                client.ask("GET", path, token=token).status for token in (None, granted("bob"), granted("alice"))
+            ] == [401, 403, 200]
         client.expect(401, "POST", "/mine/publish/k", {"value": 1}, granted("bob"))
         client.expect(202, "POST", "/mine/publish/k", {"value": 1}, granted("alice"))
     with link(stranger(cluster, "rooms")) as client:
@@ -161,7 +162,7 @@ def subscribers_are_counted_once_on_every_node(cluster):
     listeners = [Connection(node, PATIENCE_S) for node in cluster.nodes]
     for listener in listeners:
         listener.send(request("GET", "/crowd/subscribe/k"))
-        same(listener.head().status, 200)
+        assert listener.head().status == 200
     until(
         lambda: [node.ask("GET", "/crowd/subscribers/k").json for node in cluster.nodes] == [{"count": 4}] * 4,
         "the counts are not 4",
@@ -176,9 +177,9 @@ def a_private_value_keeps_its_bytes_and_its_type_and_stays_private(cluster):
         with link(node) as client:
             put = request("PUT", "/v1/kv/k", value, granted("tenant"))
             client.send(put.replace(b"application/json", b"image/x-%d" % number, 1))
-            same(client.read().json["success"], True)
+            assert client.read().json["success"] is True
             found = client.expect(200, "GET", "/v1/kv/k", token=granted("tenant"))
-            same([found.headers["content-type"], found.body == value], [f"image/x-{number}", True])
+            assert [found.headers["content-type"], found.body == value] == [f"image/x-{number}", True]
             client.expect(404, "GET", "/v1/kv/k", token=granted("other"))
 
 
@@ -191,17 +192,17 @@ def a_quota_holds_on_the_holder(cluster):
             for number in range(QUOTA_KEYS + 2)
         ],
     )
-    same(sorted(answer.status for answer in answers), [201] * QUOTA_KEYS + [507] * 2)
-    same(min(int(answer.headers["quota-keys-remaining"]) for answer in answers), 0)
+    assert sorted(answer.status for answer in answers) == [201] * QUOTA_KEYS + [507] * 2
+    assert min(int(answer.headers["quota-keys-remaining"]) for answer in answers) == 0
 
 
 @case
 def a_batch_stores_and_reads_keys_of_all_nodes_or_none(cluster):
     values = {f"k{number}": number for number in range(600)}
     with link(cluster.nodes[2]) as client:
-        same(client.expect(200, "POST", "/many/store", values, cluster.token).json, {"stored": 600})
+        assert client.expect(200, "POST", "/many/store", values, cluster.token).json == {"stored": 600}
         found = client.expect(200, "POST", "/many/keys", [*values, "absent"]).json
-        same({key: record["value"] for key, record in found.items()}, values)
+        assert {key: record["value"] for key, record in found.items()} == values
         taken = key_where(lambda key: cluster.nodes[2] not in cluster.holders(key, "many"))
         client.expect(401, "POST", "/many/store", {"free": 1, taken: 1}, granted("bob"))
         client.expect(404, "GET", "/many/key/free")
@@ -214,8 +215,8 @@ def appends_on_a_websocket_keep_their_order(cluster):
         answers = socket.pipeline(
             *[{"op": "append", "table": "chat", "key": "k", "value": number, "keep": 150} for number in range(200)]
         )
-    same({answer["status"] for answer in answers}, {201})
-    same(node.ask("GET", "/chat/log/k").json, list(range(50, 200)))
+    assert {answer["status"] for answer in answers} == {201}
+    assert node.ask("GET", "/chat/log/k").json == list(range(50, 200))
 
 
 @case
@@ -223,8 +224,8 @@ def a_strong_table_answers_through_every_node(cluster):
     set_rules(cluster, "bank", consistency="strong")
     for number, (writer, reader) in enumerate(itertools.permutations(cluster.nodes, 2)):
         condition = f'If-Match: "{number}"' if number else "If-None-Match: *"
-        same(writer.ask("PUT", "/bank/key/k", {"value": number}, cluster.token, [condition]).status, 201)
-        same(reader.ask("GET", "/bank/key/k").json["value"], number)
+        assert writer.ask("PUT", "/bank/key/k", {"value": number}, cluster.token, [condition]).status == 201
+        assert reader.ask("GET", "/bank/key/k").json["value"] == number
 
 
 @case
@@ -232,15 +233,15 @@ def a_durable_stream_is_polled_and_followed_through_a_node_that_does_not_hold_it
     node, path = stranger(cluster, "story"), "/story/log/k"
     with link(node) as writer, link(node) as poller, link(node) as follower:
         made = writer.expect(201, "PUT", path, [1], cluster.token)
-        same(made.headers["location"], "http://node" + path)
+        assert made.headers["location"] == "http://node" + path
         query = f"?offset={made.headers['stream-next-offset']}&live="
         poller.send(request("GET", path + query + "long-poll"))
         follower.send(request("GET", path + query + "sse"))
         events = follower.lines(follower.head())
         writer.send(request("POST", path, [2], cluster.token) + request("GET", "/story/key/k") + request("GET", path))
-        same([writer.read().status, writer.read().json["value"]["count"], writer.read().json], [204, 2, [1, 2]])
-        same(poller.read().json, [2])
-        same(poller.expect(200, "GET", path).json, [1, 2])
+        assert [writer.read().status, writer.read().json["value"]["count"], writer.read().json] == [204, 2, [1, 2]]
+        assert poller.read().json == [2]
+        assert poller.expect(200, "GET", path).json == [1, 2]
         next(line for line in events if line.replace(b" ", b"") == b"data:[2]")
         follower.close()
         until(lambda: node.ask("GET", "/story/subscribers/k").json == {"count": 0}, "the reader stays", pause=0.1)
@@ -258,7 +259,7 @@ def a_log_is_forked_to_other_nodes_and_keeps_its_name_until_the_fork_is_deleted(
         found, offset = [], "-1"
         while (page := client.expect(200, "GET", f"{fork}?offset={offset}")).json:
             found, offset = found + page.json, page.headers["stream-next-offset"]
-        same(found == entries + ["own"], True)
+        assert found == entries + ["own"]
         client.expect(204, "DELETE", fork, token=cluster.token)
         until(lambda: client.ask("GET", "/tree/log/k").status == 404, "the source stays")
 
@@ -271,7 +272,7 @@ def no_request_fails_while_a_holder_stops(cluster):
         with link(node) as client:
             while not stop.is_set():
                 client.expect(201, "PUT", "/calm/key/k", {"value": counts[0]}, cluster.token)
-                same(client.expect(200, "GET", "/calm/key/k").json["value"], counts[0])
+                assert client.expect(200, "GET", "/calm/key/k").json["value"] == counts[0]
                 counts[0] += 1
 
     with ThreadPoolExecutor(1) as pool:
@@ -303,8 +304,8 @@ def when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluster):
             reader.send(request("GET", "/quiet/key/k"))
             writer.send(request("PUT", "/quiet/key/k", {"value": 2}, cluster.token))
             failure = writer.read()
-            same([failure.status, b"may still take effect" in failure.body], [503, True])
-            same([reader.read().json["value"], other.ask("GET", "/quiet/key/k").json["value"]], [1, 1])
+            assert [failure.status, b"may still take effect" in failure.body] == [503, True]
+            assert [reader.read().json["value"], other.ask("GET", "/quiet/key/k").json["value"]] == [1, 1]
         finally:
             holder.kill()
 
@@ -327,7 +328,7 @@ def a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
         ]:
             error = client.expect(503, method, "/quiet/" + path, body, cluster.token).json["error"]
             if "nothing was changed" not in error:
-                raise Failure(f"{method} {path}: {error}")
+                raise AssertionError(f"{method} {path}: {error}")
 
 
 @case(mode="time")
@@ -343,7 +344,7 @@ def a_passed_get_takes_at_most_a_millisecond(cluster):
                 times.append(1000 * (time.perf_counter() - start))
         medians[name] = statistics.median(times)
         print(f"a {name} GET: p50 {medians[name]:.3f} ms, p99 {sorted(times)[2970]:.3f} ms")
-    same(medians["passed"] <= 1, True)
+    assert medians["passed"] <= 1
 
 
 main(

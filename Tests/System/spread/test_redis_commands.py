@@ -17,7 +17,7 @@ import traceback
 from contextlib import contextmanager, suppress
 
 sys.path[0] += "/.."
-from harness import TOP, Failure, until
+from harness import TOP, until
 from harness.resp import Redis, Refusal
 from harness.run import binary, case, main, need, same
 from harness.spread import ADMIN, PATIENCE_S, Spread, group_of
@@ -31,7 +31,7 @@ def refused(start, call, *words):
         reply = call(*words)
     except Refusal as error:
         return same(str(error)[: len(start)], start)
-    raise Failure(f"{words} got {reply!r}, not {start}")
+    raise AssertionError(f"{words} got {reply!r}, not {start}")
 
 
 def connect(node, table="shop", login=(ADMIN,), version=2):
@@ -58,7 +58,7 @@ def led_by(cluster, primary, stranger):
 
 def set_rules(cluster, table, **rules):
     reply = cluster.living[0].ask("PUT", f"/{table}", rules, headers=[f"Authorization: Bearer {cluster.token}"])
-    same(reply.status // 100, 2)
+    assert reply.status // 100 == 2
 
 
 def scan(redis, *options):
@@ -125,7 +125,7 @@ def looping(*steps):
         for thread in threads:
             thread.join()
     if errors:
-        raise Failure("\n".join(errors))
+        raise AssertionError("\n".join(errors))
 
 
 @case
@@ -138,30 +138,30 @@ def every_key_is_written_and_read_through_every_node(cluster):
             for key in keys
             for command in [("SET", key, node.port), ("GET", key), ("ECHO", key)][: 2 + (key[-1] == "0")]
         ]
-        same(
-            redis.pipeline(*commands),
-            [{"SET": "OK", "GET": str(node.port), "ECHO": key}[name] for name, key, *_ in commands],
-        )
+        assert redis.pipeline(*commands) == [
+            {"SET": "OK", "GET": str(node.port), "ECHO": key}[name] for name, key, *_ in commands
+        ]
     key = foreign(cluster, cluster.nodes[0])
-    same([connect(node)("INCR", key) for node in cluster.nodes], [1, 2, 3, 4])
+    assert [connect(node)("INCR", key) for node in cluster.nodes] == [1, 2, 3, 4]
 
 
 @case
 def replies_of_every_shape_and_size_come_back(cluster):
     redis, key = connect(cluster.nodes[0], version=3), foreign(cluster, cluster.nodes[0])
     value = "\r\n@elsewhere\r\n" * 60_000
-    same(redis.pipeline(("SET", key, value), ("GET", key), ("GET", key + "none")), ["OK", value, None])
-    same(
-        redis.pipeline(("HSET", key + "h", "a", 1), ("HGETALL", key + "h"), ("OBJECT", "ENCODING", key + "h")),
-        [1, {"a": "1"}, "listpack"],
-    )
-    same(
-        redis.pipeline(("XADD", key + "s", "1-1", "a", "b"), ("XRANGE", key + "s", "-", "+")),
-        ["1-1", [["1-1", ["a", "b"]]]],
-    )
+    assert redis.pipeline(("SET", key, value), ("GET", key), ("GET", key + "none")) == ["OK", value, None]
+    assert redis.pipeline(("HSET", key + "h", "a", 1), ("HGETALL", key + "h"), ("OBJECT", "ENCODING", key + "h")) == [
+        1,
+        {"a": "1"},
+        "listpack",
+    ]
+    assert redis.pipeline(("XADD", key + "s", "1-1", "a", "b"), ("XRANGE", key + "s", "-", "+")) == [
+        "1-1",
+        [["1-1", ["a", "b"]]],
+    ]
     refused("WRONGTYPE", redis, "LPUSH", key, 1)
     redis.post(("CLIENT", "REPLY", "SKIP"), ("SET", key, "quiet"))
-    same(redis("GET", key), "quiet")
+    assert redis("GET", key) == "quiet"
 
 
 @case
@@ -172,8 +172,8 @@ def a_client_that_reads_long_replies_late_gets_them_all_and_costs_its_node_littl
     before = node.peak_mib()
     redis.post(*[("GETEX", key)] * 100)
     time.sleep(3)
-    same(max(node.peak_mib() - before, 30), 30)
-    same([redis.reply() == value for _ in range(100)], [True] * 100)
+    assert max(node.peak_mib() - before, 30) == 30
+    assert [redis.reply() == value for _ in range(100)] == [True] * 100
 
 
 @case
@@ -195,7 +195,7 @@ def keys_of_two_slots_are_refused_on_every_node(cluster):
         refused("EXECABORT", redis.pipeline, ("MULTI",), ("DBSIZE",), ("EXEC",))
         refused("ERR a script on a spread table", redis, "EVAL", "return redis.call('GET', 'b')", 1, "a")
         refused("ERR SORT", redis, "SORT", "a", "BY", "weight*")
-        same(redis.pipeline(("EXISTS", "a", "b"), ("SET", "{t}a", 1), ("RENAME", "{t}a", "{t}b")), [0, "OK", "OK"])
+        assert redis.pipeline(("EXISTS", "a", "b"), ("SET", "{t}a", 1), ("RENAME", "{t}a", "{t}b")) == [0, "OK", "OK"]
 
 
 @case
@@ -203,18 +203,15 @@ def mget_and_its_like_take_any_keys(cluster):
     set_rules(cluster, "ledger", consistency="strong")
     for node, table in zip(cluster.nodes, ["shop", "ledger"]):
         redis, keys = connect(node, table), [f"many{number}" for number in range(150)]
-        same(
-            redis.pipeline(
-                ("MSET", *[word for key in keys for word in (key, key.upper())]),
-                ("MGET", "none", *keys, keys[0]),
-                ("EXISTS", *keys, "none"),
-                ("TOUCH", *keys),
-                ("DEL", *keys[:100]),
-                ("UNLINK", *keys),
-                ("GET", keys[-1]),
-            ),
-            ["OK", [None, *map(str.upper, keys), "MANY0"], 150, 150, 100, 50, None],
-        )
+        assert redis.pipeline(
+            ("MSET", *[word for key in keys for word in (key, key.upper())]),
+            ("MGET", "none", *keys, keys[0]),
+            ("EXISTS", *keys, "none"),
+            ("TOUCH", *keys),
+            ("DEL", *keys[:100]),
+            ("UNLINK", *keys),
+            ("GET", keys[-1]),
+        ) == ["OK", [None, *map(str.upper, keys), "MANY0"], 150, 150, 100, 50, None]
         refused("ERR wrong number", redis, "MSET", "a", 1, "b")
 
 
@@ -224,20 +221,20 @@ def a_transaction_runs_whole_and_a_watched_key_stops_it(cluster):
         redis, other = connect(cluster.nodes[0], table), connect(cluster.nodes[0], table)
         key = foreign(cluster, cluster.nodes[0], table)
         block = [("MULTI",), ("INCR", key), ("INCR", key + "b"), ("EXEC",)]
-        same(redis.pipeline(*block), ["OK", "QUEUED", "QUEUED", [1, 1]])
-        same(redis.pipeline(("WATCH", key), *block)[-1], [2, 2])
+        assert redis.pipeline(*block) == ["OK", "QUEUED", "QUEUED", [1, 1]]
+        assert redis.pipeline(("WATCH", key), *block)[-1] == [2, 2]
         for ending, wanted in (("PING", None), ("UNWATCH", [5, 3])):
             redis("WATCH", key)
             other("INCR", key)
-            same(redis.pipeline((ending,), *block)[-1], wanted)
+            assert redis.pipeline((ending,), *block)[-1] == wanted
 
 
 @case
 def a_script_that_one_node_knows_runs_on_the_holder(cluster):
     redis, key = connect(cluster.nodes[0]), foreign(cluster, cluster.nodes[0])
     name = redis("SCRIPT", "LOAD", "return redis.call('INCRBY', KEYS[1], ARGV[1])")
-    same(redis("EVALSHA", name, 1, key, 2), 2)
-    same(redis.pipeline(("MULTI",), ("EVALSHA", name, 1, key, 3), ("EXEC",))[-1], [5])
+    assert redis("EVALSHA", name, 1, key, 2) == 2
+    assert redis.pipeline(("MULTI",), ("EVALSHA", name, 1, key, 3), ("EXEC",))[-1] == [5]
     refused("NOSCRIPT", redis, "EVALSHA", "0" * 40, 1, key)
 
 
@@ -245,25 +242,25 @@ def a_script_that_one_node_knows_runs_on_the_holder(cluster):
 def a_blocked_client_is_served_unblocked_or_forgotten(cluster):
     node = cluster.nodes[0]
     redis, other, key = connect(node), connect(cluster.nodes[1]), foreign(cluster, node)
-    same(redis("BLPOP", key, 0.05), None)
+    assert redis("BLPOP", key, 0.05) is None
     number = redis("CLIENT", "ID")
     redis.post(("BLPOP", key, key + "b", 0), ("PING",))
     await_blocked(cluster, 1)
     other("RPUSH", key + "b", "job")
-    same([redis.reply(), redis.reply()], [[key + "b", "job"], "PONG"])
+    assert [redis.reply(), redis.reply()] == [[key + "b", "job"], "PONG"]
     redis.post(("XREAD", "BLOCK", 0, "STREAMS", key + "s", "$"))
     await_blocked(cluster, 1)
     other("XADD", key + "s", "1-1", "a", "b")
-    same(redis.reply(), [[key + "s", [["1-1", ["a", "b"]]]]])
+    assert redis.reply() == [[key + "s", [["1-1", ["a", "b"]]]]]
     redis.post(("BLPOP", key, 0))
     await_blocked(cluster, 1)
-    same(node.redis("CLIENT", "UNBLOCK", number, "ERROR"), 1)
+    assert node.redis("CLIENT", "UNBLOCK", number, "ERROR") == 1
     refused("UNBLOCKED", redis.reply)
     redis.post(("BLPOP", key, 0))
     await_blocked(cluster, 1)
     redis.close()
     await_blocked(cluster, 0)
-    same(other.pipeline(("RPUSH", key, "job"), ("LLEN", key)), [1, 1])
+    assert other.pipeline(("RPUSH", key, "job"), ("LLEN", key)) == [1, 1]
 
 
 @case
@@ -272,13 +269,13 @@ def a_cache_hears_of_a_key_on_another_node(cluster):
     redis, key = connect(node, version=3), foreign(cluster, node)
     redis.pipeline(("CLIENT", "TRACKING", "ON"), ("GET", key))
     connect(cluster.nodes[1])("SET", key, 1)
-    same(redis.reply(), ["invalidate", [key]])
+    assert redis.reply() == ["invalidate", [key]]
     listener, redis = connect(node), connect(node)
     redis("CLIENT", "TRACKING", "ON", "REDIRECT", listener("CLIENT", "ID"))
     listener("SUBSCRIBE", "__redis__:invalidate")
     redis("GET", key)
     connect(cluster.nodes[1])("SET", key, 2)
-    same(listener.reply(), ["message", "__redis__:invalidate", [key]])
+    assert listener.reply() == ["message", "__redis__:invalidate", [key]]
 
 
 @case
@@ -286,13 +283,13 @@ def the_holder_checks_the_rights_of_the_caller(cluster):
     node = cluster.nodes[0]
     set_rules(cluster, "diary", read="owner")
     for name in ("alice", "bob"):
-        same(node.ask("POST", f"/auth/{name}", {"secret": "a long secret"}).status // 100, 2)
+        assert node.ask("POST", f"/auth/{name}", {"secret": "a long secret"}).status // 100 == 2
     redis, key = connect(node, "diary", ("alice", "a long secret")), foreign(cluster, node, "diary")
-    same(redis.pipeline(("SET", key, "mine"), ("GET", key), ("KEYS", "*")), ["OK", "mine", [key]])
+    assert redis.pipeline(("SET", key, "mine"), ("GET", key), ("KEYS", "*")) == ["OK", "mine", [key]]
     redis("AUTH", "bob", "a long secret")
-    same(redis.pipeline(("KEYS", "*"), ("SCAN", 0), ("RANDOMKEY",)), [[], ["0", []], None])
+    assert redis.pipeline(("KEYS", "*"), ("SCAN", 0), ("RANDOMKEY",)) == [[], ["0", []], None]
     refused("NOPERM", redis, "GET", key)
-    same(redis("MGET", key, "other"), [None, None])
+    assert redis("MGET", key, "other") == [None, None]
     refused("NOPERM", redis, "SET", key, "stolen")
     refused("NOPERM", redis, "FLUSHDB")
 
@@ -303,34 +300,36 @@ def wait_counts_the_other_holders(cluster):
     others = cluster.map["replicas"] - 1
     redis("SET", foreign(cluster, cluster.nodes[0]), 1)
     refused("ERR timeout is negative", redis, "WAIT", others, -1)
-    same(redis("WAIT", others, 0), others)
-    same(redis.pipeline(("SET", foreign(cluster, cluster.nodes[0]), 1), ("WAIT", 3, 500))[1] <= others, True)
+    assert redis("WAIT", others, 0) == others
+    assert redis.pipeline(("SET", foreign(cluster, cluster.nodes[0]), 1), ("WAIT", 3, 500))[1] <= others
 
 
 @case
 def commands_on_the_whole_table_see_each_key_once(cluster):
     keys = sorted(f"k{number}" for number in range(1500))
     redis = connect(cluster.nodes[0], "whole")
-    same(redis.pipeline(("DBSIZE",), ("RANDOMKEY",), ("SCAN", 0)), [0, None, ["0", []]])
-    same(redis.pipeline(("MSET", *[word for key in keys for word in (key, 1)]), ("DBSIZE",)), ["OK", len(keys)])
+    assert redis.pipeline(("DBSIZE",), ("RANDOMKEY",), ("SCAN", 0)) == [0, None, ["0", []]]
+    assert redis.pipeline(("MSET", *[word for key in keys for word in (key, 1)]), ("DBSIZE",)) == ["OK", len(keys)]
     for node in cluster.nodes:
         redis = connect(node, "whole")
-        same(redis("DBSIZE"), len(keys))
-        same(sorted(redis("KEYS", "*")), keys)
-        same(scan(redis, "COUNT", 50), keys)
-        same(scan(redis, "MATCH", "k7?", "COUNT", 500), [f"k7{digit}" for digit in range(10)])
-        same(redis("RANDOMKEY") in keys, True)
+        assert redis("DBSIZE") == len(keys)
+        assert sorted(redis("KEYS", "*")) == keys
+        assert scan(redis, "COUNT", 50) == keys
+        assert scan(redis, "MATCH", "k7?", "COUNT", 500) == [f"k7{digit}" for digit in range(10)]
+        assert redis("RANDOMKEY") in keys
     refused("ERR invalid cursor", redis, "SCAN", "x")
-    same(redis.pipeline(("FLUSHDB",), ("DBSIZE",), ("MGET", *keys)), ["OK", 0, [None] * len(keys)])
+    assert redis.pipeline(("FLUSHDB",), ("DBSIZE",), ("MGET", *keys)) == ["OK", 0, [None] * len(keys)]
 
 
 @case
 def the_table_default_takes_any_keys_as_before(cluster):
     redis = connect(cluster.nodes[0], 0)
-    same(
-        redis.pipeline(("MULTI",), ("SET", "a", 1), ("RENAME", "a", "b"), ("DEL", "b"), ("EXEC",))[-1], ["OK", "OK", 1]
-    )
-    same([one[:2] for one in redis("CLUSTER", "SLOTS")], [[0, 16383]])
+    assert redis.pipeline(("MULTI",), ("SET", "a", 1), ("RENAME", "a", "b"), ("DEL", "b"), ("EXEC",))[-1] == [
+        "OK",
+        "OK",
+        1,
+    ]
+    assert [one[:2] for one in redis("CLUSTER", "SLOTS")] == [[0, 16383]]
 
 
 @case(added_by="clients")
@@ -348,7 +347,7 @@ def celery_runs_a_task_that_another_node_took(cluster):
 
     with start_worker(worker, perform_ping_check=False, loglevel="error"):
         results = [caller.send_task("add", (number, 1)) for number in range(10)]
-        same([result.get(timeout=PATIENCE_S) for result in results], list(range(1, 11)))
+        assert [result.get(timeout=PATIENCE_S) for result in results] == list(range(1, 11))
 
 
 @case
@@ -359,11 +358,11 @@ def no_command_fails_or_runs_twice_while_groups_move(cluster):
         redis, keys = connect(node), [f"count{node.port}-{number}" for number in range(8)]
 
         def step(number):
-            same(
-                redis.pipeline(*[(name, key) for key in keys for name in ("INCR", "GET")]),
-                [number, str(number)] * len(keys),
-            )
-            same(redis("MGET", *keys), [str(number)] * len(keys))
+            assert redis.pipeline(*[(name, key) for key in keys for name in ("INCR", "GET")]) == [
+                number,
+                str(number),
+            ] * len(keys)
+            assert redis("MGET", *keys) == [str(number)] * len(keys)
 
         return step
 
@@ -372,8 +371,8 @@ def no_command_fails_or_runs_twice_while_groups_move(cluster):
     lister("MSET", *[word for key in keys for word in (key, 1)])
 
     def listing(_):
-        same(lister("DBSIZE"), len(keys))
-        same(sorted(set(scan(lister, "COUNT", 100))), keys)
+        assert lister("DBSIZE") == len(keys)
+        assert sorted(set(scan(lister, "COUNT", 100))) == keys
 
     waiting = {led_by(cluster, source, stranger): connect(node) for node in (source, stranger)}
     for key, redis in waiting.items():
@@ -383,11 +382,11 @@ def no_command_fails_or_runs_twice_while_groups_move(cluster):
     watcher("WATCH", key)
     cache.pipeline(("CLIENT", "TRACKING", "ON"), ("GET", key))
     with looping(counter(source), counter(stranger), listing), emptied(cluster, source):
-        same(watcher.pipeline(("MULTI",), ("SET", key, 1), ("EXEC",))[-1], None)
-        same(cache.reply(), ["invalidate", None])
+        assert watcher.pipeline(("MULTI",), ("SET", key, 1), ("EXEC",))[-1] is None
+        assert cache.reply() == ["invalidate", None]
         for key, redis in waiting.items():
             watcher("RPUSH", key, "job")
-            same(redis.reply(), [key, "job"])
+            assert redis.reply() == [key, "job"]
 
 
 @case
@@ -409,7 +408,7 @@ def no_watched_update_is_lost_while_groups_move(cluster):
     with looping(*map(adder, keys * 2)), emptied(cluster, source):
         pass
     redis = connect(cluster.nodes[0])
-    same([redis("INCRBY", key, 0) for key in keys], [added.count(key) for key in keys])
+    assert [redis("INCRBY", key, 0) for key in keys] == [added.count(key) for key in keys]
 
 
 def spread_default(cluster, mode):
@@ -433,10 +432,10 @@ def spread_default(cluster, mode):
 def the_dumps_of_all_nodes_have_each_key_once(cluster):
     spread_default(cluster, "proxy")
     redis, keys = connect(cluster.nodes[0], 0), [f"saved-{number}-" for number in range(100)]
-    same(redis.pipeline(("MSET", *[word for key in keys for word in (key, 1)]), ("SAVE",)), ["OK", "OK"])
+    assert redis.pipeline(("MSET", *[word for key in keys for word in (key, 1)]), ("SAVE",)) == ["OK", "OK"]
     dumps = b"".join(open(node.directory + "/dump.rdb", "rb").read() for node in cluster.nodes)
-    same([dumps.count(key.encode()) for key in keys], [1] * len(keys))
-    same(redis.pipeline(("FLUSHALL",), ("DBSIZE",)), ["OK", 0])
+    assert [dumps.count(key.encode()) for key in keys] == [1] * len(keys)
+    assert redis.pipeline(("FLUSHALL",), ("DBSIZE",)) == ["OK", 0]
 
 
 @case
@@ -455,34 +454,29 @@ def a_cluster_client_is_sent_to_the_primary(cluster):
                 return str(error) == moved
 
         until(redirects, "no MOVED", pause=0.1)
-    same(redis.pipeline(("READONLY",), ("GET", key)), ["OK", None])
+    assert redis.pipeline(("READONLY",), ("GET", key)) == ["OK", None]
     refused(moved, redis, "SET", key, 1)
     redis("MULTI")
     refused(moved, redis, "SET", key, 1)
     refused("EXECABORT", redis, "EXEC")
     primaries = [group[0] for group in cluster.map["groups"]]
-    same(
-        [
-            f"{host}:{port}"
-            for first, last, (host, port, *_) in redis("CLUSTER", "SLOTS")
-            for _ in range(first, last, 128)
-        ],
-        primaries,
-    )
-    same(len(redis("CLUSTER", "SHARDS")), 4)
-    same([line.split()[2][-6:] for line in redis("CLUSTER", "NODES").splitlines()], ["master"] * 4)
+    assert [
+        f"{host}:{port}" for first, last, (host, port, *_) in redis("CLUSTER", "SLOTS") for _ in range(first, last, 128)
+    ] == primaries
+    assert len(redis("CLUSTER", "SHARDS")) == 4
+    assert [line.split()[2][-6:] for line in redis("CLUSTER", "NODES").splitlines()] == ["master"] * 4
     keys = [f"own{number}" for number in range(200)]
-    same(
-        connect(primary, 0).pipeline(("FLUSHALL",), ("MSET", *[word for key in keys for word in (key, 1)])),
-        ["OK", "OK"],
-    )
+    assert connect(primary, 0).pipeline(("FLUSHALL",), ("MSET", *[word for key in keys for word in (key, 1)])) == [
+        "OK",
+        "OK",
+    ]
     for node in cluster.nodes:
         redis, own = connect(node, 0), sorted(key for key in keys if primaries[group_of(key)] == node.address)
         until(lambda: redis("DBSIZE") == len(own), "DBSIZE is not the node's own", pause=0.1)
-        same((sorted(redis("KEYS", "*")), scan(redis), redis("FLUSHDB"), redis("DBSIZE")), (own, own, "OK", 0))
-    same(connect(holder)("SET", foreign(cluster, holder), 1), "OK")
+        assert (sorted(redis("KEYS", "*")), scan(redis), redis("FLUSHDB"), redis("DBSIZE")) == (own, own, "OK", 0)
+    assert connect(holder)("SET", foreign(cluster, holder), 1) == "OK"
     cli = [os.path.dirname(cluster.binary) + "/needletail-cli", "-p", str(holder.port), "-a", ADMIN]
-    same(subprocess.run([*cli, "INCR", key], capture_output=True, text=True).stdout, "1\n")
+    assert subprocess.run([*cli, "INCR", key], capture_output=True, text=True).stdout == "1\n"
 
 
 @case(added_by="clients")
@@ -506,12 +500,12 @@ def cluster_clients_work_through_a_move(cluster):
     )
 
     def by_redis_py(number):
-        same([python.incr(f"py{place}") for place in range(8)], [number] * 8)
-        same(python.mget_nonatomic([f"py{place}" for place in range(8)]), [b"%d" % number] * 8)
+        assert [python.incr(f"py{place}") for place in range(8)] == [number] * 8
+        assert python.mget_nonatomic([f"py{place}" for place in range(8)]) == [b"%d" % number] * 8
 
     def by_glide(number):
-        same([loop.run_until_complete(valkey.incr(f"glide{place}")) for place in range(8)], [number] * 8)
-        same(loop.run_until_complete(valkey.mget([f"glide{place}" for place in range(8)])), [b"%d" % number] * 8)
+        assert [loop.run_until_complete(valkey.incr(f"glide{place}")) for place in range(8)] == [number] * 8
+        assert loop.run_until_complete(valkey.mget([f"glide{place}" for place in range(8)])) == [b"%d" % number] * 8
 
     def by_redis_cli(number):
         lines = subprocess.run(
@@ -521,7 +515,7 @@ def cluster_clients_work_through_a_move(cluster):
             input="".join(f"INCR cli{place}\n" for place in range(8)),
             capture_output=True,
         ).stdout.splitlines()
-        same([line for line in lines if not line.startswith("-> Redirected")], [str(number)] * 8)
+        assert [line for line in lines if not line.startswith("-> Redirected")] == [str(number)] * 8
 
     topology = connect(node, 0)
     topology("SUBSCRIBE", "__cluster__:topology")
@@ -531,7 +525,7 @@ def cluster_clients_work_through_a_move(cluster):
         ):
             pass
     python.nodes_manager.initialize()
-    same(sorted(python.scan_iter("py*")), [b"py%d" % place for place in range(8)])
+    assert sorted(python.scan_iter("py*")) == [b"py%d" % place for place in range(8)]
     loop.run_until_complete(valkey.close())
 
 
@@ -539,13 +533,13 @@ def cluster_clients_work_through_a_move(cluster):
 def a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
     node, silent = cluster.nodes[0], cluster.nodes[1]
     redis, key = connect(node), led_by(cluster, silent, node)
-    same(redis.pipeline(("SET", key, "kept"), ("WAIT", 3, 2000))[0], "OK")
+    assert redis.pipeline(("SET", key, "kept"), ("WAIT", 3, 2000))[0] == "OK"
     silent.process.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PID, silent.process.pid, os.WSTOPPED)
     try:
         redis.post(("INCR", key + "n"), ("GET", key))
         refused("UNCONFIRMED", redis.reply)
-        same(redis.reply(), "kept")
+        assert redis.reply() == "kept"
     finally:
         silent.process.send_signal(signal.SIGCONT)
     cluster.settle()
@@ -556,7 +550,7 @@ def a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
             return redis("SET", key, "again")
 
     until(confirms, "no write is confirmed", pause=0.1)
-    same(redis("INCR", key + "n") in (1, 2), True)
+    assert redis("INCR", key + "n") in (1, 2)
 
 
 @case
@@ -581,14 +575,13 @@ def a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its_node
         )
         for name, id in [("old", "2-1"), ("new", "2-1"), ("new", "2-2")]:
             writer("XADD", tag + name, id, "n", 1)
-        same(writer("WAIT", 2, 20_000), 2)
+        assert writer("WAIT", 2, 20_000) == 2
     finally:
         node.process.send_signal(signal.SIGCONT)
     # A replica that is catching up may wake a reader before it has the second entry.
-    same(
-        [[id for _, entries in reader.reply() or [] for id, _ in entries][:1] for reader in readers],
-        [["2-1"]] * len(reads),
-    )
+    assert [[id for _, entries in reader.reply() or [] for id, _ in entries][:1] for reader in readers] == [
+        ["2-1"]
+    ] * len(reads)
     cluster.settle()
 
 
@@ -604,7 +597,7 @@ def a_node_that_stops_hands_its_blocked_clients_back(cluster):
         stopping.process.terminate()
         stopping.process.wait()
     other("RPUSH", key, "job")
-    same(redis.reply(), [key, "job"])
+    assert redis.reply() == [key, "job"]
 
 
 @case
@@ -615,7 +608,7 @@ def a_key_without_a_living_holder_is_an_error_and_not_missing(cluster):
         other.kill()
     for words in (("GET", key), ("SET", key, 1), ("MGET", key, "other"), ("DBSIZE",), ("SCAN", 0)):
         refused("CLUSTERDOWN", redis, *words)
-    same(redis("GET", key_where(lambda key: node in cluster.holders(key, "shop"))), None)
+    assert redis("GET", key_where(lambda key: node in cluster.holders(key, "shop"))) is None
 
 
 def run_with_clients():

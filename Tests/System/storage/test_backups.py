@@ -18,7 +18,7 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 sys.path[0] += "/.."
-from harness import SEED, Failure, until
+from harness import SEED, until
 from harness.http1 import Connection, request
 from harness.members import ADMIN, Member, Redis, eventually, together
 from harness.node import Node
@@ -29,7 +29,7 @@ FURTHER_MEMORY_MAX = 32_000_000
 
 def refused(ended, words, code=1):
     if ended.returncode != code or words not in ended.stderr.decode():
-        raise Failure(f"ended with {ended.returncode} and {ended.stderr}, not with {code} and '{words}'")
+        raise AssertionError(f"ended with {ended.returncode} and {ended.stderr}, not with {code} and '{words}'")
 
 
 def log_in(node, user="admin", secret=ADMIN):
@@ -76,7 +76,7 @@ class Place(ExitStack):
     def do(self, *words, **more):
         ended = self.run(*words, **more)
         usual = rb"needletail: (backed up \d+ bytes to|this backup has no options).*\n"
-        same((ended.returncode, re.sub(usual, b"", ended.stderr)), (0, b""))
+        assert (ended.returncode, re.sub(usual, b"", ended.stderr)) == (0, b"")
         return ended.stdout
 
     def back_up(self, node, to="backup", **more):
@@ -103,7 +103,7 @@ class Writer(threading.Thread):
                     ("RPUSH", f"{self.name}:list", step),
                     ("EXEC",),
                 )
-                same(replies[-1][0], step)
+                assert replies[-1][0] == step
                 self.acknowledged = step
         except Exception as error:
             self.error = error
@@ -111,25 +111,25 @@ class Writer(threading.Thread):
     def stop(self):
         self.stops = True
         self.join()
-        same(self.error, None)
+        assert self.error is None
 
     def check(self, node, acknowledged):
         with closing(Redis(node)) as redis:
             steps = redis("LLEN", f"{self.name}:list")
             if steps < acknowledged:
-                raise Failure(f"{acknowledged} transactions were acknowledged, and {steps} are restored")
-            same([int(value) for value in redis("MGET", *self.counters)], [steps] * len(self.counters))
-            same([int(value) for value in redis("LRANGE", f"{self.name}:list", 0, -1)], list(range(1, steps + 1)))
-            same(sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 2)])), steps)
+                raise AssertionError(f"{acknowledged} transactions were acknowledged, and {steps} are restored")
+            assert [int(value) for value in redis("MGET", *self.counters)] == [steps] * len(self.counters)
+            assert [int(value) for value in redis("LRANGE", f"{self.name}:list", 0, -1)] == list(range(1, steps + 1))
+            assert sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 2)])) == steps
 
     def check_acknowledged(self, node, steps):
         """Replication goes key by key, so another node's backup may have a part of a later transaction."""
         with closing(Redis(node)) as redis:
-            same([int(value) >= steps for value in redis("MGET", *self.counters)], [True] * len(self.counters))
-            same(
-                [int(value) for value in redis("LRANGE", f"{self.name}:list", 0, steps - 1)], list(range(1, steps + 1))
+            assert [int(value) >= steps for value in redis("MGET", *self.counters)] == [True] * len(self.counters)
+            assert [int(value) for value in redis("LRANGE", f"{self.name}:list", 0, steps - 1)] == list(
+                range(1, steps + 1)
             )
-            same(sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 1)])), steps)
+            assert sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 1)])) == steps
 
 
 @case
@@ -143,7 +143,7 @@ def a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(pla
         marks.append([writer.acknowledged for writer in writers])
         # The second backup meets a snapshot that began before it.
         if number == 1:
-            with closing(Redis(node)) as redis, suppress(Failure):
+            with closing(Redis(node)) as redis, suppress(AssertionError):
                 redis("BGREWRITEAOF")
         place.back_up(node, f"backup{number}")
     together(Writer.stop, writers)
@@ -153,7 +153,7 @@ def a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(pla
         for writer, acknowledged in zip(writers, mark):
             writer.check(new, acknowledged)
         with closing(Redis(node)) as before, closing(Redis(new)) as after:
-            same(after("GET", "big:3:255"), before("GET", "big:3:255"))
+            assert after("GET", "big:3:255") == before("GET", "big:3:255")
 
 
 @case
@@ -162,25 +162,25 @@ def a_restored_node_has_the_accounts_keys_and_rules_but_another_id_and_signing_k
     alice = log_in(old, "alice", "her own secret")
     key = old.ask("POST", "/apikeys", {"name": "a program"}, alice).json["key"]
     for path in ["/notes/key/a", "/open/key/a", "/v1/kv/a"]:
-        same(old.ask("PUT", path, {"value": 1}, alice).status // 100, 2)
-    same(old.ask("PUT", "/open", {"read": "public"}, log_in(old)).status // 100, 2)
+        assert old.ask("PUT", path, {"value": 1}, alice).status // 100 == 2
+    assert old.ask("PUT", "/open", {"read": "public"}, log_in(old)).status // 100 == 2
     backup = place.do("backup", f"http://127.0.0.1:{old.port}", "-", env={"ADMIN_PASSWORD": ADMIN})
-    same(place.read("old/jwt-key")[8:40] in backup, False)
+    assert place.read("old/jwt-key")[8:40] not in backup
     place.do("restore", "-", "new", input=backup)
-    same(sorted(os.listdir(place.path("new"))), ["journal", "lock", "manifest", "options", "storage.db"])
+    assert sorted(os.listdir(place.path("new"))) == ["journal", "lock", "manifest", "options", "storage.db"]
     new = place.node("new")
-    same(new.ask("GET", "/health").json["node_id"] == old.ask("GET", "/health").json["node_id"], False)
-    same([new.ask("GET", path).status for path in ["/notes/key/a", "/open/key/a"]], [401, 200])
-    same(new.ask("GET", "/notes/key/a", None, alice).status, 401)
-    same(new.ask("POST", "/auth/alice", {"secret": "not her secret"}).status, 401)
-    same(new.ask("GET", "/v1/kv/a", None, log_in(new, "alice", "her own secret")).status, 200)
-    same(new.ask("GET", "/notes/key/a", None, key).status, 200)
+    assert new.ask("GET", "/health").json["node_id"] != old.ask("GET", "/health").json["node_id"]
+    assert [new.ask("GET", path).status for path in ["/notes/key/a", "/open/key/a"]] == [401, 200]
+    assert new.ask("GET", "/notes/key/a", None, alice).status == 401
+    assert new.ask("POST", "/auth/alice", {"secret": "not her secret"}).status == 401
+    assert new.ask("GET", "/v1/kv/a", None, log_in(new, "alice", "her own secret")).status == 200
+    assert new.ask("GET", "/notes/key/a", None, key).status == 200
     new.drain()
     # The options survive the backup of a stopped node, and a flag overrides them.
-    same(place.run("backup", "new", "second").returncode, 0)
+    assert place.run("backup", "new", "second").returncode == 0
     place.do("restore", "second", "third")
-    same(place.node("third").ask("GET", "/notes/key/a").status, 401)
-    same(place.node("new", "--table-read", "public").ask("GET", "/notes/key/a").status, 200)
+    assert place.node("third").ask("GET", "/notes/key/a").status == 401
+    assert place.node("new", "--table-read", "public").ask("GET", "/notes/key/a").status == 200
 
 
 @case
@@ -188,16 +188,16 @@ def a_damaged_or_cut_backup_is_refused_with_the_place(place):
     node = place.node("old")
     fill(node, 1)
     place.back_up(node)
-    same(os.stat(place.path("backup")).st_mode & 0o777, 0o600)
+    assert os.stat(place.path("backup")).st_mode & 0o777 == 0o600
     whole = place.read("backup")
     starts = [0, 24]
     while starts[-1] < len(whole):
         starts.append(starts[-1] + 12 + int.from_bytes(whole[starts[-1] + 4 : starts[-1] + 8], "little"))
-    same(starts.pop(), len(whole))
+    assert starts.pop() == len(whole)
 
     def refuses(data, words):
         refused(place.run("restore", "-", "new", input=data), words)
-        same(os.listdir(place.path("new")), ["lock"])
+        assert os.listdir(place.path("new")) == ["lock"]
 
     for at in [
         0,
@@ -242,7 +242,7 @@ def a_restore_does_not_touch_a_directory_that_has_data(place):
     before = state()
     for directory in ["old", "home"]:
         refused(place.run("restore", "backup", directory), "is not empty")
-    same(state(), before)
+    assert state() == before
 
 
 @case
@@ -263,8 +263,8 @@ def a_backup_that_fails_keeps_the_file_of_the_last_one(place):
         refused(
             place.run("backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"), "truncated"
         )
-    same(place.read("backup"), whole)
-    same([name for name in os.listdir(place.folder) if name.startswith("backup")], ["backup"])
+    assert place.read("backup") == whole
+    assert [name for name in os.listdir(place.folder) if name.startswith("backup")] == ["backup"]
 
 
 @case
@@ -279,7 +279,7 @@ def a_restore_follows_no_planted_link(place):
         os.makedirs(os.path.dirname(link))
         os.symlink(place.path(target), link)
         refused(place.run("restore", "backup", f"new{number}"), "is a symbolic link")
-        same(os.listdir(place.path("home")), ["letter"])
+        assert os.listdir(place.path("home")) == ["letter"]
 
 
 @case
@@ -291,7 +291,7 @@ def a_backup_replaces_no_link_and_no_file_of_a_node(place):
         refused(place.run("backup", "old", to), "inside the node's directory")
     os.symlink("old/manifest", place.path("link"))
     refused(place.run("backup", "old", "link"), "- for stdout")
-    same((os.readlink(place.path("link")), place.read("old/manifest")), ("old/manifest", manifest))
+    assert (os.readlink(place.path("link")), place.read("old/manifest")) == ("old/manifest", manifest)
 
 
 @case
@@ -319,7 +319,7 @@ def an_interrupted_backup_leaves_no_file(place):
 
             until(has_written, "the backup writes nothing")
             command.terminate()
-    same([name for name in os.listdir(place.folder) if name.startswith("backup")], [])
+    assert [name for name in os.listdir(place.folder) if name.startswith("backup")] == []
 
 
 @case
@@ -329,7 +329,7 @@ def the_commands_say_what_they_did_and_what_to_do_next(place):
     refused(ended, f"backed up {len(place.read('backup'))} bytes to backup", 0)
     ended = place.run("restore", "backup", "new")
     refused(ended, "this backup has no options", 0)
-    same(b"users must log in again" in ended.stdout, True)
+    assert b"users must log in again" in ended.stdout
     refused(place.run("check", "backup"), "restore checks a backup")
     refused(place.run("backup", "127.0.0.1:6660", "other"), "needs http://")
 
@@ -349,14 +349,14 @@ def backup_and_restore_say_how_many_files_lack_their_bytes(place):
     refused(place.run("restore", "backup", "directory"), words, 3)
     refused(place.run("restore", "backup", f"http://127.0.0.1:{new.port}", "--dir", "new"), words, 3)
     for node in new, place.node("directory"):
-        same(node.ask("GET", "/file/ada/whole", token=log_in(node)).body, b"12345")
+        assert node.ask("GET", "/file/ada/whole", token=log_in(node)).body == b"12345"
 
 
 @case
 def a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_pending(place):
     old, new = place.node("old"), place.node("new")
     admin = log_in(old)
-    same(old.ask("PUT", "/hooks/h", {"url": "http://127.0.0.1:1/", "topics": ["orders/*"]}, admin).status, 201)
+    assert old.ask("PUT", "/hooks/h", {"url": "http://127.0.0.1:1/", "topics": ["orders/*"]}, admin).status == 201
     for path in "/t/key/doc", "/orders/key/1", "/orders/key/2":
         old.ask("PUT", path, {"value": "text"}, admin)
     until(lambda: old.ask("GET", "/hooks/h", token=admin).json["owed"] == 2, "the hook has nothing pending", old)
@@ -373,12 +373,12 @@ def a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_p
     for hold in "t/doc&linger=1h", "t/online&linger=1ms":
         page = place.enter_context(closing(Connection(old)))
         page.send(request("GET", f"/subscribe?hold={hold}", token=admin))
-        same(page.head().status, 200)
+        assert page.head().status == 200
     until(lambda: old.ask("GET", "/t/key/online").status == 200, "the key is not held", old)
     place.back_up(old)
     said = place.do("restore", "backup", f"http://127.0.0.1:{new.port}", "--dir", "new")
     until(lambda: new.ask("GET", "/t/key/online").status == 404, "a key that nobody holds stays", new)
-    same((new.ask("GET", "/t/key/doc").status, b" 2 pending changes" in said), (200, True))
+    assert (new.ask("GET", "/t/key/doc").status, b" 2 pending changes" in said) == (200, True)
 
 
 @case
@@ -390,16 +390,16 @@ def after_a_clean_stop_storage_db_has_the_last_write(place):
     os.mkdir(place.path("kept"))
     os.link(place.path("old/storage.db"), place.path("kept/storage.db"))
     place.do("check", "kept", "--repair", "new")
-    same(place.node("new").ask("GET", "/t/key/k").json["value"], "second")
+    assert place.node("new").ask("GET", "/t/key/k").json["value"] == "second"
 
 
 @case
 def only_the_admin_gets_a_backup_and_only_on_loopback_or_over_tls(place):
-    same(place.run("cert").returncode, 0)
+    assert place.run("cert").returncode == 0
     node = place.node("old", "--tls-cert", place.path("tls/cert.pem"), "--tls-key", place.path("tls/key.pem"))
-    same(node.ask("GET", "/admin/backup").status, 401)
-    same(node.ask("GET", "/admin/backup", None, log_in(node, "alice", "her own secret")).status, 403)
-    same(node.ask("GET", "/admin/backup", None, log_in(node), ["X-Forwarded-For: 192.0.2.1"]).status, 403)
+    assert node.ask("GET", "/admin/backup").status == 401
+    assert node.ask("GET", "/admin/backup", None, log_in(node, "alice", "her own secret")).status == 403
+    assert node.ask("GET", "/admin/backup", None, log_in(node), ["X-Forwarded-For: 192.0.2.1"]).status == 403
     refused(place.run("backup", "http://192.0.2.1:6660", "backup", "--dir", "old"), "https://")
     words = ["backup", f"https://localhost:{node.port}", "backup", "--dir", "old"]
     refused(place.run(*words), "certificate is refused")
@@ -417,18 +417,18 @@ def a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(place)
         connection = Connection(node, 120)
         connection.send(request("GET", "/admin/backup", None, admin))
         head = connection.head()
-        same(head.status, 200)
+        assert head.status == 200
         return connection, int(head.headers["content-length"])
 
     slow, length = begin()
-    same(node.ask("GET", "/admin/backup", None, admin).status, 409)
+    assert node.ask("GET", "/admin/backup", None, admin).status == 409
     with closing(Redis(node)) as redis, closing(slow):
         redis("FLUSHALL")
         until(lambda: node.ask("POST", "/admin/snapshot", b"", admin).status == 200, "no snapshot", node)
         place.do("restore", "-", "new", input=slow.take(length))
     node = place.node("new")
     with closing(Redis(node)) as redis:
-        same(redis("DBSIZE"), 16 * 256)
+        assert redis("DBSIZE") == 16 * 256
     admin = log_in(node)
     begin()[0].close()
     until(lambda: node.ask("GET", "/admin/backup", None, admin).status == 200, "the backup stays in progress", node)
@@ -442,10 +442,10 @@ def a_terminal_shows_the_progress_and_gets_no_backup(place):
     place.callback(os.close, terminal)
     words = ["backup", f"http://127.0.0.1:{node.port}", "-", "--dir", "old"]
     refused(place.run(*words, stdout=terminal), "stdout is a terminal")
-    same(place.run(*words, stderr=terminal).returncode, 0)
+    assert place.run(*words, stderr=terminal).returncode == 0
     shown = bytearray()
     until(lambda: shown.extend(os.read(screen, 4096)) or shown.endswith(b"\n"), "the bar does not end its line")
-    same(b"#] 100% of " in shown, True)
+    assert b"#] 100% of " in shown
 
 
 @case
@@ -482,9 +482,9 @@ def a_cluster_of_three_comes_back_from_one_backup(place):
         writer.check_acknowledged(node, acknowledged)
         node.expect(401, "GET", "/bank/key/balance")
         node.expect(401, "POST", "/auth/alice", {"secret": "not her secret"})
-        same(node.expect(200, "GET", "/bank/key/balance", None, admin).json["value"], value)
+        assert node.expect(200, "GET", "/bank/key/balance", None, admin).json["value"] == value
         node.expect(201, "PUT", "/bank/key/balance", {"value": value + 1}, admin)
-    same(two.expect(200, "GET", "/bank", None, admin).json["consistency"], "strong")
+    assert two.expect(200, "GET", "/bank", None, admin).json["consistency"] == "strong"
 
 
 def in_first_format(cluster_file, shards):
@@ -536,7 +536,7 @@ def a_backup_takes_little_memory(place):
                 with suppress(OSError, TypeError):
                     peak = resident(command.pid, "VmHWM")
                 time.sleep(0.02)
-        same(command.returncode, 0)
+        assert command.returncode == 0
         return peak
 
     # The node gives the buffers of the filling back within seconds. They would hide what the backup takes.
@@ -553,7 +553,7 @@ def a_backup_takes_little_memory(place):
         f"{further / 1e6:.1f} MB more; in all, backup took {client / 1e6:.1f} MB and restore {restore / 1e6:.1f} MB"
     )
     if max(further, client) >= FURTHER_MEMORY_MAX:
-        raise Failure(f"a backup may take {FURTHER_MEMORY_MAX / 1e6:.0f} MB")
+        raise AssertionError(f"a backup may take {FURTHER_MEMORY_MAX / 1e6:.0f} MB")
 
 
 option("--memory", type=int, metavar="MIB")

@@ -18,7 +18,7 @@ from functools import cache
 
 sys.path[0] += "/.."
 from cluster.strong import STRONG, Strong, make_strong
-from harness import Failure, until
+from harness import until
 from harness.faults import Faults
 from harness.http1 import Connection, request
 from harness.members import ADMIN
@@ -73,12 +73,12 @@ class Client:
             answer = self.put(value)
             if answer is None or answer.status != 201:
                 return answer
-        raise Failure("no write was refused")
+        raise AssertionError("no write was refused")
 
     def expect_refused(self, sentence):
         answer = self.put()
         if answer is None or answer.status != 503 or answer.json["error"] != sentence:
-            raise Failure(f"a write was answered {answer}, not 503 {sentence!r}")
+            raise AssertionError(f"a write was answered {answer}, not 503 {sentence!r}")
 
     def until_accepted(self):
         until(
@@ -97,11 +97,11 @@ class Client:
         found = answer.json if answer.status == 200 else {}
         for key, value in self.acknowledged.items():
             if key not in found:
-                raise Failure(
+                raise AssertionError(
                     f"{key} was acknowledged, and is gone ({len(self.acknowledged)} acknowledged, {len(found)} there)"
                 )
             if found[key]["value"] != value:
-                raise Failure(f"{key} is not what was acknowledged")
+                raise AssertionError(f"{key} is not what was acknowledged")
 
 
 def ask(client, *words):
@@ -125,7 +125,7 @@ def expect_log(node, event, shards=1):
     """Once for each shard that it concerns, and no more."""
     found = node.log().count(event)
     if not 1 <= found <= shards:
-        raise Failure(f"the log says {event!r} {found} times:\n{node.log()}")
+        raise AssertionError(f"the log says {event!r} {found} times:\n{node.log()}")
 
 
 class Scene(ExitStack):
@@ -163,11 +163,11 @@ def fills_up(s, kind, level):
     alice = Client(node)
     for _ in range(20):
         if alice.put().status != 201:
-            raise Failure("a write was refused on an empty disk")
+            raise AssertionError("a write was refused on an empty disk")
     mount.fill()
     answer = alice.put_until_refused()
     if answer is None or answer.status != 503 or answer.json["error"] != FULL:
-        raise Failure(f"on a full disk a write is answered {answer}")
+        raise AssertionError(f"on a full disk a write is answered {answer}")
     alice.expect_refused(FULL)
     alice.verify()
     expect_ready(node, 503, "full")
@@ -241,10 +241,10 @@ def a_full_disk_leaves_no_key_under_two_names(s):
             answer = ask(client, "RENAME", old, new)
             there = [ask(client, "EXISTS", key) for key in (old, new)]
             if there != ([":0", ":1"] if answer == "+OK" else [":1", ":0"]):
-                raise Failure(f"RENAME is answered {answer}; old and new: {there}")
+                raise AssertionError(f"RENAME is answered {answer}; old and new: {there}")
             refused += answer != "+OK"
     if refused == 0:
-        raise Failure("the disk was not full")
+        raise AssertionError("the disk was not full")
 
 
 @case
@@ -264,7 +264,7 @@ def a_disk_that_fills_during_a_copy_keeps_no_part_of_it(s):
     other.send(encoded("EXEC"))
     answer, length = copier.line().decode(), ask(copier, "LLEN", target)
     if length != (":12000" if answer == ":1" else ":0"):
-        raise Failure(f"COPY is answered {answer}, and LLEN of its target {length}")
+        raise AssertionError(f"COPY is answered {answer}, and LLEN of its target {length}")
 
 
 @case
@@ -276,7 +276,7 @@ def a_first_start_on_a_full_disk_says_so(s):
     code = node.process.wait(30)
     line = node.log().strip().split("\n")[-1]
     if code != 1 or "No space left" not in line:
-        raise Failure(f"ended with {code}: {line}")
+        raise AssertionError(f"ended with {code}: {line}")
 
 
 @case
@@ -288,7 +288,7 @@ def a_used_up_quota_is_like_a_full_disk(s):
     faults.arm("allocate", errno.EDQUOT)
     answer = alice.put_until_refused()
     if answer is None or answer.status != 503 or answer.json["error"] != FULL:
-        raise Failure(f"over quota a write is answered {answer}")
+        raise AssertionError(f"over quota a write is answered {answer}")
     expect_ready(node, 503, "full")
     faults.disarm("allocate")
     alice.until_accepted()
@@ -307,7 +307,7 @@ def a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(s):
     faults.arm("pwrite", errno.ENOSPC)
     answer = alice.put_until_refused()
     if answer is not None and answer.status != 503:
-        raise Failure(f"a write without space was answered {answer}")
+        raise AssertionError(f"a write without space was answered {answer}")
     until(
         lambda: "full" in Connection(node).ask("GET", "/ready").body.decode(),
         "/ready does not say that the disk is full",
@@ -351,9 +351,9 @@ def fails(s, call, code, level, shards=2):
     stop.set()
     thread.join(30)
     if thread.is_alive():
-        raise Failure("a client whose write the disk did not take was never told")
+        raise AssertionError("a client whose write the disk did not take was never told")
     if strange:
-        raise Failure(f"a write was answered {strange[0]}")
+        raise AssertionError(f"a write was answered {strange[0]}")
     faults.disarm(call)
     # A shard whose disk has not failed goes on; the one that failed does not.
     refused = 0
@@ -361,18 +361,18 @@ def fails(s, call, code, level, shards=2):
     while time.monotonic() < end:
         answer = alice.put("small")
         if answer is None:
-            raise Failure("a connection was closed instead of an answer")
+            raise AssertionError("a connection was closed instead of an answer")
         if answer.status == 503:
             refused += 1
             if answer.json["error"] != FAILED:
-                raise Failure(f"a write was refused with {answer}")
+                raise AssertionError(f"a write was refused with {answer}")
         time.sleep(0.005)
     if refused == 0:
-        raise Failure("writes are taken again without a restart")
+        raise AssertionError("writes are taken again without a restart")
     expect_ready(node, 503, "failed")
     expect_log(node, " disk failed ", shards)
     if Connection(node).ask("GET", "/t/key/alice-1").status != 200:
-        raise Failure("reads don't go on")
+        raise AssertionError("reads don't go on")
     node.kill()
     s.restarted(directory, alice, bob, shards=shards).drain()
 
@@ -407,7 +407,7 @@ def a_failed_sync_gives_no_account(s):
     try:
         answer = connection.ask("POST", "/auth/alice", {"secret": "alice's"})
         if answer.status != 503:
-            raise Failure(f"an account that is not on the disk was answered {answer}")
+            raise AssertionError(f"an account that is not on the disk was answered {answer}")
     except ConnectionError:
         pass
     node.kill()
@@ -434,7 +434,7 @@ def a_snapshot_of_a_log_that_failed_is_not_taken(s):
     faults.disarm("pwrite")
     answer = alice.connection.ask("POST", "/admin/snapshot", b"", token)
     if answer.status != 503:
-        raise Failure(f"a snapshot of a failed log was answered {answer}")
+        raise AssertionError(f"a snapshot of a failed log was answered {answer}")
     node.kill()
     s.restarted(directory, alice).drain()
 
@@ -448,9 +448,9 @@ def short_writes_are_gone_on_with(s):
     alice = Client(node)
     for _ in range(200):
         if alice.put().status != 201:
-            raise Failure("a write was refused")
+            raise AssertionError("a write was refused")
     if faults.hits("pwrite") == 0:
-        raise Failure("no write was short")
+        raise AssertionError("no write was short")
     node.kill()
     s.restarted(directory, alice).drain()
 
@@ -468,7 +468,7 @@ def a_file_system_that_goes_read_only_ends_writes(s):
         file.write("a test")
     answer = alice.put_until_refused()
     if answer is not None and answer.status != 503:
-        raise Failure(f"on a read-only disk a write is answered {answer}")
+        raise AssertionError(f"on a read-only disk a write is answered {answer}")
     expect_ready(node, 503)
     alice.verify()
     node.kill()
@@ -478,7 +478,7 @@ def a_file_system_that_goes_read_only_ends_writes(s):
     # Nothing before the last sync is gone; what the error took after it may be.
     node = s.node(directory)
     if Connection(node).ask("GET", "/t/key/alice-1").status == 500:
-        raise Failure("reads fail")
+        raise AssertionError("reads fail")
     node.drain()
 
 
@@ -492,7 +492,7 @@ def a_read_only_directory_refuses_the_start(s):
     code = node.process.wait(30)
     line = node.log().strip().split("\n")[-1]
     if code != 1 or "Read-only file system" not in line:
-        raise Failure(f"ended with {code}: {line}")
+        raise AssertionError(f"ended with {code}: {line}")
 
 
 # Gone.
@@ -507,7 +507,7 @@ def deleted(s, level):
     shutil.rmtree(directory)
     answer = alice.put_until_refused("small", seconds=20)
     if answer is not None and answer.status != 503:
-        raise Failure(f"without its directory a write is answered {answer}")
+        raise AssertionError(f"without its directory a write is answered {answer}")
     expect_ready(node, 503)
     # That a new segment can't be made may be found out first; the next sync ends it for good.
     until(
@@ -540,7 +540,7 @@ def a_moved_directory_goes_on(s):
     os.rename(directory, directory + "-moved")
     for _ in range(200):
         if alice.put().status != 201:
-            raise Failure("a write was refused")
+            raise AssertionError("a write was refused")
     expect_ready(node, 200)
     node.kill()
     s.restarted(directory + "-moved", alice).drain()
@@ -611,7 +611,7 @@ def a_power_cut_loses_no_strong_write(s):
         http = Connection(node)
         for key in keys:
             if str(http.ask("GET", f"/{table}/key/{key}").json.get("value")) != str(value):
-                raise Failure(f"write {value} of {key} is gone")
+                raise AssertionError(f"write {value} of {key} is gone")
 
 
 @case
@@ -653,16 +653,16 @@ class Load(threading.Thread):
         answer = Connection(node).ask("GET", f"/t/key/{self.name_of_key}")
         found = answer.json["value"][0] if answer.status == 200 else 0
         if found > self.sent:
-            raise Failure(f"{self.name_of_key} is {found}, and only {self.sent} were sent")
+            raise AssertionError(f"{self.name_of_key} is {found}, and only {self.sent} were sent")
         lost = max(0, len(self.times) - found)
         if lost and level == "always":
-            raise Failure(f"{lost} acknowledged writes of {self.name_of_key} are gone")
+            raise AssertionError(f"{lost} acknowledged writes of {self.name_of_key} are gone")
         if lost and level == "everysec":
             age = cut - self.times[found]
             # On a busy machine a sync is as late as everything else in this run.
             pause = max(after - before for before, after in zip(self.times, self.times[1:] + [cut]))
             if age > 1 + SYNC_LATE_S + 2 * pause:
-                raise Failure(f"a write acknowledged {age:.2f} s before the cut is gone")
+                raise AssertionError(f"a write acknowledged {age:.2f} s before the cut is gone")
         return lost
 
 

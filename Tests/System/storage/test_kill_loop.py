@@ -25,7 +25,7 @@ from contextlib import closing, nullcontext
 from functools import partial
 
 sys.path[0] += "/.."
-from harness import SEED, Failure, redis_members, until
+from harness import SEED, redis_members, until
 from harness.http1 import Connection, request
 from harness.listeners import Stream
 from harness.node import Node, has_uring
@@ -146,7 +146,7 @@ class Writer(threading.Thread):
 
     def take(self, write, answer):
         if answer.status not in write.statuses:
-            raise Failure(f"{write.data[:80]!r} was answered {answer}, not {write.statuses}")
+            raise AssertionError(f"{write.data[:80]!r} was answered {answer}, not {write.statuses}")
         if answer.status >= 400:
             self.refused += 1
         else:
@@ -173,12 +173,12 @@ class Writer(threading.Thread):
 
     def check(self, key, record):
         if record["value"] != key.value:
-            raise Failure(f"{key.path}: answered {str(record)[:200]}, not {str(key.value)[:200]}")
+            raise AssertionError(f"{key.path}: answered {str(record)[:200]}, not {str(key.value)[:200]}")
         if record["version"] not in key.versions and not key.is_brief:
-            raise Failure(f"{key.path}: version {record['version']}, not {key.versions}")
+            raise AssertionError(f"{key.path}: version {record['version']}, not {key.versions}")
         key.versions = {record["version"]}
         if record["timestamp"] < key.timestamp:
-            raise Failure(f"{key.path}: timestamp {record['timestamp']} after {key.timestamp}")
+            raise AssertionError(f"{key.path}: timestamp {record['timestamp']} after {key.timestamp}")
         key.timestamp = record["timestamp"]
         key.expires_at = record.get("expires_at")
 
@@ -313,7 +313,7 @@ class RedisWriter(threading.Thread):
             commands = [self.command(after) for _ in range(self.random.randint(2, 6))]
             replies = connection.pipeline(["MULTI"], *commands, ["EXEC"])
             if len(replies[-1]) != len(commands):
-                raise Failure(f"{commands} in MULTI was answered {replies}")
+                raise AssertionError(f"{commands} in MULTI was answered {replies}")
             self.transactions += 1
         elif self.random.random() < 0.2:
             commands = [self.command(after) for _ in range(self.random.randint(2, 6))]
@@ -435,7 +435,7 @@ class RedisState:
                 for key in self.strings + self.lists + self.collections
                 if self.keys.get(key) != found.get(key) or (self.maybe or self.keys).get(key) != found.get(key)
             ]
-            raise Failure("neither all nor nothing of a write is there: " + "; ".join(wrong))
+            raise AssertionError("neither all nor nothing of a write is there: " + "; ".join(wrong))
         self.keys, self.maybe = found, None
 
 
@@ -484,7 +484,7 @@ class Registrar(threading.Thread):
         if answer.status < 300:
             self.snapshots += 1
         elif answer.status not in (404, 405, 409, 501):
-            raise Failure(f"POST /admin/snapshot was answered {answer}")
+            raise AssertionError(f"POST /admin/snapshot was answered {answer}")
 
 
 class Listener(threading.Thread):
@@ -518,12 +518,12 @@ class Listener(threading.Thread):
         value = event.get("value")
         version = value["version"] if value else event["version"]
         if event["event"] not in ("Updated", "Deleted"):
-            raise Failure(f"{key.path}: heard {event['event']}")
+            raise AssertionError(f"{key.path}: heard {event['event']}")
         # A listener that could not keep up is told so, and then what there is, new to it or not.
         if event.get("initial") and self.starts_over and version == key.heard:
             return
         if version <= key.heard:
-            raise Failure(f"{key.path}: heard version {version} after {key.heard}: {event}")
+            raise AssertionError(f"{key.path}: heard version {version} after {key.heard}: {event}")
         key.heard = version
         self.heard += 1
 
@@ -564,7 +564,7 @@ class World:
             self.tokens[user] = connection.token(user, secret)
         self.log = Log("/appends/log/all", self.tokens["alice"])
         if not self.log.create(connection):
-            raise Failure("a log cannot be created")
+            raise AssertionError("a log cannot be created")
         self.producers = [Producer(self.log, name) for name in ["one", "other"]]
         connection.close()
 
@@ -592,7 +592,7 @@ class World:
         now = time.time() * 1000
         for name in found:
             if (table, name) not in self.keys:
-                raise Failure(f"{table}/{name} is there, and was never written")
+                raise AssertionError(f"{table}/{name} is there, and was never written")
         for key in self.keys.values():
             if key.table == table:
                 self.verify_key(key, found.get(key.name), asked, now)
@@ -609,9 +609,9 @@ class World:
         absent = [versions for value, versions in possible if value is Key.ABSENT]
         if record is None:
             if not absent and not key.is_brief:
-                raise Failure(f"{key.path}: acknowledged version {key.versions} is gone")
+                raise AssertionError(f"{key.path}: acknowledged version {key.versions} is gone")
             if not absent and not key.maybe and key.expires_at > now + 5:
-                raise Failure(f"{key.path} is gone {key.expires_at - now:.0f} ms too early")
+                raise AssertionError(f"{key.path} is gone {key.expires_at - now:.0f} ms too early")
             key.value = Key.ABSENT
             key.expires_at = None
             if absent:
@@ -622,20 +622,20 @@ class World:
                 value == record["value"] and (version in versions or key.is_brief) for value, versions in possible
             ):
                 shown = [(str(value)[:60], versions) for value, versions in possible]
-                raise Failure(f"{key.path} is {str(record)[:120]}, and not one of {shown}")
+                raise AssertionError(f"{key.path} is {str(record)[:120]}, and not one of {shown}")
             if record["timestamp"] < key.timestamp:
-                raise Failure(f"{key.path}: timestamp {record['timestamp']} after {key.timestamp}")
+                raise AssertionError(f"{key.path}: timestamp {record['timestamp']} after {key.timestamp}")
             expires_at = record.get("expires_at")
             if not key.maybe and expires_at != key.expires_at:
-                raise Failure(f"{key.path} expires at {expires_at}, not {key.expires_at}")
+                raise AssertionError(f"{key.path} expires at {expires_at}, not {key.expires_at}")
             if expires_at and expires_at < asked - 1000:
-                raise Failure(f"{key.path} outlived its time by {now - expires_at:.0f} ms")
+                raise AssertionError(f"{key.path} outlived its time by {now - expires_at:.0f} ms")
             key.value = record["value"]
             key.versions = {version}
             key.timestamp = record["timestamp"]
             key.expires_at = expires_at
         if key.heard > max(key.versions):
-            raise Failure(f"{key.path}: version {key.heard} was heard of, and {key.versions} is left")
+            raise AssertionError(f"{key.path}: version {key.heard} was heard of, and {key.versions} is left")
         key.maybe = []
 
     def verify_rules(self, connection):
@@ -643,7 +643,7 @@ class World:
             answer = connection.ask("GET", f"/{table}")
             found = answer.json["read"] if answer.status == 200 else None
             if found not in [sure] + maybe and not (found == "public" and sure is None):
-                raise Failure(f"{table} is read by {found}, not by {sure} or {maybe}")
+                raise AssertionError(f"{table} is read by {found}, not by {sure} or {maybe}")
             self.rules[table] = (found, [])
 
     def verify_accounts(self, connection):
@@ -654,11 +654,11 @@ class World:
         for name in chosen:
             answer = connection.expect(200, "POST", f"/auth/{name}", {"secret": "of " + name})
             if "message" in answer.json:
-                raise Failure(f"{name} had a token, and was created again")
+                raise AssertionError(f"{name} had a token, and was created again")
         if chosen:
             answer = connection.ask("POST", f"/auth/{chosen[0]}", {"secret": "another's"})
             if answer.status != 401:
-                raise Failure(f"another secret for {chosen[0]} was answered {answer}")
+                raise AssertionError(f"another secret for {chosen[0]} was answered {answer}")
         for name in maybe:
             connection.expect(200, "POST", f"/auth/{name}", {"secret": "of " + name})
             self.accounts[name] = "sure"
@@ -704,7 +704,7 @@ class Returner:
         key = event["key"]
         before = told.get(key, (0, None))[0]
         if version <= before:
-            raise Failure(f"{self.path}: {key} went from {before} to {version}: {event}")
+            raise AssertionError(f"{self.path}: {key} went from {before} to {version}: {event}")
         self.heard[key] = max(version, self.heard.get(key, 0))
         told[key] = (version, value["value"] if value else None)
 
@@ -725,7 +725,7 @@ class Returner:
         for name, version in self.heard.items():
             left = self.world.keys[self.table, name].versions
             if version > max(left):
-                raise Failure(f"{self.path}: {name} was heard at {version}, and {left} is left")
+                raise AssertionError(f"{self.path}: {name} was heard at {version}, and {left} is left")
         truth = {
             key.name: (max(key.versions), key.value)
             for key in self.world.keys.values()
@@ -746,7 +746,7 @@ class Returner:
                 for key in found.keys() | truth.keys()
                 if found.get(key) != truth.get(key)
             }
-            raise Failure(f"{self.path} ended with (heard, true) {wrong}")
+            raise AssertionError(f"{self.path} ended with (heard, true) {wrong}")
 
 
 class Stay(threading.Thread):
@@ -901,12 +901,12 @@ class Loop:
 
         until(is_over, f"{target} writes are not acknowledged", node, ROUND_S_MAX)
         if node.process.poll() is not None:
-            raise Failure(f"the node ended by itself:\n{node.log()}")
+            raise AssertionError(f"the node ended by itself:\n{node.log()}")
         node.kill()
         for thread in threads:
             thread.join(30)
             if thread.is_alive():
-                raise Failure("a connection outlived the node")
+                raise AssertionError("a connection outlived the node")
             if thread.failure:
                 raise thread.failure
         counts.add("rounds")

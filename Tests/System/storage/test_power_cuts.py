@@ -20,7 +20,7 @@ sys.path[0] += "/.."
 from attacks import http_talk, redis_talk
 from attacks.battle import ADMIN, commands_of
 from attacks.peer import Peer, carry_out
-from harness import SEED, redis_members, Failure
+from harness import SEED, redis_members
 from harness.node import Node, has_uring
 from harness.resp import Redis, Refusal
 from harness.run import binary, case, main, need, option, options
@@ -96,7 +96,7 @@ class Client(threading.Thread):
             if self.is_cut.is_set():
                 raise ConnectionError("the power is gone")
             if isinstance(answer, Refusal) != is_refused:
-                raise Failure(f"{words[0]} {words[1][:30]} was answered {answer!r}")
+                raise AssertionError(f"{words[0]} {words[1][:30]} was answered {answer!r}")
             for key, _ in effects:
                 self.states[key].pop(0)
             self.acknowledged += len(effects)
@@ -162,7 +162,7 @@ def attack(node, commands, dice, is_cut):
             carry_out(node, [redis.pipeline(words), http_talk.pipeline(Peer(node.port, "http", []), requests)])
             redis.peer.close()
             count += len(words) + len(requests)
-    except (Failure, OSError):
+    except (AssertionError, OSError):
         if not is_cut.is_set():
             raise
     return count
@@ -179,7 +179,7 @@ def look(node, client):
             value = (connection("LRANGE", key, 0, -1) if key.endswith(b"list") else connection("GET", key)) or None
         if value not in states:
             shown = [str(state)[:60] for state in states[:4]]
-            raise Failure(f"{key.decode()} is {str(value)[:60]}, and should be one of {shown}")
+            raise AssertionError(f"{key.decode()} is {str(value)[:60]}, and should be one of {shown}")
         values[key] = value
     connection.close()
     texts.close()
@@ -242,8 +242,8 @@ def no_acknowledged_write_is_lost(work):
             kept = [look(node, client) for client in clients]
             acknowledged += sum(client.acknowledged for client in clients)
             node.kill()
-    except Failure as failure:
-        raise Failure(f"round {number + 1}: {failure}") from failure
+    except AssertionError as failure:
+        raise AssertionError(f"round {number + 1}: {failure}") from failure
     finally:
         if node:
             node.kill()

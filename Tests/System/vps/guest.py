@@ -12,7 +12,7 @@ import socket
 import subprocess
 from contextlib import contextmanager
 
-from harness import TOP, Failure, until
+from harness import TOP, until
 from harness.ports import free_port
 from pages import blocks, is_alike, steps
 
@@ -36,7 +36,7 @@ def run(*words, stdin=subprocess.DEVNULL, name=None, **more):
         words, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **more
     )
     if ran.returncode:
-        raise Failure(f"{name or words[0]}\nended with {ran.returncode}:\n{ran.stdout[-3000:]}")
+        raise AssertionError(f"{name or words[0]}\nended with {ran.returncode}:\n{ran.stdout[-3000:]}")
     return ran.stdout.strip()
 
 
@@ -104,13 +104,13 @@ class Guest:
             try:
                 last = self.do(command)
                 return not wanted or is_alike(last, wanted)
-            except Failure as failure:
+            except AssertionError as failure:
                 last = failure
 
         try:
             until(holds, "", seconds=PATIENCE_S, pause=2)
-        except Failure:
-            raise Failure(f"{command}\n--- wanted\n{wanted}\n--- found\n{last}") from None
+        except AssertionError:
+            raise AssertionError(f"{command}\n--- wanted\n{wanted}\n--- found\n{last}") from None
         return last
 
     def play(self, page, heading, waits=False):
@@ -119,7 +119,7 @@ class Guest:
             for command, wanted in steps(block) if language == "console" else [(block, "")]:
                 found = self.eventually(command, wanted) if waits and wanted else self.do(command)
                 if wanted and not is_alike(found, wanted):
-                    raise Failure(f"{command}\n--- wanted\n{wanted}\n--- found\n{found}")
+                    raise AssertionError(f"{command}\n--- wanted\n{wanted}\n--- found\n{found}")
 
     def put(self, source, dest):
         with open(source, "rb") as file:
@@ -146,22 +146,22 @@ class Guest:
         elif self.states[name]:
             self.snapshot("loadvm", name)
         else:
-            raise Failure(f'the state "{name}" could not be reached; see above')
+            raise AssertionError(f'the state "{name}" could not be reached; see above')
 
     def snapshot(self, verb, name):
         self.log_out()
         error = self.ask_qemu("human-monitor-command", {"command-line": f"{verb} {name}"})
         if error:
-            raise Failure(f"{verb}: {error}")
+            raise AssertionError(f"{verb}: {error}")
 
     def ask_qemu(self, command, arguments):
         print(json.dumps({"execute": command, "arguments": arguments}), file=self.monitor, flush=True)
         for reply in map(json.loads, self.monitor):
             if "error" in reply:
-                raise Failure(f"qemu: {reply}")
+                raise AssertionError(f"qemu: {reply}")
             if "return" in reply:
                 return reply["return"]
-        raise Failure("qemu has ended")
+        raise AssertionError("qemu has ended")
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 
 sys.path += [sys.path[0] + "/..", sys.path[0] + "/../documentation"]
 from guest import HERE, KEPT, booted, run, section
-from harness import TOP, Failure
+from harness import TOP
 from harness.run import binary, case, main, need, same
 
 PRODUCTION = "docs/guides/production.md"
@@ -33,7 +33,7 @@ def printed(page, pattern):
 
 def has(text, part):
     if part not in text:
-        raise Failure(f"{part!r} is not in:\n{text}")
+        raise AssertionError(f"{part!r} is not in:\n{text}")
 
 
 def add_settings(guest, lines):
@@ -58,7 +58,7 @@ def warnings(log):
 
 def is_refused(guest, port):
     """7 is curl's exit code for that. A port that systemd holds for no node would make it wait instead."""
-    same(guest.do(f"curl -s -m 20 -o /dev/null 127.0.0.1:{port}/health || echo $?"), "7")
+    assert guest.do(f"curl -s -m 20 -o /dev/null 127.0.0.1:{port}/health || echo $?") == "7"
 
 
 def store_greeting(guest):
@@ -74,8 +74,8 @@ def is_served_during(guest, command):
     before = unit(guest, "MainPID")
     outcomes = json.loads(guest.do(f"python3 knock.py 6660 {GREETING} {command}").splitlines()[-1])
     print(f"   a connection every 10 ms: {outcomes}", flush=True)
-    same(list(outcomes), ["200"])
-    same(unit(guest, "MainPID") in (before, "0"), False)
+    assert list(outcomes) == ["200"]
+    assert unit(guest, "MainPID") not in (before, "0")
 
 
 def append(guest, text):
@@ -231,22 +231,22 @@ def in_a_container(guest):
 @case
 def guide_leads_to_https_without_a_warning(guest):
     guest.become(in_production)
-    same(codes(guest, "/inbox/key/7", "/dashboard"), ["401", "200"])
+    assert codes(guest, "/inbox/key/7", "/dashboard") == ["401", "200"]
     rules = guest.do("cat " + printed(PRODUCTION, r"rule_files: \[(.*)\]"))
     guest.play(PRODUCTION, "Back up")
     metrics = guest.do(f"curl -sSf -H 'Accept: text/plain' {SITE}/metrics")
     for name in "needletail_last_backup_time_seconds", "needletail_certificate_expiry_time_seconds":
-        same((name in rules, bool(re.search(rf"^{name} [1-9]", metrics, re.M))), (True, True))
+        assert (name in rules, bool(re.search(rf"^{name} [1-9]", metrics, re.M))) == (True, True)
     has(guest.do(printed("docs/guides/alerts.md", r"`([^`]*journalctl[^`]*)`")), "Finished")
     log = journal(guest)
     has(log, "Z info listening")
-    same(warnings(log), [])
+    assert warnings(log) == []
 
 
 @case
 def guide_leads_to_a_benchmark_report(guest):
     guest.become(in_production)
-    same(guest.do("sudo needletail-cli ping"), "PONG")
+    assert guest.do("sudo needletail-cli ping") == "PONG"
     keys = f"""curl -sSf {SITE}/stats | grep -oE '"total_keys": ?[0-9]+'"""
     before = guest.do(keys)
     _, command = section("docs/guides/vps.md", "Measure your node")[0]
@@ -255,10 +255,10 @@ def guide_leads_to_a_benchmark_report(guest):
     (KEPT / "report.html").write_text(guest.do("cat report.html"))
     print(textwrap.indent(f"{said}\nthe report is in {KEPT}/report.html", "   "), flush=True)
     verdict, *lines = filter(None, said.splitlines())
-    same((verdict[:4] in ("PASS", "FAIL"), "refused" in verdict), (True, False))
-    same([line.split()[0] for line in lines[:5]], ["machine", "node", "push", "GET", "memory"])
-    same(len(re.findall(r"^(?:push|GET) p99 +[\d,.]+ m?s", said, re.M)), 2)
-    same(guest.do(keys), before)
+    assert (verdict[:4] in ("PASS", "FAIL"), "refused" in verdict) == (True, False)
+    assert [line.split()[0] for line in lines[:5]] == ["machine", "node", "push", "GET", "memory"]
+    assert len(re.findall(r"^(?:push|GET) p99 +[\d,.]+ m?s", said, re.M)) == 2
+    assert guest.do(keys) == before
 
 
 @case
@@ -269,7 +269,7 @@ def guide_renews_the_certificate_and_the_listener_stays(guest):
     before = guest.do(served)
     guest.do("sudo certbot renew --force-renewal --no-random-sleep-on-renew")
     after = guest.do("sudo openssl x509 -noout -serial -in /etc/letsencrypt/live/live.example.com/cert.pem")
-    same(after != before, True)
+    assert after != before
     guest.eventually(served, after)
     guest.do("sudo systemctl reload needletail")
     append(guest, "After the renewal")
@@ -287,7 +287,7 @@ def guide_with_caddy_passes_events_on_and_hides_the_metrics(guest):
     listen(guest)
     append(guest, "At once")
     hears(guest, "At once")
-    same(codes(guest, "/inbox/key/7", "/ready", "/metrics"), ["401", "200", "404"])
+    assert codes(guest, "/inbox/key/7", "/ready", "/metrics") == ["401", "200", "404"]
     guest.do("curl -sSf 127.0.0.1:6660/metrics")
     guest.play(PRODUCTION, "Back up")
 
@@ -306,11 +306,11 @@ def backups_are_made_at_night_in_a_sandbox_and_only_the_oldest_go(guest):
     guest.do(f"sudo env -C {BACKUPS} touch {' '.join(old + others)}; sudo date -s 'tomorrow 04:00'")
     guest.eventually("sudo journalctl -u needletail-backup", "…Finished…")
     kept = backups(guest)
-    same((kept[:6], kept[7:]), (old[1:], others))
+    assert (kept[:6], kept[7:]) == (old[1:], others)
 
     guest.do("sudo systemctl stop needletail")
     guest.fails("sudo systemctl start needletail-backup")
-    same(backups(guest), kept)
+    assert backups(guest) == kept
 
 
 @case
@@ -323,7 +323,7 @@ def restore_works_twice(guest):
         guest.play(PRODUCTION, "Restore")
         listen(guest)
         append(guest, "After the restore")
-        same(re.findall(r"In the \w+", hears(guest, "After the restore")), ["In the evening"])
+        assert re.findall(r"In the \w+", hears(guest, "After the restore")) == ["In the evening"]
 
 
 @case
@@ -334,9 +334,9 @@ def purge_leaves_only_backups_and_old_data_and_gives_them_to_root(guest):
     kept = backups(guest)
     guest.do("sudo apt purge -y needletail")
     is_refused(guest, 443)
-    same(backups(guest), kept)
-    same(guest.do("sudo find /etc /var/lib/systemd -name '*needletail*'"), "")
-    same(guest.do(f"sudo find /var/lib/needletail.* {BACKUPS} ! -user root -o ! -group root"), "")
+    assert backups(guest) == kept
+    assert guest.do("sudo find /etc /var/lib/systemd -name '*needletail*'") == ""
+    assert guest.do(f"sudo find /var/lib/needletail.* {BACKUPS} ! -user root -o ! -group root") == ""
 
 
 # --- systemd ----------------------------------------------------------------------------------
@@ -354,7 +354,7 @@ def idle_node_with_io_uring_causes_no_iowait(guest):
         percent = dict(zip(names.split(), map(int, values.split())))
         print(f"   vmstat over 10 s with {setting}: {percent['wa']} % iowait, {percent['id']} % idle", flush=True)
         # A busy processor would hide iowait.
-        same((percent["wa"] < 2, percent["id"] > 50), (True, True))
+        assert (percent["wa"] < 2, percent["id"] > 50) == (True, True)
 
 
 @case
@@ -362,7 +362,7 @@ def restart_refuses_no_connection_and_stop_refuses_all(guest):
     guest.become(serving)
     for _ in range(2):
         is_served_during(guest, "sudo systemctl restart needletail")
-    same(warnings(journal(guest)), [])
+    assert warnings(journal(guest)) == []
     guest.do("sudo systemctl stop needletail")
     is_refused(guest, 6660)
 
@@ -373,7 +373,7 @@ def restart_loses_no_https_request(guest):
     answers = guest.do(f"""(while [ ! -e enough ]; do curl -s -o /dev/null -w '%{{http_code}}\\n' {SITE}/health || true; done) &
         for _ in 1 2; do sudo systemctl restart needletail; done
         touch enough; wait""").split()
-    same(set(answers), {"200"})
+    assert set(answers) == {"200"}
 
 
 @case
@@ -394,7 +394,7 @@ def killed_node_comes_back_and_its_clients_wait(guest):
     pid = unit(guest, "MainPID")
     guest.do(f"sudo needletail-cli SAVE; sudo kill -9 {pid}; while [ -e /proc/{pid} ]; do :; done")
     is_served(guest)
-    same(unit(guest, "NRestarts"), "1")
+    assert unit(guest, "NRestarts") == "1"
 
 
 @case
@@ -402,7 +402,7 @@ def bad_setting_fails_the_restart(guest):
     guest.become(serving)
     add_settings(guest, "NEEDLETAIL_FSYNC=allways")
     guest.fails("sudo systemctl restart needletail")
-    same(unit(guest, "ActiveState"), "failed")
+    assert unit(guest, "ActiveState") == "failed"
     has(journal(guest), "allways")
     is_refused(guest, 6660)
     drop_last_setting(guest)
@@ -417,7 +417,7 @@ def taken_port_fails_the_start_and_the_node_comes_up_when_it_is_free(guest):
         sudo systemd-run --unit squatter --socket-property ListenStream=127.0.0.1:6660 true""")
     guest.fails("sudo systemctl start needletail")
     # Starts are too slow here to reach systemd's usual limit of five in ten seconds.
-    same(unit(guest, "StartLimitIntervalUSec"), "0")
+    assert unit(guest, "StartLimitIntervalUSec") == "0"
     guest.do("sudo systemctl stop squatter.socket")
     guest.eventually("systemctl is-active needletail")
     is_served(guest)
@@ -437,15 +437,15 @@ def full_disk_lets_the_node_restart_and_boot(guest):
     guest.do("sudo systemctl restart needletail")
     only_reads()
     guest.do("sudo systemctl stop needletail")
-    same((unit(guest, "Result"), "drain cut short" in journal(guest)), ("success", False))
+    assert (unit(guest, "Result"), "drain cut short" in journal(guest)) == ("success", False)
     guest.reboot()
     guest.eventually("systemctl is-active needletail")
     only_reads()
 
     guest.do("sudo rm /filler")
     guest.eventually("needletail-cli SET late stored", "OK")
-    same(unit(guest, "NRestarts"), "0")
-    same(guest.do("sudo systemctl restart needletail; needletail-cli GET late"), "stored")
+    assert unit(guest, "NRestarts") == "0"
+    assert guest.do("sudo systemctl restart needletail; needletail-cli GET late") == "stored"
 
 
 @case
@@ -475,7 +475,7 @@ def upgrade_says_that_the_node_did_not_start_and_leaves_dpkg_in_order(guest):
     said = guest.do(printed(PRODUCTION, r"^(.*--reinstall.*deb)$"))
     has(said, "THE NODE DID NOT START")
     has(said, "allways")
-    same(guest.do("sudo dpkg --audit"), "")
+    assert guest.do("sudo dpkg --audit") == ""
 
 
 @case
@@ -498,7 +498,7 @@ def unit_of_the_tarball_runs_with_a_dynamic_user(guest):
 def cluster_forms_from_the_package_alone(guest):
     guest.become(in_a_cluster)
     admin = "redis-cli -p 6660 --no-auth-warning --user admin --pass ADMIN_PASSWORD-of-this-test-and-of-no-other"
-    same(guest.do(f"{admin} -h 10.0.0.2 SET gate B44"), "OK")
+    assert guest.do(f"{admin} -h 10.0.0.2 SET gate B44") == "OK"
     guest.eventually(f"{admin} -h 10.0.0.3 GET gate", "B44")
     guest.do("grep '^==== nats-server' /usr/share/doc/needletail/copyright")
     guest.play(PRODUCTION, "Back up")
@@ -511,8 +511,8 @@ def cluster_node_keeps_its_nats_until_it_has_stopped(guest):
         cluster_is_whole(guest)
         guest.do(f"sudo systemctl {verb} needletail; sudo journalctl --sync")
         drain = re.findall(r"^Stopping needletail.*?^Stopped needletail", journal(guest), re.M | re.S)[-1]
-        same([line for line in warnings(drain) if re.search("engine|NATS", line)], [])
-        same("Killing" in drain, False)
+        assert [line for line in warnings(drain) if re.search("engine|NATS", line)] == []
+        assert "Killing" not in drain
 
 
 @case(shared=with_a_slow_clock)
@@ -524,7 +524,7 @@ def cluster_node_survives_an_oom_kill_of_nats(guest):
     guest.eventually("sudo journalctl -u needletail", "…OOM killer…")
     guest.eventually(f"pgrep -P {node} | grep -vx {nats}")
     cluster_is_whole(guest)
-    same(unit(guest, "MainPID"), node)
+    assert unit(guest, "MainPID") == node
 
 
 # --- Docker -----------------------------------------------------------------------------------
@@ -539,11 +539,11 @@ def docker_builds_and_runs_as_the_guides_say(guest):
     guest.become(in_a_container)
     guest.play(INSTALL, "Get the package")
     guest.do("ls dist/*.deb")
-    same([("sh", printed("README.md", r"`([^`]*docker build[^`]*)`"))], section(INSTALL, "Get the package"))
+    assert [("sh", printed("README.md", r"`([^`]*docker build[^`]*)`"))] == section(INSTALL, "Get the package")
 
     has(guest.do("docker logs needletail"), "driver=uring")
     guest.eventually("docker inspect -f '{{.State.Health.Status}}' needletail", "healthy")
-    same(guest.do("docker stop needletail >/dev/null; docker wait needletail"), "0")
+    assert guest.do("docker stop needletail >/dev/null; docker wait needletail") == "0"
     guest.do("docker rm needletail")
 
     guest.play("deploy/README.md", "The image")
@@ -570,8 +570,8 @@ def docker_compose_forms_a_cluster_and_forms_it_again(guest):
 def with_journal(guest):
     try:
         yield guest
-    except Failure:
-        with suppress(Failure):
+    except AssertionError:
+        with suppress(AssertionError):
             print(guest.do("sudo journalctl -u 'needletail*' -u docker -n 40 -o cat"), flush=True)
         raise
 
