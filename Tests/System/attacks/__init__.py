@@ -1,1 +1,1 @@
-"""The clients that `attack`, `siege` and `power-cuts` send against a node."""
+"""Hostile and greedy clients against one node."""

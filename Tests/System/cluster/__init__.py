@@ -1,1 +1,1 @@
-"""The nodes and the checks of `faults.py`."""
+"""Clusters under kills, partitions and damage."""

@@ -1,14 +1,16 @@
-"""What the Python programs share. It uses the standard library only.
+"""What the tests and the benchmarks share. Benchmarks run without pytest, so only `machine` imports it.
 
-`run` runs the cases. `node` starts servers, and `members` and `spread` start clusters. `http1`, `resp` and `listeners`
-talk to them, `receiver` takes their hooks, and `ports` finds free ports. `bystander` is the honest client beside an attack.
-`raft` asks the engines of a cluster who leads the strong log.
+`node` starts servers, and `members` and `spread` start clusters. `http1`, `resp` and `listeners` talk to them, and
+`receiver` takes their hooks. `ports` finds free ports. `limits` confines a node, `scarcity` makes its pools tiny, and
+`slow_link` makes it look far away. `bystander` is the honest client beside an attack.
 """
 
 import os
 import time
+from pathlib import Path
 
-TOP = os.path.abspath(os.path.join(__file__, "../../../.."))
+#: The root of the repository. The benchmarks reach this package through a link.
+TOP = str(Path(__file__).resolve().parents[3])
 TIMEOUT_S = 30
 #: `./dev measure` sets it, on a quiet machine. Only then may a test judge speed, wake-ups or a tight bound on memory.
 MEASURING = os.environ.get("NEEDLETAIL_MEASURE") == "1"
@@ -16,17 +18,14 @@ MEASURING = os.environ.get("NEEDLETAIL_MEASURE") == "1"
 SEED = int(os.environ.get("NEEDLETAIL_SEED") or 1)
 
 
-class Failure(Exception):
-    """What a test found; the text is for a person."""
-
-
 def until(condition, what, node=None, seconds=TIMEOUT_S, pause=0.002):
     """Waits for the thing; gives up loudly."""
+    __tracebackhide__ = True
     end = time.monotonic() + seconds
     while True:
         answer = condition()
         if answer:
             return answer
         if time.monotonic() > end:
-            raise Failure(what + (f"; its log:\n{node.log()}" if node else ""))
+            raise AssertionError(what + (f"; its log:\n{node.log()}" if node else ""))
         time.sleep(pause)

@@ -14,7 +14,6 @@ from . import channels, until
 from .http1 import Connection, Origin
 from .listeners import SIGNING_KEY, Stream, granted
 from .receiver import Receiver
-from .run import same
 
 #: The variables that the node needs.
 SETTINGS = {"JWT_SECRET": SIGNING_KEY, **channels.APP}

@@ -8,7 +8,6 @@ import time
 from attacks.socket_talk import frame
 
 from .listeners import Socket
-from .run import same
 
 ID, KEY, SECRET = "7", "app-key", "the-secret-of-the-app"
 APP = {"PUSHER_APP_ID": ID, "PUSHER_APP_KEY": KEY, "PUSHER_APP_SECRET": SECRET}

@@ -10,7 +10,6 @@ from attacks.socket_talk import frame
 
 from . import TIMEOUT_S
 from .http1 import Connection, request
-from .run import same
 
 SIGNING_KEY = "the signing key of these tests, long enough"
 UPGRADE = [

@@ -5,7 +5,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -31,22 +30,6 @@ ENVIRONMENT = {
 
 def run(command):
     subprocess.run(command, shell=True, check=True)
-
-
-def enter_own_network():
-    """Runs the script again in a network of its own. False: this machine allows none."""
-    if os.environ.get("CLUSTER_NETWORK"):
-        run(
-            "ip link set lo up && ip link add hub type bridge && ip addr add 10.66.0.100/24 dev hub"
-            " && ip link set hub address 02:00:00:00:00:01 up"
-        )
-        return True
-    probe = "sh -c 'ip link add hub type bridge && ip link add v1 type veth && nsenter -V'"
-    # Root keeps its right to mount disks. They end with the namespace.
-    for flags in ["-mn", "-rn"]:
-        if subprocess.run(f"unshare {flags} {probe}", shell=True, capture_output=True).returncode == 0:
-            os.execvpe("unshare", ["unshare", flags, sys.executable, *sys.argv], {**os.environ, "CLUSTER_NETWORK": "1"})
-    return False
 
 
 def together(work, things):
@@ -83,7 +66,7 @@ class Member(Server):
         #: The members that it joins at each start.
         self.seeds = []
         if has_network:
-            # It keeps the namespace, and ends when this script does.
+            # It keeps the namespace, and ends when this member is forgotten.
             self.network = subprocess.Popen(
                 ["unshare", "-n", "sh", "-c", "echo; exec cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
             )

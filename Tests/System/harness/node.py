@@ -10,8 +10,10 @@ from . import MEASURING, TIMEOUT_S, TOP, until
 from .http1 import Connection
 from .ports import free_port
 
-#: Variables for every node. Benchmarks don't use the runner, so they get none and measure a real node.
+#: Variables for every node. Benchmarks get none, so they measure a real node.
 test_settings = {}
+#: The servers that this process has started. The report of a failure shows their logs.
+launched = []
 
 
 def use_test_settings():
@@ -42,6 +44,8 @@ class Server:
     def launch(self, words, env=None, cwd=None):
         with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, cwd=cwd)
+        if self not in launched:
+            launched.append(self)
 
     def log(self):
         with suppress(FileNotFoundError), open(self.log_path, "rb") as file:
@@ -170,6 +174,11 @@ def find_binary(given, build="release"):
     if not os.access(path, os.X_OK):
         raise SystemExit(f"{path} is missing; run ./dev build{' --debug' * (build == 'debug')}")
     return os.path.abspath(path)
+
+
+def binary():
+    """NEEDLETAIL_BINARY, or the release build."""
+    return find_binary(os.environ.get("NEEDLETAIL_BINARY"))
 
 
 def has_uring(binary, directory):

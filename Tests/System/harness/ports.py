@@ -10,6 +10,7 @@ import os
 import socket
 import sys
 import threading
+from contextlib import contextmanager
 
 BLOCK_SIZE = 100
 BLOCKS = range(11000, 21000, BLOCK_SIZE)
@@ -34,6 +35,19 @@ def claim_block():
         claims.append(claim)
         return range(start, start + BLOCK_SIZE)
     raise OSError("all blocks of ports are claimed")
+
+
+@contextmanager
+def separate_claims():
+    """For a stay in another network namespace. A claim holds only in the namespace in which it was made."""
+    outer_count, outer_unused = len(claims), unused[:]
+    unused.clear()
+    try:
+        yield
+    finally:
+        while len(claims) > outer_count:
+            claims.pop().close()
+        unused[:] = outer_unused
 
 
 def is_free(port):

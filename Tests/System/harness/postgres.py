@@ -10,7 +10,7 @@ import tempfile
 from contextlib import closing, suppress
 
 from . import until
-from .run import need
+from .machine import need
 
 #: PostgreSQL trusts its socket, so this only has to stay out of all output.
 PASSWORD = "hunter2secret"

@@ -2,7 +2,6 @@
 
 import random
 
-
 START = "0" * 16 + "_" + "0" * 16
 
 

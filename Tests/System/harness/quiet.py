@@ -5,7 +5,6 @@ import time
 
 from .http1 import Connection, Origin, request
 from .listeners import Stream
-from .run import same
 
 PAUSE_S = 0.005
 

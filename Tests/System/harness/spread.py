@@ -4,8 +4,8 @@ import binascii
 import os
 
 from . import until
+from .machine import engine
 from .members import ADMIN, ENVIRONMENT, Member
-from .run import engine
 
 # An election of the engine takes up to 9 s, and a busy machine more.
 PATIENCE_S = 90

@@ -5,8 +5,8 @@ import os
 from contextlib import contextmanager
 from pathlib import Path
 
+from .machine import need
 from .members import eventually
-from .run import need, same
 
 PTRACE_CONT = 7
 PTRACE_DETACH = 17

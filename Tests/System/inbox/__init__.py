@@ -1,1 +1,1 @@
-"""The cases of `run.py`."""
+"""Inboxes: batches, pages, retention and erasure."""

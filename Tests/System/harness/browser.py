@@ -8,15 +8,14 @@ import json
 import pathlib
 import shutil
 import subprocess
-import sys
 import tempfile
 
 import websockets
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
-from harness.run import complete
+from . import TOP
+from .machine import need
 
-ROOT = pathlib.Path(__file__).resolve().parents[3]
+ROOT = pathlib.Path(TOP)
 #: Screenshots are left here, to be looked at.
 SHOTS = ROOT / ".build" / "clients"
 LIMIT = 20
@@ -114,15 +113,16 @@ class Browser:
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
-@contextlib.contextmanager
-def chromium(_, *flags):
-    """A browser for the cases of a program."""
-    browser = complete(Browser().start(*flags))
+@contextlib.asynccontextmanager
+async def chromium(*flags):
+    need(shutil.which("chromium"), "chromium")
+    browser = await Browser().start(*flags)
     try:
         yield browser
     finally:
         browser.stop()
-        complete(asyncio.sleep(0))
+        # The cancelled reader ends in the loop's next turn.
+        await asyncio.sleep(0)
 
 
 class Page:

@@ -1,0 +1,1 @@
+"""Real client libraries and browsers against a real node. README.md lists them."""

@@ -1,0 +1,50 @@
+"""The fixtures that tests of any folder can use."""
+
+import pytest
+
+from harness.browser import chromium
+from harness.network import private_network
+from harness.node import Node, binary
+from harness.postgres import Postgres
+from harness.spread import Spread
+
+
+@pytest.fixture
+def home(tmp_path):
+    """An empty folder, as text. It stays after a failure."""
+    return str(tmp_path)
+
+
+@pytest.fixture
+def node(home):
+    """A ready node with the default options. For other options, start a `Node` in `home`."""
+    with Node(binary(), home + "/data") as started:
+        yield started.wait_ready()
+
+
+@pytest.fixture
+def cluster(home):
+    """Three ready nodes that each hold all keys."""
+    with Spread(binary(), home, 3, replicas=None) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def network():
+    """The file's tests run in a private network, if the machine allows one: see `has_network`."""
+    with private_network():
+        yield
+
+
+@pytest.fixture(scope="module")
+async def browser():
+    """One Chromium for the tests of a file."""
+    async with chromium() as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def postgres():
+    """One PostgreSQL for the tests of a file. Each test should take a `new_database`."""
+    with Postgres() as started:
+        yield started

@@ -1,0 +1,1 @@
+"""Random commands, with the replies of redis-server as the truth."""

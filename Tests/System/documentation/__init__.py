@@ -1,0 +1,1 @@
+"""The commands and samples of the pages, run as their reader would."""

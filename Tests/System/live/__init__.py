@@ -1,0 +1,1 @@
+"""Subscribers, presence, hooks, Pusher's protocol and the outbox."""

@@ -1,0 +1,1 @@
+"""Logs, and the protocol of Durable Streams."""

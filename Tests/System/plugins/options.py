@@ -1,0 +1,23 @@
+"""Options that steer single tests. A test reads one with `pytestconfig.getoption(name)`, and has its own default."""
+
+OPTIONS = {
+    "--rounds": (int, "how many rounds a loop of kills, faults or attacks has"),
+    "--seconds": (int, "how long an attack, a flood or a schedule of faults lasts"),
+    "--size": (int, "the number of clients, keys or MiB in a test that prints a figure"),
+    "--faults": (str, "the only faults that strike a cluster, with commas between them"),
+    "--sources": (str, "your checkout of the project whose test suite is to run"),
+    "--swift-filter": (str, "a regular expression for the Swift tests to run"),
+    "--swift-build": (str, "the folder with the built Swift tests, in place of .build/release"),
+}
+
+
+def pytest_addoption(parser):
+    group = parser.getgroup("needletail", "Needletail's tests")
+    for flag, (kind, meaning) in OPTIONS.items():
+        group.addoption(flag, type=kind, help=meaning)
+
+
+def given_options(config):
+    """The options above that this run was given, as arguments."""
+    values = {flag: config.getoption(flag) for flag in OPTIONS}
+    return [f"{flag}={value}" for flag, value in values.items() if value is not None]

@@ -1,0 +1,1 @@
+"""Clusters with more nodes than replicas."""

@@ -1,0 +1,1 @@
+"""Kills, backups, failing disks and power cuts."""

@@ -1,0 +1,1 @@
+"""The guides in an emulated VPS with systemd and Docker."""
