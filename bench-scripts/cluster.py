@@ -42,16 +42,14 @@ from statistics import median
 from types import SimpleNamespace
 
 top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-sys.path.insert(0, os.path.join(top, "Tests/System"))
-from cluster.pauses import FAULTS, StrongCluster, Writers  # noqa: E402
-from cluster.promises import log_in, settle  # noqa: E402
-from cluster.strong import Strong, await_majority, make_strong  # noqa: E402
-from harness.http1 import Connection, request  # noqa: E402
-from harness.limits import limited  # noqa: E402
-from harness.members import ADMIN, ENVIRONMENT, Member, Redis, eventually, together  # noqa: E402
-from harness.node import Node, Server  # noqa: E402
-from harness.ports import ENGINE_OFFSET, free_port  # noqa: E402
-from harness.run import same  # noqa: E402
+from cluster.pauses import FAULTS, StrongCluster, Writers
+from cluster.promises import log_in, settle
+from cluster.strong import Strong, await_majority, make_strong
+from harness.http1 import Connection, request
+from harness.limits import limited
+from harness.members import ADMIN, ENVIRONMENT, Member, Redis, eventually, together
+from harness.node import Node, Server
+from harness.ports import ENGINE_OFFSET, free_port
 
 BINARY = os.environ.get("NEEDLETAIL", os.path.join(top, ".build/release/needletail"))
 ENGINE = os.path.join(top, ".build/engine/nats-server")

@@ -25,12 +25,11 @@ import time
 from contextlib import closing, suppress
 from statistics import median
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
 from harness import until
-from harness.ftp import OPTIONS, make_certificate, port_of  # noqa: E402
-from harness.http1 import Connection  # noqa: E402
-from harness.node import Node, Server, find_binary  # noqa: E402
-from harness.ports import free_port  # noqa: E402
+from harness.ftp import OPTIONS, make_certificate, port_of
+from harness.http1 import Connection
+from harness.node import Node, Server, find_binary
+from harness.ports import free_port
 
 BINARY = find_binary(os.environ.get("NEEDLETAIL"))
 MEGABYTES = int(os.environ.get("MEGABYTES", 1024))

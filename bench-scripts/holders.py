@@ -10,10 +10,9 @@ import sys
 import tempfile
 import time
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
 from harness import until
-from harness.http1 import Connection, request  # noqa: E402
-from harness.node import Node, find_binary  # noqa: E402
+from harness.http1 import Connection, request
+from harness.node import Node, find_binary
 
 REST_S = 10
 count = int(sys.argv[1]) if sys.argv[1:] else 100_000

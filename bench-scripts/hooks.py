@@ -18,12 +18,11 @@ import sys
 import tempfile
 import time
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
 from harness import until
-from harness.http1 import Connection, request  # noqa: E402
-from harness.node import Node, find_binary  # noqa: E402
-from harness.receiver import PUSH_KEYS  # noqa: E402
-from harness.resp import Redis, encoded  # noqa: E402
+from harness.http1 import Connection, request
+from harness.node import Node, find_binary
+from harness.receiver import PUSH_KEYS
+from harness.resp import Redis, encoded
 
 COUNT = int(sys.argv[1]) if sys.argv[1:] else 100_000
 SECRET = "a secret that signs the tokens of this benchmark"

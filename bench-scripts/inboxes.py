@@ -19,12 +19,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
-
-from harness.http1 import Connection  # noqa: E402
-from harness.limits import limited  # noqa: E402
-from harness.listeners import SIGNING_KEY, granted  # noqa: E402
-from harness.node import Node, find_binary  # noqa: E402
+from harness.http1 import Connection
+from harness.limits import limited
+from harness.listeners import SIGNING_KEY, granted
+from harness.node import Node, find_binary
 
 IS_SMOKE = "--smoke" in sys.argv
 USERS = 100 if IS_SMOKE else 10_000

@@ -17,12 +17,23 @@ the arrival of its event, and includes this script's own time. Exits 3 when a fi
   OUT             a file for the figures as JSON
 """
 
-import gc, json, os, random, re, resource, select, socket, struct, subprocess, sys, tempfile, time
+import gc
+import json
+import os
+import random
+import re
+import resource
+import select
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import time
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
-from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface  # noqa: E402
-from harness.node import Node, find_binary  # noqa: E402
-from harness.resp import encoded  # noqa: E402
+from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
+from harness.node import Node, find_binary
+from harness.resp import encoded
 
 STREAMS_PER_SOCKET = 100
 SOCKETS = -(-int(sys.argv[1] if sys.argv[1:] else 1_000_000) // STREAMS_PER_SOCKET)

@@ -27,9 +27,8 @@ import tempfile
 import time
 from contextlib import ExitStack, contextmanager
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
-from harness.limits import limited  # noqa: E402
-from harness.node import Node, find_binary  # noqa: E402
+from harness.limits import limited
+from harness.node import Node, find_binary
 
 CLIENTS = int(sys.argv[1]) if sys.argv[1:] else 5000
 SECONDS = int(os.environ.get("SECONDS_EACH", 10))

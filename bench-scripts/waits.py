@@ -16,11 +16,17 @@ node and the second client the highest ordinary priority, so that other work on 
 little.
 """
 
-import multiprocessing, os, socket, statistics, sys, tempfile, time, types
+import multiprocessing
+import os
+import socket
+import statistics
+import sys
+import tempfile
+import time
+import types
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../Tests/System"))
-from harness.node import Node  # noqa: E402
-from harness.resp import Redis, encoded  # noqa: E402
+from harness.node import Node
+from harness.resp import Redis, encoded
 
 BINARIES = os.environ.get("NEEDLETAIL", ".build/release/needletail").split(",")
 ROUNDS = int(os.environ.get("ROUNDS", 3))
