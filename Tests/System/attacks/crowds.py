@@ -12,7 +12,6 @@ from collections import Counter
 from attacks import http2_talk, http_talk, socket_talk
 from attacks.peer import Closed, Peer, carry_out, unless_disconnected
 from attacks.redis_talk import Error, RedisPeer
-
 from harness.http1 import request
 from harness.listeners import granted
 from harness.resp import encoded

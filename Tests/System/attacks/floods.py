@@ -24,7 +24,6 @@ from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, R
 from harness import until
 from harness.http1 import Connection, Origin, request
 from harness.listeners import granted
-from harness.run import same
 
 #: The README's promise.
 WAIT_S_MAX = 0.1

@@ -7,9 +7,8 @@ import itertools
 import re
 import tempfile
 
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis
-from harness.run import binary
 
 MB = 1 << 20
 VALUE_BYTES = 4 * MB

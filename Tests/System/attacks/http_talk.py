@@ -5,7 +5,6 @@ import json
 
 from attacks.peer import Closed
 
-
 # Records that everybody may read and nobody else may change: their values show which request was answered.
 MARKS = 20
 

@@ -12,7 +12,6 @@ import struct
 import time
 from contextlib import suppress
 
-
 # Nothing a node answers takes this long, on whatever machine; a wait that does is a finding.
 SILENCE_S_MAX = 60
 PIECE_BYTES = 1 << 18

@@ -6,7 +6,6 @@ The node says what its commands look like (COMMAND DOCS), so a new command is at
 from itertools import starmap
 
 from attacks.peer import Closed
-
 from harness.resp import encoded
 
 # Names that strangers may write, that belong to another user, and that no key may have or that are odd.

@@ -7,7 +7,6 @@ import struct
 from attacks import http_talk
 from attacks.peer import Closed
 
-
 # Those of a minute.
 HEARTBEATS_MAX = 4
 MEMBERS = {

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Attacks a node over every protocol at once, and looks whether it holds.
 
     Tests/System/attacks/attack.py [--rounds N] [--seconds N] [--seed N] [--scarce] [--sanitize]
@@ -27,10 +26,11 @@ import tempfile
 import time
 import traceback
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks.battle import Battle, Cast, ScarceBattle, fight
 from harness import SEED, TOP
-from harness.run import binary, case, main, option, options
+from harness.node import binary
 
 # How long a failure may be made smaller.
 SHRINK_S = 60
@@ -112,8 +112,9 @@ def parts(place, done):
     return sorted(inner) or [place]
 
 
-@case(measures="too")
-def battles(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_battles(home):
     attack = Attack(home)
     if options.battle is not None:
         places = [tuple(map(int, place.split("."))) for place in options.only.split(",")] if options.only else None
@@ -154,4 +155,3 @@ option("--scarce", action="store_true")
 option("--sanitize", action="store_true")
 option("--battle", type=int)
 option("--only")
-main()

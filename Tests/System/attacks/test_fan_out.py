@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """One event needs more blocks or pending slots than a shard has. Every client that reads is served all the same.
 
 Most cases use a scarce node (harness/scarcity.py), so that a few hundred clients are enough.
@@ -6,19 +5,17 @@ Most cases use a scarce node (harness/scarcity.py), so that a few hundred client
 
 import os
 import resource
-import sys
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
-sys.path[0] += "/.."
 from attacks.crowds import CHANNEL, DATABASE, ENDINGS, TABLE, TOPIC, Crowds, LongPolls, exchange
 from attacks.peer import carry_out
 from harness import scarcity, until
 from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket
-from harness.node import Node
+from harness.machine import need
+from harness.node import Node, binary
 from harness.resp import Redis, encoded
-from harness.run import binary, case, main, need, same
 
 PASSWORD = "the operator's secret"
 SETTINGS = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": SIGNING_KEY}
@@ -142,8 +139,7 @@ for ending in ENDINGS:
     scarce_case(partial(check_long_polls, ending=ending), f"long polls that end together by {ending} all get an answer")
 
 
-@case
-def in_512_mib_one_publish_reaches_10000_subscribers(home):
+def test_in_512_mib_one_publish_reaches_10000_subscribers(home):
     need(resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= 16_000, "16,000 open files")
     with ExitStack() as stack:
         # Only root can make a control group. The options give the node the same pools without one.
@@ -163,7 +159,3 @@ def in_512_mib_one_publish_reaches_10000_subscribers(home):
         for redis in subscribers:
             assert redis.reply() == ["message", "news", "hello"]
         assert publisher("PUBSUB", "NUMSUB", "news") == ["news", 10_000]
-
-
-resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-main()

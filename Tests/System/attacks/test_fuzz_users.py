@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Several users send every command, route and FTP verb of a node at each other's records.
 
     Tests/System/attacks/fuzz-users.py [--seconds N] [--seed N] [--scarce] [--sanitized] [--without NAME,…]
@@ -31,7 +30,8 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from random import Random
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks import http_talk, socket_talk
 from attacks.crowds import Crowds
 from attacks.peer import SILENCE_S_MAX, Closed, Peer, carry_out
@@ -41,10 +41,10 @@ from harness import SEED, channels, ftp, scarcity, until
 from harness.bystander import Bystander
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, UPGRADE, Socket, granted
-from harness.node import Node
+from harness.machine import need
+from harness.node import Node, binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, encoded
-from harness.run import Skipped, binary, case, main, need, option, options
 
 #: What nobody sends, and why. All else in the node's tables must get an answer in every run.
 LEFT_OUT = {
@@ -796,20 +796,22 @@ case(Fuzzer.check_coverage, name="every command and route was sent", follows=Tru
 case(Fuzzer.check_snapshot, name="a snapshot ends", measures="too", follows=True)
 
 
-@case(measures="too", follows=True)
-def memory_and_time_are_accounted_for(fuzzer):
+@pytest.mark.gate
+@pytest.mark.measure
+@pytest.mark.in_order
+def test_memory_and_time_are_accounted_for(fuzzer):
     need(not options.sanitized, "a binary without a sanitizer")
     fuzzer.node.check_books()
 
 
-@case(follows=True)
-def nothing_is_left_at_rest(fuzzer):
+@pytest.mark.in_order
+def test_nothing_is_left_at_rest(fuzzer):
     fuzzer.leave()
     fuzzer.node.drain()
 
 
 @case(mode="scarce", shared=nullcontext)
-def scarce_nodes(home):
+def test_scarce_nodes(home):
     first, last = options.rounds or (0, sys.maxsize)
     is_time_over = timer(options.seconds)
     for start in range(first, last + 1, SCARCE_ROUNDS):

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """No command and no route takes more than its share of the node.
 
 An ordinary account sends each command of COMMAND DOCS and each route of /openapi.json, so a new row is tested
@@ -14,14 +13,12 @@ import itertools
 import pathlib
 import re
 import select
-import sys
 import tempfile
 import time
 import traceback
 from contextlib import contextmanager
 from functools import partial
 
-sys.path[0] += "/.."
 from attacks.forms import (
     BODIES,
     KEY,
@@ -43,9 +40,8 @@ from attacks.socket_talk import frame
 from harness import MEASURING, channels, until
 from harness.http1 import Connection, request
 from harness.listeners import UPGRADE
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import Case, binary, main
 
 SNAPSHOT_AFTER_BYTES = 128 * MB
 OPTIONS = [

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """One user or address fills each pool that clients share, and nobody else notices.
 
 A case takes from a pool until the node counts a refusal there. Then a second client must still get something from that
@@ -14,23 +13,23 @@ import re
 import resource
 import signal
 import ssl
-import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks.http2_talk import DATA, END_STREAM, GOAWAY, RST_STREAM, head, preface
 from harness import channels, ftp, until
 from harness.bystander import SETTINGS, Bystander, expect_event
 from harness.http1 import Connection, Origin, request
 from harness.limits import limited
 from harness.listeners import Socket, Stream, granted
-from harness.node import Node
+from harness.machine import need
+from harness.node import Node, binary
 from harness.ports import free_ports
 from harness.receiver import Receiver
 from harness.resp import Redis
-from harness.run import binary, case, main, need, same
 
 SECRET = "the secret of everybody"
 ADMIN = granted("operator", 86400, needletail="admin")
@@ -180,8 +179,7 @@ def new_names(count, length=0):
     return [f"n{next(serial_numbers)}".ljust(length, "x") for _ in range(count)]
 
 
-@case
-def every_pool_has_a_case(home):
+def test_every_pool_has_a_case(home):
     with start(home, None) as s:
         pools = set(s.refusals())
     if pools != POOLS_WITH_A_CASE:
@@ -650,20 +648,17 @@ def wait_for_problem(s, problem):
     )
 
 
-@case
-def a_crowd_that_fills_the_connections_is_a_problem(home):
+def test_a_crowd_that_fills_the_connections_is_a_problem(home):
     with start(home, "connections", *FEW_CONNECTIONS) as s:
         overrun(s, listen, "few_connections")
 
 
-@case
-def a_crowd_that_fills_the_client_memory_is_a_problem(home):
+def test_a_crowd_that_fills_the_client_memory_is_a_problem(home):
     with start(home, "client_memory", *LITTLE_MEMORY) as s:
         overrun(s, lambda client: subscribe_to_long_keys(client, granted(client.name)), "client_memory_full")
 
 
-@case
-def a_crowd_that_fills_another_pool_is_a_problem(home):
+def test_a_crowd_that_fills_another_pool_is_a_problem(home):
     def subscribe(client):
         client.redis().pipeline(*[("PSUBSCRIBE", "*" + name) for name in new_names(100)])
 
@@ -671,8 +666,7 @@ def a_crowd_that_fills_another_pool_is_a_problem(home):
         overrun(s, subscribe, "pool_full")
 
 
-@case
-def a_crowd_that_fills_the_link_is_a_problem(home):
+def test_a_crowd_that_fills_the_link_is_a_problem(home):
     with start(home, "bandwidth", "--bandwidth", "1Mbit") as s:
         s.put("/t/key/long", LONG_VALUE)
         for _ in range(60):
@@ -680,8 +674,7 @@ def a_crowd_that_fills_the_link_is_a_problem(home):
         wait_for_problem(s, "pool_full")
 
 
-@case
-def a_crowd_that_fills_the_processor_is_a_problem(home):
+def test_a_crowd_that_fills_the_processor_is_a_problem(home):
     with start(home, "processor_time", "--test-routes", shards=1) as s:
         clients = [Client(s) for _ in range(400)]
         # The first request of each address is within its budget. The second one waits for its turn.
@@ -711,8 +704,8 @@ PRODUCTION = (
 )
 
 
-@case(measures="only")
-def in_512_mib_a_thousand_users_listen_after_one_address_has_taken_all_it_can(home):
+@pytest.mark.measure
+def test_in_512_mib_a_thousand_users_listen_after_one_address_has_taken_all_it_can(home):
     need(os.geteuid() == 0, "root, for a control group")
     need(resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= 16_000, "16,000 open files")
     with (
@@ -726,7 +719,3 @@ def in_512_mib_a_thousand_users_listen_after_one_address_has_taken_all_it_can(ho
         s.put("/t/key/k", "second")
         for link in links:
             hear_in_http2(link, b"second")
-
-
-resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-main()

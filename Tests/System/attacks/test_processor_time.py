@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The attack on time: no user and no address makes others wait for more than a tenth of a second.
 
 For each command of COMMAND DOCS and each route of /openapi.json, the forms of forms.py are timed alone. Then one user
@@ -15,15 +14,16 @@ import math
 import resource
 import ssl
 import string
-import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import cache, partial
 from socket import SHUT_WR
-from typing import Callable, NamedTuple
+from typing import NamedTuple
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks.floods import (
     SHARDS,
     WAIT_S_MAX,
@@ -31,8 +31,8 @@ from attacks.floods import (
     Flood,
     HTTP2Session,
     ReplayedHellos,
-    SharedSessions,
     Shards,
+    SharedSessions,
     Watch,
     connect_to,
     has_shaken_hands,
@@ -62,9 +62,9 @@ from harness.bystander import SETTINGS
 from harness.ftp import make_certificate
 from harness.http1 import Connection, Origin, request
 from harness.listeners import UPGRADE, Socket
-from harness.node import Node
+from harness.machine import need
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import CASES, Case, binary, case, main, need, same
 
 #: For a new TLS connection and its first read, by the clock.
 CONNECT_S_MAX = 0.2
@@ -839,8 +839,7 @@ def reply_or_error(redis):
         return str(refusal).split()[0]
 
 
-@case
-def the_pipelines_of_a_busy_user_keep_their_order(arena):
+def test_the_pipelines_of_a_busy_user_keep_their_order(arena):
     other_token = arena.attacker.ask("POST", "/auth/trudy", {"secret": SECRET}).json["token"]
     http_scripts = {
         connect_to(shard, arena.attacker): list(http_script(f"order{shard}", arena.token, other_token))
@@ -862,8 +861,7 @@ def the_pipelines_of_a_busy_user_keep_their_order(arena):
                 assert (number, words, reply_or_error(link)) == (number, words, reply)
 
 
-@case
-def the_operations_of_a_socket_keep_their_order_when_its_user_changes(arena):
+def test_the_operations_of_a_socket_keep_their_order_when_its_user_changes(arena):
     other_token = arena.attacker.ask("POST", "/auth/trudy", {"secret": SECRET}).json["token"]
     keys = [key_on(shard, "handed-over") for shard in SHARDS]
     with closing(Socket(arena.attacker, arena.token)) as socket, Flood() as flood:
@@ -878,8 +876,7 @@ def the_operations_of_a_socket_keep_their_order_when_its_user_changes(arena):
         assert {socket.receive()["status"] // 100 for _ in operations} == {2}
 
 
-@case
-def a_command_that_waits_for_its_turn_can_be_unblocked(arena):
+def test_a_command_that_waits_for_its_turn_can_be_unblocked(arena):
     admin = Redis(arena.node)
     assert admin("AUTH", "admin", SECRET) == "OK"
     for link in arena.redis_links(4):
@@ -892,8 +889,7 @@ def a_command_that_waits_for_its_turn_can_be_unblocked(arena):
             assert link.reply() is None
 
 
-@case
-def a_request_between_a_waiting_handshake_and_a_half_close_is_answered(arena):
+def test_a_request_between_a_waiting_handshake_and_a_half_close_is_answered(arena):
     for _ in range(20):
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         session = arena.tls.wrap_bio(incoming, outgoing, server_hostname="localhost")
@@ -912,8 +908,9 @@ def a_request_between_a_waiting_handshake_and_a_half_close_is_answered(arena):
 
 
 # It ends its node, so it needs an arena of its own. The option only tells that one from the others.
-@case(shared=partial(arena_with, ["--heartbeat", "1h"]), measures="only")
-def a_drain_waits_for_the_work_of_clients_that_have_left(arena):
+@pytest.mark.measure
+@case(shared=partial(arena_with, ["--heartbeat", "1h"]))
+def test_a_drain_waits_for_the_work_of_clients_that_have_left(arena):
     """That work lasts longer than a shard without any waits for the others to come to rest."""
     cost_s = arena.cost_s(arena.route("fields", "PATCH", f"/key/{KEY}", {"a": 1}))
     arena.restore("fields")
@@ -938,5 +935,4 @@ def all_cases():
     return [Case(function, name, measures="too") for name, function in rows] + CASES
 
 
-resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 main(cases=all_cases, shared=partial(arena_with, []))

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """A full node in 512 MiB, and clients that try to make it hold more.
 
 The node has `--max-memory 300MiB` and as many records as fit. Each attack runs for a few seconds, and then all run at
@@ -13,19 +12,15 @@ the last case has no bystander: its Redis clients are local and don't log in, so
 import contextlib
 import multiprocessing
 import os
-import resource
-import sys
 import tempfile
 import time
 from functools import partial
 
-sys.path[0] += "/.."
 from attacks.peer import Peer, carry_out, resident_bytes
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Connection, request
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import encoded
-from harness.run import binary, case, main, same
 
 MIB = 1 << 20
 ATTACK_S = 4
@@ -142,7 +137,6 @@ def besiege(node, names, logs_in):
 
 @contextlib.contextmanager
 def full_node(home):
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with memory_group() as group:
         launcher = ["nice", "-n", "-10", "sh", "-c", f'echo $$ >{group}/cgroup.procs && exec "$@"', "sh"]
         with Node(

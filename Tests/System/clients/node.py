@@ -3,13 +3,11 @@
 import os
 import shutil
 import signal
-import sys
 import tempfile
 
-sys.path.append(os.path.dirname(os.path.abspath(__file__)) + "/..")
 import harness.node
+from harness.node import binary
 from harness.ports import free_port
-from harness.run import binary
 
 ADMIN = "the operator's"
 

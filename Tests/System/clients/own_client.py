@@ -2,14 +2,10 @@
 
 import asyncio
 import inspect
-import pathlib
 import queue
 import random
-import sys
 import threading
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3] / "clients" / "python"))
-import needletail  # noqa: E402
 from needletail import AsyncClient, Client, Refused  # noqa: E402
 
 LIMIT = 30

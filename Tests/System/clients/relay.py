@@ -4,7 +4,7 @@ import socket
 import struct
 import threading
 
-from node import free_port
+from clients.node import free_port
 
 
 class Relay:

@@ -6,13 +6,11 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 
-from node import Node, free_port
-from relay import Relay
-
+from clients.node import Node, free_port
+from clients.relay import Relay
 from harness import TOP
-from harness.node import Server
+from harness.node import Server, binary
 from harness.postgres import Postgres, Session
-from harness.run import binary
 
 EXAMPLE = pathlib.Path(TOP) / "Examples/orders"
 SECRET = "the secret of the shop and of its node"

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The two pages of the guide for AI answers, in Chromium behind Caddy while the node is down."""
 
 import asyncio
@@ -9,13 +8,12 @@ import re
 import shutil
 import tempfile
 
-from browser import ROOT, chromium
-from node import Node
-
+from clients.node import Node
 from harness import until
+from harness.browser import ROOT, chromium
+from harness.machine import need
 from harness.node import Server
 from harness.ports import free_port
-from harness.run import case, main, need
 
 OUTAGE_S = 3
 WORDS = [f"word{number} " for number in range(200)]
@@ -74,15 +72,13 @@ async def gets_all_words_through_an_outage(browser, node, caddy):
     await page.close()
 
 
-@case
-async def follow_gets_the_whole_answer_although_caddy_answers_502(browser, node, home):
+async def test_follow_gets_the_whole_answer_although_caddy_answers_502(browser, node, home):
     with Caddy(home, node, PLAIN_SITE, FOLLOW_PAGE) as caddy:
         await gets_all_words_through_an_outage(browser, node, caddy)
         assert '"status":502' in caddy.log()
 
 
-@case
-async def a_plain_EventSource_gets_the_whole_answer_with_lb_try_duration(browser, node, home):
+async def test_a_plain_EventSource_gets_the_whole_answer_with_lb_try_duration(browser, node, home):
     with Caddy(home, node, guide_blocks("proxy.md", "caddyfile")[0], EVENT_SOURCE_PAGE) as caddy:
         await gets_all_words_through_an_outage(browser, node, caddy)
 

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Headless Chromium against a node: what pages do with EventSource and WebSocket, unchanged."""
 
 import asyncio
@@ -7,17 +6,14 @@ import statistics
 import subprocess
 import time
 
-from browser import ROOT, SHOTS, chromium
-from node import Node
-
-from harness.run import case, main
+from clients.node import Node
+from harness.browser import ROOT, SHOTS, chromium
 
 node = Node("--shards", "2")
 alice = node.token("alice")
 
 
-@case
-async def chromium_EventSource_comes_back_by_itself_after_a_restart(browser):
+async def test_chromium_EventSource_comes_back_by_itself_after_a_restart(browser):
     node.put("/es/key/k", "one", alice)
     page = await browser.open(f"http://{node.address}/client")
     await page.run("""
@@ -44,8 +40,7 @@ async def chromium_EventSource_comes_back_by_itself_after_a_restart(browser):
     await page.run("source.close()")
 
 
-@case
-async def chromium_WebSocket_carries_out_operations(browser):
+async def test_chromium_WebSocket_carries_out_operations(browser):
     page = await browser.open(f"http://{node.address}/client")
     answer = await page.run(f"""(async () => {{
         const socket = new WebSocket(`ws://${{location.host}}/ws?access_token={alice}`);
@@ -80,8 +75,7 @@ async def chromium_WebSocket_carries_out_operations(browser):
     assert answer["code"] == 1000 and answer["wasClean"] and answer["extensions"] == "", answer
 
 
-@case
-async def chromium_hears_a_WebSocket_end_with_the_node(browser):
+async def test_chromium_hears_a_WebSocket_end_with_the_node(browser):
     page = await browser.open(f"http://{node.address}/client")
     await page.run("""
         window.end = null;
@@ -97,8 +91,7 @@ async def chromium_hears_a_WebSocket_end_with_the_node(browser):
     assert (await page.run("said"))[-1] == "bye"
 
 
-@case
-async def chromium_watches_a_key_on_the_page_in_the_binary(browser):
+async def test_chromium_watches_a_key_on_the_page_in_the_binary(browser):
     await asyncio.to_thread(node.put, "/default/key/greeting", {"hello": "<b>world</b>"}, alice)
     page = await browser.open(f"http://{node.address}/client?topic=default/greeting")
     await page.until("document.getElementById('value').textContent === 'hello<b>world</b>'")
@@ -120,8 +113,7 @@ async def chromium_watches_a_key_on_the_page_in_the_binary(browser):
     await page.until("document.getElementById('value')?.textContent.includes('greetingagain')")
 
 
-@case
-async def chromium_plays_the_demo_of_the_landing_page(browser):
+async def test_chromium_plays_the_demo_of_the_landing_page(browser):
     resting = await browser.open(f"http://{node.address}/")
     await resting.until("document.querySelector('#about').textContent.includes('is paused until you sign in')")
     local = await asyncio.to_thread(Node, ADMIN_PASSWORD=None)
@@ -145,8 +137,7 @@ async def chromium_plays_the_demo_of_the_landing_page(browser):
         local.remove()
 
 
-@case
-async def chromium_shows_the_status_board_in_two_windows(browser):
+async def test_chromium_shows_the_status_board_in_two_windows(browser):
     board = (ROOT / "Examples" / "status-board" / "index.html").as_uri()
     ann, ben = [await browser.open(f"{board}#http://{node.address}") for _ in range(2)]
 
@@ -181,8 +172,7 @@ async def chromium_shows_the_status_board_in_two_windows(browser):
     await ann.until("document.querySelectorAll('#board li').length === 1")
 
 
-@case
-async def chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
+async def test_chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
     text = (ROOT / "docs/guides/leaderboard.md").read_text().split("```html\n")[1].split("```")[0]
     SHOTS.mkdir(parents=True, exist_ok=True)
     (SHOTS / "leaderboard.html").write_text(text.replace("127.0.0.1:6660", node.address))

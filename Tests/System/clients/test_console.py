@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Uses the console in Chromium. Screenshots of the views are left in .build/clients.
 
 --long-tasks runs the two measurements instead, which need a quiet machine.
@@ -19,19 +18,19 @@ import time
 import types
 import urllib.parse
 
-from browser import ROOT, chromium
-from node import ADMIN, Node
-
 import harness.node
 from attacks.socket_talk import frame
+from clients.node import ADMIN, Node
 from harness import ftp, spread, until
+from harness.browser import ROOT, chromium
 from harness.http1 import Connection, Link, Origin
 from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.machine import engine, need
 from harness.members import Member
+from harness.node import binary
 from harness.ports import free_port
 from harness.resp import Redis
-from harness.run import binary, case, engine, main, need, same
 
 TASK_MS_MAX = 100
 PASSWORD = "correct horse"
@@ -223,8 +222,7 @@ def fill_table(node, table, count):
         assert node.ask("POST", f"/{table}/store", batch, token)[0] == 200
 
 
-@case
-async def a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(browser, node):
+async def test_a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(browser, node):
     async with visit(browser, node, "/signup") as console:
         await console.shoot("signup")
         await console.sign_up("ada", "ada@example.org")
@@ -274,8 +272,7 @@ async def a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(brows
         assert node.ask("GET", "/apikeys", None, old["token"])[0] == 401
 
 
-@case
-async def a_stranger_is_sent_to_the_login_and_told_what_is_wrong(browser, node):
+async def test_a_stranger_is_sent_to_the_login_and_told_what_is_wrong(browser, node):
     node.token("ada")
     async with visit(browser, node, "/dashboard#usage", refusals=[400, 401, 403, 409]) as console:
         await console.fill("[name=who]", "ada")
@@ -288,8 +285,7 @@ async def a_stranger_is_sent_to_the_login_and_told_what_is_wrong(browser, node):
         await console.until("document.activeElement.name === 'username' && document.activeElement.ariaInvalid")
 
 
-@case
-async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
+async def test_the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
     token = admin_token(node)
     async with as_admin(browser, node, "overview", refusals=[412]) as console:
         await console.sees("All is well.")
@@ -353,8 +349,7 @@ async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
         await console.sees("C16", ".grid")
 
 
-@case
-async def the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
+async def test_the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
     token = admin_token(node)
     hook = {"topics": ["inbox/*"], "url": f"http://127.0.0.1:{free_port()}/inbox", "parallel": 16}
     assert node.ask("PUT", "/hooks/backend", hook, token)[0] == 201
@@ -375,8 +370,7 @@ async def the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
         await console.sees("No hooks yet")
 
 
-@case
-async def a_log_is_shown_by_pages_and_stays_live(browser, node):
+async def test_a_log_is_shown_by_pages_and_stays_live(browser, node):
     def append(*numbers):
         assert node.ask("POST", "/inbox/log/alice", numbers, token)[0] == 204
 
@@ -412,8 +406,7 @@ async def a_log_is_shown_by_pages_and_stays_live(browser, node):
         await console.sees("Show older", ".one")
 
 
-@case
-async def the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(browser, node):
+async def test_the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(browser, node):
     def retention():
         rules = node.ask("GET", "/inbox")[1]
         return rules.get("keep"), rules.get("keep_for")
@@ -448,8 +441,7 @@ async def the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table(brow
         assert retention() == (None, None)
 
 
-@case
-async def the_admin_sees_channels_their_members_and_events(browser, plain):
+async def test_the_admin_sees_channels_their_members_and_events(browser, plain):
     def join(channel, user):
         socket, member = (
             Socket(node, path="/app/my-key?protocol=7"),
@@ -491,8 +483,7 @@ async def the_admin_sees_channels_their_members_and_events(browser, plain):
             await console.misses("bob", "[aria-label=Members]")
 
 
-@case
-async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(browser, node):
+async def test_files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(browser, node):
     token, video, attack = admin_token(node), os.urandom(6 << 20), ATTACKS[1] + " #?%"
     home = pathlib.Path(node.directory, "dropped")
     (home / "holiday" / "day 1").mkdir(parents=True)
@@ -561,8 +552,7 @@ async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(
         await console.sees("admin/", "table")
 
 
-@case
-async def the_address_of_a_download_opens_no_more_than_its_file(browser, node):
+async def test_the_address_of_a_download_opens_no_more_than_its_file(browser, node):
     token, saved = admin_token(node), pathlib.Path(node.directory, "saved")
     files = {"small.html": b"<p>", "film #1.mp4": bytes(range(17)) * (1 << 20)}
 
@@ -597,8 +587,7 @@ async def the_address_of_a_download_opens_no_more_than_its_file(browser, node):
     assert len(keys) == 10 and keys[-1]["expires_at"], keys
 
 
-@case
-async def the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(browser, _):
+async def test_the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(browser, _):
     def picture(width):
         return f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="9"><circle cx="8" cy="4" r="4"/></svg>'.encode()
 
@@ -631,8 +620,7 @@ async def the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(br
         await page.close()
 
 
-@case
-async def the_keyboard_finds_a_key_among_thousands(browser, node):
+async def test_the_keyboard_finds_a_key_among_thousands(browser, node):
     fill_table(node, "flights", 12_000)
     async with as_admin(browser, node, "keys") as console:
         await console.sees("5,000 of 12,000 keys")
@@ -659,8 +647,7 @@ async def the_keyboard_finds_a_key_among_thousands(browser, node):
         await console.sees("No keys yet")
 
 
-@case
-async def the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser, node):
+async def test_the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser, node):
     ben = node.token("ben")
     node.put("/flights/key/LH454", {"gate": "B42"}, ben)
     link = listen(node, "/flights/subscribe/LH454")
@@ -698,8 +685,7 @@ def own_orders(node, user):
     return Stream(node, f"/subscribe?topic=orders/{user}/*", granted(user, read=[f"orders/{user}/*"]))
 
 
-@case
-async def the_admin_finds_why_each_user_was_refused_while_another_floods(browser, _):
+async def test_the_admin_finds_why_each_user_was_refused_while_another_floods(browser, _):
     with shop("--cors-origin", "https://shop.example") as node:
         node.put("/orders/key/51%2F7", "paid", admin_token(node))
         client = Connection(node)
@@ -741,8 +727,7 @@ async def the_admin_finds_why_each_user_was_refused_while_another_floods(browser
             await console.sees("https://www.shop.example", "[aria-label='Refusals without a user']")
 
 
-@case
-async def the_admin_finds_that_the_backend_wrote_another_key(browser, _):
+async def test_the_admin_finds_that_the_backend_wrote_another_key(browser, _):
     with shop() as node:
         token = admin_token(node)
         stream = own_orders(node, "51")
@@ -777,8 +762,7 @@ async def the_admin_finds_that_the_backend_wrote_another_key(browser, _):
             await console.sees("The last event was sent at", "h1 + p")
 
 
-@case
-async def the_admin_finds_a_listener_that_was_too_slow(browser, _):
+async def test_the_admin_finds_a_listener_that_was_too_slow(browser, _):
     with shop() as node, contextlib.closing(own_orders(Origin(node, "127.0.0.1", is_slow=True), "51")):
         token = admin_token(node)
         for _ in range(60):
@@ -787,8 +771,7 @@ async def the_admin_finds_a_listener_that_was_too_slow(browser, _):
             await console.sees("Lagged.", REFUSALS)
 
 
-@case
-async def the_overview_opens_with_earlier_deliveries_and_mentions_refused_writes(browser, _):
+async def test_the_overview_opens_with_earlier_deliveries_and_mentions_refused_writes(browser, _):
     with shop("--test-routes") as node:
         token = admin_token(node)
         stream = own_orders(node, "51")
@@ -819,8 +802,7 @@ async def the_overview_opens_with_earlier_deliveries_and_mentions_refused_writes
             await console.sees("app:51", REFUSALS)
 
 
-@case
-async def the_menu_folds_away_what_the_node_does_not_use(browser, node):
+async def test_the_menu_folds_away_what_the_node_does_not_use(browser, node):
     async def has_links(*titles):
         await console.until(f"""[...document.querySelectorAll('.side nav a')].filter((link) => link.checkVisibility())
             .map((link) => link.firstChild.textContent).join() === {js(",".join(titles))}""")
@@ -840,8 +822,7 @@ async def the_menu_folds_away_what_the_node_does_not_use(browser, node):
         await has_links("Overview", "Live", "Hooks", "Keys", "Files", "API keys", "Admin")
 
 
-@case
-async def the_admin_revokes_the_tokens_of_an_applications_user(browser, node):
+async def test_the_admin_revokes_the_tokens_of_an_applications_user(browser, node):
     token = subprocess.check_output([binary(), "token", "--dir", node.directory, "--sub", "alice"], text=True).strip()
     node.put("/notes/key/hers", 1, token)
     async with as_admin(browser, node, "admin") as console:
@@ -859,8 +840,7 @@ async def the_admin_revokes_the_tokens_of_an_applications_user(browser, node):
         await console.shoot("revoke-tokens")
 
 
-@case
-async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
+async def test_markup_in_keys_values_names_and_addresses_stays_text(browser, node):
     async def is_text(console, texts, where):
         for text in texts:
             await console.until(f"document.querySelector({js(where)})?.textContent.includes({js(text)})")
@@ -922,8 +902,7 @@ async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
             await console.click("Sign out")
 
 
-@case
-async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart(browser, _):
+async def test_the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart(browser, _):
     node = Node(ADMIN_PASSWORD=None)
     try:
         async with visit(browser, node, "/dashboard#keys") as console:
@@ -949,8 +928,7 @@ async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart
         node.remove()
 
 
-@case
-async def with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one(browser, _):
+async def test_with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one(browser, _):
     operations = types.SimpleNamespace(address=f"127.0.0.1:{free_port()}")
     folder = tempfile.mkdtemp(prefix="needletail-console-")
     node = harness.node.Node(
@@ -979,8 +957,7 @@ async def with_an_operations_listener_the_console_works_there_and_says_so_on_the
         shutil.rmtree(folder, ignore_errors=True)
 
 
-@case
-async def the_overview_shows_how_much_of_the_link_is_used(browser, _):
+async def test_the_overview_shows_how_much_of_the_link_is_used(browser, _):
     with shop("--bandwidth", "10Mbit") as node:
         token = admin_token(node)
         node.put("/orders/key/long", "x" * 5_000_000, token)
@@ -992,8 +969,7 @@ async def the_overview_shows_how_much_of_the_link_is_used(browser, _):
             await download
 
 
-@case
-async def the_overview_shows_how_much_of_the_cpu_quota_is_used(browser, _):
+async def test_the_overview_shows_how_much_of_the_cpu_quota_is_used(browser, _):
     need(os.geteuid() == 0, "root, for a control group")
     with limited("console", 0.25) as (launcher, _), Node("--test-routes", launcher=launcher) as node:
         token = admin_token(node)
@@ -1007,8 +983,7 @@ async def the_overview_shows_how_much_of_the_cpu_quota_is_used(browser, _):
             await work
 
 
-@case
-async def the_overview_lists_the_problems_until_they_end(browser, _):
+async def test_the_overview_lists_the_problems_until_they_end(browser, _):
     node = Node()
     try:
         node.process.terminate()
@@ -1027,8 +1002,7 @@ async def the_overview_lists_the_problems_until_they_end(browser, _):
         node.remove()
 
 
-@case
-async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(browser, _):
+async def test_the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(browser, _):
     folder = tempfile.mkdtemp(prefix="needletail-console-")
     command = [binary(), "--engine", engine()]
     first, _, last = members = [Member(number, command, folder) for number in (1, 2, 3)]
@@ -1054,8 +1028,7 @@ async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(
         shutil.rmtree(folder, ignore_errors=True)
 
 
-@case
-async def the_admin_sees_each_nodes_groups_and_those_that_move(browser, _):
+async def test_the_admin_sees_each_nodes_groups_and_those_that_move(browser, _):
     with (
         tempfile.TemporaryDirectory() as folder,
         await asyncio.to_thread(spread.Spread, binary(), folder, 4) as members,
@@ -1075,8 +1048,7 @@ async def the_admin_sees_each_nodes_groups_and_those_that_move(browser, _):
             await console.page.shoot("console-map-moving")
 
 
-@case
-async def the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command(browser, node):
+async def test_the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command(browser, node):
     async with visit(browser, node, "/docs") as console:
         await console.sees("Build an app")
         await console.press("/")
@@ -1093,8 +1065,7 @@ async def the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_comman
         await console.shoot("docs")
 
 
-@case
-async def the_search_answers_an_operator_within_three_hits(browser, node):
+async def test_the_search_answers_an_operator_within_three_hits(browser, node):
     answers = {
         "sign out": "/docs/your-own-tokens#sign-a-user-out",
         "backup": "/docs/(durability#backup|production#back-up)",
@@ -1139,7 +1110,7 @@ async def longest_task(console, work):
 
 
 @case(mode="long_tasks")
-async def scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, node):
+async def test_scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, node):
     fill_table(node, "flights", 100_000)
     async with as_admin(browser, node, "keys/flights") as console:
 
@@ -1157,7 +1128,7 @@ async def scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, n
 
 
 @case(mode="long_tasks")
-async def watching_5000_changes_a_second_blocks_the_page_for_no_100_ms(browser, node):
+async def test_watching_5000_changes_a_second_blocks_the_page_for_no_100_ms(browser, node):
     fill_table(node, "default", 100_000)
     rate, seconds, batch = 5000, 10, 100
 

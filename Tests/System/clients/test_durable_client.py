@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The Durable Streams protocol's own Python client, `durable-streams` from PyPI."""
 
 import asyncio
@@ -6,9 +5,7 @@ import itertools
 
 import durable_streams as ds
 
-from node import Node
-
-from harness.run import case, main
+from clients.node import Node
 
 there = Node()
 headers = {"Authorization": "Bearer " + there.token("alice")}
@@ -30,8 +27,7 @@ def raises(error, call):
     return False
 
 
-@case
-def it_creates_appends_resumes_and_deletes():
+def test_it_creates_appends_resumes_and_deletes():
     log = create("a", ttl_seconds=60)
     offset = log.append({"n": 1}).next_offset
     log.append([2, 3], seq="b")
@@ -46,8 +42,7 @@ def it_creates_appends_resumes_and_deletes():
     assert raises(ds.StreamNotFoundError, log.head)
 
 
-@case
-def it_reads_bytes_in_several_replies():
+def test_it_reads_bytes_in_several_replies():
     log = create("bytes", "application/octet-stream")
     parts = [bytes([number]) * 200_000 for number in range(5)]
     for part in parts:
@@ -59,8 +54,7 @@ def it_reads_bytes_in_several_replies():
         assert b"".join(reply) == b"".join(parts)
 
 
-@case
-def it_follows_by_long_poll_and_by_events():
+def test_it_follows_by_long_poll_and_by_events():
     for live in "auto", "long-poll", "sse":
         log = create(live, body=[0])
         with ds.stream(url(live), offset="-1", live=live) as reply:
@@ -70,8 +64,7 @@ def it_follows_by_long_poll_and_by_events():
         assert wanted == 3
 
 
-@case
-def it_follows_text_with_its_spaces_and_lines():
+def test_it_follows_text_with_its_spaces_and_lines():
     log = create("text", "text/plain", body="one")
     with ds.stream(url("text"), offset="-1", live="sse") as reply:
         texts = reply.iter_text()
@@ -80,8 +73,7 @@ def it_follows_text_with_its_spaces_and_lines():
         assert next(texts) == " two\nthree"
 
 
-@case
-def it_batches_appends_with_asyncio():
+def test_it_batches_appends_with_asyncio():
     async def play():
         log = await ds.AsyncDurableStream.create(url("batch"), content_type="application/json", headers=headers)
         await asyncio.gather(*(log.append(number) for number in range(100)))
@@ -91,8 +83,7 @@ def it_batches_appends_with_asyncio():
     asyncio.run(play())
 
 
-@case
-def it_is_told_of_an_offset_that_retention_has_dropped():
+def test_it_is_told_of_an_offset_that_retention_has_dropped():
     log = create("short", params={"keep": "1"})
     offset = log.append(1).next_offset
     log.append(2)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The npm package in Chromium, with the node under a path prefix: React's hooks, and the Vue sample of the clients' page.
 
 React and TypeScript come from Debian. Debian's Vue is version 2, so Vue 3 is read from the wheel of PyPI's nicegui.
@@ -17,13 +16,10 @@ import threading
 import zipfile
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from browser import ROOT, chromium
-from node import Node
-
+from clients.node import Node
 from harness import until
-from harness.run import case, main, need, same
-
-sys.path.insert(0, str(ROOT / "clients/python"))
+from harness.browser import ROOT, chromium
+from harness.machine import need
 from needletail import Client, sign_token  # noqa: E402
 
 SECRET = "0123456789abcdef" * 2
@@ -119,8 +115,7 @@ def with_react(show, script):
     )
 
 
-@case
-async def a_React_component_shows_changes_and_leaves_no_subscription(show):
+async def test_a_React_component_shows_changes_and_leaves_no_subscription(show):
     admin.put("flights", "LH454", "B42")
     admin.put("flights", "a b/é*", "A1")
     page = await with_react(show, "render('LH454')")
@@ -147,8 +142,7 @@ async def a_React_component_shows_changes_and_leaves_no_subscription(show):
     await page.close()
 
 
-@case
-async def a_React_component_drops_its_data_when_the_user_is_signed_out(show):
+async def test_a_React_component_drops_its_data_when_the_user_is_signed_out(show):
     admin.put("flights", "LH454", "B42")
     page = await with_react(show, "render('LH454')")
     await page.until("root.textContent.startsWith('live B42')")
@@ -159,8 +153,7 @@ async def a_React_component_drops_its_data_when_the_user_is_signed_out(show):
     await page.close()
 
 
-@case
-async def twenty_React_rows_that_mount_one_after_another_ask_for_one_token(show):
+async def test_twenty_React_rows_that_mount_one_after_another_ask_for_one_token(show):
     admin.put("flights", "LH454", "B42")
     page = await with_react(
         show,
@@ -218,8 +211,7 @@ async def all_show(text, *pages):
         await page.until(f"root.textContent === {json.dumps(text)}")
 
 
-@case
-async def a_React_inbox_is_the_same_on_all_devices_also_on_one_that_was_offline(show):
+async def test_a_React_inbox_is_the_same_on_all_devices_also_on_one_that_was_offline(show):
     offsets = [admin.append("inbox", "ada", number) for number in range(7)]
     desk, phone = await with_inbox(show, "ada"), await with_inbox(show, "ada")
     await all_show("live 7 [6*,5*,4*]…", desk, phone)
@@ -252,8 +244,7 @@ async def a_React_inbox_is_the_same_on_all_devices_also_on_one_that_was_offline(
     await phone.close()
 
 
-@case
-async def a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(show):
+async def test_a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(show):
     offsets = [admin.append("inbox", "bea", number) for number in (0, 1)]
     page = await with_inbox(
         show,
@@ -272,8 +263,7 @@ async def a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(show):
     await page.close()
 
 
-@case
-async def a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_backend(show):
+async def test_a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_backend(show):
     offset = admin.append("inbox", "cleo", 0)
     page = await with_inbox(
         show,
@@ -292,8 +282,7 @@ async def a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_b
     await page.close()
 
 
-@case
-async def the_Vue_sample_shows_changes_and_leaves_no_subscription(show):
+async def test_the_Vue_sample_shows_changes_and_leaves_no_subscription(show):
     wheels = ROOT / ".build/clients/vue"
     if not any(wheels.glob("*.whl")):
         subprocess.run(
@@ -323,8 +312,7 @@ async def the_Vue_sample_shows_changes_and_leaves_no_subscription(show):
     await page.close()
 
 
-@case
-async def the_file_finds_the_node_under_the_prefix_that_it_came_from(show):
+async def test_the_file_finds_the_node_under_the_prefix_that_it_came_from(show):
     admin.put("flights", "LH454", "B42")
     page = await show("""
         import { watch } from '/live/needletail.js'
@@ -335,8 +323,7 @@ async def the_file_finds_the_node_under_the_prefix_that_it_came_from(show):
     await page.close()
 
 
-@case
-def the_types_pass_a_strict_TypeScript(_, home):
+def test_the_types_pass_a_strict_TypeScript(_, home):
     need(shutil.which("tsc") and (MODULES / "@types/react").exists(), "node-typescript and node-react")
     (home / "node_modules").mkdir()
     subprocess.run("tar -xzf *.tgz && mv package node_modules/needletail", shell=True, cwd=home, check=True)

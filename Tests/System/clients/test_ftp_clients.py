@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """lftp and rclone, unchanged, against a node's FTP, plain and with TLS."""
 
 import os
@@ -8,10 +7,10 @@ import subprocess
 import tempfile
 from functools import partial
 
-from node import Node
-
+from clients.node import Node
 from harness.ftp import OPTIONS, make_certificate, port_of
-from harness.run import binary, case, main, need
+from harness.machine import need
+from harness.node import binary
 
 LIMIT = 120
 SECRET = "alice's secret"

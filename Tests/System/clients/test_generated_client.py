@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """A client that openapi-python-client has just generated from a node's /openapi.json."""
 
 import compileall
@@ -9,11 +8,10 @@ import pathlib
 import subprocess
 import sys
 
-from node import Node
-
-from harness import TOP
 from harness.packages import installing, pip
-from harness.run import case, main, same
+
+from clients.node import Node
+from harness import TOP
 
 #: The generator needs another version of httpx than the other programs, so it has its own folder.
 GENERATOR = TOP + "/.build/openapi-python-client"
@@ -48,8 +46,7 @@ def generated(home):
             yield client, node, pathlib.Path(home, "needletail_api")
 
 
-@case
-def each_operation_has_a_module_that_compiles(_, node, folder):
+def test_each_operation_has_a_module_that_compiles(_, node, folder):
     paths = node.ask("GET", "/openapi.json")[1]["paths"]
     operations = [operation["operationId"].lower() for path in paths.values() for operation in path.values()]
     modules = [file.stem.replace("_", "") for file in folder.glob("api/*/[a-z]*.py")]
@@ -57,8 +54,7 @@ def each_operation_has_a_module_that_compiles(_, node, folder):
     assert compileall.compile_dir(folder, quiet=1)
 
 
-@case
-def it_puts_gets_patches_and_deletes(client):
+def test_it_puts_gets_patches_and_deletes(client):
     from needletail_api.api.records import delete_record, get_record, patch_record, put_record
     from needletail_api.models import Patch, Value
 
@@ -71,8 +67,7 @@ def it_puts_gets_patches_and_deletes(client):
     assert get_record.sync_detailed(**place).status_code == 404
 
 
-@case
-def it_appends_to_one_log_and_to_many_and_pages(client):
+def test_it_appends_to_one_log_and_to_many_and_pages(client):
     from needletail_api.api.records import append, append_to_many, delete_entry, get_record, read_entries
     from needletail_api.models import Batch, Value
 

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Hooks as the usual libraries receive them: `standardwebhooks` verifies webhooks, `http-ece` decrypts pushes,
 and `py-vapid` verifies their token. The receiver speaks TLS."""
 
@@ -15,11 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from py_vapid import Vapid02
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from node import ADMIN, Node
-
+from clients.node import ADMIN, Node
 from harness import until
 from harness.receiver import Receiver
-from harness.run import case, main
 
 CONTACT = "mailto:ops@example.org"
 
@@ -48,8 +45,7 @@ class Browser:
         ).decode()
 
 
-@case
-def standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one():
+def test_standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one():
     body = {"topics": ["orders/*"], "url": receiver.url + "/orders"}
     webhook = Webhook(there.ask("PUT", "/hooks/orders", body, admin)[1]["secret"])
     assert there.ask("PUT", "/hooks/orders", body, admin)[0] == 200
@@ -63,8 +59,7 @@ def standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one():
     raise AssertionError("a changed body was accepted")
 
 
-@case
-def http_ece_decrypts_a_push_to_the_raw_value():
+def test_http_ece_decrypts_a_push_to_the_raw_value():
     browser = Browser("raw", ["inbox/*"])
     declarative = {"web_push": 8030, "notification": {"title": "Hello", "navigate": "https://example.org/"}}
     there.put("/inbox/key/a", declarative, admin)
@@ -84,8 +79,7 @@ def http_ece_decrypts_a_push_to_the_raw_value():
     assert len({post.body[:86] for post in receiver.at("/raw")}) == 7, "a salt or a key was used twice"
 
 
-@case
-def py_vapid_verifies_the_token_which_is_reused():
+def test_py_vapid_verifies_the_token_which_is_reused():
     browser = Browser("token", ["alerts/*"])
     fields = set()
     for key in "ab":
@@ -99,8 +93,7 @@ def py_vapid_verifies_the_token_which_is_reused():
     assert (claims["aud"], claims["sub"]) == (receiver.url, CONTACT) and 3600 < claims["exp"] - time.time() <= 86400
 
 
-@case
-def a_certificate_for_another_name_is_refused():
+def test_a_certificate_for_another_name_is_refused():
     there.ask("PUT", "/hooks/name", {"topics": ["t/*"], "url": f"https://localhost:{receiver.port}/name"}, admin)
     there.put("/t/key/k", 1, admin)
     error = until(lambda: there.ask("GET", "/hooks/name", None, admin)[1]["last_error"], "no error")

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The pages of the guides for htmx and presence, in Chromium, served from another origin than the node's."""
 
 import http.server
@@ -10,10 +9,11 @@ import re
 import subprocess
 import threading
 
-from browser import ROOT, chromium
-from node import ADMIN, Node
+import pytest
 
-from harness.run import Skipped, binary, case, main
+from clients.node import ADMIN, Node
+from harness.browser import ROOT, chromium
+from harness.node import binary
 
 #: What the other origin serves, by path.
 served = {}
@@ -41,7 +41,7 @@ def serve_page(guide, word, **scripts):
     """Serves the guide's page that has this word, with its scripts."""
     for name, path in scripts.items():
         if not path or not os.path.exists(path):
-            raise Skipped(f"{name}.js is not here: see README.md")
+            pytest.skip(f"{name}.js is not here: see README.md")
         served[f"/{name}.js"] = pathlib.Path(path).read_text()
     pages = re.findall(r"```html\n(.*?)```", (ROOT / "docs/guides" / guide).read_text(), re.S)
     served["/"] = "<!doctype html><body>" + next(page for page in pages if word in page).replace(
@@ -59,8 +59,7 @@ async def shows_each_value(browser, key, value):
     return page
 
 
-@case
-async def htmx_swaps_a_raw_event_from_another_origin(browser):
+async def test_htmx_swaps_a_raw_event_from_another_origin(browser):
     package = importlib.util.find_spec("django_htmx")
     files = package and os.path.dirname(package.origin) + "/static/django_htmx"
     serve_page("htmx.md", "hx-ext", htmx=files and files + "/htmx-2.js", sse=files and files + "/ext/hx-sse-2.js")
@@ -72,22 +71,19 @@ async def htmx_swaps_a_raw_event_from_another_origin(browser):
     await page.until("document.querySelector('p').innerHTML === ''")
 
 
-@case
-async def Turbo_applies_a_raw_event(browser):
+async def test_Turbo_applies_a_raw_event(browser):
     serve_page("htmx.md", "turbo-stream-source", turbo=os.environ.get("TURBO_JS"))
     await shows_each_value(
         browser, "turbo", '<turbo-stream action="update" target="gate"><template>{}</template></turbo-stream>'
     )
 
 
-@case
-async def Datastar_applies_a_raw_event(browser):
+async def test_Datastar_applies_a_raw_event(browser):
     serve_page("htmx.md", "@get", datastar=os.environ.get("DATASTAR_JS"))
     await shows_each_value(browser, "datastar", 'elements <p id="gate">{}</p>')
 
 
-@case
-async def EventSource_shows_who_is_online_and_a_reload_makes_no_event(browser):
+async def test_EventSource_shows_who_is_online_and_a_reload_makes_no_event(browser):
     serve_page("presence.md", "people")
     node.ask("PUT", "/online", {"read": "granted", "write": "granted"}, admin)
     pages = {}

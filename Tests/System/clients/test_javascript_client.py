@@ -1,18 +1,11 @@
-#!/usr/bin/env python3
 """The logic of needletail.js, in Node.js with a fake page, network and clock. The cases are in javascript_client.mjs."""
 
 import shutil
-import sys
 
-sys.path[0] += "/.."
 from harness import TOP
-from harness.run import case, main, need, results_of
+from harness.machine import need
 
 
-@case
-def the_logic_of_the_client():
+def test_the_logic_of_the_client():
     need(shutil.which("node"), "node")
     return results_of(["timeout", "120", "node", TOP + "/Tests/System/clients/javascript_client.mjs"])
-
-
-main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The guides for notifications and AI answers, and Examples/notifications, in Chromium. The example also runs in WebKitGTK."""
 
 import asyncio
@@ -16,19 +15,17 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from browser import ROOT, chromium
-from node import ADMIN, Node
-from relay import Relay
-from webkit import webkit
-
+from clients.node import ADMIN, Node
+from clients.relay import Relay
+from clients.webkit import webkit
 from harness import spread
+from harness.browser import ROOT, chromium
 from harness.http1 import Connection, Link, request
+from harness.machine import engine
 from harness.members import Member, eventually
+from harness.node import binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
-from harness.run import binary, case, engine, main, same
-
-sys.path.insert(0, str(ROOT / "clients/python"))
 from needletail import Client, sign_token  # noqa: E402
 
 SECRET = "0123456789abcdef" * 2
@@ -62,8 +59,7 @@ async def reload(page):
     await page.until("!window.isOld && document.readyState === 'complete'")
 
 
-@case
-async def each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_and_a_change_of_node(browser):
+async def test_each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_and_a_change_of_node(browser):
     folder = tempfile.mkdtemp(prefix="needletail-notifications-")
     command = [binary(), "--engine", engine()]
     members = [Member(number, command, folder) for number in (1, 2, 3)]
@@ -165,19 +161,16 @@ async def stream_1500_tokens_with_two_reloads(browser, page_index):
             return relay.received
 
 
-@case
-async def an_answer_of_1500_tokens_with_two_reloads_is_exact_with_follow(browser):
+async def test_an_answer_of_1500_tokens_with_two_reloads_is_exact_with_follow(browser):
     await stream_1500_tokens_with_two_reloads(browser, page_index=0)
 
 
-@case
-async def an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_under_300_kb_with_EventSource(browser):
+async def test_an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_under_300_kb_with_EventSource(browser):
     received = await stream_1500_tokens_with_two_reloads(browser, page_index=1)
     assert received < 300_000, received
 
 
-@case
-def the_guide_closes_an_answer_whose_model_fails(_):
+def test_the_guide_closes_an_answer_whose_model_fails(_):
     guide = re.search(r"```python\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[1]
     with Node(JWT_SECRET=SECRET) as node:
         program = guide.replace("127.0.0.1:6660", node.address).replace('yield word + " "', "yield word; 1 / 0")
@@ -192,8 +185,7 @@ def the_guide_closes_an_answer_whose_model_fails(_):
         assert node.ask("GET", "/answers/key/42")[1]["value"]["closed"] is True
 
 
-@case
-async def the_WebSocket_of_the_guide_gets_each_entry_once_through_a_kill_and_a_new_token(browser):
+async def test_the_WebSocket_of_the_guide_gets_each_entry_once_through_a_kill_and_a_new_token(browser):
     samples = re.findall(r"```js\n(.*?)```", (ROOT / "docs/guides/notifications.md").read_text(), re.S)
     [sample] = [sample for sample in samples if "new WebSocket(" in sample]
     with (
@@ -305,8 +297,7 @@ async def say(page, text):
     await page.until("text.value === ''")
 
 
-@case
-async def the_example_pushes_only_what_no_tab_has_shown(browser):
+async def test_the_example_pushes_only_what_no_tab_has_shown(browser):
     async with example(browser) as (_, tab, pushes):
         bob, alice = await tab("bob", "desk"), await tab()
         await alice.until("push.hidden")
@@ -325,8 +316,7 @@ async def the_example_pushes_only_what_no_tab_has_shown(browser):
         await alice.until("inbox.children.length === 2 && document.title === '(2) Inbox'")
 
 
-@case
-async def ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_presence_event(browser):
+async def test_ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_presence_event(browser):
     async with example(browser) as (node, tab, _):
         admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
         bob, tabs = await tab("bob", "desk"), [await tab()]
@@ -362,8 +352,7 @@ async def ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_presenc
         presence.socket.close()
 
 
-@case
-async def the_badge_shows_35_for_35(browser):
+async def test_the_badge_shows_35_for_35(browser):
     async with example(browser) as (_, tab, _):
         bob = await tab("bob", "desk")
         for number in range(35):
@@ -443,8 +432,7 @@ async def use_the_inbox(node, bob, desk, phone):
     await all_show(["notice"], 1, bob)
 
 
-@case
-async def the_example_is_a_whole_inbox_in_Chromium(browser):
+async def test_the_example_is_a_whole_inbox_in_Chromium(browser):
     with Node(JWT_SECRET=SECRET) as node, example_backend(node) as address:
         pages = [await browser.open(address) for _ in range(3)]
         await use_the_inbox(node, *pages)
@@ -453,8 +441,7 @@ async def the_example_is_a_whole_inbox_in_Chromium(browser):
             await page.close()
 
 
-@case
-async def the_example_is_a_whole_inbox_in_WebKitGTK(_):
+async def test_the_example_is_a_whole_inbox_in_WebKitGTK(_):
     with (
         Node(JWT_SECRET=SECRET) as node,
         example_backend(node) as address,
@@ -466,8 +453,7 @@ async def the_example_is_a_whole_inbox_in_WebKitGTK(_):
         await phone.shoot("example-webkit")
 
 
-@case
-async def a_user_of_the_example_cannot_forge_an_entry_fill_the_node_or_notify_everybody(browser):
+async def test_a_user_of_the_example_cannot_forge_an_entry_fill_the_node_or_notify_everybody(browser):
     async with example(browser, expected="40[34]") as (node, tab, _):
         alice = await tab()
         token = await alice.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
@@ -483,8 +469,7 @@ async def a_user_of_the_example_cannot_forge_an_entry_fill_the_node_or_notify_ev
             )
 
 
-@case
-async def notifications_cost_the_example_no_requests_for_a_token(browser):
+async def test_notifications_cost_the_example_no_requests_for_a_token(browser):
     async with example(browser) as (_, tab, _):
         bob, alice = await tab("bob", "desk"), await tab()
         for number in range(15):
@@ -533,8 +518,7 @@ def time_of_end(member, token):
     return asyncio.get_running_loop().run_in_executor(None, wait)
 
 
-@case
-async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
+async def test_alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
     """It prints the times. A busy machine can't promise them."""
 
     def statuses(token):

@@ -1,14 +1,11 @@
-#!/usr/bin/env python3
 """Examples/orders in Chromium: each customer gets their own rows, and nobody else's."""
 
 from contextlib import closing, contextmanager
 
-from browser import chromium
-from shop import ROWS, STATE, Shop, shows
-
+from clients.shop import ROWS, STATE, Shop, shows
 from harness import until
+from harness.browser import chromium
 from harness.listeners import Stream
-from harness.run import case, main, same
 
 TOKEN = "fetch('/me').then((answer) => answer.json()).then((me) => me.token)"
 
@@ -19,8 +16,7 @@ def scene(browser):
         yield browser, shop
 
 
-@case
-async def a_customer_never_gets_the_rows_of_another(browser, shop):
+async def test_a_customer_never_gets_the_rows_of_another(browser, shop):
     alice = await shop.sign_in(browser, "alice")
     bob = await shop.sign_in(browser, "bob")
     await alice.until(shows("new", order=1))
@@ -59,8 +55,7 @@ async def a_customer_never_gets_the_rows_of_another(browser, shop):
     assert [*browser.errors(alice), *browser.errors(bob)] == []
 
 
-@case
-async def a_sign_out_ends_the_token_and_empties_the_other_tab(browser, shop):
+async def test_a_sign_out_ends_the_token_and_empties_the_other_tab(browser, shop):
     first = await shop.sign_in(browser, is_private=False)
     second = await browser.open(shop.url, is_private=False)
     await second.until(f"{STATE} === 'live'")
@@ -70,16 +65,14 @@ async def a_sign_out_ends_the_token_and_empties_the_other_tab(browser, shop):
     assert shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0] == 401
 
 
-@case
-async def a_page_that_opens_while_the_node_is_down_becomes_live(browser, shop):
+async def test_a_page_that_opens_while_the_node_is_down_becomes_live(browser, shop):
     shop.node.kill()
     page = await shop.sign_in(browser, state="away")
     shop.node.start()
     await page.until(f"{STATE} === 'live' && {shows('new')}")
 
 
-@case
-async def a_sign_out_does_not_wait_for_the_node(browser, shop):
+async def test_a_sign_out_does_not_wait_for_the_node(browser, shop):
     page = await shop.sign_in(browser)
     token = await page.run(TOKEN)
     shop.node.kill()

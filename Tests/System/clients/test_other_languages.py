@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Real clients against a real node; see README.md. NEEDLETAIL_IO chooses the I/O backend."""
 
 import os
@@ -8,11 +7,12 @@ import sys
 from contextlib import contextmanager
 from functools import partial
 
-from node import Node
-
-from harness import TOP
 from harness.packages import installing
-from harness.run import binary, case, main, need, results_of
+
+from clients.node import Node
+from harness import TOP
+from harness.machine import need
+from harness.node import binary
 
 HERE, HOME, NODE_MODULES = TOP + "/Tests/System/clients", TOP + "/.build/clients", "/usr/share/nodejs"
 #: The modules that show whether Python packages are there, and the words that install them.
@@ -113,21 +113,18 @@ for program in [*PROGRAMS, *IN_CHROMIUM]:
 case(partial(in_python, "recovery"), name="recovery", mode="recovery")
 
 
-@case
-def node_clients():
+def test_node_clients():
     need(shutil.which("node"), "node")
     flags = ["--experimental-websocket"] * succeeds("node", "--experimental-websocket", "-e", "0")
     return play("node", *flags, HERE + "/node_clients.mjs")
 
 
-@case
-def node_redis():
+def test_node_redis():
     need(shutil.which("node") and os.path.isdir(NODE_MODULES + "/redis"), "node and node-redis")
     return play("node", HERE + "/node_redis.cjs", env={**os.environ, "NODE_PATH": NODE_MODULES})
 
 
-@case
-def hiredis_client(_, home):
+def test_hiredis_client(_, home):
     need(shutil.which("cc") and os.path.exists("/usr/include/hiredis/hiredis.h"), "libhiredis-dev and a C compiler")
     subprocess.run(["cc", "-O1", "-Wall", "-o", home + "/client", HERE + "/hiredis_client.c", "-lhiredis"], check=True)
     with Node("--shards", "2") as node:

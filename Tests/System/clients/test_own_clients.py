@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Needletail's own clients, in node, an imitation of React Native, Chromium, Firefox, WebKitGTK, Python and Swift,
 against a node that restarts, drops its connections and goes silent.
 
@@ -20,14 +19,12 @@ import urllib.request
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-import own_client
-from node import Node
-from relay import Relay
-from webkit import webkit
-
-
+from clients import own_client
+from clients.node import Node
+from clients.relay import Relay
+from clients.webkit import webkit
+from harness.machine import need
 from harness.receiver import Receiver
-from harness.run import case, main, need
 
 HERE = pathlib.Path(__file__).resolve().parent
 LIMIT = 240
@@ -146,13 +143,11 @@ def play_in_node(where, load_client):
             yield from collect(where)
 
 
-@case
-def in_node():
+def test_in_node():
     return play_in_node("node", "import * as client from './needletail.mjs'")
 
 
-@case
-def in_react_native():
+def test_in_react_native():
     return play_in_node(
         "an imitation of React Native",
         f"""
@@ -163,8 +158,7 @@ def in_react_native():
     )
 
 
-@case
-def in_chromium():
+def test_in_chromium():
     with started(
         [
             "chromium",
@@ -180,14 +174,12 @@ def in_chromium():
         yield from collect("Chromium")
 
 
-@case
-def in_firefox():
+def test_in_firefox():
     with started(["firefox-esr", "--headless", "--no-remote", "--profile", "DIRECTORY", control]):
         yield from collect("Firefox")
 
 
-@case
-def in_webkit():
+def test_in_webkit():
     with webkit(control):
         yield from collect("WebKitGTK")
 
@@ -238,8 +230,7 @@ def unsteady_node():
     return stand_in
 
 
-@case
-def in_swift():
+def test_in_swift():
     need(shutil.which("swift"), "swift")
     top = HERE.parents[2]
     with unsteady_node() as unsteady:

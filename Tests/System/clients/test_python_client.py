@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Our Python client: requests, files, streams and retries, with Client and with AsyncClient.
 
 --packages adds mypy --strict and the wheel. --time only prints the processor time of an append over HTTPS.
@@ -16,16 +15,18 @@ import time
 from functools import partial
 from unittest import mock
 
-from node import ADMIN, Node, free_port
-
-from harness import MEASURING, TIMEOUT_S, TOP
+import pytest
 from harness.packages import find_httpx, pip
+
+from clients.node import ADMIN, Node, free_port
+from harness import MEASURING, TIMEOUT_S, TOP
+from harness.node import binary
 from harness.receiver import Receiver
-from harness.run import binary, case, main, same
 
 find_httpx()
 import httpx  # noqa: E402
-from own_client import KINDS, Client, Refused, needletail, refusal  # noqa: E402
+
+from clients.own_client import KINDS, Client, Refused, needletail, refusal  # noqa: E402
 
 SECRET = "0123456789abcdef" * 2
 sign = partial(needletail.sign_token, SECRET)
@@ -40,8 +41,7 @@ def address(node):
     return f"http://{node.address}"
 
 
-@case
-def a_stream_backs_off_for_at_most_5_s():
+def test_a_stream_backs_off_for_at_most_5_s():
     class Enough(Exception):
         pass
 
@@ -237,8 +237,7 @@ def reports_a_batch_whose_retry_time_has_ended(kind):
         assert refusal(client.append_many, "t", ["a", "b"], 1).status == 503
 
 
-@case
-def a_string_is_not_taken_for_a_list_of_keys():
+def test_a_string_is_not_taken_for_a_list_of_keys():
     try:
         Client(retry_for=0).append_many("inbox", "17", "for user 17, not for users 1 and 7")
     except TypeError:
@@ -252,8 +251,9 @@ def processor_seconds(work):
     return time.process_time() - began
 
 
-@case(measures="too")
-def a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
     def notify():
         result = client.append_many("inbox", range(50_000), {"title": "x" * 200}, keep=50)
         assert (len(result["offsets"]), result["errors"]) == (50_000, {})
@@ -268,8 +268,7 @@ def a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
             assert seconds < 1
 
 
-@case
-async def gathered_requests_share_8_connections_beside_any_number_of_streams():
+async def test_gathered_requests_share_8_connections_beside_any_number_of_streams():
     # On a busy machine, a request would otherwise count as slow.
     with (
         mock.patch.object(needletail, "_SLOT_SECONDS_MAX", 3600),
@@ -289,8 +288,7 @@ async def gathered_requests_share_8_connections_beside_any_number_of_streams():
             await asyncio.gather(*(stream.aclose() for stream in streams))
 
 
-@case
-async def requests_that_hang_do_not_block_the_others():
+async def test_requests_that_hang_do_not_block_the_others():
     with Receiver() as node:
         node.answers["/t/publish/frozen"] = node.never
         async with needletail.AsyncClient(node.url, timeout=3600) as client:
@@ -302,8 +300,7 @@ async def requests_that_hang_do_not_block_the_others():
             await asyncio.wait(frozen)
 
 
-@case
-def an_append_leaves_a_frozen_node_after_5_s_and_gives_up_after_a_minute():
+def test_an_append_leaves_a_frozen_node_after_5_s_and_gives_up_after_a_minute():
     def attempts(**settings):
         def wait(seconds):
             clock.monotonic.return_value += seconds
@@ -331,8 +328,7 @@ def an_append_leaves_a_frozen_node_after_5_s_and_gives_up_after_a_minute():
     assert attempts(retry_for=3600)[1] <= 240
 
 
-@case
-def a_follower_goes_on_at_its_offset_and_returns_within_a_second_of_a_crash():
+def test_a_follower_goes_on_at_its_offset_and_returns_within_a_second_of_a_crash():
     def crash():
         yield b'retry: 2000\n\nevent: reset\ndata: {"table":"t","key":"k","offset":"05"}\n\n'
         raise httpx.ReadError("killed")
@@ -391,8 +387,7 @@ def repeats_a_message_only_if_it_was_not_sent(kind):
     )
 
 
-@case
-def no_token_is_signed_for_a_user_whose_topics_would_open_others():
+def test_no_token_is_signed_for_a_user_whose_topics_would_open_others():
     try:
         sign("*", read=["inbox/*"])
     except ValueError:
@@ -428,7 +423,7 @@ def keeps_its_connection_over_HTTPS(kind, home):
 
 
 @case(added_by="packages")
-def the_wheel_installs_and_a_typed_program_passes_mypy_strict(home):
+def test_the_wheel_installs_and_a_typed_program_passes_mypy_strict(home):
     subprocess.run([TOP + "/deploy/package-clients", home], check=True, stdout=subprocess.DEVNULL)
     subprocess.run(["sha256sum", "--check", "--quiet", "SHA256SUMS"], cwd=home, check=True)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", home + "/venv"], check=True)
@@ -450,7 +445,7 @@ with needletail.Client(sys.argv[1]) as client:
 
 
 @case(mode="time")
-def processor_time_of_an_append_over_HTTPS(home):
+def test_processor_time_of_an_append_over_HTTPS(home):
     async def gather_all():
         async with needletail.AsyncClient(**settings) as client:
             await asyncio.gather(*(client.append("answers", "42", " token") for _ in range(count)))
@@ -470,6 +465,3 @@ def processor_time_of_an_append_over_HTTPS(home):
         measure("AsyncClient", lambda: asyncio.run(append_all()))
         measure("AsyncClient under gather", lambda: asyncio.run(gather_all()))
         assert client.get("answers", "42")["value"]["count"] == 3 * count
-
-
-main()

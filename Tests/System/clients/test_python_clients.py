@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Python's `websockets` and `httpx-sse` against a node."""
 
 import asyncio
@@ -9,9 +8,7 @@ import httpx
 import httpx_sse
 import websockets
 
-from node import Node
-
-from harness.run import case, main
+from clients.node import Node
 
 node = Node("--test-routes", "--shards", "2", "--heartbeat", "2s")
 alice = node.token("alice")
@@ -27,8 +24,7 @@ async def hear(socket):
 # --- websockets -------------------------------------------------------------------------------
 
 
-@case
-async def websockets_echoes_text_and_bytes_of_every_length():
+async def test_websockets_echoes_text_and_bytes_of_every_length():
     async with WS("/_test/ws") as socket:
         for size in [0, 1, 125, 126, 127, 65535, 65536, 1_000_000, 5_000_000]:
             await socket.send("x" * size)
@@ -38,8 +34,7 @@ async def websockets_echoes_text_and_bytes_of_every_length():
     assert socket.close_code == 1000
 
 
-@case
-async def websockets_sends_fragments_and_pings_between():
+async def test_websockets_sends_fragments_and_pings_between():
     async with WS("/_test/ws") as socket:
 
         async def pieces():
@@ -51,8 +46,7 @@ async def websockets_sends_fragments_and_pings_between():
         assert await socket.recv() == "κόσμε 😀" * 100
 
 
-@case
-async def websockets_is_pinged_and_stays():
+async def test_websockets_is_pinged_and_stays():
     async with WS("/_test/ws") as socket:
         # Past the ping with which a silent client would be let go.
         await asyncio.sleep(7)
@@ -60,8 +54,7 @@ async def websockets_is_pinged_and_stays():
         assert await socket.recv() == "still here"
 
 
-@case
-async def websockets_hears_the_right_close_code():
+async def test_websockets_hears_the_right_close_code():
     # Under a mask of zeros; the library itself would send none of them.
     for frame, code in [
         (b"\x81\x81\0\0\0\0\xff", 1007),
@@ -79,16 +72,14 @@ async def websockets_hears_the_right_close_code():
             assert closed.rcvd and closed.rcvd.code == code, (closed, code)
 
 
-@case
-async def websockets_offers_deflate_and_is_declined():
+async def test_websockets_offers_deflate_and_is_declined():
     async with WS("/_test/ws") as socket:
         assert socket.protocol.extensions == []
         await socket.send("plain")
         assert await socket.recv() == "plain"
 
 
-@case
-async def websockets_carries_out_operations():
+async def test_websockets_carries_out_operations():
     async with WS(f"/ws?access_token={alice}") as socket:
 
         async def ask(op, **members):
@@ -109,8 +100,7 @@ async def websockets_carries_out_operations():
         assert (await hear(socket))["status"] == 401
 
 
-@case
-async def websockets_subscribes_by_url_and_resumes():
+async def test_websockets_subscribes_by_url_and_resumes():
     async with WS("/live/subscribe?prefix=a") as socket:
         node.put("/live/key/a1", 1, alice)
         node.put("/live/key/b1", 1, alice)
@@ -123,8 +113,7 @@ async def websockets_subscribes_by_url_and_resumes():
         assert (await hear(socket))["key"] == "a3"
 
 
-@case
-async def websockets_subscribes_to_many_on_one_connection():
+async def test_websockets_subscribes_to_many_on_one_connection():
     async with WS(f"/ws?access_token={alice}") as socket:
         for count in range(100):
             await socket.send(json.dumps({"id": count, "op": "subscribe", "table": "many", "key": f"k{count}"}))
@@ -143,8 +132,7 @@ async def websockets_subscribes_to_many_on_one_connection():
                 answers.add(message["id"])
 
 
-@case
-async def websockets_sees_many_listeners_hear_the_same():
+async def test_websockets_sees_many_listeners_hear_the_same():
     sockets = [await WS("/crowd/subscribe/k") for _ in range(200)]
     for value in range(20):
         await asyncio.to_thread(node.put, "/crowd/key/k", value, alice)
@@ -158,8 +146,7 @@ async def websockets_sees_many_listeners_hear_the_same():
 # --- httpx-sse --------------------------------------------------------------------------------
 
 
-@case
-async def httpx_sse_reads_a_stream_and_resumes():
+async def test_httpx_sse_reads_a_stream_and_resumes():
     async with httpx.AsyncClient(timeout=LIMIT) as client:
 
         async def listen(path, count, headers={}):
@@ -196,8 +183,7 @@ async def httpx_sse_reads_a_stream_and_resumes():
         assert reset.event == "reset" and state.json()["value"]["value"] == "c"
 
 
-@case
-async def a_restart_tells_listeners_goodbye_and_keeps_what_was_written():
+async def test_a_restart_tells_listeners_goodbye_and_keeps_what_was_written():
     node.put("/kept/key/k", "before", alice)
     socket = await WS("/kept/subscribe/k")
     last = (await hear(socket))["id"]

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The orders page in Chromium is never stale: it prints how soon the visible tab shows a change after each trouble.
 
 It asserts the promised times, so `./dev check all` runs it alone.
@@ -9,12 +8,11 @@ import contextlib
 import subprocess
 import time
 
-from browser import chromium
-from node import ADMIN
-from shop import ROWS, STATE, Shop, shows
-
+from clients.node import ADMIN
+from clients.shop import ROWS, STATE, Shop, shows
 from harness import until
-from harness.run import binary, case, complete, main, same
+from harness.browser import chromium
+from harness.node import binary
 
 AFTER_EVENT_S = 2
 AFTER_READY_S = 6

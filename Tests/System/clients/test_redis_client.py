@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """redis-py with the hiredis parser against a node, unchanged."""
 
 import threading
@@ -8,9 +7,7 @@ from functools import partial
 import hiredis
 import redis
 
-from node import Node
-
-from harness.run import case, main
+from clients.node import Node
 
 node = Node("--shards", "2")
 LIMIT = 10
@@ -20,8 +17,7 @@ def client(**options):
     return redis.Redis("127.0.0.1", node.port, socket_timeout=LIMIT, **options)
 
 
-@case
-def replies_are_parsed_by_hiredis():
+def test_replies_are_parsed_by_hiredis():
     found = redis.Redis("127.0.0.1", node.port, protocol=2)
     found.ping()
     parser = found.connection_pool.get_connection()._parser

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Job queues, locks, limiters and schedulers that people use with Redis: each does a real job."""
 
 import asyncio
@@ -8,11 +7,10 @@ import threading
 import time
 from functools import partial
 
+import pytest
 import redis
 
-from node import Node
-
-from harness.run import Skipped, case, main
+from clients.node import Node
 
 node = Node("--shards", "2", "--scripts", "everyone")
 URL = f"redis://{node.address}"
@@ -322,7 +320,7 @@ def play(job, package):
     try:
         print(package, importlib.metadata.version(package))
     except importlib.metadata.PackageNotFoundError:
-        raise Skipped(f"it needs {package}") from None
+        pytest.skip(f"it needs {package}")
     job()
 
 

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """redis-py's own tests of commands against a node: `redis_py_suite.py SOURCES`.
 
 SOURCES is redis-py's unpacked source package (`pip download --no-deps --no-binary redis redis`); it needs pytest,
@@ -8,7 +7,7 @@ pytest-asyncio and pytest-timeout. Tests of streams, of ACL users and of other s
 import subprocess
 import sys
 
-from node import Node
+from clients.node import Node
 
 FILES = ["commands", "pipeline", "scripting", "function", "lock", "encoding", "monitor"]
 

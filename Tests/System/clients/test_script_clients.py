@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Libraries that work with Lua scripts, unchanged: locks and rate limiters."""
 
 import threading
@@ -13,9 +12,7 @@ import limits.strategies
 import redis
 import redis_lock
 
-from node import Node
-
-from harness.run import case, main
+from clients.node import Node
 
 node = Node("--shards", "2", "--scripts", "everyone")
 URL = f"redis://127.0.0.1:{node.port}"
@@ -25,8 +22,7 @@ def client():
     return redis.Redis("127.0.0.1", node.port, socket_timeout=10)
 
 
-@case
-def redis_py_lock():
+def test_redis_py_lock():
     r = client()
     first, second = r.lock("lock", timeout=20), r.lock("lock", timeout=20)
     assert first.acquire(blocking=False) and not second.acquire(blocking=False)
@@ -42,8 +38,7 @@ def redis_py_lock():
     second.release()
 
 
-@case
-def redis_py_lock_among_threads():
+def test_redis_py_lock_among_threads():
     counted = [0]
 
     def work():
@@ -62,8 +57,7 @@ def redis_py_lock_among_threads():
     assert counted[0] == 100, counted
 
 
-@case
-def redis_py_register_script():
+def test_redis_py_register_script():
     script = client().register_script("return {KEYS[1], ARGV[1], redis.call('INCR', KEYS[1])}")
     assert script(keys=["runs"], args=["x"]) == [b"runs", b"x", 1]
     r = client()
@@ -73,8 +67,7 @@ def redis_py_register_script():
         assert pipe.execute() == [[b"runs", b"y", 2], b"2"]
 
 
-@case
-def python_redis_lock():
+def test_python_redis_lock():
     r = client()
     first, second = redis_lock.Lock(r, "job", expire=20), redis_lock.Lock(r, "job", expire=20)
     assert first.acquire(blocking=False) and not second.acquire(blocking=False)
@@ -88,8 +81,7 @@ def python_redis_lock():
     redis_lock.reset_all(r)
 
 
-@case
-def limits_strategies():
+def test_limits_strategies():
     storage = limits.storage.storage_from_string(URL)
     three = limits.parse("3/minute")
     for strategy in ("FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"):
@@ -100,8 +92,7 @@ def limits_strategies():
         assert limiter.hit(three, strategy), strategy
 
 
-@case
-def flask_limiter_refuses_the_fourth():
+def test_flask_limiter_refuses_the_fourth():
     app = flask.Flask("app")
     limiter = flask_limiter.Limiter(flask_limiter.util.get_remote_address, app=app, storage_uri=URL)
 

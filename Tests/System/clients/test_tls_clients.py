@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Clients that speak TLS and HTTP/2, unchanged, against a node with a certificate of `needletail cert`."""
 
 import asyncio
@@ -11,9 +10,9 @@ import tempfile
 import time
 from importlib.util import find_spec
 
-from node import Node
-
-from harness.run import binary, case, main, need
+from clients.node import Node
+from harness.machine import need
+from harness.node import binary
 
 LIMIT = 20
 folder = tempfile.mkdtemp(prefix="needletail-tls-")
@@ -36,8 +35,7 @@ def curl(*arguments):
     ).stdout
 
 
-@case
-def curl_over_tls_and_http2():
+def test_curl_over_tls_and_http2():
     need(shutil.which("curl"), "curl")
     for flags, version in (["--http1.1"], "1.1"), (["--http2"], "2"), (["--tls-max", "1.2"], "2"):
         text = curl(*flags, "-w", "\n%{http_version}", f"https://localhost:{node.port}/t/key/a")
@@ -47,8 +45,7 @@ def curl_over_tls_and_http2():
     assert text.endswith("}2"), text
 
 
-@case
-def curl_sends_a_long_body_over_http2():
+def test_curl_sends_a_long_body_over_http2():
     need(shutil.which("curl"), "curl")
     value = json.dumps({"value": "x" * 3_000_000})
     text = subprocess.run(
@@ -81,8 +78,7 @@ def curl_sends_a_long_body_over_http2():
     assert len(curl(f"https://localhost:{node.port}/t/key/long")) > 3_000_000
 
 
-@case
-def redis_cli_over_tls():
+def test_redis_cli_over_tls():
     need(shutil.which("redis-cli"), "redis-cli")
     text = subprocess.run(
         ["redis-cli", "--tls", "--cacert", authority, "-h", "localhost", "-p", str(node.port), "SET", "k", "v"],
@@ -94,8 +90,7 @@ def redis_cli_over_tls():
     assert text == "OK\n", text
 
 
-@case
-def redis_py_over_tls():
+def test_redis_py_over_tls():
     need(find_spec("redis"), "redis")
     import redis
 
@@ -107,8 +102,7 @@ def redis_py_over_tls():
         assert all(pipeline.execute())
 
 
-@case
-def httpx_with_pythons_h2():
+def test_httpx_with_pythons_h2():
     need(find_spec("httpx"), "httpx")
     need(find_spec("h2"), "h2")
     import httpx
@@ -121,11 +115,10 @@ def httpx_with_pythons_h2():
         assert client.get(f"https://localhost:{node.port}/t/key/none").status_code == 404
 
 
-@case
-def forty_tabs_of_one_host_are_all_live():
+def test_forty_tabs_of_one_host_are_all_live():
     need(shutil.which("chromium"), "chromium")
     need(find_spec("websockets"), "websockets")
-    from browser import Browser
+    from harness.browser import Browser
 
     async def play():
         # One process for all tabs, to spare the machine. They share their connections in any case.
@@ -143,8 +136,7 @@ def forty_tabs_of_one_host_are_all_live():
     asyncio.run(play())
 
 
-@case
-def no_request_is_lost_while_the_certificate_is_renewed():
+def test_no_request_is_lost_while_the_certificate_is_renewed():
     need(shutil.which("h2load"), "h2load")
     with subprocess.Popen(
         ["h2load", "-D", "2", "-c", "8", "-m", "4", f"https://localhost:{node.port}/t/key/a"],

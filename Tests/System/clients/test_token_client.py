@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Tokens that an application brings along: made by PyJWT with each algorithm, with the claims that
 Keycloak, Auth0 and Supabase put into theirs, and forged in twenty ways."""
 
@@ -15,9 +14,7 @@ import jwt
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from node import Node
-
-from harness.run import case, main
+from clients.node import Node
 
 SECRET = "the secret that the application's backend signs with"
 keys = {
@@ -61,8 +58,7 @@ def with_file(content):
     return file.name
 
 
-@case
-def tokens_of_each_algorithm_work():
+def test_tokens_of_each_algorithm_work():
     there = Node("--token-keys", with_file(b"".join(map(public, keys.values()))), JWT_SECRET=SECRET)
     try:
         for algorithm in ["HS256", *keys]:
@@ -78,8 +74,7 @@ def tokens_of_each_algorithm_work():
         there.remove()
 
 
-@case
-def claims_of_login_services_work():
+def test_claims_of_login_services_work():
     now = int(time.time())
     keycloak = claims(
         "f2b0b9c3-4d5b-4c7e",
@@ -135,8 +130,7 @@ def part(value):
     return base64.urlsafe_b64encode(text).rstrip(b"=").decode()
 
 
-@case
-def forgeries_do_not():
+def test_forgeries_do_not():
     rsa_public = public(keys["RS256"])
     there = Node("--token-keys", with_file(b"".join(map(public, keys.values()))), JWT_SECRET=SECRET)
     good = signed("HS256").split(".")
@@ -202,8 +196,7 @@ def forgeries_do_not():
         there.remove()
 
 
-@case
-def keys_from_an_address_are_read_and_kept():
+def test_keys_from_an_address_are_read_and_kept():
     folder = tempfile.mkdtemp()
     certificate, key = folder + "/c.pem", folder + "/k.pem"
     subprocess.run(
@@ -264,6 +257,3 @@ def keys_from_an_address_are_read_and_kept():
     finally:
         there.remove()
         server.shutdown()
-
-
-main()

@@ -1,14 +1,11 @@
-#!/usr/bin/env python3
 """Caches and sessions of Python's web frameworks, with nothing changed but the port."""
-
-from flask import Flask
-from flask_caching import Cache
 
 import django
 from django.conf import settings
-from node import Node
+from flask import Flask
+from flask_caching import Cache
 
-from harness.run import case, main
+from clients.node import Node
 
 node = Node("--shards", "2")
 settings.configure(
@@ -21,8 +18,7 @@ settings.configure(
 )
 
 
-@case
-def django_caches():
+def test_django_caches():
     from django.core.cache import cache
 
     cache.set("a", {"x": 1}, 30)
@@ -37,8 +33,7 @@ def django_caches():
     assert cache.get_many(["p", "q", "b", "g"]) == {}
 
 
-@case
-def django_keeps_sessions_over_a_restart():
+def test_django_keeps_sessions_over_a_restart():
     from django.contrib.sessions.backends.cache import SessionStore
 
     session = SessionStore()
@@ -51,8 +46,7 @@ def django_keeps_sessions_over_a_restart():
     assert "user" not in SessionStore(session_key=session.session_key)
 
 
-@case
-def flask_caches():
+def test_flask_caches():
     app = Flask("app")
     cache = Cache(app, config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_PORT": node.port})
     with app.app_context():

@@ -10,11 +10,11 @@ import subprocess
 import tempfile
 
 import httpx
-from browser import LIMIT, SHOTS, Page
 
 from harness import until
+from harness.browser import LIMIT, SHOTS, Page
+from harness.machine import need
 from harness.ports import free_port
-from harness.run import need
 
 #: WebDriver runs the body of a function. This one evaluates a script as Chromium's console does.
 EVALUATE = """const [script, done] = arguments

@@ -7,7 +7,6 @@ from cluster.promises import BRIEF, log_in, settle
 from cluster.strong import make_strong
 from harness.http1 import Connection, request
 from harness.members import ADMIN, eventually
-from harness.run import same
 
 
 @BRIEF.append

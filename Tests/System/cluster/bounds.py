@@ -11,7 +11,6 @@ from cluster.strong import Strong, await_majority, make_strong
 from harness.http1 import Connection, request
 from harness.members import PATIENCE_S, Redis, eventually
 from harness.resp import Refusal
-from harness.run import same
 
 
 def peak_mib(node):

@@ -10,18 +10,17 @@ import time
 from collections import Counter, namedtuple
 from contextlib import closing
 
-from harness import TOP
+from harness.packages import find_httpx
+
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY
 from harness.members import PATIENCE_S
-from harness.packages import find_httpx
 from harness.producers import START
 
 find_httpx()
 # If sniffio is missing, httpx would search for it again in each request.
 if not importlib.util.find_spec("sniffio"):
     sys.modules["sniffio"] = None
-sys.path.insert(0, TOP + "/clients/python")
 from needletail import AsyncClient, sign_token  # noqa: E402
 
 TOKEN_S = 86400

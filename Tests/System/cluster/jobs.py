@@ -6,7 +6,6 @@ from contextlib import closing, contextmanager, suppress
 from itertools import count
 
 from cluster.promises import settle
-
 from harness.members import Redis, eventually
 from harness.resp import Refusal
 

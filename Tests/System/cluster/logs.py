@@ -3,13 +3,13 @@
 import time
 from contextlib import closing
 
+import pytest
+
 from cluster.promises import BRIEF, LONG, await_minority, log_in, settle
 from cluster.strong import make_strong
-
 from harness.http1 import Connection
 from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness.producers import Log, Producer
-from harness.run import Skipped, same
 
 
 class Appender:
@@ -153,7 +153,7 @@ def the_pages_of_a_deleted_log_go_on_all_nodes(nodes, spare):
 @LONG.append
 def a_node_that_deletes_a_log_while_it_is_cut_off_takes_no_entry_from_the_others(nodes, spare):
     if not nodes[0].network:
-        raise Skipped("no network namespaces")
+        pytest.skip("no network namespaces")
     admin = log_in(nodes[0], "admin", ADMIN)
     with closing(Redis(nodes[0])) as redis:
         fill(redis, "contested", 100, 1000)
@@ -181,7 +181,7 @@ def sent_bytes(node):
 @LONG.append
 def an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes, spare):
     if not nodes[0].network:
-        raise Skipped("no network namespaces")
+        pytest.skip("no network namespaces")
     count = 50_000
     with closing(Redis(nodes[0])) as redis:
         for _ in range(10):

@@ -16,7 +16,6 @@ from harness.http1 import Connection, request
 from harness.listeners import Socket
 from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, together
 from harness.ports import free_port
-from harness.run import same
 
 
 @contextmanager

@@ -17,10 +17,11 @@ from cluster.spread import spread_databases
 from cluster.strong import EVENTUAL, Histories, Strong, make_strong
 from harness import file_damage, until
 from harness.http1 import Connection
+from harness.machine import engine, need
 from harness.members import PATIENCE_S, Member, eventually, together
+from harness.node import binary
 from harness.producers import Log
 from harness.resp import Refusal
-from harness.run import binary, engine, need, options
 
 DAMAGES = ["flip", "cut", "older"]
 #: Only one member at a time gets one of these, until its copy is whole again.

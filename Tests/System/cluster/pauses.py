@@ -10,7 +10,6 @@ from functools import partial
 
 from cluster.promises import settle
 from cluster.strong import await_majority, make_strong
-
 from harness.http1 import Connection
 from harness.members import PATIENCE_S, Member, eventually
 from harness.producers import Log, Producer

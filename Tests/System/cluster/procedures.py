@@ -10,15 +10,15 @@ import subprocess
 import time
 from contextlib import closing, contextmanager, suppress
 
+import pytest
+
 from cluster.operation import gauge, members, option, three_running
 from cluster.promises import BRIEF, LONG, await_minority, is_down, log_in, refused, settle
 from cluster.strong import Strong, await_majority, make_strong
-
 from harness.http1 import Connection
 from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, run, together
 from harness.ports import free_port
 from harness.resp import Refusal
-from harness.run import Skipped, same
 from harness.small_disk import Mount
 
 
@@ -235,7 +235,7 @@ def a_clone_of_a_running_member_does_not_start(nodes, spare):
 @LONG.append
 def a_first_join_through_a_firewall_names_the_port_and_leaves_the_node_as_it_was(nodes, spare):
     if not spare.network or not shutil.which("nft"):
-        raise Skipped("no network namespaces, or no nft")
+        pytest.skip("no network namespaces, or no nft")
     with members(2, spare.command[:3]) as (one, two):
         data = Data([one.start().wait_ready()])
         run(
@@ -306,7 +306,7 @@ def the_node_that_made_an_account_names_it_as_an_owner(nodes, spare):
 @LONG.append
 def a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes, spare):
     if not spare.network:
-        raise Skipped("no network namespaces")
+        pytest.skip("no network namespaces")
     admin = log_in(nodes[0], "admin", ADMIN)
     assert Redis(nodes[0]).pipeline(("RPUSH", "orders", "old"), ("WAIT", 2, 0)) == [1, 2]
     since = [len(node.log()) for node in nodes]
@@ -344,7 +344,7 @@ def a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes, sp
 @LONG.append
 def with_minority_writes_each_side_counts_for_itself(nodes, spare):
     if not spare.network:
-        raise Skipped("no network namespaces")
+        pytest.skip("no network namespaces")
     alone, *others = nodes
     assert others[0].redis("CONFIG", "SET", "minority-writes", "yes") == "OK"
     alone.cut(others)
@@ -374,7 +374,7 @@ def a_member_that_starts_alone_with_old_data_changes_no_collection(nodes, spare)
 @LONG.append
 def a_login_with_a_former_password_on_a_cut_off_node_ends_with_the_partition(nodes, spare):
     if not spare.network:
-        raise Skipped("no network namespaces")
+        pytest.skip("no network namespaces")
     stolen = {"username": "rita", "password": "the stolen one"}
     rita = log_in(nodes[1], "rita", stolen["password"])
     with cut_off(nodes) as (alone, other, _):
@@ -391,7 +391,7 @@ def a_login_with_a_former_password_on_a_cut_off_node_ends_with_the_partition(nod
 @LONG.append
 def a_flush_also_deletes_the_older_keys_of_a_member_that_is_cut_off(nodes, spare):
     if not spare.network:
-        raise Skipped("no network namespaces")
+        pytest.skip("no network namespaces")
 
     def ask(node, *words):
         return Redis(node).pipeline(("SELECT", 6), words)[1]
@@ -410,7 +410,7 @@ def a_full_disk_costs_the_other_members_one_pause(nodes, spare):
         try:
             disk = Mount(os.path.dirname(full.directory), "tmpfs", 200)
         except subprocess.CalledProcessError:
-            raise Skipped("no right to mount a disk")
+            pytest.skip("no right to mount a disk")
         try:
             full.directory = disk.path + "/data"
             data = Data([one.start().wait_ready(), two.start(one).wait_ready(), full.start(one)])
@@ -452,7 +452,7 @@ def a_home_that_is_stuck_in_a_script_is_passed_over(nodes, spare):
 @LONG.append
 def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
     if not (libraries := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")):
-        raise Skipped("no libfaketime")
+        pytest.skip("no libfaketime")
     with members(3, spare.command[:3]) as (one, two, wrong):
         path = wrong.directory + ".clock"
 
@@ -509,7 +509,7 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
 @LONG.append
 def one_wrong_clock_does_not_stop_the_two_that_start_after_it(nodes, spare):
     if not (libraries := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")):
-        raise Skipped("no libfaketime")
+        pytest.skip("no libfaketime")
     with three_running(spare) as (one, two, wrong):
         data = Data([one, two, wrong])
         together(Member.drain, [one, two, wrong])

@@ -6,11 +6,12 @@ import signal
 import socket
 from contextlib import closing
 
+import pytest
+
 from harness import TOP, until
 from harness.http1 import Connection, request
 from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness.resp import Refusal
-from harness.run import Skipped, same
 
 BRIEF, LONG = [], []
 MEASURED = []
@@ -308,7 +309,7 @@ def a_rolling_restart_loses_no_increment(nodes, spare):
 def a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes, spare):
     alone, *others = nodes
     if not alone.network:
-        raise Skipped("no network namespaces")
+        pytest.skip("no network namespaces")
     admin = log_in(alone, "admin", ADMIN)
     place, key = make_key(alone, admin)
     alone.cut(others)

@@ -9,7 +9,6 @@ from cluster.promises import BRIEF, LONG, also_measures, log_in, settle
 from harness import MEASURING
 from harness.members import ADMIN, Redis, eventually
 from harness.resp import Refusal
-from harness.run import same
 
 NAMES = [f"member {number:040}" for number in range(2000)]
 

@@ -7,7 +7,6 @@ from cluster.promises import is_down, log_in
 from cluster.strong import make_strong
 from harness.members import ADMIN, Redis, eventually, together
 from harness.resp import Refusal
-from harness.run import same
 from harness.spread import group_of
 
 SPREAD = []

@@ -5,7 +5,6 @@ from contextlib import closing
 from cluster.promises import BRIEF, settle
 from cluster.strong import make_strong
 from harness.members import Redis, eventually
-from harness.run import same
 
 
 def connect(node, database):

@@ -8,14 +8,14 @@ import time
 from contextlib import closing
 from functools import partial
 
+import pytest
+
 from cluster.linearizable import NEVER, Operation, unexplained
 from cluster.promises import BRIEF, LONG, log_in, refused
-
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness.resp import Refusal
-from harness.run import Skipped, same
 
 STRONG, EVENTUAL = ["X-Consistency: strong"], ["X-Consistency: eventual"]
 
@@ -323,7 +323,7 @@ def a_node_that_missed_more_than_the_strong_log_keeps_takes_a_copy(nodes, spare)
 def clients_hear_of_each_new_map_and_the_prompt_goes_to_another_member(nodes, spare):
     program = nodes[0].command[0] + "-cli"
     if not os.path.exists(program):
-        raise Skipped("needletail-cli is not built")
+        pytest.skip("needletail-cli is not built")
     first, second, third = nodes
     redis = Redis(first)
     redis("SUBSCRIBE", "__cluster__:topology")

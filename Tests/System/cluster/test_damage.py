@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """A replaced node, a damaged file or a full disk loses no acknowledged write, and the status hides none of them.
 
 --long adds the cases that wait for NATS' timers, or watch for a while. FORMER_BINARY names a build to upgrade from.
@@ -9,22 +8,25 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 from cluster.pauses import Writers
 from cluster.procedures import done
 from cluster.promises import await_minority, log_in, refused, settle
 from cluster.strong import EVENTUAL
 from harness import MEASURING, until
 from harness.file_damage import Backup, cut, files_of, flip, used_bytes
-from harness.members import ADMIN, PATIENCE_S, Member, enter_own_network, eventually, together
-from harness.node import Node
+from harness.machine import engine, need
+from harness.members import ADMIN, PATIENCE_S, Member, eventually, together
+from harness.network import has_network
+from harness.node import Node, binary
 from harness.producers import read_entries
 from harness.raft import RaftGroup
-from harness.run import binary, case, engine, main, need, same
+
+pytestmark = pytest.mark.usefixtures("network")
 
 #: Appends resume so soon after full disks have room again.
 RESUME_S = 15
@@ -52,7 +54,7 @@ class Cluster(ExitStack):
         self.written = []
 
     def add(self):
-        node = Member(next(self.numbers), self.command, self.home, HAS_NETWORK, self.disk_kind, shards=1)
+        node = Member(next(self.numbers), self.command, self.home, has_network(), self.disk_kind, shards=1)
         if self.disk_kind:
             self.callback(need(node.disk, "the right to mount a disk").unmount)
         self.callback(node.kill)
@@ -200,7 +202,7 @@ def await_problem(node, name):
 
 
 def cut_links(node, others):
-    need(HAS_NETWORK, "network namespaces")
+    need(has_network(), "network namespaces")
     node.cut(others)
 
 
@@ -215,8 +217,7 @@ def apart(one, two):
     one.cut([two], "del")
 
 
-@case
-def two_members_that_were_three_refuse_appends_while_their_link_is_cut(home):
+def test_two_members_that_were_three_refuse_appends_while_their_link_is_cut(home):
     with three_nodes(home) as c:
         one, two, three = c.nodes
         c.lose(three)
@@ -245,7 +246,7 @@ def check_is_an_ordinary_pair(c):
 
 
 @case(added_by="long")
-def a_cluster_that_shrinks_to_one_node_and_grows_to_two_has_eventual_logs(home):
+def test_a_cluster_that_shrinks_to_one_node_and_grows_to_two_has_eventual_logs(home):
     with three_nodes(home) as c:
         one, two, three = c.nodes
         c.lose(three)
@@ -263,7 +264,7 @@ def a_cluster_that_shrinks_to_one_node_and_grows_to_two_has_eventual_logs(home):
 
 
 @case(added_by="long")
-def two_members_that_forget_a_majority_with_force_have_eventual_logs(home):
+def test_two_members_that_forget_a_majority_with_force_have_eventual_logs(home):
     with cluster_of(4, home) as c:
         lost = c.nodes[2:]
         c.lose(*lost)
@@ -272,7 +273,7 @@ def two_members_that_forget_a_majority_with_force_have_eventual_logs(home):
 
 
 @case(added_by="long")
-def force_beside_a_majority_also_makes_logs_eventual_and_says_so(home):
+def test_force_beside_a_majority_also_makes_logs_eventual_and_says_so(home):
     with three_nodes(home) as c:
         one, _, three = c.nodes
         c.lose(three)
@@ -395,18 +396,17 @@ def check_recovers(home, damage=None, stop=Member.kill, kills_intact=False):
         tail.await_recovery()
 
 
-@case
-def an_older_copy_of_nats_files_stops_strong_requests_until_all_members_answer(home):
+def test_an_older_copy_of_nats_files_stops_strong_requests_until_all_members_answer(home):
     check_recovers(home)
 
 
 @case(added_by="long")
-def a_cut_stream_block_stops_strong_requests_until_all_members_answer(home):
+def test_a_cut_stream_block_stops_strong_requests_until_all_members_answer(home):
     check_recovers(home, cut_stream_and_index, stop=Member.drain, kills_intact=True)
 
 
 @case(added_by="long")
-def a_lagging_member_does_not_skip_the_messages_that_a_cut_stream_block_lacks(home):
+def test_a_lagging_member_does_not_skip_the_messages_that_a_cut_stream_block_lacks(home):
     with three_nodes(home) as c:
         tail = LostTail(c, cut_stream, stop=Member.drain)
         tail.meet(kills_intact=True)
@@ -416,17 +416,17 @@ def a_lagging_member_does_not_skip_the_messages_that_a_cut_stream_block_lacks(ho
 
 
 @case(added_by="long")
-def deleted_nats_files_stop_strong_requests_until_all_members_answer(home):
+def test_deleted_nats_files_stop_strong_requests_until_all_members_answer(home):
     check_recovers(home, delete_engine)
 
 
 @case(added_by="long")
-def a_flipped_raft_log_stops_strong_requests_until_all_members_answer(home):
+def test_a_flipped_raft_log_stops_strong_requests_until_all_members_answer(home):
     check_recovers(home, flip_raft_log)
 
 
 @case(added_by="long")
-def a_member_that_is_killed_during_the_recovery_is_not_removed(home):
+def test_a_member_that_is_killed_during_the_recovery_is_not_removed(home):
     with three_nodes(home) as c:
         tail = LostTail(c)
         tail.meet(kills_intact=False)
@@ -441,7 +441,7 @@ def a_member_that_is_killed_during_the_recovery_is_not_removed(home):
 
 
 @case(added_by="long")
-def a_recovery_keeps_logs_that_a_lagging_member_overwrites_and_revives_no_deleted_one(home):
+def test_a_recovery_keeps_logs_that_a_lagging_member_overwrites_and_revives_no_deleted_one(home):
     with three_nodes(home) as c:
         logs = {"inbox/put": LONG_LOG, "inbox/deleted": [1, 2, 3]}
         c.put(c.nodes[0], "inbox/deleted", "plain")
@@ -468,7 +468,7 @@ def a_recovery_keeps_logs_that_a_lagging_member_overwrites_and_revives_no_delete
 
 
 @case(added_by="long")
-def only_force_forgets_the_member_that_a_recovery_waits_for(home):
+def test_only_force_forgets_the_member_that_a_recovery_waits_for(home):
     with three_nodes(home) as c:
         # After a kill, the last write might be in no journal but that of the member that never returns.
         tail = LostTail(c, stop=Member.drain)
@@ -490,7 +490,7 @@ def only_force_forgets_the_member_that_a_recovery_waits_for(home):
 
 
 @case(added_by="long")
-def nats_gets_new_files_if_they_are_deleted_while_it_runs(home):
+def test_nats_gets_new_files_if_they_are_deleted_while_it_runs(home):
     with three_nodes(home) as c:
         one, two, three = c.nodes
         delete_engine(two)
@@ -562,8 +562,9 @@ def check_can_lose(c, node):
     c.await_written()
 
 
-@case(measures="too")
-def appends_resume_after_two_disks_were_full_one_after_the_other(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_appends_resume_after_two_disks_were_full_one_after_the_other(home):
     with three_nodes_with_small_disks(home) as (c, group):
         for node in c.nodes[1:]:
             with full_disks(c, group, [node]):
@@ -576,7 +577,7 @@ def appends_resume_after_two_disks_were_full_one_after_the_other(home):
 
 
 @case(added_by="long")
-def no_status_is_well_while_a_full_disk_stalls_one_nats(home):
+def test_no_status_is_well_while_a_full_disk_stalls_one_nats(home):
     with three_nodes_with_small_disks(home) as (c, group):
         _, full, other = c.nodes
         with full_disks(c, group, [full]):
@@ -585,7 +586,7 @@ def no_status_is_well_while_a_full_disk_stalls_one_nats(home):
 
 
 @case(added_by="long")
-def no_status_is_well_without_a_majority_of_nats_servers(home):
+def test_no_status_is_well_without_a_majority_of_nats_servers(home):
     with three_nodes_with_small_disks(home) as (c, group):
         remaining, *full = c.nodes
         with full_disks(c, group, full):
@@ -594,7 +595,7 @@ def no_status_is_well_without_a_majority_of_nats_servers(home):
 
 
 @case(added_by="long")
-def no_status_is_well_while_flipped_raft_snapshots_stall_one_nats(home):
+def test_no_status_is_well_while_flipped_raft_snapshots_stall_one_nats(home):
     with three_nodes(home) as c:
         _, damaged, other = c.nodes
         damaged.drain()
@@ -653,14 +654,14 @@ def needs_replacement(c, file=""):
 
 
 @case(shared=three_nodes)
-def a_member_with_a_flipped_bit_in_the_file_cluster_asks_to_be_replaced(c):
+def test_a_member_with_a_flipped_bit_in_the_file_cluster_asks_to_be_replaced(c):
     with needs_replacement(c, "cluster") as node:
         node.drain()
         flip(node.directory + "/cluster", 0.5)
 
 
 @case(shared=three_nodes)
-def a_member_with_a_flipped_bit_in_its_journal_asks_to_be_replaced(c):
+def test_a_member_with_a_flipped_bit_in_its_journal_asks_to_be_replaced(c):
     with needs_replacement(c, "journal") as node:
         # Damage to what was not synced yet counts as a torn write.
         node.drain()
@@ -672,7 +673,7 @@ def a_member_with_a_flipped_bit_in_its_journal_asks_to_be_replaced(c):
 
 
 @case(shared=three_nodes, added_by="long")
-def a_member_with_a_flipped_bit_in_its_snapshot_asks_to_be_replaced(c):
+def test_a_member_with_a_flipped_bit_in_its_snapshot_asks_to_be_replaced(c):
     with needs_replacement(c, "storage.db") as node:
         # It takes a snapshot before it ends.
         node.drain()
@@ -680,7 +681,7 @@ def a_member_with_a_flipped_bit_in_its_snapshot_asks_to_be_replaced(c):
 
 
 @case(shared=three_nodes, added_by="long")
-def a_member_without_its_journal_asks_to_be_replaced(c):
+def test_a_member_without_its_journal_asks_to_be_replaced(c):
     with needs_replacement(c, "journal") as node:
         node.kill()
         for path in files_of(node.directory, "journal"):
@@ -688,7 +689,7 @@ def a_member_without_its_journal_asks_to_be_replaced(c):
 
 
 @case(shared=three_nodes, added_by="long")
-def a_member_with_an_older_copy_of_its_journal_asks_to_be_replaced(c):
+def test_a_member_with_an_older_copy_of_its_journal_asks_to_be_replaced(c):
     with needs_replacement(c) as node:
         older = Backup(files_of(node.directory, "journal")[0], node.directory + ".journal")
         c.write(node, 20)
@@ -699,7 +700,7 @@ def a_member_with_an_older_copy_of_its_journal_asks_to_be_replaced(c):
 
 
 @case(shared=three_nodes)
-def damage_to_the_file_strong_position_loses_nothing(c):
+def test_damage_to_the_file_strong_position_loses_nothing(c):
     node = c.nodes[-1]
     for damage in lambda path: flip(path, 0.5), lambda path: cut(path, 0.5), os.remove:
         c.write(node, 3)
@@ -712,8 +713,7 @@ def damage_to_the_file_strong_position_loses_nothing(c):
     c.await_whole()
 
 
-@case
-def a_single_node_with_a_damaged_journal_is_told_to_restore_or_repair(home):
+def test_a_single_node_with_a_damaged_journal_is_told_to_restore_or_repair(home):
     with Node(binary(), home + "/data", "--fsync", "always", shards=1).wait_ready() as node:
         token = node.ask("POST", "/auth/ada", {"secret": "a secret"}).json["token"]
         for key in range(50):
@@ -767,14 +767,13 @@ def check_logs_go_on(c, logs):
         c.await_entries(topic, entries + [node.name for node in c.nodes])
 
 
-@case
-def a_put_or_a_delete_on_a_cut_off_node_replaces_no_agreed_log(home):
+def test_a_put_or_a_delete_on_a_cut_off_node_replaces_no_agreed_log(home):
     with three_nodes(home) as c:
         check_logs_go_on(c, overwrite_logs_on_a_cut_off_node(c))
 
 
 @case(added_by="long")
-def a_log_that_a_cut_off_node_has_overwritten_keeps_its_pages(home):
+def test_a_log_that_a_cut_off_node_has_overwritten_keeps_its_pages(home):
     with three_nodes(home) as c:
         logs = overwrite_logs_on_a_cut_off_node(c)
         watch(
@@ -785,7 +784,7 @@ def a_log_that_a_cut_off_node_has_overwritten_keeps_its_pages(home):
 
 
 @case(shared=three_nodes)
-def a_plain_value_follows_a_deleted_log_also_on_a_node_that_was_down(c):
+def test_a_plain_value_follows_a_deleted_log_also_on_a_node_that_was_down(c):
     one, _, late = c.nodes
     c.append(one, "inbox/reused", 1)
     c.await_entries("inbox/reused", [1])
@@ -824,15 +823,14 @@ def check_audit_keeps_the_last_copy(c, has_it):
 
 
 @case(shared=three_nodes)
-def the_audit_keeps_a_strong_log_that_only_one_member_has(c):
+def test_the_audit_keeps_a_strong_log_that_only_one_member_has(c):
     for entry in 1, 2:
         c.append(c.nodes[0], "audited/1", entry)
     check_audit_keeps_the_last_copy(c, lambda node: c.entries(node, "audited/1") == [1, 2])
     check_logs_go_on(c, {"audited/1": [1, 2]})
 
 
-@case
-def the_audit_keeps_a_strong_record_that_only_one_member_has(home):
+def test_the_audit_keeps_a_strong_record_that_only_one_member_has(home):
     with three_nodes(home) as c:
         rules = {"consistency": "strong"}
         eventually(
@@ -846,7 +844,7 @@ def the_audit_keeps_a_strong_record_that_only_one_member_has(home):
 
 
 @case(added_by="long")
-def members_start_together_on_the_files_of_a_former_build(home):
+def test_members_start_together_on_the_files_of_a_former_build(home):
     with cluster_of(3, home, program=os.environ.get("FORMER_BINARY")) as c:
         c.nodes[0].drain()
         # The first member has to fetch these from the log that the former build has written.
@@ -862,5 +860,4 @@ def members_start_together_on_the_files_of_a_former_build(home):
         c.await_whole()
 
 
-HAS_NETWORK = enter_own_network()
 main(at_once=2, keeps_files=True)

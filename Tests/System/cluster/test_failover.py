@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Strong writes go on soon after their leader dies, a living leader is left alone, and a stalled node is not ready.
 
 Each case has three new nodes. --long adds the cases that take minutes or need root:
@@ -13,23 +12,27 @@ import random
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from statistics import median
 
-sys.path[0] += "/.."
+import pytest
+
 from cluster.pauses import FAULTS, StrongCluster, Writers
 from cluster.promises import await_minority
 from cluster.strong import Histories, Strong
 from harness import MEASURING, SEED
 from harness.faults import HANG, Faults
 from harness.limits import limited
-from harness.members import Member, enter_own_network, eventually
-from harness.run import Skipped, binary, case, engine, main, need, option, options, same
+from harness.machine import engine, need
+from harness.members import Member, eventually
+from harness.network import has_network
+from harness.node import binary
 from harness.small_disk import StallingDisk
 from harness.threads import stopped_thread
+
+pytestmark = pytest.mark.usefixtures("network")
 
 #: By itself, an engine campaigns after 4 to 9 s without a leader.
 EARLY_ELECTION_S_MAX = 3
@@ -49,7 +52,7 @@ class Scene(ExitStack):
         command = [binary(), "--engine", engine()]
         if options.hf:
             command += ["--hf", options.hf]
-        self.nodes = [Member(next(self.numbers), command, home, HAS_NETWORK, shards=1) for _ in range(3)]
+        self.nodes = [Member(next(self.numbers), command, home, has_network(), shards=1) for _ in range(3)]
 
     def start(self):
         first = self.nodes[0]
@@ -64,7 +67,7 @@ class Scene(ExitStack):
         try:
             return self.enter_context(context)
         except (OSError, subprocess.CalledProcessError) as error:
-            raise Skipped(f"it needs {what}: {error}") from None
+            pytest.skip(f"it needs {what}: {error}")
 
 
 def early_elections(nodes):
@@ -102,8 +105,9 @@ def check_at_most(seconds, bound, what):
 # A dead leader
 
 
-@case(measures="too")
-def strong_writes_go_on_after_an_early_election(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_strong_writes_go_on_after_an_early_election(s):
     cluster = s.start()
 
     def logged():
@@ -140,8 +144,7 @@ def elect_by_hand(raft, leader, followers):
     leader.signal_engine(signal.SIGCONT)
 
 
-@case
-def the_pinned_engine_refuses_the_vote_and_campaigns_early(s):
+def test_the_pinned_engine_refuses_the_vote_and_campaigns_early(s):
     """The vote request is a private message of NATS, so this case guards each upgrade."""
     cluster = s.start()
     with cluster.writers(s.nodes) as writers:
@@ -159,7 +162,7 @@ def the_pinned_engine_refuses_the_vote_and_campaigns_early(s):
 
 
 @case(added_by="long")
-def random_vote_requests_among_kills_and_freezes_lose_nothing(s):
+def test_random_vote_requests_among_kills_and_freezes_lose_nothing(s):
     cluster = s.start()
     histories = Histories(s.nodes, options.seed)
     dice = random.Random(options.seed)
@@ -203,9 +206,10 @@ def random_vote_requests_among_kills_and_freezes_lose_nothing(s):
 # No majority
 
 
-@case(measures="too")
-def a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(s):
-    need(HAS_NETWORK, "network namespaces")
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(s):
+    need(has_network(), "network namespaces")
     cluster = s.start()
     leader, follower, alone = cluster.settle()
     alone.cut([leader, follower])
@@ -228,7 +232,7 @@ def a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(s):
 
 
 def check_no_write_without_the_leader(s, wipe):
-    need(HAS_NETWORK, "network namespaces")
+    need(has_network(), "network namespaces")
     cluster = s.start()
     leader, stale, wiped = cluster.settle()
     candidate = cluster.raft.state(leader)["id"]
@@ -257,12 +261,12 @@ def check_no_write_without_the_leader(s, wipe):
 
 
 @case(added_by="long")
-def a_stale_and_a_wiped_follower_take_no_write_until_the_leader_returns(s):
+def test_a_stale_and_a_wiped_follower_take_no_write_until_the_leader_returns(s):
     check_no_write_without_the_leader(s, Member.wipe)
 
 
 @case(added_by="long")
-def a_stale_and_a_wiped_engine_take_no_write_until_the_leader_returns(s):
+def test_a_stale_and_a_wiped_engine_take_no_write_until_the_leader_returns(s):
     check_no_write_without_the_leader(s, lambda node: shutil.rmtree(node.directory + "/engine/streams"))
 
 
@@ -285,7 +289,7 @@ def writes_without_election(cluster, rest_s):
 
 
 @case(added_by="long")
-def a_leader_with_some_syncs_of_400_ms_keeps_its_term(s):
+def test_a_leader_with_some_syncs_of_400_ms_keeps_its_term(s):
     slow = s.nodes[0]
     disk = s.enter_or_skip(StallingDisk(s.home), "root and loop devices")
     slow.directory = disk.path + "/data"
@@ -300,7 +304,7 @@ def a_leader_with_some_syncs_of_400_ms_keeps_its_term(s):
 
 
 @case(added_by="long")
-def a_leader_that_is_silent_for_a_moment_after_a_large_value_keeps_its_term(s):
+def test_a_leader_that_is_silent_for_a_moment_after_a_large_value_keeps_its_term(s):
     cluster = s.start()
     leader, *followers = cluster.settle()
     leader.redis("SET", "large", "x" * 8_000_000)
@@ -314,7 +318,7 @@ def a_leader_that_is_silent_for_a_moment_after_a_large_value_keeps_its_term(s):
 
 
 @case(added_by="long")
-def light_writes_in_a_quarter_of_a_processor_cause_no_election(s):
+def test_light_writes_in_a_quarter_of_a_processor_cause_no_election(s):
     for node in s.nodes:
         launcher, _ = s.enter_or_skip(limited(node.name, 0.25), "control groups")
         node.command = [*launcher, *node.command]
@@ -353,20 +357,18 @@ def check_not_ready_but_alive(stalled, *others):
     stalled.expect(503, "GET", "/ready")
 
 
-@case
-def a_node_whose_journal_does_not_sync_is_alive_but_not_ready(s):
+def test_a_node_whose_journal_does_not_sync_is_alive_but_not_ready(s):
     with hanging_sync(s, "sync") as nodes:
         check_not_ready_but_alive(*nodes)
 
 
-@case
-def a_node_whose_cluster_file_does_not_sync_is_alive_but_not_ready(s):
+def test_a_node_whose_cluster_file_does_not_sync_is_alive_but_not_ready(s):
     with hanging_sync(s, "cluster_sync") as nodes:
         check_not_ready_but_alive(*nodes)
 
 
 @case(added_by="long")
-def a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox(s):
+def test_a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox(s):
     stalled, *others = s.nodes
     faults = Faults(s.home)
     stalled.environment = faults.environment
@@ -396,7 +398,7 @@ def a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox(s):
 
 
 @case(added_by="long")
-def only_the_stalled_node_is_blamed_as_behind(s):
+def test_only_the_stalled_node_is_blamed_as_behind(s):
     def blamed_by(witness):
         message = problems(witness).get("member_behind", "")
         return [node.name for node in s.nodes if node.address in message]
@@ -410,8 +412,7 @@ def only_the_stalled_node_is_blamed_as_behind(s):
     eventually(lambda: not any(map(blamed_by, s.nodes)), "a node stays behind")
 
 
-@case
-def a_node_whose_cluster_thread_is_stopped_is_not_ready(s):
+def test_a_node_whose_cluster_thread_is_stopped_is_not_ready(s):
     cluster = s.start()
     with stopped_thread(s.nodes[0], "cluster"):
         await_not_ready(s.nodes[0], "cluster thread")
@@ -427,5 +428,4 @@ option(
 )
 option("--seconds", type=int, default=60, help="how long the nodes in a quarter of a processor take writes")
 option("--seed", type=int, default=SEED)
-HAS_NETWORK = enter_own_network()
 main(Scene, keeps_files=True)

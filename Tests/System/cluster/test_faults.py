@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Three real nodes with their engines: tries what a cluster promises, then harms the nodes under load.
 
 In a round clients write, delete and count on all nodes while one fault strikes. Afterwards every node must have
@@ -39,7 +38,8 @@ import threading
 import time
 from contextlib import closing, contextmanager, nullcontext, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 # The promises run in the order of these imports.
 import cluster.administration  # noqa: F401
 import cluster.bounds  # noqa: F401
@@ -47,18 +47,22 @@ import cluster.operation  # noqa: F401
 import cluster.procedures  # noqa: F401
 import cluster.streams  # noqa: F401
 from cluster import overlap
-from cluster.redis_collections import Collections
 from cluster.copies import Copies
 from cluster.jobs import Jobs
 from cluster.logs import Appender, Appends
 from cluster.promises import BRIEF, LONG, MEASURED, settle
+from cluster.redis_collections import Collections
 from cluster.spread import SPREAD, Mover, map_of, spread_databases
 from cluster.strong import Histories, Strong
 from harness import SEED
 from harness.listeners import Stream
-from harness.members import PATIENCE_S, Member, Redis, enter_own_network, eventually, together
+from harness.machine import engine
+from harness.members import PATIENCE_S, Member, Redis, eventually, together
+from harness.network import has_network
+from harness.node import binary
 from harness.resp import Refusal
-from harness.run import Case, binary, engine, main, option, options, same
+
+pytestmark = pytest.mark.usefixtures("network")
 
 FAULTS = ["kill", "freeze", "partition", "half-cut", "wipe", "restart", "kill-all", "power", "power-all"]
 SPREAD_FAULTS = [
@@ -339,9 +343,9 @@ def compare(nodes, writers, subscribers):
 def faults_strike_in_rounds(nodes):
     has_disks = all(node.disk for node in nodes)
     allows = {
-        "partition": HAS_NETWORK,
-        "half-cut": HAS_NETWORK,
-        "cut-link": HAS_NETWORK,
+        "partition": has_network(),
+        "half-cut": has_network(),
+        "cut-link": has_network(),
         "power": has_disks,
         "power-all": has_disks,
         "full-disk": has_disks,
@@ -428,7 +432,7 @@ def running(folder):
     )
     size = 6 if options.spread else 3
     *nodes, spare = [
-        Member(number, command, folder, HAS_NETWORK, number <= size and disk_kind) for number in range(1, size + 2)
+        Member(number, command, folder, has_network(), number <= size and disk_kind) for number in range(1, size + 2)
     ]
     try:
         for node in nodes:
@@ -459,7 +463,7 @@ def chosen(given, known, what):
 
 
 def overlapping_faults_lose_nothing(home):
-    with overlap.running(home, HAS_NETWORK) as nodes:
+    with overlap.running(home, has_network()) as nodes:
         overlap.strike_and_check(nodes)
 
 
@@ -497,5 +501,4 @@ option("--overlap", action="store_true", help="bursts of up to three faults at o
 option("--seconds", type=int, default=120, help="with --overlap: the length of the schedule; slow recoveries add to it")
 option("--files", help=f"with --overlap: damage only some of {','.join(overlap.FILES)}")
 option("--seed", type=int, default=SEED)
-HAS_NETWORK = enter_own_network()
 main(settled, shared=running, cases=cases, stops=True, keeps_files=True)

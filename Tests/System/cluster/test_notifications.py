@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """200 devices get each notification once and in order, while nodes restart, die, freeze, stall and lose their network.
 
 The devices and the backend use our Python client, a default table, and a load balancer that checks /ready.
@@ -17,7 +16,6 @@ import json
 import random
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter, defaultdict, namedtuple
@@ -26,20 +24,25 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from statistics import median
 
-sys.path[0] += "/.."
+import pytest
+
 from cluster.inboxes import BACKEND, Inbox, connect, now, read_log, spawn
 from cluster.promises import await_minority, log_in
 from harness import MEASURING, SEED
 from harness.balancer import balancer
 from harness.faults import HANG, Faults
 from harness.listeners import SIGNING_KEY
-from harness.members import ADMIN, Member, enter_own_network, eventually, together
+from harness.machine import engine, need
+from harness.members import ADMIN, Member, eventually, together
+from harness.network import has_network
+from harness.node import binary
 from harness.ports import free_port
 from harness.postgres import Postgres, Session
 from harness.raft import RaftGroup
-from harness.run import Skipped, binary, case, engine, main, need, option, options
 from harness.small_disk import StallingDisk
 from harness.spread import group_of, settled_map
+
+pytestmark = pytest.mark.usefixtures("network")
 
 DEVICES = 200
 #: The gate shares its processors with other tests.
@@ -66,7 +69,7 @@ def sleep_until(moment):
 class Scene(ExitStack):
     def __init__(self, home):
         super().__init__()
-        need(HAS_NETWORK, "network namespaces")
+        need(has_network(), "network namespaces")
         self.home, self.zero = home, now()
         self.fault_s = BRIEF_FAULT_S if options.brief else FAULT_S
         self.dice = random.Random(options.seed)
@@ -134,7 +137,7 @@ class Scene(ExitStack):
         try:
             disk = self.enter_context(StallingDisk(self.home))
         except (OSError, subprocess.CalledProcessError) as error:
-            raise Skipped(f"it needs root and loop devices: {error}") from None
+            pytest.skip(f"it needs root and loop devices: {error}")
         node.directory = disk.path + "/data"
         return disk.stall
 
@@ -371,8 +374,9 @@ def check_waits(s, periods):
         s.report(f"after the kill, the median device waited for more than {MEDIAN_WAIT_S_MAX} s")
 
 
-@case(measures="too")
-def each_device_gets_each_notification_once_and_in_order(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_each_device_gets_each_notification_once_and_in_order(s):
     s.start_cluster()
     s.start_application()
     try:
@@ -396,5 +400,4 @@ option("--spread", action="store_true", help="five nodes, of which three hold ea
 option("--postgres", action="store_true", help="the backend appends through the outbox")
 option("--seconds", type=int, default=180, help="how long the backend appends at least")
 option("--seed", type=int, default=SEED)
-HAS_NETWORK = enter_own_network()
 main(Scene, keeps_files=True)

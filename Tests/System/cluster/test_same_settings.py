@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Nodes with one list in JOIN form one cluster, and any of them gives its backup and its status.
 
 --long has the settings of compose.yaml (as root), a restore, a move, and the backups of a spread cluster.
@@ -9,20 +8,24 @@ import os
 import re
 import socket
 import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
-sys.path[0] += "/.."
+import pytest
+
 from cluster.promises import log_in
 from cluster.spread import spread_databases
 from cluster.strong import make_strong
 from harness import TOP
-from harness.members import ADMIN, PATIENCE_S, Member, enter_own_network, eventually, run, together
+from harness.machine import engine, need
+from harness.members import ADMIN, PATIENCE_S, Member, eventually, run, together
+from harness.network import has_network
+from harness.node import binary
 from harness.resp import Refusal
-from harness.run import binary, case, engine, main, need, same
+
+pytestmark = pytest.mark.usefixtures("network")
 
 EVENTUAL, STRONG = 0, 9
 #: A record of this length travels later than the short ones of its transaction.
@@ -46,7 +49,7 @@ class Scene(ExitStack):
         return node
 
     def listed(self, count=3):
-        nodes = [self.member(HAS_NETWORK) for _ in range(count)]
+        nodes = [self.member(has_network()) for _ in range(count)]
         for node in nodes:
             node.environment["NEEDLETAIL_JOIN"] = ",".join(one.address for one in nodes)
         return nodes
@@ -150,8 +153,7 @@ def check_backups(s, sources, writers):
         node.kill()
 
 
-@case
-def the_first_node_waits_for_all_and_never_founds_a_second_cluster(s):
+def test_the_first_node_waits_for_all_and_never_founds_a_second_cluster(s):
     first, second, third = nodes = s.listed()
     third.start()
     await_waiting(first.start(), second)
@@ -174,12 +176,11 @@ def the_first_node_waits_for_all_and_never_founds_a_second_cluster(s):
     assert first.log().count("founding a cluster") == 1
 
 
-@case
-def any_member_gives_whole_transactions_and_the_problems_of_all(s):
+def test_any_member_gives_whole_transactions_and_the_problems_of_all(s):
     first, second, third = nodes = together(Member.start, s.listed())
     await_cluster(nodes)
     make_strong(first)
-    if HAS_NETWORK:
+    if has_network():
         second.expect(403, "GET", "/admin/backup", None, log_in(second, "admin", ADMIN))
     writers = [(first, EVENTUAL, "eventual"), (first, STRONG, "{strong}")]
     check_backups(s, [second, third], [*writers, (third, EVENTUAL, "other")])
@@ -197,8 +198,7 @@ def any_member_gives_whole_transactions_and_the_problems_of_all(s):
     eventually(lambda: "backup_overdue" not in first.status(), "the problem stays")
 
 
-@case
-def a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_nodes(s):
+def test_a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_nodes(s):
     def statuses(token):
         return [node.ask("GET", "/admin/users", None, token).status for node in nodes]
 
@@ -219,7 +219,7 @@ def a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_nodes(s):
 
 
 @case(mode="long")
-def the_others_join_a_restored_node_wherever_the_list_names_it(s):
+def test_the_others_join_a_restored_node_wherever_the_list_names_it(s):
     old = s.member(has_network=False).start().wait_ready()
     old.redis("SET", "gate", "B44")
     first, second, third = nodes = s.listed()
@@ -232,10 +232,10 @@ def the_others_join_a_restored_node_wherever_the_list_names_it(s):
 
 
 @case(mode="long")
-def a_single_node_that_is_still_in_the_list_goes_on_serving(s):
+def test_a_single_node_that_is_still_in_the_list_goes_on_serving(s):
     one, two = s.listed(2)
     await_cluster([one.start(), two.start()])
-    single = s.member(HAS_NETWORK).start().wait_ready()
+    single = s.member(has_network()).start().wait_ready()
     together(Member.drain, [one, two])
     one.environment["NEEDLETAIL_JOIN"] += "," + single.address
     await_line(one.start(), "cluster id=")
@@ -243,7 +243,7 @@ def a_single_node_that_is_still_in_the_list_goes_on_serving(s):
 
 
 @case(mode="long")
-def a_single_node_grows_by_the_list_and_all_nodes_move(s):
+def test_a_single_node_grows_by_the_list_and_all_nodes_move(s):
     first, *others = nodes = s.listed()
     del first.environment["NEEDLETAIL_JOIN"]
     first.start().wait_ready().redis("SET", "gate", "B44")
@@ -256,7 +256,7 @@ def a_single_node_grows_by_the_list_and_all_nodes_move(s):
 
 
 @case(mode="long")
-def the_first_of_the_moved_nodes_learns_the_new_hosts_of_the_others(s):
+def test_the_first_of_the_moved_nodes_learns_the_new_hosts_of_the_others(s):
     """Its own calls find nobody, and the first calls of the others still name their former hosts."""
     nodes = s.listed()
     together(Member.start, nodes)
@@ -268,9 +268,9 @@ def the_first_of_the_moved_nodes_learns_the_new_hosts_of_the_others(s):
 
 
 @case(mode="long")
-def the_settings_of_compose_form_a_cluster_while_names_appear(s):
+def test_the_settings_of_compose_form_a_cluster_while_names_appear(s):
     need(
-        HAS_NETWORK and os.readlink("/proc/self/ns/mnt") != os.readlink(f"/proc/{os.getppid()}/ns/mnt"),
+        has_network() and os.readlink("/proc/self/ns/mnt") != os.readlink(f"/proc/{os.getppid()}/ns/mnt"),
         "root's namespaces",
     )
     join = re.search(r"NEEDLETAIL_JOIN: (\S+)", Path(TOP, "compose.yaml").read_text())[1]
@@ -293,7 +293,7 @@ def the_settings_of_compose_form_a_cluster_while_names_appear(s):
 
 
 @case(mode="long")
-def the_backup_of_a_spread_cluster_holds_whole_transactions(s):
+def test_the_backup_of_a_spread_cluster_holds_whole_transactions(s):
     nodes = together(Member.start, s.listed(4))
     await_cluster(nodes)
     spread_databases(nodes)
@@ -306,5 +306,4 @@ def the_backup_of_a_spread_cluster_holds_whole_transactions(s):
     check_backups(s, living, writers)
 
 
-HAS_NETWORK = enter_own_network()
 main(Scene, keeps_files=True)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """A node that is not fit to serve lets its clients go, and no message between nodes vanishes in silence.
 
 Each case has new nodes. --long adds the cases that watch for a while, or need more nodes.
@@ -6,11 +5,11 @@ Each case has new nodes. --long adds the cases that watch for a while, or need m
 
 import itertools
 import signal
-import sys
 import time
 from contextlib import ExitStack
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks.http2_talk import head, preface
 from cluster.pauses import StrongCluster, Writers
 from cluster.promises import is_down
@@ -19,8 +18,12 @@ from harness.channels import APP, PATH, Client, call, trigger
 from harness.faults import HANG, Faults
 from harness.http1 import Connection, Link, request
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
-from harness.members import PATIENCE_S, Member, enter_own_network, eventually
-from harness.run import binary, case, engine, main, need, same
+from harness.machine import engine, need
+from harness.members import PATIENCE_S, Member, eventually
+from harness.network import has_network
+from harness.node import binary
+
+pytestmark = pytest.mark.usefixtures("network")
 
 ADMIN = granted("admin", needletail="admin")
 #: Longer than any node needs to find itself unfit, and than the linger of a presence.
@@ -36,7 +39,7 @@ class Scene(ExitStack):
         self.home = home
 
     def add(self, member=None, flags=(), environment=()):
-        node = Member(next(self.numbers), [binary(), "--engine", engine(), *flags], self.home, HAS_NETWORK, shards=2)
+        node = Member(next(self.numbers), [binary(), "--engine", engine(), *flags], self.home, has_network(), shards=2)
         self.callback(node.kill)
         node.environment = dict(environment, **APP, JWT_SECRET=SIGNING_KEY)
         return node.start(member).wait_ready()
@@ -145,9 +148,8 @@ def check_turns_clients_away(node, reason):
     node.expect(503, "GET", "/chat/log/log?offset=now&live=long-poll", None, ADMIN)
 
 
-@case
-def a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(s):
-    need(HAS_NETWORK, "network namespaces")
+def test_a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(s):
+    need(has_network(), "network namespaces")
     alone, *others = nodes = s.start()
     alice = granted("alice")
     listeners = Listeners(alone)
@@ -173,9 +175,8 @@ def await_choice(*ends):
     return chosen, next(node for node in ends if node is not chosen)
 
 
-@case
-def one_end_of_a_broken_link_lets_its_clients_go(s):
-    need(HAS_NETWORK, "network namespaces")
+def test_one_end_of_a_broken_link_lets_its_clients_go(s):
+    need(has_network(), "network namespaces")
     one, two, witness = s.start()
     listeners = {node: Listeners(node) for node in (one, two)}
     one.cut([two])
@@ -191,8 +192,8 @@ def one_end_of_a_broken_link_lets_its_clients_go(s):
 
 
 @case(added_by="long")
-def the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_nodes(s):
-    need(HAS_NETWORK, "network namespaces")
+def test_the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_nodes(s):
+    need(has_network(), "network namespaces")
     nodes = s.start()
     leader, follower, witness = StrongCluster(nodes).settle()
     clients = [Client(node).join("presence-room", node.name) for node in (leader, follower, witness)]
@@ -208,8 +209,8 @@ def the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_nodes(s):
 
 
 @case(added_by="long")
-def the_fit_nodes_of_a_spread_cluster_publish_to_every_key_despite_a_broken_link(s):
-    need(HAS_NETWORK, "network namespaces")
+def test_the_fit_nodes_of_a_spread_cluster_publish_to_every_key_despite_a_broken_link(s):
+    need(has_network(), "network namespaces")
     nodes = s.start(5)
     await_spread(nodes)
     nodes[0].cut([nodes[1]])
@@ -227,7 +228,7 @@ def await_spread(nodes):
 
 
 @case(added_by="long")
-def a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(s):
+def test_a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(s):
     faults = Faults(s.home)
     stalled, other, _ = nodes = s.start(first_environment=faults.environment)
     listeners = Listeners(stalled)
@@ -243,8 +244,7 @@ def a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(s):
     Listeners(stalled).check_served_by(other)
 
 
-@case
-def a_wiped_node_serves_only_its_operator(s):
+def test_a_wiped_node_serves_only_its_operator(s):
     wiped, other = s.start(2)
     wiped.wipe()
     other.signal(signal.SIGSTOP)
@@ -278,7 +278,7 @@ def a_wiped_node_serves_only_its_operator(s):
 
 
 @case(added_by="long")
-def a_single_node_serves_again_when_no_cluster_expects_a_member_there(s):
+def test_a_single_node_serves_again_when_no_cluster_expects_a_member_there(s):
     wiped, other = s.start(2)
     wiped.wipe()
     check_turns_clients_away(wiped.start(), "runs alone")
@@ -295,13 +295,13 @@ def check_keeps_its_listeners(node, victims):
 
 
 @case(added_by="long")
-def exactly_half_of_the_nodes_keep_their_listeners(s):
+def test_exactly_half_of_the_nodes_keep_their_listeners(s):
     nodes = s.start(4, ["--replicas", "all"])
     check_keeps_its_listeners(nodes[0], nodes[2:])
 
 
 @case(added_by="long")
-def a_node_with_minority_writes_keeps_its_listeners(s):
+def test_a_node_with_minority_writes_keeps_its_listeners(s):
     nodes = s.start(3, ["--minority-writes"])
     check_keeps_its_listeners(nodes[0], nodes[1:])
 
@@ -309,8 +309,7 @@ def a_node_with_minority_writes_keeps_its_listeners(s):
 # Gaps
 
 
-@case
-def listeners_hear_of_a_lost_last_message(s):
+def test_listeners_hear_of_a_lost_last_message(s):
     sender, receiver = s.start(2)
     listeners = Listeners(receiver)
     listeners.check_served_by(sender)
@@ -326,7 +325,7 @@ def listeners_hear_of_a_lost_last_message(s):
 
 
 @case(added_by="long")
-def listeners_of_a_spread_cluster_hear_of_a_lost_last_message(s):
+def test_listeners_of_a_spread_cluster_hear_of_a_lost_last_message(s):
     nodes = s.start(5)
     await_spread(nodes)
     receiver, *others = nodes
@@ -340,7 +339,7 @@ def listeners_of_a_spread_cluster_hear_of_a_lost_last_message(s):
 
 
 @case(added_by="long")
-def joins_and_clean_restarts_alarm_no_listener(s):
+def test_joins_and_clean_restarts_alarm_no_listener(s):
     first, *others = nodes = s.start(3, ["--replicas", "all"])
     listeners = Listeners(first)
     with Writers([first], lambda node, key: publish(node, key=key) == 202):
@@ -355,5 +354,4 @@ def joins_and_clean_restarts_alarm_no_listener(s):
     assert [node.name for node in [*nodes, new] if "published messages missed" in node.log()] == []
 
 
-HAS_NETWORK = enter_own_network()
 main(Scene, keeps_files=True)

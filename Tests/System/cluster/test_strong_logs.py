@@ -1,20 +1,23 @@
-#!/usr/bin/env python3
 """From three members on, only agreed writes change a log of an ordinary table, whichever way they come."""
 
 import itertools
-import sys
 from contextlib import ExitStack, closing, contextmanager
 
-sys.path[0] += "/.."
+import pytest
+
 from cluster.pauses import Writers
 from cluster.promises import await_minority, log_in, settle
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, enter_own_network, eventually, together
+from harness.machine import engine, need
+from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, together
+from harness.network import has_network
+from harness.node import binary
 from harness.producers import read_entries
 from harness.resp import Refusal
-from harness.run import binary, case, engine, main, need, same
+
+pytestmark = pytest.mark.usefixtures("network")
 
 #: Enough to meet every shard of a node.
 KEYS = "abcdef"
@@ -32,7 +35,7 @@ class Cluster(ExitStack):
         self.nodes = []
 
     def add(self, shards=2):
-        node = Member(next(self.numbers), self.command, self.home, HAS_NETWORK, shards=shards)
+        node = Member(next(self.numbers), self.command, self.home, has_network(), shards=shards)
         self.callback(node.kill)
         node.start(self.nodes[0] if self.nodes else None).wait_ready()
         if not self.nodes:
@@ -79,7 +82,7 @@ class Cluster(ExitStack):
 
     @contextmanager
     def cut_off(self, node):
-        need(HAS_NETWORK, "network namespaces")
+        need(has_network(), "network namespaces")
         others = [other for other in self.nodes if other is not node]
         node.cut(others)
         try:
@@ -126,7 +129,7 @@ def names_the_rule(redis, *words):
 
 
 @case(shared=three_nodes)
-def only_the_databases_of_redis_begin_with_eventual_logs(c):
+def test_only_the_databases_of_redis_begin_with_eventual_logs(c):
     node = c.nodes[0]
     for table, rule in [("default", "eventual"), ("db15", "eventual"), ("db16", "strong"), ("inbox", "strong")]:
         assert node.expect(200, "PUT", "/" + table, {}, c.admin).json["logs"] == rule
@@ -134,7 +137,7 @@ def only_the_databases_of_redis_begin_with_eventual_logs(c):
 
 
 @case(shared=three_nodes)
-def a_retry_on_another_node_gets_the_first_answer(c):
+def test_a_retry_on_another_node_gets_the_first_answer(c):
     for topic in ["inbox/retried", "default/retried"]:
         answers = [c.try_append(node, topic, 1, "k") for node in c.nodes]
         assert [answer.headers.get("idempotent-replayed") for answer in answers] == [None, "true", "true"]
@@ -144,7 +147,7 @@ def a_retry_on_another_node_gets_the_first_answer(c):
 
 
 @case(shared=three_nodes)
-def pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
+def test_pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
     node = c.nodes[2]
     redis = c.redis(node, "ordered")
     steps = [
@@ -187,7 +190,7 @@ def pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
 
 
 @case(shared=three_nodes)
-def refused_appends_to_a_counter_lose_none_of_its_increments(c):
+def test_refused_appends_to_a_counter_lose_none_of_its_increments(c):
     def count(node):
         redis = c.redis(node, "counters")
         return [redis("INCR", "n") for _ in range(100)]
@@ -199,7 +202,7 @@ def refused_appends_to_a_counter_lose_none_of_its_increments(c):
 
 
 @case(shared=three_nodes)
-def what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
+def test_what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
     redis = c.redis(c.nodes[0], "streams")
     assert redis.pipeline(("SET", "plain", 1), ("FLUSHDB",), ("EXISTS", "plain")) == ["OK", "OK", 0]
     assert redis.pipeline(("MULTI",), ("XADD", "s", "1-1", "n", 1), ("EXPIRE", "s", 1000), ("EXEC",))[-1] == ["1-1", 1]
@@ -228,7 +231,7 @@ def what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
 
 
 @case(shared=three_nodes)
-def logs_are_deleted_by_prefix_and_trimmed_by_age(c):
+def test_logs_are_deleted_by_prefix_and_trimmed_by_age(c):
     node = c.nodes[0]
     for key in KEYS:
         c.append(node, f"old/gone-{key}", 1)
@@ -241,7 +244,7 @@ def logs_are_deleted_by_prefix_and_trimmed_by_age(c):
 
 
 @case(shared=three_nodes)
-def an_append_to_a_fork_that_is_being_copied_is_not_lost(c):
+def test_an_append_to_a_fork_that_is_being_copied_is_not_lost(c):
     node = c.nodes[0]
     source = ["x" * 100_000] * 30
     for value in source:
@@ -256,7 +259,7 @@ def an_append_to_a_fork_that_is_being_copied_is_not_lost(c):
 
 
 @case(shared=three_nodes)
-def entries_that_keep_has_dropped_do_not_fill_the_quota(c):
+def test_entries_that_keep_has_dropped_do_not_fill_the_quota(c):
     alice = log_in(c.nodes[0], "alice")
     sizes = range(100_000, 100_060)
     with closing(Connection(c.nodes[0], PATIENCE_S)) as http:
@@ -265,7 +268,7 @@ def entries_that_keep_has_dropped_do_not_fill_the_quota(c):
 
 
 @case(shared=three_nodes)
-def an_append_passes_the_backlog_of_another_user(c):
+def test_an_append_passes_the_backlog_of_another_user(c):
     def is_passed():
         for number in range(count):
             socket.post("append", table="flood", key="k", value="x" * 50_000, keep=1, id=number)
@@ -284,7 +287,7 @@ def an_append_passes_the_backlog_of_another_user(c):
 
 
 @case(shared=three_nodes)
-def an_append_sends_its_entry_and_not_the_head(c):
+def test_an_append_sends_its_entry_and_not_the_head(c):
     def append_to_each(value):
         with closing(Connection(c.nodes[0], PATIENCE_S)) as http:
             http.send(
@@ -305,7 +308,7 @@ def an_append_sends_its_entry_and_not_the_head(c):
 
 
 @case(shared=three_nodes)
-def a_node_that_lacks_the_head_of_a_log_gets_it_with_the_next_append(c):
+def test_a_node_that_lacks_the_head_of_a_log_gets_it_with_the_next_append(c):
     one, two, _ = c.nodes
     c.append(one, "audited/1", 1)
     c.await_entries("audited/1", [1])
@@ -317,7 +320,7 @@ def a_node_that_lacks_the_head_of_a_log_gets_it_with_the_next_append(c):
 
 
 @case(shared=three_nodes)
-def the_rule_changes_under_appends_to_all_nodes(c):
+def test_the_rule_changes_under_appends_to_all_nodes(c):
     with c.appending("changing/log", c.nodes) as writers:
         for rule in ["eventual", "strong"] * 3:
             c.set_rule("changing", rule)
@@ -325,7 +328,7 @@ def the_rule_changes_under_appends_to_all_nodes(c):
 
 
 @case(shared=three_nodes)
-def a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
+def test_a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
     one, _, alone = c.nodes
     redis = c.redis(alone, "inbox")
     for key in KEYS:
@@ -369,8 +372,7 @@ def a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
     c.await_entries("inbox/contested", [1, 3])
 
 
-@case
-def a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
+def test_a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
     with Cluster(home, "--eviction", "lru", "--max-memory", "32MiB") as c:
         nodes = [c.add(), c.add()]
         c.settle()
@@ -391,14 +393,14 @@ def a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
 
 
 @case(added_by="long")
-def a_node_is_replaced_under_appends(home):
+def test_a_node_is_replaced_under_appends(home):
     with three_nodes(home) as c, c.appending("inbox/replaced", c.nodes[:2]):
         c.nodes[2].wipe()
         c.nodes[2].start(c.nodes[0]).wait_ready()
 
 
 @case(added_by="long")
-def logs_and_their_idempotency_keys_move_with_their_groups(home):
+def test_logs_and_their_idempotency_keys_move_with_their_groups(home):
     with three_nodes(home) as c, ExitStack() as stack:
         first = [c.try_append(c.nodes[0], f"inbox/{log}", 1, "k").json for log in range(40)]
         for key in KEYS:
@@ -418,5 +420,4 @@ def logs_and_their_idempotency_keys_move_with_their_groups(home):
             ]
 
 
-HAS_NETWORK = enter_own_network()
 main(keeps_files=True)

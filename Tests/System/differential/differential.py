@@ -8,13 +8,9 @@ Beside Redis 7.4 or later only what 7.0 lacks is compared. Beside 7.0 it fails i
 import random
 import time
 
-import more
-import searches
-import streams
-
+from differential import more, searches, streams
+from differential.scripts import SCRIPTS
 from harness.resp import Redis
-from harness.run import same
-from scripts import SCRIPTS
 
 KEYS = [b"a", b"b", b"c", b"list", b"l2", b"num", b"f", b"{t}x", b"{t}y", b"gone"]
 HASHES, SETS, RANKINGS = [b"h1", b"h2"], [b"s1", b"s2", b"s3"], [b"z1", b"z2", b"z3"]

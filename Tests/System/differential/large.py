@@ -8,8 +8,7 @@ import itertools
 import json
 import random
 
-from differential import Connection, is_alike
-
+from differential.differential import Connection, is_alike
 
 #: From 500 members on, most commands of `long_command` run in slices.
 SIZES = [500, 1000, 2000]

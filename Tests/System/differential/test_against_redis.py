@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Sends the same random commands to redis-server and to a node, and compares every reply.
 
 With a redis-server 7.4 first in PATH it compares HEXPIRE and its like.
@@ -6,15 +5,13 @@ With a redis-server 7.4 first in PATH it compares HEXPIRE and its like.
 
 import os
 import shutil
-import sys
 from contextlib import contextmanager
 
-sys.path.append(sys.path[0] + "/..")
-import large
-from differential import compare
+from differential import large
+from differential.differential import compare
 from harness import SEED
-from harness.node import Node, RedisServer
-from harness.run import binary, case, main, need, option, options
+from harness.machine import need
+from harness.node import Node, RedisServer, binary
 
 
 @contextmanager
@@ -27,20 +24,17 @@ def both_servers(home, shards):
         yield [redis.wait_ready(), node.wait_ready()]
 
 
-@case
-def every_reply_is_that_of_redis_server(home):
+def test_every_reply_is_that_of_redis_server(home):
     with both_servers(home, options.shards) as servers:
         compare(servers, options.commands, options.seed)
 
 
-@case
-def transactions_on_large_collections_keep_their_order_on_one_shard(home):
+def test_transactions_on_large_collections_keep_their_order_on_one_shard(home):
     with both_servers(home, 1) as servers:
         large.compare(servers, options.rounds, options.seed)
 
 
-@case
-def transactions_on_large_collections_keep_their_order_on_three_shards(home):
+def test_transactions_on_large_collections_keep_their_order_on_three_shards(home):
     with both_servers(home, 3) as servers:
         large.compare(servers, options.rounds, options.seed)
 
@@ -54,4 +48,3 @@ option(
 )
 option("--shards", type=int, default=2)
 option("--seed", type=int, default=SEED)
-main()

@@ -12,7 +12,7 @@ import threading
 import time
 import uuid
 
-from place import Place
+from documentation.place import Place
 
 #: What changes the machine, or needs one that is not here.
 ELSEWHERE = re.compile(

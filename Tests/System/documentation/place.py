@@ -10,9 +10,8 @@ import time
 from contextlib import closing
 
 from harness import until
-from harness.node import Server
+from harness.node import Server, binary
 from harness.postgres import Postgres, Session
-from harness.run import binary
 
 PORT = 6660
 ADDRESS = f"127.0.0.1:{PORT}"

@@ -6,7 +6,7 @@ import re
 import signal
 import subprocess
 
-from place import ADDRESS, ADMIN, Place
+from documentation.place import ADDRESS, ADMIN, Place
 
 #: What can't be asked by itself.
 ELSEWHERE = {

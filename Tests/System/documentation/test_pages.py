@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs what the documentation says, as its reader would. Words name the pages.
 
 Each page gets a folder and a node of its own on 127.0.0.1:6660, in a network of its own where root runs
@@ -21,12 +20,10 @@ import subprocess
 import sys
 from functools import partial
 
-sys.path += [sys.path[0] + "/..", sys.path[0] + "/../clients"]
-import pages
-import reference
-from harness import TOP
 from harness.packages import installing
-from harness.run import Case, Skipped, main, options
+
+from documentation import pages, reference
+from harness import TOP
 
 
 def play(name):

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Sends what docs/reference/openapi.json allows, and what it does not, to a node.
 
 Schemathesis makes the requests and holds every answer to the description. It is installed into .build/clients
@@ -11,16 +10,13 @@ import shlex
 import subprocess
 import sys
 
-sys.path.append(sys.path[0] + "/..")
+from documentation.place import ADDRESS, ADMIN, Place
 from harness import TOP
-from harness.run import case, main, option, options, same
-from place import ADDRESS, ADMIN, Place
 
 PROGRAM = TOP + "/.build/clients/bin/schemathesis"
 
 
-@case
-def every_answer_is_as_described():
+def test_every_answer_is_as_described():
     place = Place(TOP, {**ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000"})
     try:
         token = place.node.ask("POST", "/auth/admin", {"secret": ADMIN["ADMIN_PASSWORD"]}).json["token"]
@@ -64,4 +60,3 @@ if os.geteuid() == 0 and "IN_OWN_NETWORK" not in os.environ and "--list" not in 
     )
 option("--seconds", default="60")
 option("--more", default="", help="options of Schemathesis")
-main()

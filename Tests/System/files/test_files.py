@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Files over HTTP, their limits, crashes, backups, and three nodes.
 
 --cluster runs the tests of three nodes instead.
@@ -13,20 +12,20 @@ import shutil
 import socket
 import statistics
 import subprocess
-import sys
 import threading
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks import http2_talk
 from harness import MEASURING, SEED, until
 from harness.http1 import Connection, Link, request
 from harness.listeners import Stream
+from harness.machine import engine
 from harness.members import ADMIN, Member, eventually
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import Skipped, binary, case, engine, main, option, options, same
 from harness.small_disk import Mount
 
 MIB = 1 << 20
@@ -137,8 +136,7 @@ def curl(*words):
     return subprocess.run(["curl", "-sS", "--fail", *words], check=True, stdout=subprocess.PIPE).stdout
 
 
-@case
-def a_file_comes_back_as_it_was_sent_and_listeners_hear_its_record(home):
+def test_a_file_comes_back_as_it_was_sent_and_listeners_hear_its_record(home):
     for io in ["auto", "epoll"]:
         with start(home, "--io", io, name=io) as (node, alice):
             events = alice.listen()
@@ -158,8 +156,7 @@ def a_file_comes_back_as_it_was_sent_and_listeners_hear_its_record(home):
             assert alice.get("pics/k%C3%A4t%22.JPG") == BYTES
 
 
-@case
-def curl_uploads_and_downloads_over_every_protocol(home):
+def test_curl_uploads_and_downloads_over_every_protocol(home):
     subprocess.run([binary(), "cert"], cwd=home, check=True, capture_output=True)
     with open(f"{home}/big.bin", "wb") as file:
         file.write(BYTES)
@@ -185,8 +182,7 @@ def curl_uploads_and_downloads_over_every_protocol(home):
                 assert (version, alice.get("piped") == BYTES[: 9 * MIB]) == (version, True)
 
 
-@case
-def requests_on_one_connection_are_answered_in_order(home):
+def test_requests_on_one_connection_are_answered_in_order(home):
     with start(home) as (node, alice), closing(Connection(node)) as http:
         writes = b"".join(request("PUT", f"/t/key/{n}", {"value": n}, alice.token) for n in range(8))
         text = writes + b"".join(
@@ -206,8 +202,7 @@ def requests_on_one_connection_are_answered_in_order(home):
         assert [answers[9].body == BYTES[:300_000], answers[12].body] == [True, b"short"]
 
 
-@case
-def ranges_preconditions_and_expiry_work_as_http_says(home):
+def test_ranges_preconditions_and_expiry_work_as_http_says(home):
     with start(home) as (node, alice):
         tag = alice.put(201, "digits", b"0123456789", "If-None-Match: *").headers["etag"]
         for wanted, body in [("2-4", b"234"), ("7-", b"789"), ("-2", b"89"), ("8-99", b"89"), ("-99", b"0123456789")]:
@@ -238,8 +233,7 @@ def ranges_preconditions_and_expiry_work_as_http_says(home):
         alice.ask(404, "GET", "digits")
 
 
-@case
-def an_uploaded_page_cannot_run_script_in_the_consoles_origin(home):
+def test_an_uploaded_page_cannot_run_script_in_the_consoles_origin(home):
     with start(home) as (node, alice):
         for name in ["page.html", "picture.svg"]:
             alice.put(201, name, b"<script>alert(1)</script>")
@@ -252,8 +246,7 @@ def an_uploaded_page_cannot_run_script_in_the_consoles_origin(home):
         assert node.ask("GET", f"/file/alice/page.html?access_token={alice.token}").status == 200
 
 
-@case
-def a_folder_is_listed_in_pages_and_each_name_once(home):
+def test_a_folder_is_listed_in_pages_and_each_name_once(home):
     with start(home, "--fsync", "no", shards=3) as (node, alice), closing(Connection(node)) as http:
         assert alice.names("") == []
         files = [f"f{n:03}" for n in range(500)]
@@ -280,8 +273,7 @@ def a_folder_is_listed_in_pages_and_each_name_once(home):
         alice.ask(404, "GET", "made/")
 
 
-@case
-def a_path_cannot_leave_its_folder(home):
+def test_a_path_cannot_leave_its_folder(home):
     with start(home) as (node, alice):
         for path in [
             "../bob/x",
@@ -305,8 +297,7 @@ def a_path_cannot_leave_its_folder(home):
         assert User(node, "admin").names("/file/") == []
 
 
-@case
-def another_users_folder_opens_only_by_a_token_or_a_rule(home):
+def test_another_users_folder_opens_only_by_a_token_or_a_rule(home):
     with start(home) as (node, alice):
         admin, other = User(node, "admin"), User(node, "alice2")
         alice.put(201, "pics/hers", b"secret")
@@ -338,8 +329,7 @@ def another_users_folder_opens_only_by_a_token_or_a_rule(home):
         admin.ask(409, "PUT", "/files", body={"write": "authenticated"})
 
 
-@case
-def a_key_that_only_writes_gets_no_checksum_of_what_was_there(home):
+def test_a_key_that_only_writes_gets_no_checksum_of_what_was_there(home):
     with start(home) as (node, alice):
         key = alice.ask(201, "POST", "/apikeys", body={"name": "camera", "read": [], "write": ["files/alice/*"]})
         camera = User(node, "alice", key.json["key"])
@@ -348,8 +338,7 @@ def a_key_that_only_writes_gets_no_checksum_of_what_was_there(home):
         assert alice.ask(200, "GET", "").json["entries"][0]["sha256"] == hashlib.sha256(b"1x").hexdigest()
 
 
-@case
-def a_node_does_not_start_on_files_without_their_journal(home):
+def test_a_node_does_not_start_on_files_without_their_journal(home):
     with start(home) as (node, alice):
         alice.put(201, "one", b"1")
     os.mkdir(f"{home}/other")
@@ -360,16 +349,14 @@ def a_node_does_not_start_on_files_without_their_journal(home):
     assert (ended.returncode, "no journal" in ended.stderr, len(os.listdir(f"{home}/other/files"))) == (1, True, 1)
 
 
-@case
-def uploads_go_on_after_i_have_removed_the_folder_of_broken_ones(home):
+def test_uploads_go_on_after_i_have_removed_the_folder_of_broken_ones(home):
     with start(home) as (node, alice):
         alice.put(201, "one", b"1")
         shutil.rmtree(f"{node.directory}/uploads")
         alice.put(201, "two", b"2")
 
 
-@case
-def users_whose_long_names_begin_alike_do_not_share_a_folder(home):
+def test_users_whose_long_names_begin_alike_do_not_share_a_folder(home):
     with start(home) as (node, _):
 
         def user(sub):
@@ -384,8 +371,7 @@ def users_whose_long_names_begin_alike_do_not_share_a_folder(home):
         two.ask(403, "GET", "hers")
 
 
-@case
-def no_other_way_writes_a_record_that_names_somebodys_bytes(home):
+def test_no_other_way_writes_a_record_that_names_somebodys_bytes(home):
     with start(home) as (node, alice), closing(Redis(node)) as redis:
         bob, admin = User(node, "bob"), User(node, "admin")
         record = alice.put(201, "hers", b"secret").json
@@ -431,8 +417,7 @@ def put_in_chunks(user, path, body):
         return http.read().status
 
 
-@case
-def an_upload_over_a_limit_leaves_nothing_behind(home):
+def test_an_upload_over_a_limit_leaves_nothing_behind(home):
     with start(home, "--max-file", "1MB", "--file-quota", "1536KB") as (node, alice):
         alice.put(507, "big", BYTES[: MIB + 1])
         assert put_in_chunks(alice, "big", BYTES[: MIB + 1]) == 507
@@ -458,8 +443,7 @@ def an_upload_over_a_limit_leaves_nothing_behind(home):
             User(node, "admin").put(201, name, BYTES[:MIB])
 
 
-@case
-def after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(home):
+def test_after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(home):
     with start(home) as (node, alice), ExitStack() as links:
         alice.put(201, "film", b"old")
         for name in ["film", "stale"]:
@@ -483,12 +467,11 @@ def after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(home):
         )
 
 
-@case
-def a_full_disk_stops_uploads_before_the_journal(home):
+def test_a_full_disk_stops_uploads_before_the_journal(home):
     try:
         disk = Mount(home, "tmpfs", 256)
     except (OSError, subprocess.CalledProcessError):
-        raise Skipped("it needs the right to mount") from None
+        pytest.skip("it needs the right to mount")
     try:
         with start(disk.path, shards=1) as (node, alice):
             alice.put(201, "film", b"old")
@@ -505,12 +488,11 @@ def a_full_disk_stops_uploads_before_the_journal(home):
         disk.unmount()
 
 
-@case
-def a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(home):
+def test_a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(home):
     try:
         disk = Mount(home, "tmpfs", 256)
     except (OSError, subprocess.CalledProcessError):
-        raise Skipped("it needs the right to mount") from None
+        pytest.skip("it needs the right to mount")
 
     def fill(user):
         return next(count for count in range(99) if put_in_chunks(user, str(count), BYTES[:MIB]) == 507)
@@ -537,8 +519,7 @@ def a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(home)
         disk.unmount()
 
 
-@case
-def a_user_who_replaces_a_file_again_and_again_waits_for_the_old_ones_to_go(home):
+def test_a_user_who_replaces_a_file_again_and_again_waits_for_the_old_ones_to_go(home):
     with start(home, "--file-quota", "64KiB") as (node, alice):
         for _ in range(7):
             alice.put(201, "film", BYTES[:60_000])
@@ -546,7 +527,7 @@ def a_user_who_replaces_a_file_again_and_again_waits_for_the_old_ones_to_go(home
 
 
 @case(mode="cluster")
-def uploads_that_began_together_do_not_fill_the_disk_with_replaced_files(home):
+def test_uploads_that_began_together_do_not_fill_the_disk_with_replaced_files(home):
     with members(home, "--file-quota", "64KiB") as (nodes, alice), ExitStack() as stack:
         links = [stack.enter_context(closing(alice.begin("film", 60_000, "Expect: 100-continue"))) for _ in range(9)]
         assert {http.read().status for http in links} == {100}
@@ -557,12 +538,11 @@ def uploads_that_began_together_do_not_fill_the_disk_with_replaced_files(home):
         User(nodes[0], "bob").put(201, "film", BYTES[:60_000])
 
 
-@case
-def empty_files_do_not_take_the_last_inodes_of_my_disk(home):
+def test_empty_files_do_not_take_the_last_inodes_of_my_disk(home):
     try:
         disk = Mount(home, "tmpfs", 256)
     except (OSError, subprocess.CalledProcessError):
-        raise Skipped("it needs the right to mount") from None
+        pytest.skip("it needs the right to mount")
     try:
         subprocess.run(["mount", "-o", "remount,nr_inodes=100", disk.path], check=True)
         with start(disk.path, shards=1) as (node, alice):
@@ -572,8 +552,7 @@ def empty_files_do_not_take_the_last_inodes_of_my_disk(home):
         disk.unmount()
 
 
-@case
-def slow_clients_hold_little_memory_and_a_reader_keeps_its_version(home):
+def test_slow_clients_hold_little_memory_and_a_reader_keeps_its_version(home):
     with start(home) as (node, alice), ExitStack() as links:
         idle = metrics(node)["client_memory"]["used_bytes"]
         with closing(alice.begin("drip", MIB, "Expect: 100-continue")) as http:
@@ -625,8 +604,7 @@ def client_bytes(node):
     return metrics(node)["client_memory"]["used_bytes"]
 
 
-@case
-def one_users_stalled_transfers_leave_memory_for_the_others_and_give_it_back(home):
+def test_one_users_stalled_transfers_leave_memory_for_the_others_and_give_it_back(home):
     with start(home, "--client-memory", "4MiB", "--max-value", "64KiB") as (node, alice):
         bob, idle = User(node, "bob"), client_bytes(node)
         alice.put(201, "short", BYTES[:60_000])
@@ -644,8 +622,7 @@ def one_users_stalled_transfers_leave_memory_for_the_others_and_give_it_back(hom
             until(lambda: client_bytes(node) == idle, "ended transfers hold memory")
 
 
-@case
-def slow_downloads_of_replaced_files_do_not_fill_the_disk_or_stop_my_uploads(home):
+def test_slow_downloads_of_replaced_files_do_not_fill_the_disk_or_stop_my_uploads(home):
     with start(home, "--file-quota", "1MiB") as (node, alice), closing(Streams(alice)) as streams:
         for _ in range(6):
             alice.put(201, "film", BYTES[:MIB])
@@ -655,8 +632,7 @@ def slow_downloads_of_replaced_files_do_not_fill_the_disk_or_stop_my_uploads(hom
         until(lambda: stored(node) == [MIB], "old versions stay on the disk", seconds=25)
 
 
-@case
-def a_download_ends_with_its_login_unless_the_file_is_public(home):
+def test_a_download_ends_with_its_login_unless_the_file_is_public(home):
     def is_whole_after(token, end):
         with closing(Connection(node)) as http:
             http.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
@@ -691,8 +667,7 @@ def a_download_ends_with_its_login_unless_the_file_is_public(home):
         assert is_whole_after(None, lambda: admin.ask(200, "PUT", "/files", body={"read": "owner"})) is False
 
 
-@case
-def a_client_that_sends_a_long_body_before_it_reads_gets_its_refusal(home):
+def test_a_client_that_sends_a_long_body_before_it_reads_gets_its_refusal(home):
     with start(home, "--max-file", "1MB") as (node, alice):
         for path, status in ("/t/key/k", 413), ("film", 507):
             with closing(alice.begin(path, len(BYTES))) as http:
@@ -704,8 +679,7 @@ def a_client_that_sends_a_long_body_before_it_reads_gets_its_refusal(home):
             raise AssertionError("the node reads a refused body without an end")
 
 
-@case
-def files_are_not_evicted(home):
+def test_files_are_not_evicted(home):
     with start(home, "--eviction", "lru", "--max-memory", "16MB", shards=1) as (node, alice):
         alice.put(201, "kept", b"x")
         restart(node)
@@ -716,8 +690,7 @@ def files_are_not_evicted(home):
         assert [metrics(node)["memory"]["records_evicted"] > 0, alice.get("kept")] == [True, b"x"]
 
 
-@case
-def a_backup_has_the_bytes(home):
+def test_a_backup_has_the_bytes(home):
     def run(*words):
         subprocess.run([binary(), *words], check=True, capture_output=True, env={"ADMIN_PASSWORD": ADMIN})
 
@@ -772,8 +745,10 @@ def delays_ms(alice, other, count):
         assert alice.at(other).get(f"pics/{number}") == body
 
 
-@case(mode="cluster", measures="too")
-def a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
+@pytest.mark.gate
+@pytest.mark.measure
+@case(mode="cluster")
+def test_a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
     with members(home) as ((first, second, third), alice):
         alice.put(201, "before-the-join", BYTES[: 3 * MIB])
         third.start(first).wait_ready()
@@ -798,7 +773,7 @@ def a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
 
 
 @case(mode="cluster")
-def damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
+def test_damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
     with members(home) as ((first, second, third), alice):
         name = alice.put(201, "film", BYTES[:MIB]).json["id"]
         wait_for_bytes(second, MIB)
@@ -816,7 +791,7 @@ def damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
 
 
 @case(mode="cluster")
-def a_strong_table_of_files_and_preconditions_work_on_any_node(home):
+def test_a_strong_table_of_files_and_preconditions_work_on_any_node(home):
     with members(home) as ((first, second, third), alice):
         third.start(first).wait_ready()
         for consistency in ["eventual", "strong"]:
@@ -833,7 +808,7 @@ def a_strong_table_of_files_and_preconditions_work_on_any_node(home):
 
 
 @case(mode="measure")
-def measure(home):
+def test_measure(home):
     with open(f"{home}/big", "wb") as file:
         for _ in range(options.measure):
             file.write(BYTES[:MIB])
@@ -865,4 +840,3 @@ def measure(home):
 
 
 option("--measure", type=int, metavar="MIB")
-main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """FTP and FTPS with ftplib, curl and hostile clients. NEEDLETAIL_IO chooses the I/O backend."""
 
 import ftplib
@@ -10,19 +9,18 @@ import socket
 import ssl
 import struct
 import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import MEASURING, SEED, TIMEOUT_S, until
 from harness.ftp import OPTIONS, connect, fetch, make_certificate, port_of, store
 from harness.http1 import Connection
 from harness.listeners import Stream
-from harness.node import Node
+from harness.node import Node, binary
 from harness.ports import free_port, free_ports
-from harness.run import Skipped, binary, case, main, option, options, same
 
 SECRET = "open sesame"
 #: Longer than every buffer on the way, and no multiple of their sizes.
@@ -122,8 +120,7 @@ def uploading(client, name, content):
 # What clients do
 
 
-@case
-def ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_passive_and_active(home):
+def test_ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_passive_and_active(home):
     with Site(home) as node:
         for is_secure, is_passive in (False, True), (True, True), (False, False), (True, False):
             with node.client(is_secure) as client:
@@ -168,8 +165,7 @@ def ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_passive_
         )
 
 
-@case
-def curl_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls(home):
+def test_curl_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls(home):
     with Site(home) as node:
         # In active mode, curl 7.88 forgets the TLS of its data connection. ftplib tests that way.
         for way in [], ["--ssl-reqd"], ["--ssl-reqd", "--tls-max", "1.2", "--disable-epsv"], ["-P", "-"]:
@@ -184,8 +180,7 @@ def curl_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls(home):
             assert node.curl("", *way, "-Q", "DELE in/b.bin", "-Q", "RMD in") == b""
 
 
-@case
-def a_subscriber_hears_of_an_upload_and_downloads_it_over_http(home):
+def test_a_subscriber_hears_of_an_upload_and_downloads_it_over_http(home):
     with (
         Site(home) as node,
         node.client() as client,
@@ -202,8 +197,7 @@ def a_subscriber_hears_of_an_upload_and_downloads_it_over_http(home):
         assert node.ask("GET", "/file/alice/cat.jpg", None, node.alice).body == CONTENT
 
 
-@case
-def commands_that_are_sent_at_once_are_answered_in_order(home):
+def test_commands_that_are_sent_at_once_are_answered_in_order(home):
     with Site(home) as node, socket.create_connection(("127.0.0.1", port_of(node))) as link:
         link.sendall(
             f"PWD\r\nUSER alice\r\nPASS {SECRET}\r\nMKD a\r\nCWD a\r\nRNTO b\r\nLIST\r\nSITE x\r\nQUIT\r\n".encode()
@@ -223,8 +217,9 @@ def commands_that_are_sent_at_once_are_answered_in_order(home):
         ]
 
 
-@case(measures="too")
-def a_large_folder_is_listed_while_other_requests_are_answered(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_large_folder_is_listed_while_other_requests_are_answered(home):
     names = [f"folder-{number:06}" for number in range(options.names)]
     with Site(home, "--idle-timeout", "10m") as node, node.client() as client, closing(Connection(node)) as http:
 
@@ -259,8 +254,7 @@ def a_large_folder_is_listed_while_other_requests_are_answered(home):
 # Transfers that break off
 
 
-@case
-def after_kill_9_during_an_upload_the_old_file_is_whole_and_the_upload_resumes(home):
+def test_after_kill_9_during_an_upload_the_old_file_is_whole_and_the_upload_resumes(home):
     content = CONTENT * 12
     with Site(home) as node:
         with closing(node.client()) as client:
@@ -278,8 +272,7 @@ def after_kill_9_during_an_upload_the_old_file_is_whole_and_the_upload_resumes(h
             assert fetch(client, "video") == content
 
 
-@case
-def an_upload_that_breaks_off_changes_no_file_and_resumes(home):
+def test_an_upload_that_breaks_off_changes_no_file_and_resumes(home):
     def by_reset(client, data):
         reset(data)
         assert code(client.getresp) == 426
@@ -309,8 +302,7 @@ def an_upload_that_breaks_off_changes_no_file_and_resumes(home):
             assert fetch(other, "a") == CONTENT * 7
 
 
-@case
-def an_attempt_that_hung_does_not_spoil_the_file_that_i_sent_again(home):
+def test_an_attempt_that_hung_does_not_spoil_the_file_that_i_sent_again(home):
     with Site(home) as node, node.client() as again:
         with closing(node.client()) as first, uploading(first, "log", b"hung"):
             store(again, "log", b"sent again")
@@ -320,8 +312,7 @@ def an_attempt_that_hung_does_not_spoil_the_file_that_i_sent_again(home):
         assert fetch(again, "log") == b"sent again, and more"
 
 
-@case
-def an_upload_that_broke_off_neither_cuts_my_download_short_nor_spoils_a_renamed_file(home):
+def test_an_upload_that_broke_off_neither_cuts_my_download_short_nor_spoils_a_renamed_file(home):
     with Site(home) as node, node.client() as client:
         store(client, "log", b"the old file")
         with uploading(client, "log", b"hung"):
@@ -334,8 +325,7 @@ def an_upload_that_broke_off_neither_cuts_my_download_short_nor_spoils_a_renamed
         assert fetch(client, "log") == b"sent again, and more"
 
 
-@case
-def deleting_a_file_while_i_replace_it_does_not_widen_my_quota(home):
+def test_deleting_a_file_while_i_replace_it_does_not_widen_my_quota(home):
     with Site(home, "--file-quota", "1MiB") as node, node.client() as client, node.client() as other:
         store(client, "a", CONTENT[:900_000])
         with suppress(ConnectionError), uploading(client, "a", b"") as data:
@@ -344,8 +334,7 @@ def deleting_a_file_while_i_replace_it_does_not_widen_my_quota(home):
         assert code(client.getresp) == 552
 
 
-@case
-def abor_ends_a_download_and_the_session_goes_on(home):
+def test_abor_ends_a_download_and_the_session_goes_on(home):
     with Site(home) as node, node.client() as client:
         store(client, "a", CONTENT * 8)
         with client.transfercmd("RETR a") as data:
@@ -360,8 +349,7 @@ def abor_ends_a_download_and_the_session_goes_on(home):
         assert client.nlst() == ["a"]
 
 
-@case
-def a_file_over_the_limit_gets_552_and_leaves_nothing(home):
+def test_a_file_over_the_limit_gets_552_and_leaves_nothing(home):
     with Site(home, "--max-file", "1MiB") as node, node.client() as client:
         with suppress(ConnectionError), uploading(client, "a", CONTENT):
             pass
@@ -369,8 +357,7 @@ def a_file_over_the_limit_gets_552_and_leaves_nothing(home):
         says(client, ("SIZE a", 550))
 
 
-@case
-def a_drain_lets_an_upload_finish_and_sends_idle_clients_away(home):
+def test_a_drain_lets_an_upload_finish_and_sends_idle_clients_away(home):
     with Site(home) as node, closing(node.client()) as client, closing(node.client()) as idle:
         with uploading(client, "a", CONTENT[:1000]) as data:
             node.process.terminate()
@@ -387,8 +374,7 @@ def a_drain_lets_an_upload_finish_and_sends_idle_clients_away(home):
 # Logins
 
 
-@case
-def api_keys_and_tokens_log_in_with_their_rights_and_nobody_else_does(home):
+def test_api_keys_and_tokens_log_in_with_their_rights_and_nobody_else_does(home):
     with Site(home) as node:
 
         def key(**rights):
@@ -412,8 +398,7 @@ def api_keys_and_tokens_log_in_with_their_rights_and_nobody_else_does(home):
             assert rest_of(stranger.sock) == b""
 
 
-@case
-def a_session_ends_with_its_credential_even_during_an_upload(home):
+def test_a_session_ends_with_its_credential_even_during_an_upload(home):
     with Site(home) as node:
         admin = node.token("admin")
         key = node.ask("POST", "/apikeys", {"name": "camera"}, node.alice).json
@@ -432,8 +417,7 @@ def a_session_ends_with_its_credential_even_during_an_upload(home):
         assert node.ask("GET", "/file/alice/a", None, admin).status == 404
 
 
-@case
-def the_admin_sees_a_session_and_ends_it(home):
+def test_the_admin_sees_a_session_and_ends_it(home):
     with Site(home) as node, closing(node.client()) as client, uploading(client, "a", b"part") as data:
         admin = node.token("admin")
 
@@ -447,8 +431,7 @@ def the_admin_sees_a_session_and_ends_it(home):
         assert (rest_of(client.sock), rest_of(data)) == (b"", b"")
 
 
-@case
-def a_flood_of_logins_is_throttled_and_others_still_get_in(home):
+def test_a_flood_of_logins_is_throttled_and_others_still_get_in(home):
     with Site(home) as node:
         node.token("bob")
 
@@ -463,8 +446,7 @@ def a_flood_of_logins_is_throttled_and_others_still_get_in(home):
         node.client().quit()
 
 
-@case
-def with_tls_only_neither_passwords_nor_files_travel_in_the_clear(home):
+def test_with_tls_only_neither_passwords_nor_files_travel_in_the_clear(home):
     with Site(home, "--tls-only") as node:
         with closing(connect(node)) as plain:
             says(plain, ("USER admin", 530), ("PASS " + SECRET, 530), ("PROT P", 503))
@@ -479,8 +461,7 @@ def with_tls_only_neither_passwords_nor_files_travel_in_the_clear(home):
 # Hostile clients
 
 
-@case
-def no_path_leads_out_of_the_files_or_into_the_folder_of_another_user(home):
+def test_no_path_leads_out_of_the_files_or_into_the_folder_of_another_user(home):
     with Site(home) as node, node.client() as client:
         node.token("bob")
         with node.client(user="bob") as bob:
@@ -515,8 +496,7 @@ def no_path_leads_out_of_the_files_or_into_the_folder_of_another_user(home):
             assert (bob.nlst(), fetch(bob, "diary")) == (["diary"], b"private")
 
 
-@case
-def port_connects_to_nobody_but_the_client(home):
+def test_port_connects_to_nobody_but_the_client(home):
     with Site(home) as node, node.client() as client, socket.create_server(STRANGER) as victim:
         port = victim.getsockname()[1]
         for command in (
@@ -534,8 +514,7 @@ def port_connects_to_nobody_but_the_client(home):
         says(client, ("EPSV ALL", 200), ("PORT 127,0,0,1,200,0", 503), ("PASV", 503))
 
 
-@case
-def a_stranger_on_a_passive_port_gets_nothing_and_the_client_gets_its_file(home):
+def test_a_stranger_on_a_passive_port_gets_nothing_and_the_client_gets_its_file(home):
     port = free_port()
     with Site(home, "--ftp-passive", f"{port}-{port}", "--ftp-address", "192.0.2.7") as node, node.client() as client:
         store(client, "a", b"private")
@@ -551,8 +530,7 @@ def a_stranger_on_a_passive_port_gets_nothing_and_the_client_gets_its_file(home)
         assert node.metric("ftp_strangers") == 20
 
 
-@case
-def commands_before_the_tls_handshake_are_never_carried_out(home):
+def test_commands_before_the_tls_handshake_are_never_carried_out(home):
     with Site(home) as node:
         injected = f"USER alice\r\nPASS {SECRET}\r\nMKD injected\r\n".encode()
         with closing(connect(node)) as client:
@@ -570,8 +548,7 @@ def commands_before_the_tls_handshake_are_never_carried_out(home):
             assert client.nlst() == []
 
 
-@case
-def a_browser_that_is_sent_to_the_port_gets_nowhere(home):
+def test_a_browser_that_is_sent_to_the_port_gets_nowhere(home):
     with Site(home) as node:
         for opening in b"POST / HTTP/1.1\r\n\r\nUSER alice\r\n", b"a" * 20_000:
             with closing(connect(node)) as client:
@@ -585,8 +562,7 @@ def a_browser_that_is_sent_to_the_port_gets_nowhere(home):
             assert node.client(True) is None
 
 
-@case
-def slow_clients_are_sent_away(home):
+def test_slow_clients_are_sent_away(home):
     limits = ["--header-timeout", "150s", "--body-timeout", "200s", "--idle-timeout", "300s"]
     with Site(home, "--test-routes", *limits) as node, ThreadPoolExecutor(6) as pool:
         never_logs_in, never_shakes_hands = connect(node), connect(node)
@@ -616,8 +592,7 @@ def slow_clients_are_sent_away(home):
         assert [future.result() for future in codes] == [421, 421, 425, 426]
 
 
-@case
-def clients_that_do_not_read_hold_little_memory(home):
+def test_clients_that_do_not_read_hold_little_memory(home):
     def resident():
         with open(f"/proc/{node.process.pid}/status") as status:
             return int(re.search(r"RssAnon:\s+(\d+)", status.read())[1]) << 10
@@ -636,8 +611,7 @@ def clients_that_do_not_read_hold_little_memory(home):
         assert (rest_of(links[0]) == CONTENT * 20, code(readers[0].getresp)) == (True, 226)
 
 
-@case
-def one_user_cannot_take_all_passive_ports(home):
+def test_one_user_cannot_take_all_passive_ports(home):
     ports = free_ports(20)
     with Site(home, "--ftp-passive", f"{ports[0]}-{ports[-1]}") as node, ExitStack() as stack:
         clients = [stack.enter_context(closing(node.client(user="key", secret=node.alice))) for _ in range(20)]
@@ -648,8 +622,7 @@ def one_user_cannot_take_all_passive_ports(home):
         until(lambda: code(clients[-1].sendcmd, "EPSV") == 229, "a closed session keeps its port")
 
 
-@case
-def transfers_that_never_begin_use_only_their_users_share_of_memory(home):
+def test_transfers_that_never_begin_use_only_their_users_share_of_memory(home):
     with (
         Site(home, "--client-memory", "4MiB", "--max-value", "64KiB") as node,
         node.client(user="key", secret=node.token("bob")) as bob,
@@ -672,15 +645,13 @@ def transfers_that_never_begin_use_only_their_users_share_of_memory(home):
             )
 
 
-@case
-def ncftpls_lists_with_the_options_of_ls(home):
+def test_ncftpls_lists_with_the_options_of_ls(home):
     with Site(home) as node, node.client() as client:
         store(client, "a", b"x")
         assert client.nlst("-CF") == ["a"]
 
 
-@case
-def a_camera_that_changes_to_the_root_uploads_into_its_own_folder(home):
+def test_a_camera_that_changes_to_the_root_uploads_into_its_own_folder(home):
     with Site(home) as node, node.client() as client:
         client.cwd("/")
         store(client, "a.part", b"one")
@@ -693,19 +664,17 @@ def a_camera_that_changes_to_the_root_uploads_into_its_own_folder(home):
             assert admin.nlst("/alice") == ["a.jpg", "monday"]
 
 
-@case
-def over_max_connections_a_client_gets_421(home):
+def test_over_max_connections_a_client_gets_421(home):
     with Site(home, "--max-connections", "4") as node:
         clients = [ftplib.FTP() for _ in range(5)]
         assert [code(client.connect, "127.0.0.1", port_of(node), TIMEOUT_S) for client in clients][-1] == 421
 
 
-@case
-def ipv6_works_in_both_modes_and_ipv4_on_the_same_listener(home):
+def test_ipv6_works_in_both_modes_and_ipv4_on_the_same_listener(home):
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
-        raise Skipped("this machine has no IPv6")
+        pytest.skip("this machine has no IPv6")
     with Site(home, "--ftp", "[::]:0") as node:
         for host in "::1", "127.0.0.1":
             with connect(node, "alice", SECRET, host=host) as client:

@@ -7,9 +7,8 @@ from harness import until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection, request
 from harness.members import PATIENCE_S
-from harness.node import Node
+from harness.node import Node, binary
 from harness.receiver import Receiver
-from harness.run import binary, same
 
 from .sites import BACKEND, OPTIONS, QUOTA_BYTES, ROOT, SECRETS, Site, alone, everywhere, user, without_node
 

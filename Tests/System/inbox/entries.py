@@ -4,7 +4,6 @@ import base64
 import re
 
 from harness.producers import START
-from harness.run import same
 
 from .sites import PAGE_ENTRIES_MAX, alone, everywhere, user
 

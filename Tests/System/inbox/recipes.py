@@ -4,8 +4,8 @@ import subprocess
 
 from harness import until
 from harness.listeners import granted
+from harness.node import binary
 from harness.receiver import PUSH_KEYS, Receiver
-from harness.run import binary, same
 from harness.stored_bytes import stored_bytes
 
 from .python_client import Client

@@ -2,7 +2,7 @@
 
 import subprocess
 
-from harness.run import binary, same
+from harness.node import binary
 
 from .entries import padded
 from .sites import BACKEND, ROOT, alone, everywhere, start_node, user

@@ -5,10 +5,6 @@ Most cases run on one node, on three nodes, and at a node that does not hold the
 `"one node"` choose among these.
 """
 
-import sys
-
-sys.path[0] += "/.."
-from harness.run import main
 from inbox import batches, entries, recipes, retention  # noqa: F401
 from inbox.sites import all_cases
 

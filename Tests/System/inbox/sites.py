@@ -9,9 +9,8 @@ from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Stream, granted
 from harness.members import ADMIN, PATIENCE_S, Redis
-from harness.node import Node
+from harness.node import Node, binary
 from harness.ports import free_port
-from harness.run import Case, binary, same
 from harness.spread import Spread
 
 QUOTA_BYTES = 1 << 20

@@ -1,20 +1,17 @@
-#!/usr/bin/env python3
 """The Python client sends one notice to all users: while a node is killed, and against the clock."""
 
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
-sys.path[0] += "/.."
+import pytest
 
 from harness.balancer import balancer
 from harness.listeners import Stream
 from harness.members import PATIENCE_S, eventually
-from harness.node import Node
+from harness.node import Node, binary
 from harness.ports import free_port
 from harness.quiet import QuietClient
-from harness.run import binary, case, main, same
 from harness.spread import Spread
 from inbox.python_client import Client
 from inbox.sites import BACKEND, OPTIONS, SECRETS
@@ -82,17 +79,17 @@ def check_kill(nodes, victim):
 
 
 @case(shared=three_nodes)
-def each_of_10000_inboxes_gets_one_entry_although_the_node_with_the_request_is_killed(nodes):
+def test_each_of_10000_inboxes_gets_one_entry_although_the_node_with_the_request_is_killed(nodes):
     check_kill(nodes, nodes[0])
 
 
 @case(shared=three_nodes)
-def each_of_10000_inboxes_gets_one_entry_although_another_node_is_killed(nodes):
+def test_each_of_10000_inboxes_gets_one_entry_although_another_node_is_killed(nodes):
     check_kill(nodes, nodes[1])
 
 
-@case(measures="only")
-def a_notice_reaches_50000_inboxes_within_3_s_and_delays_no_quiet_topic(home):
+@pytest.mark.measure
+def test_a_notice_reaches_50000_inboxes_within_3_s_and_delays_no_quiet_topic(home):
     keys, times = user_ids(50_000), []
     with Node(binary(), home + "/data", env=SECRETS).wait_ready() as node:
         with Client(f"http://127.0.0.1:{node.port}", BACKEND) as backend, QuietClient(node, BACKEND) as p99:
@@ -108,6 +105,3 @@ def a_notice_reaches_50000_inboxes_within_3_s_and_delays_no_quiet_topic(home):
     for seconds, processor_seconds in times:
         assert seconds < SECONDS_MAX and processor_seconds < PROCESSOR_SECONDS_MAX
     assert p99.topic_ms < QUIET_TOPIC_MS_MAX
-
-
-main()

@@ -6,10 +6,10 @@ from contextlib import ExitStack
 from harness import until
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, Socket, Stream
+from harness.machine import engine
 from harness.members import ADMIN, Member
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import binary, engine, same
 
 #: Enough to reach every shard.
 KEYS = [f"k{number}" for number in range(8)]

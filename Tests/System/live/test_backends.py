@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """An application's backend, and how it signs its users out.
 
 --spread signs a user out of four nodes that keep two copies. --long sends 200,000 notifications and twenty AI answers
@@ -6,22 +5,21 @@ with the settings of docs/guides/production.md, beside a user who floods.
 """
 
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import ftp, until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.members import ADMIN
-from harness.node import Node
+from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
-from harness.run import binary, case, main, option, options, same
 from harness.spread import Spread
 
 SECRETS = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
@@ -158,8 +156,7 @@ def check_ended(node, login):
     refresh(node, login, 401)
 
 
-@case
-def another_admin_password_ends_the_admins_logins_for_good(s):
+def test_another_admin_password_ends_the_admins_logins_for_good(s):
     node = s.start()
     stolen = log_in_as_admin(node, ADMIN)
     node.env.update(JWT_SECRET=SIGNING_KEY[::-1], JWT_SECRET_OLD=SIGNING_KEY)
@@ -179,31 +176,27 @@ def another_admin_password_ends_the_admins_logins_for_good(s):
     node.drain()
 
 
-@case
-def another_admin_password_ends_logins_that_the_directory_knows_nothing_of(s):
+def test_another_admin_password_ends_logins_that_the_directory_knows_nothing_of(s):
     """So it is after a restore."""
     stolen = log_in_as_admin(s.start(), ADMIN)
     with Node(binary(), s.home + "/new", env={**SECRETS, "ADMIN_PASSWORD": "another password"}, shards=1) as node:
         check_ended(node.wait_ready(), stolen)
 
 
-@case
-def a_user_signs_out_of_three_nodes(s):
+def test_a_user_signs_out_of_three_nodes(s):
     alice_signs_out_of_one_browser_and_then_of_all(s, s.cluster(3, None))
 
 
 @case(mode="spread")
-def a_user_signs_out_of_a_spread_cluster(s):
+def test_a_user_signs_out_of_a_spread_cluster(s):
     alice_signs_out_of_one_browser_and_then_of_all(s, s.cluster(4, 2))
 
 
-@case
-def a_user_signs_out_of_one_node(s):
+def test_a_user_signs_out_of_one_node(s):
     alice_signs_out_of_one_browser_and_then_of_all(s, [s.start(*CLOSED, *PUSH)])
 
 
-@case
-def only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s):
+def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s):
     node = s.start()
     ask(node, 401, "POST", "/token/revoke", {"sub": "ann"}, None)
     ask(node, 403, "POST", "/token/revoke", {"sub": "ann"}, user("ann"))
@@ -281,18 +274,15 @@ def a_backend_revokes_only_users(s, nodes):
     assert accepted_after_restart() == {(False, False, False)}
 
 
-@case
-def a_backend_revokes_no_backend_and_no_admin_on_one_node(s):
+def test_a_backend_revokes_no_backend_and_no_admin_on_one_node(s):
     a_backend_revokes_only_users(s, [s.start(*CLOSED, *PUSH)])
 
 
-@case
-def a_backend_revokes_no_backend_and_no_admin_on_three_nodes(s):
+def test_a_backend_revokes_no_backend_and_no_admin_on_three_nodes(s):
     a_backend_revokes_only_users(s, s.cluster(3, None))
 
 
-@case
-def a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(s):
+def test_a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(s):
     node, token = s.start(*ftp.OPTIONS), granted("camera", sid="door")
     client = ftp.connect(node, "camera", token)
     revoke(node, "camera", sid="door")
@@ -303,8 +293,7 @@ def a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(s):
     assert [is_accepted(restored, token), is_accepted(restored, granted("camera"))] == [False, True]
 
 
-@case
-def a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(s):
+def test_a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(s):
     node = s.start(*PUSH)
     for name in "inbox", "chat":
         s.push(node, granted("alice"), "shared", "t/*", name=name)
@@ -319,8 +308,7 @@ def a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(s):
     assert hooks(node, "?owner=alice") == []
 
 
-@case
-def a_read_says_why_its_token_is_refused(s):
+def test_a_read_says_why_its_token_is_refused(s):
     node, token = s.start(*CLOSED), user("alice")
     keys = [f"/inbox/key/{name}" for name in ["alice", *range(8)]]
     for key in keys:
@@ -331,8 +319,7 @@ def a_read_says_why_its_token_is_refused(s):
         assert [key for key in keys * 2 if b"revoked" not in http.expect(401, "GET", key, None, token).body] == []
 
 
-@case
-def no_hook_that_is_put_during_a_revocation_outlives_it(s):
+def test_no_hook_that_is_put_during_a_revocation_outlives_it(s):
     node, backends = s.start(*PUSH), []
     for name in range(300):
         body = {"topics": ["t/*"], "push": {"endpoint": f"{s.receiver.url}/{name}", "keys": PUSH_KEYS}}
@@ -345,8 +332,7 @@ def no_hook_that_is_put_during_a_revocation_outlives_it(s):
     assert hooks(node) == []
 
 
-@case
-def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
+def test_a_full_node_revokes_and_says_when_it_can_store_no_more(s):
     node, token = s.start("--test-routes", "--max-memory", "4MiB", shards=1), user("ann")
     assert 507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)])
     revoke(node, "ann")
@@ -364,8 +350,7 @@ def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
     assert is_accepted(node, token) is False
 
 
-@case
-def a_backend_still_writes_when_users_have_filled_the_memory(s):
+def test_a_backend_still_writes_when_users_have_filled_the_memory(s):
     node, ann, entry = s.start("--max-memory", "4MiB", shards=1), granted("ann"), {"value": "x" * 5000}
     assert 507 in statuses(node, [request("PUT", f"/t/key/{n}", entry, ann) for n in range(1000)])
     assert statuses(node, [request("POST", f"/inbox/append/{n}", entry, BACKEND) for n in range(15)]) == {201: 15}
@@ -373,8 +358,7 @@ def a_backend_still_writes_when_users_have_filled_the_memory(s):
     ask(node, 200, "DELETE", "/t/key/0", token=ann)
 
 
-@case
-def users_who_have_gone_count_against_the_memory_limit(s):
+def test_users_who_have_gone_count_against_the_memory_limit(s):
     def room_after(users):
         node = s.start("--max-memory", "4MiB", name=str(users), shards=1)
         for first in range(0, users, 100):
@@ -388,8 +372,7 @@ def users_who_have_gone_count_against_the_memory_limit(s):
     assert 180 < bytes_of_user < 300, bytes_of_user
 
 
-@case
-def the_rate_binds_users_but_no_backend_and_no_admin(s):
+def test_the_rate_binds_users_but_no_backend_and_no_admin(s):
     node = s.start("--rate", "1/h,20")
     admin = ask(node, 200, "POST", "/auth/admin", {"secret": ADMIN}, None).json["token"]
     ann = ask(node, 200, "POST", "/auth/ann", {"secret": "hers alone"}, None).json["token"]
@@ -412,8 +395,7 @@ def the_rate_binds_users_but_no_backend_and_no_admin(s):
     ask(node, 403, "POST", "/token/revoke", {"sub": "ann"}, reader)
 
 
-@case
-def quotas_bind_users_and_name_them_but_bind_no_backend(s):
+def test_quotas_bind_users_and_name_them_but_bind_no_backend(s):
     node = s.start(*CLOSED, *PUSH, "--quota-bytes", "16KiB", "--quota-keys", "20", "--file-quota", "1KiB")
     ann, entry = granted("ann", write=["rooms/*"]), {"value": "x" * 1000}
     assert statuses(node, [request("POST", f"/t{n}/append/k", entry, BACKEND) for n in range(50)]) == {201: 50}
@@ -440,8 +422,7 @@ def quotas_bind_users_and_name_them_but_bind_no_backend(s):
         restart(node)
 
 
-@case
-def a_user_cannot_loosen_the_retention_of_anothers_log(s):
+def test_a_user_cannot_loosen_the_retention_of_anothers_log(s):
     node, ann, entry = s.start(*CLOSED), granted("ann", read=["*"], write=["*"]), {"value": 1}
     ask(node, 200, "PUT", "/strong", {"consistency": "strong"}, ROOT)
     for table in "chat", "strong":
@@ -456,8 +437,7 @@ def a_user_cannot_loosen_the_retention_of_anothers_log(s):
             ask(node, 201, "POST", f"/{table}/append/hers?keep={keep}", entry, ann)
 
 
-@case
-def what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s):
+def test_what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s):
     node, entry = s.start(*CLOSED, "--quota-bytes", "100KiB"), {"value": "x" * 20_000}
     ann, bob = (granted(name, write=["chat/*"]) for name in ["ann", "bob"])
     for path in "7", "8?keep=1000", "9?keep_bytes=300000":
@@ -472,8 +452,7 @@ def what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s):
     ask(node, 201, "POST", "/chat/append/8", entry, ann)
 
 
-@case
-def a_user_cannot_make_another_pay_for_her_entries(s):
+def test_a_user_cannot_make_another_pay_for_her_entries(s):
     node = s.start(*CLOSED, "--quota-bytes", "1MiB")
     mallory, bob = (granted(name, write=["chat/7"]) for name in ["mallory", "bob"])
     ask(node, 201, "POST", "/chat/append/7", {"value": "welcome"})
@@ -483,8 +462,7 @@ def a_user_cannot_make_another_pay_for_her_entries(s):
     assert last.status == 507
 
 
-@case
-def a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte_limit(s):
+def test_a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte_limit(s):
     node, mallory = s.start(*CLOSED, "--quota-bytes", "1MiB"), granted("mallory", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100000", {"value": "welcome"})
     for _ in range(30):
@@ -496,8 +474,7 @@ def a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte
     assert "'app:mallory'" in last.json["error"]
 
 
-@case
-def the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
+def test_the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
     node, ann = s.start(*CLOSED, "--quota-bytes", "16KiB"), granted("ann", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100", {"value": 1})
     appends = [
@@ -509,8 +486,7 @@ def the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
     assert sorted(statuses(node, appends)) == [200, 507]
 
 
-@case
-def a_log_counts_the_entries_after_an_offset(s):
+def test_a_log_counts_the_entries_after_an_offset(s):
     node = s.start()
     offsets = [
         ask(node, 201, "POST", "/inbox/append/ann?keep=50", {"value": "x" * 500}).json["offset"] for _ in range(60)
@@ -526,8 +502,7 @@ def a_log_counts_the_entries_after_an_offset(s):
     assert "after" not in ask(node, 200, "GET", "/inbox/key/plain?after=start").json
 
 
-@case
-def uploads_that_name_no_ttl_get_that_of_the_node(s):
+def test_uploads_that_name_no_ttl_get_that_of_the_node(s):
     node, token = s.start(*ftp.OPTIONS, "--file-ttl", "1s"), granted("camera")
     ask(node, 201, "PUT", "/file/app:camera/kept?ttl=1h", b"picture", token)
     ask(node, 201, "PUT", "/file/app:camera/http", b"picture", token)
@@ -536,8 +511,10 @@ def uploads_that_name_no_ttl_get_that_of_the_node(s):
     until(lambda: client.nlst() == ["kept"], "the uploads do not expire", pause=0.1)
 
 
-@case(mode="long", measures="too")
-def a_backend_notifies_and_streams_answers_while_a_user_floods(s):
+@pytest.mark.gate
+@pytest.mark.measure
+@case(mode="long")
+def test_a_backend_notifies_and_streams_answers_while_a_user_floods(s):
     node, is_over = s.start(*PRODUCTION, shards=1), threading.Event()
     s.callback(is_over.set)
     users, each = 1000, options.notifications // 1000

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """--bandwidth: the queue forms inside the node, short things pass it, and nothing in it is lost.
 
 Where something must pass a queue, that queue lasts far longer than a client of the tests waits. bench-scripts/link.sh has the times.
@@ -6,16 +5,13 @@ Where something must pass a queue, that queue lasts far longer than a client of 
 
 import re
 import socket
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-sys.path[0] += "/.."
 from attacks.http2_talk import DATA, head, preface
 from harness import until
 from harness.http1 import Connection, Origin, request
 from harness.listeners import Socket, Stream, granted
-from harness.run import case, main, same
 from live.scene import Scene, listening, texts
 
 SLOWEST = ("--bandwidth", "1Mbit")
@@ -95,8 +91,7 @@ case(
 case(lambda scene: all_shards_together_keep_the_rate(scene, 3000, 100), name="short replies keep the rate")
 
 
-@case
-def short_replies_and_quiet_topics_pass_the_downloads_and_the_busy_topic_of_their_own_client(scene):
+def test_short_replies_and_quiet_topics_pass_the_downloads_and_the_busy_topic_of_their_own_client(scene):
     node = scene.start(*SLOWEST)
     quiet, crowd = listeners(scene, "quiet", 2), listeners(scene, "busy", 100)
     put_long(scene, text(1_000_000))
@@ -111,8 +106,7 @@ def short_replies_and_quiet_topics_pass_the_downloads_and_the_busy_topic_of_thei
     node.drain()
 
 
-@case
-def a_short_reply_passes_the_downloads_on_its_own_http2_connection(scene):
+def test_a_short_reply_passes_the_downloads_on_its_own_http2_connection(scene):
     node = scene.start(*SLOWEST)
     put_long(scene, text(1_000_000))
     scene.put("/t/key/short", "here")
@@ -150,8 +144,7 @@ for size in 1000, 20_000:
     )
 
 
-@case
-def no_publisher_waits_for_a_listener_that_does_not_read(scene):
+def test_no_publisher_waits_for_a_listener_that_does_not_read(scene):
     node = scene.start("--bandwidth", "8Mbit")
     stuck = Stream(Origin(node, "127.0.0.2", is_slow=True), "/t/subscribe/busy")
     listening(node, "/t/subscribers/busy")
@@ -161,8 +154,7 @@ def no_publisher_waits_for_a_listener_that_does_not_read(scene):
     stuck.close()
 
 
-@case
-def a_busy_record_is_conflated(scene):
+def test_a_busy_record_is_conflated(scene):
     node = scene.start(*SLOWEST)
     crowd, writer, pad = listeners(scene, "busy", 8), Connection(node), text(1000)
     writer.send(b"".join(request("PUT", "/t/key/busy", {"value": [number, pad]}, scene.alice) for number in range(200)))
@@ -170,8 +162,7 @@ def a_busy_record_is_conflated(scene):
         at_most(len(list(iter(lambda: value(listener), [199, pad]))), 100)
 
 
-@case
-def a_busy_log_reaches_each_reader_whole(scene):
+def test_a_busy_log_reaches_each_reader_whole(scene):
     node = scene.start("--bandwidth", "16Mbit")
     entries, writer = [f"{number} {text(400)}" for number in range(400)], Connection(node)
     writer.expect(201, "POST", "/t/append/log", {"value": "first"}, scene.alice)
@@ -183,8 +174,7 @@ def a_busy_log_reaches_each_reader_whole(scene):
         assert [reader.event().get("value") for _ in entries] == entries
 
 
-@case
-def a_client_that_waits_for_the_link_is_not_taken_for_a_slow_one(scene):
+def test_a_client_that_waits_for_the_link_is_not_taken_for_a_slow_one(scene):
     node, content = scene.start("--bandwidth", "4Mbit", "--test-routes", "--heartbeat", "1h"), text(30_000)
     put_long(scene, content)
     streams, replies = [Stream(node, "/t/subscribe/long") for _ in range(12)], downloads(node, 12)
@@ -195,8 +185,7 @@ def a_client_that_waits_for_the_link_is_not_taken_for_a_slow_one(scene):
         assert content.encode() in connection.take(int(answer.headers["content-length"]))
 
 
-@case
-def a_drain_sends_the_messages_that_the_link_has_time_for_and_reports_the_others(scene):
+def test_a_drain_sends_the_messages_that_the_link_has_time_for_and_reports_the_others(scene):
     node = scene.start(*SLOWEST, "--drain-timeout", "10s")
     crowd, whole = listeners(scene, "busy", 60), 0
     for _ in range(20):
@@ -237,14 +226,12 @@ def passes_most_of_the_busy_topics(scene, tokens, token, sizes):
         listener.close()
 
 
-@case
-def a_lone_event_passes_the_busy_topics_of_its_own_writer(scene):
+def test_a_lone_event_passes_the_busy_topics_of_its_own_writer(scene):
     scene.start("--bandwidth", "4Mbit", shards=1)
     passes_most_of_the_busy_topics(scene, [scene.alice] * 30, scene.alice, [40_000])
 
 
-@case
-def a_busy_topic_of_a_backend_passes_those_of_users(scene):
+def test_a_busy_topic_of_a_backend_passes_those_of_users(scene):
     scene.start("--bandwidth", "4Mbit", shards=1)
     users = [granted(f"user{number}", write=["t/*"]) for number in range(30)]
     passes_most_of_the_busy_topics(scene, users, SHOP, [1000, 40_000])
@@ -297,8 +284,7 @@ for kind, route in ("its key", "/t/subscribe/busy"), ("a prefix of their own", "
     )
 
 
-@case
-def the_many_http2_streams_of_one_address_lose_the_messages_of_a_late_topic(scene):
+def test_the_many_http2_streams_of_one_address_lose_the_messages_of_a_late_topic(scene):
     node = scene.start("--bandwidth", "16Mbit")
     link, other = Connection(node), Stream(node, "/t/subscribe/busy", scene.alice)
     link.send(preface() + b"".join(head(2 * n + 1, b"GET", b"/t/subscribe/busy") for n in range(100)))
@@ -315,8 +301,7 @@ def the_many_http2_streams_of_one_address_lose_the_messages_of_a_late_topic(scen
     at_least(skipped, delivered)
 
 
-@case
-def the_many_streams_of_one_user_get_a_late_record_after_lagged(scene):
+def test_the_many_streams_of_one_user_get_a_late_record_after_lagged(scene):
     node, content = scene.start("--bandwidth", "16Mbit", shards=1), text(12_000)
     scene.put("/t/key/busy", "first")
     many, other = streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.alice)
@@ -328,8 +313,7 @@ def the_many_streams_of_one_user_get_a_late_record_after_lagged(scene):
     assert {value(listener) for listener in lagging} == {content}
 
 
-@case
-def the_many_streams_of_one_user_get_each_entry_of_a_late_log(scene):
+def test_the_many_streams_of_one_user_get_each_entry_of_a_late_log(scene):
     node, entries = scene.start("--bandwidth", "16Mbit", shards=1), [f"{number} {text(4000)}" for number in range(4)]
     assert scene.status("POST", "/t/append/busy", "first") == 201
     readers = [*streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.alice)]
@@ -343,8 +327,7 @@ def the_many_streams_of_one_user_get_each_entry_of_a_late_log(scene):
     at_least(int(re.search(rb'pool_refusals_total{pool="bandwidth"} (\d+)', samples)[1]), 30)
 
 
-@case
-def a_drain_reports_the_messages_that_were_withheld(scene):
+def test_a_drain_reports_the_messages_that_were_withheld(scene):
     node = scene.start("--bandwidth", "4Mbit", shards=1)
     many, other = streams_of(scene, scene.bob, 60), Stream(node, "/t/subscribe/busy", scene.alice)
     listening(node, "/t/subscribers/busy", 61)
@@ -354,8 +337,7 @@ def a_drain_reports_the_messages_that_were_withheld(scene):
     at_most(sum(count_delivered(listener, messages) for listener in many), 30)
 
 
-@case
-def a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
+def test_a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
     node = scene.start("--bandwidth", "8Mbit")
     many = streams_of(scene, scene.bob, 100)
     listening(node, "/t/subscribers/busy", 100)
@@ -364,8 +346,7 @@ def a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
     assert is_pool_full(scene) is False
 
 
-@case
-def a_user_loses_nothing_because_the_admin_watches(scene):
+def test_a_user_loses_nothing_because_the_admin_watches(scene):
     node = scene.start("--bandwidth", "8Mbit")
     many = [*streams_of(scene, scene.bob, 100), Stream(node, "/t/subscribe/busy", scene.admin)]
     listening(node, "/t/subscribers/busy", 101)
@@ -373,8 +354,7 @@ def a_user_loses_nothing_because_the_admin_watches(scene):
     assert {count_delivered(listener, messages) for listener in many} == {2}
 
 
-@case
-def a_crowd_loses_nothing_and_its_late_topic_is_a_problem_unless_a_user_floods_it(scene):
+def test_a_crowd_loses_nothing_and_its_late_topic_is_a_problem_unless_a_user_floods_it(scene):
     node = scene.start("--bandwidth", "8Mbit")
     crowd = [
         listener for number in range(15) for listener in streams_of(scene, granted(f"user{number}", read=["t/*"]), 6)
@@ -386,8 +366,7 @@ def a_crowd_loses_nothing_and_its_late_topic_is_a_problem_unless_a_user_floods_i
         assert is_pool_full(scene) == (token == SHOP)
 
 
-@case
-def a_stream_of_many_topics_does_not_lag_for_what_waits_for_the_link(scene):
+def test_a_stream_of_many_topics_does_not_lag_for_what_waits_for_the_link(scene):
     node, keys = scene.start("--bandwidth", "4Mbit", "--stream-buffer", "32KiB"), [f"k{number}" for number in range(20)]
     socket = Socket(node)
     assert socket("subscribe", table="t", keys=keys) == 200
@@ -400,8 +379,7 @@ def a_stream_of_many_topics_does_not_lag_for_what_waits_for_the_link(scene):
         assert set(events.result()) == {"Published"}
 
 
-@case
-def a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
+def test_a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
     scene.start("--bandwidth", "4Mbit", shards=1)
     for command, channel in ("SUBSCRIBE", "t/busy"), ("PSUBSCRIBE", "t/*"):
         with closing(scene.redis()) as redis:
@@ -413,8 +391,7 @@ def a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
             assert {texts(redis.reply())[-1] for _ in range(8)} == {f'"{message}"'}
 
 
-@case
-def an_ordinary_channel_slows_nobody_while_memory_lasts(scene):
+def test_an_ordinary_channel_slows_nobody_while_memory_lasts(scene):
     scene.start(*SLOWEST, shards=1)
     subscribers, publisher = [scene.redis("bob") for _ in range(20)], scene.redis()
     for redis in subscribers:
@@ -424,8 +401,7 @@ def an_ordinary_channel_slows_nobody_while_memory_lasts(scene):
     at_most(metrics(scene)["bandwidth"]["sent_bytes"], 20 << 20)
 
 
-@case
-def a_reader_gets_more_messages_than_memory_holds(scene):
+def test_a_reader_gets_more_messages_than_memory_holds(scene):
     scene.start("--bandwidth", "100Mbit", "--test-scarcity", "--max-value", "1MiB", shards=1)
     subscriber, publisher, message = scene.redis(), scene.redis(), text(100_000)
     subscriber("SUBSCRIBE", "news")
@@ -435,8 +411,7 @@ def a_reader_gets_more_messages_than_memory_holds(scene):
         assert received.result() == {message}
 
 
-@case
-def a_half_closed_publisher_keeps_the_commands_that_wait(scene):
+def test_a_half_closed_publisher_keeps_the_commands_that_wait(scene):
     scene.start("--bandwidth", "8Mbit", shards=1)
     subscriber, publisher = scene.redis(), scene.redis("alice")
     subscriber("SUBSCRIBE", "__topic__:t/busy")
@@ -445,8 +420,7 @@ def a_half_closed_publisher_keeps_the_commands_that_wait(scene):
     assert [publisher.reply() for _ in range(90)] == [1] * 90
 
 
-@case
-def a_publisher_goes_on_as_soon_as_its_pause_ends(scene):
+def test_a_publisher_goes_on_as_soon_as_its_pause_ends(scene):
     """If only the time limit woke a message, those behind it would be refused."""
     node = scene.start("--bandwidth", "32Mbit", shards=1)
     publication = request("POST", "/t/publish/busy", {"value": text(40_000)}, scene.alice)
@@ -460,8 +434,7 @@ def a_publisher_goes_on_as_soon_as_its_pause_ends(scene):
     until(all_are_accepted, "some messages are always refused")
 
 
-@case
-def a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
+def test_a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
     node = scene.start(*SLOWEST, "--test-scarcity", shards=1)
     scene.put("/t/key/first", 1)
     stream, writer = Stream(node, "/t/subscribe"), Connection(node)
@@ -481,8 +454,7 @@ def a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
     at_least(count, 5)
 
 
-@case
-def prometheus_sees_the_link(scene):
+def test_prometheus_sees_the_link(scene):
     lines = (
         scene.start(*SLOWEST)
         .ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"])
@@ -495,7 +467,7 @@ def prometheus_sees_the_link(scene):
 
 
 @case(mode="cluster")
-def files_go_to_other_nodes_at_full_speed(scene):
+def test_files_go_to_other_nodes_at_full_speed(scene):
     first, *others = scene.start_three(*SLOWEST)
     assert first.ask("PUT", "/file/alice/film", bytes(30 << 20), scene.alice).status == 201
 

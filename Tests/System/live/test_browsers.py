@@ -1,21 +1,18 @@
-#!/usr/bin/env python3
 """Listeners as browsers come: each on a socket of its own, with TLS and HTTP/2."""
 
 import os
-import resource
 import ssl
 import struct
 import subprocess
-import sys
 from contextlib import ExitStack
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
 from harness import MEASURING, until
 from harness.http1 import Connection, Link
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis
-from harness.run import binary, case, main, same
 
 MIB = 1 << 20
 FIELDS = {
@@ -99,8 +96,7 @@ class Scene(ExitStack):
             return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) << 10
 
 
-@case
-def a_browser_gives_up_its_header_table_and_a_proxy_in_go_keeps_it(home):
+def test_a_browser_gives_up_its_header_table_and_a_proxy_in_go_keeps_it(home):
     """Go 1.19 ignores SETTINGS_HEADER_TABLE_SIZE. As a proxy, it sends a browser's fields."""
     with Scene(home) as s:
         assert NO_TABLE in s.listen().received_settings
@@ -114,8 +110,9 @@ def a_browser_gives_up_its_header_table_and_a_proxy_in_go_keeps_it(home):
             assert proxy.hears(b"first") is True
 
 
-@case(measures="too")
-def a_browser_takes_about_25000_bytes(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_browser_takes_about_25000_bytes(home):
     with Scene(home) as s:
         for _ in range(200):
             s.listen()
@@ -128,8 +125,9 @@ def a_browser_takes_about_25000_bytes(home):
         assert max(each, most) == most
 
 
-@case(measures="too")
-def browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
     with open(home + "/meminfo", "w") as meminfo:
         meminfo.write(f"MemTotal: {96 << 10} kB\n")
     small_machine = [
@@ -162,7 +160,3 @@ def browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
         assert browsers[0].hears(b"third") is True
         most = (84 if MEASURING else 96) * MIB
         until(lambda: s.redis("PING") and s.anonymous_bytes() < most, "their memory is not given back", s.node)
-
-
-resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Busy topics: a flood loses no message in silence, ends at a record's last value, and leaves other topics alone.
 
 --long floods crowds of 16, 1,000 and 10,000 listeners, with the node's usual buffers.
@@ -6,18 +5,14 @@
 
 import itertools
 import re
-import resource
 import selectors
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-sys.path[0] += "/.."
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream, granted
-from harness.run import case, main, option, options, same
 from live.scene import Scene, listening, refusal
 
 option("--seconds", type=float, default=30, help="how long each flood of --long lasts")
@@ -91,18 +86,15 @@ def every_accepted_message_arrives(scene, shards):
             assert [value for value in got if value[0] == values[0][0]] == values
 
 
-@case
-def every_accepted_message_arrives_in_order_on_one_shard(scene):
+def test_every_accepted_message_arrives_in_order_on_one_shard(scene):
     every_accepted_message_arrives(scene, 1)
 
 
-@case
-def every_accepted_message_arrives_in_order_on_three_shards(scene):
+def test_every_accepted_message_arrives_in_order_on_three_shards(scene):
     every_accepted_message_arrives(scene, 3)
 
 
-@case
-def each_listener_of_a_flooded_record_ends_at_its_last_value_and_knows_what_it_missed(scene):
+def test_each_listener_of_a_flooded_record_ends_at_its_last_value_and_knows_what_it_missed(scene):
     node = scene.start(*ROOMY, shards=1)
     all_ = listeners(node, "busy")
     crowd = [Stream(node, "/t/subscribe/busy") for _ in range(100)]
@@ -120,7 +112,6 @@ def each_listener_of_a_flooded_record_ends_at_its_last_value_and_knows_what_it_m
 
 def many_flooded_topics(scene, path, keys_each):
     """If waiting events took all client memory, the node would close the writers' connections."""
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     node, count = scene.start("--client-memory", "32MiB", shards=1), 1500
     streams = [Stream(node, path.format(topic), scene.admin) for topic in range(count)]
     writers = [scene.redis() for _ in range(100)]
@@ -144,18 +135,16 @@ def many_flooded_topics(scene, path, keys_each):
         stream.close()
 
 
-@case
-def the_events_of_many_flooded_keys_fit_into_client_memory(scene):
+def test_the_events_of_many_flooded_keys_fit_into_client_memory(scene):
     many_flooded_topics(scene, "/default/subscribe/{:04}:00", 1)
 
 
 @case(mode="long")
-def the_events_of_many_flooded_prefixes_fit_into_client_memory(scene):
+def test_the_events_of_many_flooded_prefixes_fit_into_client_memory(scene):
     many_flooded_topics(scene, "/default/subscribe?prefix={:04}:", 40)
 
 
-@case
-def each_reader_of_a_flooded_log_gets_each_entry_once(scene):
+def test_each_reader_of_a_flooded_log_gets_each_entry_once(scene):
     node = scene.start(shards=1)
     all_ = listeners(node, "log")
     crowd = [Stream(node, "/t/subscribe/log") for _ in range(100)]
@@ -166,8 +155,7 @@ def each_reader_of_a_flooded_log_gets_each_entry_once(scene):
         assert [event["value"] for event in itertools.islice(entries, len(values))] == values
 
 
-@case
-def listeners_share_a_batch_only_if_they_may_read_all_of_it(scene):
+def test_listeners_share_a_batch_only_if_they_may_read_all_of_it(scene):
     node = scene.start(*ROOMY, shards=1)
     scene.rules("t", read="owner")
     tokens = (scene.admin, scene.alice, scene.bob)
@@ -221,20 +209,17 @@ def one_publisher_floods(scene, flooder, others):
     assert "pool_full" not in str(node.ask("GET", "/admin/problems", None, scene.admin).json)
 
 
-@case
-def a_user_who_floods_is_refused_alone_and_a_refused_message_is_not_sent(scene):
+def test_a_user_who_floods_is_refused_alone_and_a_refused_message_is_not_sent(scene):
     scene.start(*ROOMY, "--test-routes", shards=1)
     one_publisher_floods(scene, scene.alice, [scene.bob, granted("app", needletail="backend")])
 
 
-@case
-def a_backend_that_floods_is_refused_alone_and_that_is_no_problem(scene):
+def test_a_backend_that_floods_is_refused_alone_and_that_is_no_problem(scene):
     scene.start(*ROOMY, "--test-routes", shards=1)
     one_publisher_floods(scene, granted("app", needletail="backend"), [scene.bob])
 
 
-@case
-def listeners_that_do_not_read_slow_no_publisher_and_leave_memory_to_a_quiet_topic(scene):
+def test_listeners_that_do_not_read_slow_no_publisher_and_leave_memory_to_a_quiet_topic(scene):
     node, keys = scene.start("--client-memory", "32MiB", shards=1), [f"k{number}" for number in range(100)]
     deaf, quiet = [Stream(node, f"/t/subscribe/{key}") for key in keys], Stream(node, "/t/subscribe/quiet")
     begin(scene, [quiet], "quiet")
@@ -248,8 +233,7 @@ def listeners_that_do_not_read_slow_no_publisher_and_leave_memory_to_a_quiet_top
         stream.close()
 
 
-@case
-def publishers_that_wait_leave_client_memory_to_others(scene):
+def test_publishers_that_wait_leave_client_memory_to_others(scene):
     node = scene.start("--client-memory", "32MiB", "--stream-buffer", "4MiB", shards=1)
     stopped = Stream(node, "/t/subscribe/busy")
     begin(scene, [stopped], "busy")
@@ -265,8 +249,7 @@ def publishers_that_wait_leave_client_memory_to_others(scene):
     assert {publisher.read().status for publisher in publishers for _ in range(24)} - {429} == {202}
 
 
-@case
-def a_listener_that_stops_reading_falls_a_mebibyte_behind_and_then_lags_alone(scene):
+def test_a_listener_that_stops_reading_falls_a_mebibyte_behind_and_then_lags_alone(scene):
     node = scene.start(shards=1)
     all_, stopped = listeners(node, "busy"), Stream(node, "/t/subscribe/busy")
     begin(scene, [*all_, stopped], "busy")
@@ -291,8 +274,7 @@ def a_listener_that_stops_reading_falls_a_mebibyte_behind_and_then_lags_alone(sc
     assert stopped.event()["value"]["value"] == "after the gap"
 
 
-@case
-def a_stream_of_several_busy_topics_gets_more_messages_at_once_than_its_buffer_holds(scene):
+def test_a_stream_of_several_busy_topics_gets_more_messages_at_once_than_its_buffer_holds(scene):
     node, keys = scene.start(), [f"k{number}" for number in range(12)]
     stream = Stream(node, "/t/subscribe?" + "&".join(f"key={key}" for key in keys))
     for key in keys:
@@ -304,8 +286,7 @@ def a_stream_of_several_busy_topics_gets_more_messages_at_once_than_its_buffer_h
         due.remove(stream.next())
 
 
-@case
-def an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(scene):
+def test_an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(scene):
     node = scene.start(*ROOMY, "--test-routes", shards=1)
     scene.rules("t", read="owner")
     stream, crowd = (
@@ -327,8 +308,7 @@ def an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(scene)
     assert stream.next() == ("Deleted", "k")
 
 
-@case
-def a_drain_sends_the_accepted_messages_before_bye(scene):
+def test_a_drain_sends_the_accepted_messages_before_bye(scene):
     node = scene.start(*ROOMY, shards=1)
     both = Stream(node, "/t/subscribe/busy"), Socket(node, path="/t/subscribe/busy")
     begin(scene, both, "busy")
@@ -340,7 +320,7 @@ def a_drain_sends_the_accepted_messages_before_bye(scene):
 
 
 @case(mode="cluster")
-def a_message_that_another_node_drops_makes_only_its_topic_lag(scene):
+def test_a_message_that_another_node_drops_makes_only_its_topic_lag(scene):
     sender, receiver, _ = scene.start_three()
     busy, quiet = Stream(receiver, "/t/subscribe/busy"), Stream(receiver, "/t/subscribe/quiet")
     begin(scene, [busy], "busy")
@@ -380,7 +360,6 @@ class Crowd(threading.Thread):
 
 
 def flood(scene, count):
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     node = scene.start("--max-connections", "11000", shards=1)
     crowd, quiet, stopped = Crowd(node, count), Stream(node, "/t/subscribe/quiet"), Stream(node, "/t/subscribe/busy")
     listening(node, "/t/subscribers/busy", count + 1)

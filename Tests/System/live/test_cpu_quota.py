@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Under a cgroup's CPU quota, the node paces its bulk work, so that the kernel does not pause it. It needs root.
 
 A case repeats one kind of bulk work in a quarter of a core, and reads the kernel's own count of pauses.
@@ -8,23 +7,22 @@ A case repeats one kind of bulk work in a quarter of a core, and reads the kerne
 import itertools
 import os
 import re
-import resource
 import signal
-import sys
 import time
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import MEASURING, until
 from harness.http1 import Connection, request
 from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.machine import engine, need
 from harness.members import ADMIN, Member, eventually
-from harness.node import Node
+from harness.node import Node, binary
 from harness.quiet import QuietClient
 from harness.resp import Redis
-from harness.run import Skipped, binary, case, engine, main, need, same
 
 CORES = 0.25
 PERIOD_US = 100_000
@@ -73,7 +71,7 @@ class Scene(ExitStack):
         try:
             self.launcher, folders = self.enter_context(limited("quota", CORES))
         except OSError as error:
-            raise Skipped(f"it needs control groups: {error}") from None
+            pytest.skip(f"it needs control groups: {error}")
         self.group = next(Group(folder) for folder in folders if (folder / "cpu.stat").exists())
 
     def start(self, launcher=None):
@@ -141,8 +139,7 @@ def processor_s(pid):
 # The metrics.
 
 
-@case
-def the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
+def test_the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
     node = s.start()
     assert s.metrics()["cpu_quota"]["cores"] == CORES
     paused_before = s.group.count("nr_throttled")
@@ -171,8 +168,7 @@ def the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
     assert b"needletail_cpu_" not in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body
 
 
-@case
-def the_quota_of_a_parent_group_counts(s):
+def test_the_quota_of_a_parent_group_counts(s):
     child = s.group.folder / "child"
     child.mkdir()
     s.callback(eventually, lambda: child.rmdir() or True, "a group stays in use")
@@ -180,8 +176,7 @@ def the_quota_of_a_parent_group_counts(s):
     assert s.metrics()["cpu_quota"]["cores"] == CORES
 
 
-@case
-def the_time_of_nats_counts(s):
+def test_the_time_of_nats_counts(s):
     s.group.set_quota(1)
     command = [binary(), "--engine", engine()]
     s.node = Member(1, command, s.home)
@@ -275,8 +270,9 @@ def flood_with_messages(http, crowd, number):
         assert read_through(listener, last).count(b'"Published"') == BURST
 
 
-@case(measures="too")
-def a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(s):
     crowd = crowd_of_listeners(s)
     http = s.keep(Connection(s.node))
     stays_below_the_quota(s, lambda number: flood_with_messages(http, crowd, number))
@@ -293,8 +289,9 @@ def a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(s):
     eventually(is_idle, "the node wakes again and again")
 
 
-@case(measures="too")
-def a_flood_of_writes_leaves_every_listener_at_the_last_value(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_flood_of_writes_leaves_every_listener_at_the_last_value(s):
     crowd = crowd_of_listeners(s)
     http = s.keep(Connection(s.node))
 
@@ -306,8 +303,9 @@ def a_flood_of_writes_leaves_every_listener_at_the_last_value(s):
     stays_below_the_quota(s, write)
 
 
-@case(measures="too")
-def readers_catch_up_on_a_whole_log(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_readers_catch_up_on_a_whole_log(s):
     with s.preparing() as node:
         http = s.keep(Connection(node))
         for number in range(50):
@@ -321,8 +319,9 @@ def readers_catch_up_on_a_whole_log(s):
     stays_below_the_quota(s, catch_up)
 
 
-@case(measures="too")
-def new_listeners_get_every_record_of_a_table(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_new_listeners_get_every_record_of_a_table(s):
     with s.preparing() as node:
         assert node.ask("POST", "/t/store", {f"k{number}": 1 for number in range(10_000)}, ALICE).status == 200
 
@@ -350,8 +349,9 @@ def store_long_value(s):
     return value
 
 
-@case(measures="too")
-def long_replies_arrive_whole_over_http(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_long_replies_arrive_whole_over_http(s):
     value = store_long_value(s)
     links = [s.keep(Connection(s.node)) for _ in range(8)]
     whole = links[0].expect(200, "GET", "/t/key/long")
@@ -365,8 +365,9 @@ def long_replies_arrive_whole_over_http(s):
     stays_below_the_quota(s, download)
 
 
-@case(measures="too")
-def long_replies_arrive_whole_over_websocket(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_long_replies_arrive_whole_over_websocket(s):
     value = store_long_value(s).encode()
     sockets = [s.keep(Socket(s.node)) for _ in range(8)]
 
@@ -382,8 +383,9 @@ def long_replies_arrive_whole_over_websocket(s):
     stays_below_the_quota(s, download)
 
 
-@case(measures="too")
-def a_snapshot_has_every_record(s):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_snapshot_has_every_record(s):
     value = "x" * 200
     with s.preparing() as node:
         redis = s.admin()
@@ -403,8 +405,7 @@ def a_snapshot_has_every_record(s):
     assert s.admin().pipeline(["DBSIZE"], ["GET", 99_999]) == [100_001, value]
 
 
-@case
-def a_drain_in_a_flood_delivers_what_was_accepted(s):
+def test_a_drain_in_a_flood_delivers_what_was_accepted(s):
     crowd = crowd_of_listeners(s)
     http = s.keep(Connection(s.node))
     # The replies come before the deliveries, which have to wait for the quota.
@@ -420,5 +421,4 @@ def a_drain_in_a_flood_delivers_what_was_accepted(s):
     s.node.refuse_lines(" error not at rest ", "the node did not come to rest")
 
 
-resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 main(Scene)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Subscriptions, held keys and hooks of one client leave memory and time for the others.
 
 The bystander (harness/bystander.py) is beside each case.
@@ -7,20 +6,19 @@ A stall is measured in the node's processor time, and only `./dev measure` judge
 
 import json
 import os
-import sys
 from contextlib import ExitStack, contextmanager, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks.http2_talk import CONTINUATION, HEADERS, RST_STREAM, frame, head, literal, preface
 from attacks.socket_talk import frame as websocket_frame
 from harness import MEASURING, TIMEOUT_S, until
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Link, Origin
 from harness.listeners import Socket, Stream, granted
-from harness.node import Node
+from harness.node import Node, binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, same
 
 MIB = 1 << 20
 SECRET = "the secret of everybody"
@@ -141,8 +139,9 @@ def succeeds(redis, *words):
         return False
 
 
-@case(measures="too")
-def a_flood_of_messages_does_not_freeze_the_shard(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_flood_of_messages_does_not_freeze_the_shard(home):
     with start(home, shards=1) as s:
         quiet, writer = Stream(s.node, "/default/subscribe/quiet"), s.redis("alice")
         s.listen_over_http2(["/default/subscribe/busy"] * 1000)
@@ -158,8 +157,7 @@ def a_flood_of_messages_does_not_freeze_the_shard(home):
         assert s.has_stalled(before, 1.5) is False
 
 
-@case
-def the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it_back(home):
+def test_the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it_back(home):
     with start(home, *SMALL) as s:
 
         def subscribes(name, token=None):
@@ -177,8 +175,7 @@ def the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it_back
         until(lambda: s.used() < MIB // 8, "the memory is not given back")
 
 
-@case
-def strangers_with_many_addresses_do_not_stop_the_transfers_of_users(home):
+def test_strangers_with_many_addresses_do_not_stop_the_transfers_of_users(home):
     with start(home, *SMALL) as s:
 
         def subscribes(name):
@@ -193,8 +190,7 @@ def strangers_with_many_addresses_do_not_stop_the_transfers_of_users(home):
         assert len(s.ask("alice", "GET", "/file/alice/a").body) == 100_000
 
 
-@case
-def subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
+def test_subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
     with start(home, *SMALL) as s:
         keys, sockets = [str(n).ljust(128, "k") for n in range(32)], []
 
@@ -212,8 +208,7 @@ def subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
         assert s.keep(Socket(s.node, s.token("alice")))("subscribe", table="t", key=long_key("alice")) == 200
 
 
-@case
-def long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
+def test_long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
     with start(home) as s:
         s.listen_over_http2([f"/default/subscribe/{long_key(n)}" for n in range(500)])
         until(lambda: s.metrics()["streams"]["open"] == 500 + Bystander.STREAMS, "they do not listen")
@@ -232,8 +227,7 @@ def long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
         until(lambda: s.used() < MIB // 8, "the memory is not given back")
 
 
-@case
-def keys_that_slow_listeners_have_missed_are_counted(home):
+def test_keys_that_slow_listeners_have_missed_are_counted(home):
     with start(home, "--stream-buffer", "16KiB") as s:
         s.listen_over_http2(["/default/subscribe?initial=false"] * 100)
         s.wait_listeners("k", 100)
@@ -245,8 +239,7 @@ def keys_that_slow_listeners_have_missed_are_counted(home):
         until(lambda: s.used() - before > 100 * 500 * 80, "the keys are not counted")
 
 
-@case
-def prefixes_of_many_tables_take_little_memory(home):
+def test_prefixes_of_many_tables_take_little_memory(home):
     with start(home) as s:
         before = s.anonymous_bytes()
         for group in range(12):
@@ -257,8 +250,7 @@ def prefixes_of_many_tables_take_little_memory(home):
         between(0, s.anonymous_bytes() - before, 20 * MIB)
 
 
-@case
-def the_channels_and_tracking_of_one_user_leave_memory_for_others(home):
+def test_the_channels_and_tracking_of_one_user_leave_memory_for_others(home):
     with start(home, *SMALL) as s:
         mallory, alice = s.redis("mallory"), s.redis("alice")
         between(600, until_refused(lambda n: succeeds(mallory, "SUBSCRIBE", long_key(n)), 5000), 786)
@@ -271,8 +263,7 @@ def the_channels_and_tracking_of_one_user_leave_memory_for_others(home):
         until(lambda: s.used() < MIB // 8, "the memory is not given back")
 
 
-@case
-def a_value_with_too_many_lines_reaches_a_raw_listener_as_json(home):
+def test_a_value_with_too_many_lines_reaches_a_raw_listener_as_json(home):
     with start(home) as s:
         for text in ('"' + "\\n" * 250_001 + '"', '"' + "\\u000A" * 250_001 + '"'):
             s.ask("alice", "PUT", "/t/key/k", b'{"value":%s}' % text.encode())
@@ -290,8 +281,7 @@ def holds(socket, key, linger="1h"):
     return status
 
 
-@case
-def lingering_holds_count_in_the_share_of_their_holder_until_they_end(home):
+def test_lingering_holds_count_in_the_share_of_their_holder_until_they_end(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
         mallory = s.keep(Socket(s.node, granted("mallory")))
         count = until_refused(lambda n: holds(mallory, long_key(n)) == 200, 400)
@@ -306,8 +296,7 @@ def lingering_holds_count_in_the_share_of_their_holder_until_they_end(home):
         until(lambda: holds(mallory, long_key("more")) == 200, "the share is not given back")
 
 
-@case
-def the_holds_of_an_admin_with_a_name_need_no_share(home):
+def test_the_holds_of_an_admin_with_a_name_need_no_share(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
         admin = s.keep(Socket(s.node, granted("boss", needletail="admin")))
         assert {holds(admin, long_key(n)) for n in range(300)} == {200}
@@ -317,16 +306,16 @@ def the_holds_of_an_admin_with_a_name_need_no_share(home):
         assert holds(s.keep(Socket(s.node, granted("bob"))), long_key("bob")) == 200
 
 
-@case
-def what_the_node_stores_of_a_hold_counts_for_the_quota(home):
+def test_what_the_node_stores_of_a_hold_counts_for_the_quota(home):
     with start(home, "--quota-bytes", "20000") as s:
         mallory = s.keep(Socket(s.node, granted("mallory")))
         between(5, until_refused(lambda n: holds(mallory, long_key(n)) == 200, 50), 10)
         assert holds(mallory, long_key("more")) == 507
 
 
-@case(measures="too")
-def the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_another(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_another(home):
     with Receiver() as receiver, start(home, *PUSH) as s:
         s.webhook(receiver.url + "/web", "orders/*")
         assert s.push_hook("alice", "a", ["orders/*"], receiver.url + "/push", "0s") == 201
@@ -342,8 +331,7 @@ def the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_another
         assert (len(receiver.at("/web")), len(receiver.at("/push"))) == (1, 1)
 
 
-@case
-def changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
+def test_changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
     with Receiver() as receiver, start(home, *SMALL, *PUSH, shards=1) as s:
         s.webhook(receiver.url + "/web", "default/hooked")
         assert s.push_hook("mallory", "h", ["default/x*"]) == 201
@@ -370,8 +358,7 @@ def changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
         between(0, s.used(), MIB)
 
 
-@case
-def what_push_hooks_have_pending_counts_for_the_quota_and_holds_back_no_webhook(home):
+def test_what_push_hooks_have_pending_counts_for_the_quota_and_holds_back_no_webhook(home):
     with start(home, "--quota-bytes", "100KB", *PUSH) as s:
         s.webhook("http://127.0.0.1:9/", "default/*", wait="1h")
         for n in range(8):
@@ -383,8 +370,7 @@ def what_push_hooks_have_pending_counts_for_the_quota_and_holds_back_no_webhook(
         s.wait_hook("admin", "web", lambda hook: hook["owed"] == 50)
 
 
-@case
-def the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
+def test_the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
     with start(home, "--client-memory", "8MiB", "--max-value", "64KiB") as s:
         s.webhook("http://127.0.0.1:9/", "default/*", wait="1h")
         writer = s.redis("alice")
@@ -406,8 +392,7 @@ def the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
         assert hook["stopped"] is False
 
 
-@case
-def the_log_names_a_client_whose_input_does_not_fit(home):
+def test_the_log_names_a_client_whose_input_does_not_fit(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
         # Commands pile up behind one that blocks.
         with suppress(ConnectionError):
@@ -415,8 +400,7 @@ def the_log_names_a_client_whose_input_does_not_fit(home):
         assert "clients disconnected pool=client_memory client=alice" in s.node.log()
 
 
-@case
-def the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
+def test_the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB", *PUSH) as s:
 
         def makes(n):
@@ -426,8 +410,7 @@ def the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
         s.webhook("http://127.0.0.1:9/", "t/*")
 
 
-@case
-def unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address(home):
+def test_unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address(home):
     field = b"\0" + literal(b"x" * 60_000) + literal(b"y" * 60_000)[:-1]
     pieces = [field[at : at + 16384] for at in range(0, len(field), 16384)]
     for opening, flags in [(b"", 0), (head(1, b"POST", b"/t/keys", flags=4), 1)]:
@@ -449,8 +432,7 @@ def unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address(home
             assert s.ask("ann", "PUT", "/t/key/k", {"value": 1}).status == 201
 
 
-@case
-def the_tables_that_ended_http2_streams_leave_count_as_client_memory(home):
+def test_the_tables_that_ended_http2_streams_leave_count_as_client_memory(home):
     with start(home) as s:
         link, ids = s.keep(Link(s.node)), range(1, 1000, 2)
         link.send(preface() + b"".join(head(id, b"GET", b"/default/subscribe/k") for id in ids))
@@ -460,8 +442,9 @@ def the_tables_that_ended_http2_streams_leave_count_as_client_memory(home):
         until(lambda: s.used() > 40_000, "the session's tables are not counted", s.node)
 
 
-@case(measures="too")
-def a_websocket_message_with_a_million_fields_stalls_nobody(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_websocket_message_with_a_million_fields_stalls_nobody(home):
     with start(home) as s:
         socket = s.keep(Socket(s.node))
         before = s.processor_s()
@@ -470,6 +453,3 @@ def a_websocket_message_with_a_million_fields_stalls_nobody(home):
             assert socket.receive()["status"] == 400
         assert s.has_stalled(before, 0.5) is False
         s.node.check_books()
-
-
-main()

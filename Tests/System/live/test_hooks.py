@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Webhooks and pushes, as their receivers see them.
 
 --cluster runs the tests of three nodes instead. With --long a receiver fails for a minute, and not for
@@ -15,15 +14,14 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
-sys.path[0] += "/.."
 from harness import TIMEOUT_S, TOP, until
 from harness.http1 import Connection, request
+from harness.machine import engine
 from harness.members import ADMIN, Member
-from harness.node import Node
+from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis
-from harness.run import binary, case, engine, main, options, same
 
 PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
 #: What encryption adds to a push. These tests tell messages apart by their lengths.
@@ -128,8 +126,7 @@ class Scene(ExitStack):
         return int(re.search(rf"^needletail_{name} (\d+)", text, re.M)[1])
 
 
-@case
-def a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
+def test_a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
     s.start()
     s.put("/orders/key/before", 0)
     secret = s.webhook("all", "orders/*", "orders/a", "users/ada")["secret"]
@@ -170,8 +167,7 @@ def a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
     assert s.events("all", 7)[6:] == [("Updated", "heard")]
 
 
-@case
-def all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_version(s):
+def test_all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_version(s):
     """In the backup, a login has put b and twice, `token --admin` a and twice, and an admin with the sub root c."""
 
     def names(token, cursor=""):
@@ -199,8 +195,7 @@ def all_credentials_of_the_admin_own_the_same_hooks_also_those_of_an_older_versi
     assert names(key) == ["b", "c"]
 
 
-@case
-def changes_of_a_key_that_wait_are_merged_and_entries_of_a_log_are_not(s):
+def test_changes_of_a_key_that_wait_are_merged_and_entries_of_a_log_are_not(s):
     s.start("--fsync", "always")
     gate = threading.Event()
     s.receiver.answers["/w"] = lambda _: (gate.wait(), (204, {}))[1]
@@ -224,8 +219,7 @@ def changes_of_a_key_that_wait_are_merged_and_entries_of_a_log_are_not(s):
     assert s.events("w", 33)[32:] == [("Closed", "log")]
 
 
-@case
-def a_webhook_goes_on_at_the_oldest_entry_that_is_kept_and_counts_the_gap(s):
+def test_a_webhook_goes_on_at_the_oldest_entry_that_is_kept_and_counts_the_gap(s):
     s.start()
     s.webhook("w", "t/log", wait="1m")
     with closing(Connection(s.node)) as http:
@@ -238,8 +232,7 @@ def a_webhook_goes_on_at_the_oldest_entry_that_is_kept_and_counts_the_gap(s):
     assert ([post.json["value"] for post in s.receiver.posts], s.metric("hook_gaps_total")) == ([7, 8, 9], 1)
 
 
-@case
-def unless_tells_nothing_of_a_key_that_another_user_owns(s):
+def test_unless_tells_nothing_of_a_key_that_another_user_owns(s):
     s.start(*PUSH)
     s.ask(200, "PUT", "/online", {"read": "owner"})
     s.push("p", "t/*", unless="online/bob", token=s.token("ada"))
@@ -250,8 +243,7 @@ def unless_tells_nothing_of_a_key_that_another_user_owns(s):
         s.receiver.wait("/p", 1)
 
 
-@case
-def a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(s):
+def test_a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(s):
     s.start()
     answers = iter(
         [(500, {}), (302, {"Location": s.receiver.url + "/elsewhere"}), (429, {"Retry-After": "1"}), (200, {})]
@@ -283,8 +275,7 @@ def a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(s):
     until(lambda: s.node.ask("GET", "/hooks/w", token=s.admin).status == 404, "410 does not delete the hook")
 
 
-@case
-def a_receiver_that_never_answers_delays_nobody(s):
+def test_a_receiver_that_never_answers_delays_nobody(s):
     s.start(*PUSH)
     s.receiver.answers["/silent"] = s.receiver.never
     s.webhook("silent", "t/*")
@@ -298,8 +289,7 @@ def a_receiver_that_never_answers_delays_nobody(s):
         assert s.wait_hook("silent", lambda hook: hook["last_error"])["last_error"] == "Timeout was reached"
 
 
-@case
-def parallel_sets_how_many_requests_a_webhook_has_in_flight(s):
+def test_parallel_sets_how_many_requests_a_webhook_has_in_flight(s):
     def check(counts):
         for name, count in counts.items():
             s.receiver.wait(f"/{name}", count)
@@ -327,8 +317,7 @@ def parallel_sets_how_many_requests_a_webhook_has_in_flight(s):
     check(counts)
 
 
-@case
-def parallel_is_only_for_webhooks_and_keeps_the_order_of_each_log(s):
+def test_parallel_is_only_for_webhooks_and_keeps_the_order_of_each_log(s):
     s.start(*PUSH)
     for count in [0, 65, -1, 1.5, "8"]:
         s.webhook("w", "t/*", status=400, parallel=count)
@@ -388,8 +377,7 @@ def write_until_killed(s, node, states, entries, kill):
     killer.join()
 
 
-@case
-def every_last_state_and_entry_arrives_after_kills_and_a_receiver_that_fails(s):
+def test_every_last_state_and_entry_arrives_after_kills_and_a_receiver_that_fails(s):
     s.start()
     s.webhook("w", "t/*")
     states, entries = {}, []
@@ -404,8 +392,7 @@ def every_last_state_and_entry_arrives_after_kills_and_a_receiver_that_fails(s):
     check_all_arrives(s, "w", states, entries)
 
 
-@case
-def a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(s):
+def test_a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(s):
     s.start()
     s.receiver.answers["/failing"] = 500
     s.put("/t/key/older-than-the-hook?ttl=1ms", 1)
@@ -431,8 +418,7 @@ def a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(s):
     s.wait_hook("failing", lambda hook: hook["owed"] == 5)
 
 
-@case
-def only_what_was_missed_is_pushed(s):
+def test_only_what_was_missed_is_pushed(s):
     s.start(*PUSH)
     s.push("p", "inbox/*", wait="1m", unless="online/ada")
     start = s.node.now()
@@ -468,8 +454,7 @@ def only_what_was_missed_is_pushed(s):
     until(lambda: s.node.ask("GET", "/hooks/p", token=s.admin).status == 404, "404 does not delete a push hook")
 
 
-@case
-def a_user_may_see_any_number_of_logs_and_the_node_keeps_only_the_last(s):
+def test_a_user_may_see_any_number_of_logs_and_the_node_keeps_only_the_last(s):
     s.start(*PUSH, "--quota-bytes", "100000")
     ada = s.token("ada")
     s.push("p", "inbox/*", token=ada)
@@ -478,8 +463,7 @@ def a_user_may_see_any_number_of_logs_and_the_node_keeps_only_the_last(s):
             http.expect(204, "POST", "/hooks/p", {"seen": f"inbox/{number}", "offset": f"{1:016}_{1:016}"}, ada)
 
 
-@case
-def a_push_hook_owes_100_changes_and_sends_one_a_second_after_ten(s):
+def test_a_push_hook_owes_100_changes_and_sends_one_a_second_after_ten(s):
     s.start(*PUSH)
     s.push("p", "t/*")
     start = time.time()
@@ -495,8 +479,7 @@ def a_push_hook_owes_100_changes_and_sends_one_a_second_after_ten(s):
     assert s.lengths("log", 3)[:3] == [51, 52, 53]
 
 
-@case
-def a_push_reaches_no_private_address(s):
+def test_a_push_reaches_no_private_address(s):
     s.start("--push-contact", "mailto:ops@example.org")
     for host in (
         "127.0.0.1 127.1 2130706433 0x7f000001 0.0.0.0 10.1.2.3 172.16.0.1 192.168.1.1 100.64.0.1 169.254.169.254 "
@@ -514,8 +497,7 @@ def a_push_reaches_no_private_address(s):
     assert "address is not allowed" in s.wait_hook("name", lambda hook: hook["last_error"])["last_error"]
 
 
-@case
-def a_push_follows_no_redirect_and_uses_no_proxy_and_no_connection_of_a_webhook(s):
+def test_a_push_follows_no_redirect_and_uses_no_proxy_and_no_connection_of_a_webhook(s):
     s.start(*PUSH, http_proxy="http://127.0.0.1:1")
     s.receiver.answers["/p"] = lambda _: (307, {"Location": s.receiver.url + "/inside"})
     s.push("p", "t/*")
@@ -533,8 +515,7 @@ def a_push_follows_no_redirect_and_uses_no_proxy_and_no_connection_of_a_webhook(
     assert s.receiver.at("/second") == []
 
 
-@case
-def a_hook_keeps_to_the_rights_of_its_maker(s):
+def test_a_hook_keeps_to_the_rights_of_its_maker(s):
     s.start(*PUSH)
     s.ask(200, "PUT", "/inbox", {"read": "granted", "write": "admin"})
     ada, narrow = s.signed("ada", "--read", "inbox/ada/*"), s.signed("ada", "--read", "inbox/other")
@@ -568,8 +549,7 @@ def a_hook_keeps_to_the_rights_of_its_maker(s):
     assert (len(first["hooks"]), [hook["name"] for hook in rest["hooks"]], rest["next"]) == (30, ["h30", "h31"], None)
 
 
-@case
-def a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(s):
+def test_a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(s):
     s.start(*PUSH)
 
     def names():
@@ -595,8 +575,7 @@ def a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(s):
     assert (names(), len(s.receiver.posts)) == (["one"], 1)
 
 
-@case
-def mistakes_are_refused_and_the_push_key_is_kept(s):
+def test_mistakes_are_refused_and_the_push_key_is_kept(s):
     s.start(shards=1)
     s.ask(501, "GET", "/push-key", token="")
     s.push("p", "t/*", status=501)
@@ -639,8 +618,7 @@ def burst(s, count):
     return dict.fromkeys(keys, 1) | {keys[-1]: None}, list(range(5))
 
 
-@case
-def a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(s):
+def test_a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(s):
     permits = threading.Semaphore(0)
     s.receiver.answers["/w"] = lambda _: (permits.acquire(timeout=TIMEOUT_S), (204, {}))[1]
     states, entries = burst(s, 1500)
@@ -654,8 +632,7 @@ def a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(s):
     assert (s.paid("w")["stopped"], s.metric("hooks_stopped"), "pool_full" in s.node.log()) == (False, 0, False)
 
 
-@case
-def a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burst(s):
+def test_a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burst(s):
     is_open = threading.Event()
     s.receiver.answers["/w"] = lambda post: (
         400 if is_open.wait(TIMEOUT_S) and post.json["key"][0].isdigit() else 204,
@@ -670,15 +647,13 @@ def a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burst(s):
     check_all_arrives(s, "w", dict.fromkeys(keys, 1), ["order"])
 
 
-@case
-def deletions_that_had_no_room_outlast_many_later_ones(s):
+def test_deletions_that_had_no_room_outlast_many_later_ones(s):
     keys = delete_in_a_burst(s, "256MiB")
     check_all_arrives(s, "w", dict.fromkeys(keys), [])
     assert "missed deletions" not in s.node.log()
 
 
-@case
-def deletions_that_a_webhook_may_have_missed_are_a_problem(s):
+def test_deletions_that_a_webhook_may_have_missed_are_a_problem(s):
     delete_in_a_burst(s, "16MiB")
     until(
         lambda: b"missed deletions" in s.ask(200, "GET", "/admin/problems").body,
@@ -702,8 +677,7 @@ def delete_in_a_burst(s, memory):
     return keys
 
 
-@case
-def what_a_full_webhook_has_missed_arrives_after_a_kill(s):
+def test_what_a_full_webhook_has_missed_arrives_after_a_kill(s):
     s.receiver.answers["/w"] = s.receiver.never
     states, entries = burst(s, 1500)
     s.wait_checkpoint()
@@ -717,8 +691,7 @@ def what_a_full_webhook_has_missed_arrives_after_a_kill(s):
     check_all_arrives(s, "w", states, entries)
 
 
-@case
-def one_command_with_more_changes_than_its_shard_can_keep_arrives_whole(s):
+def test_one_command_with_more_changes_than_its_shard_can_keep_arrives_whole(s):
     s.start("--client-memory", "4MiB", "--max-value", "1MiB", shards=1)
     s.webhook("w", "default/*")
     keys = [str(number).ljust(500, "k") for number in range(1200)]
@@ -730,7 +703,7 @@ def one_command_with_more_changes_than_its_shard_can_keep_arrives_whole(s):
 
 
 @case(added_by="long")
-def a_burst_of_120000_keys_arrives_whole(s):
+def test_a_burst_of_120000_keys_arrives_whole(s):
     s.start("--client-memory", "106MiB")
     s.webhook("w", "t/*")
     keys = [f"k{number}" for number in range(120_000)]
@@ -749,7 +722,7 @@ def sender(s, nodes):
 
 
 @case(mode="cluster")
-def one_node_sends_and_any_node_takes_requests(s):
+def test_one_node_sends_and_any_node_takes_requests(s):
     s.start_three()
     with ThreadPoolExecutor(3) as pool:
         assert len(set(pool.map(lambda node: s.ask(200, "GET", "/push-key", node=node).body, s.nodes))) == 1
@@ -772,7 +745,7 @@ def one_node_sends_and_any_node_takes_requests(s):
 
 
 @case(mode="cluster")
-def another_node_takes_over_and_every_last_state_and_entry_arrives(s):
+def test_another_node_takes_over_and_every_last_state_and_entry_arrives(s):
     s.start_three()
     s.webhook("w", "t/*")
     s.put("/t/key/old", 1)

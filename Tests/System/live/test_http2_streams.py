@@ -1,20 +1,16 @@
-#!/usr/bin/env python3
 """Many event streams on one HTTP/2 connection, frame by frame."""
 
 import collections
 import struct
 import subprocess
-import sys
 import time
 
-sys.path[0] += "/.."
 from attacks.http2_talk import DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE, frame, head, preface
 from harness import TIMEOUT_S, until
 from harness.http1 import Link
 from harness.listeners import Socket, Stream
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis
-from harness.run import binary, case, main
 
 PASSWORD = "the admin's secret"
 ENV = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": "the secret of an application, which is long"}
@@ -61,8 +57,7 @@ def start(home, *options, heartbeat="100ms"):
     return node
 
 
-@case
-def every_quiet_stream_gets_heartbeats_and_then_its_own_event(home):
+def test_every_quiet_stream_gets_heartbeats_and_then_its_own_event(home):
     with start(home, "--max-connections", "20") as node:
         links = [Streams(node, 100) for _ in range(4)]
         for link in links:
@@ -73,8 +68,7 @@ def every_quiet_stream_gets_heartbeats_and_then_its_own_event(home):
             assert all(b"value-%d-" % id in body and body.count(b"data:") == 1 for id, body in link.bodies.items())
 
 
-@case
-def a_busy_stream_does_not_keep_heartbeats_from_the_others(home):
+def test_a_busy_stream_does_not_keep_heartbeats_from_the_others(home):
     with start(home) as node:
         link, writer = Streams(node, 2).read_until(lambda body: b"retry:" in body), Redis(node)
         end, number = time.monotonic() + TIMEOUT_S, 0
@@ -85,8 +79,7 @@ def a_busy_stream_does_not_keep_heartbeats_from_the_others(home):
             link.read_until(lambda body: b"value-%d-" % number in body[-400:], [1])
 
 
-@case
-def a_heartbeat_never_cuts_an_event_that_waits_for_its_window(home):
+def test_a_heartbeat_never_cuts_an_event_that_waits_for_its_window(home):
     with start(home) as node:
         link = Streams(node, 1, window=1)
         Redis(node)("SET", "k1", "a" * 50)
@@ -100,8 +93,7 @@ def a_heartbeat_never_cuts_an_event_that_waits_for_its_window(home):
         assert b"a" * 50 in event and event.count(b"\n") == 2, event
 
 
-@case
-def streams_that_stay_get_heartbeats_after_others_were_cancelled(home):
+def test_streams_that_stay_get_heartbeats_after_others_were_cancelled(home):
     with start(home) as node:
         link = Streams(node, 100).read_until(lambda body: b"retry:" in body)
         link.send(b"".join(frame(RST_STREAM, 0, id, struct.pack(">I", 8)) for id in link.ids[:-1]))
@@ -109,8 +101,7 @@ def streams_that_stay_get_heartbeats_after_others_were_cancelled(home):
         link.read_until(lambda body: body.count(b":\n") > 5, [199, 201])
 
 
-@case
-def connections_whose_long_frames_wait_do_not_get_each_others_bytes(home):
+def test_connections_whose_long_frames_wait_do_not_get_each_others_bytes(home):
     with start(home) as node:
         writer, links = Redis(node), [Streams(node, count) for count in (1, 2, 3, 4, 5, 6)]
         for link in links:
@@ -122,8 +113,7 @@ def connections_whose_long_frames_wait_do_not_get_each_others_bytes(home):
             assert all(values[id] in link.bodies[id] for id in link.ids)
 
 
-@case
-def a_drain_says_goodbye_to_thousands_of_streams(home):
+def test_a_drain_says_goodbye_to_thousands_of_streams(home):
     with start(home, heartbeat="1h") as node:
         links = [Streams(node, 1000).read_until(lambda body: b"retry:" in body) for _ in range(5)]
         node.process.terminate()
@@ -135,8 +125,7 @@ def a_drain_says_goodbye_to_thousands_of_streams(home):
         assert node.process.wait(TIMEOUT_S) == 0
 
 
-@case
-def a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(home):
+def test_a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(home):
     def write(word):
         node.ask("PUT", "/private/key/k", {"value": word * 50}, node.admin)
         link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 50)))
@@ -158,8 +147,7 @@ def a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(home):
         assert b"early" in link.bodies[1] and b"late" not in link.bodies[1], link.bodies[1][-600:]
 
 
-@case
-def listeners_that_do_not_read_share_an_event_when_memory_is_short(home):
+def test_listeners_that_do_not_read_share_an_event_when_memory_is_short(home):
     with start(home, "--client-memory", "32MiB", heartbeat="1h") as node:
         links = [
             Streams(node, 1000, 100, b"/default/subscribe").read_until(lambda body: b"retry:" in body)
@@ -172,8 +160,7 @@ def listeners_that_do_not_read_share_an_event_when_memory_is_short(home):
         assert used < 64 << 20, used
 
 
-@case
-def a_stranger_who_does_not_read_cannot_end_a_proxy_with_one_slow_client(home):
+def test_a_stranger_who_does_not_read_cannot_end_a_proxy_with_one_slow_client(home):
     with start(home, heartbeat="1h") as node:
         writer, proxy = Redis(node), Streams(node, 2, 1000).read_until(lambda body: b"retry:" in body)
         writer("SET", "k1", "s" * 70_000)
@@ -203,8 +190,7 @@ def stalled_bytes(node, link):
     return send_queue if timer == WINDOW_PROBE_TIMER else None
 
 
-@case
-def a_stalled_listener_holds_little_in_the_kernel_and_nothing_once_it_is_closed(home):
+def test_a_stalled_listener_holds_little_in_the_kernel_and_nothing_once_it_is_closed(home):
     with start(home, "--test-routes", heartbeat="15s") as node:
         path, writer = "/default/subscribe/k1", Redis(node)
         links = {"HTTP/2": Streams(node, 1), "HTTP/1.1": Stream(node, path), "WebSocket": Socket(node, path=path)}
@@ -221,6 +207,3 @@ def a_stalled_listener_holds_little_in_the_kernel_and_nothing_once_it_is_closed(
             return all(kernel_row(node, link) is None for link in links.values())
 
         until(are_gone, "the kernel keeps a closed socket", seconds=20)
-
-
-main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Calls in PostgreSQL's transactions reach the node: each once, in order, and whatever fails.
 
 --long has the faults at their full size, or a part of it with --size. --time measures, and asserts nothing about speed.
@@ -9,21 +8,22 @@ import random
 import re
 import signal
 import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import MEASURING, SEED, TOP, until
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, Stream, granted
+from harness.machine import engine
 from harness.members import PATIENCE_S, Member, eventually
+from harness.node import binary
 from harness.postgres import PASSWORD, Postgres, Session, SQLError
 from harness.producers import START
 from harness.resp import Refusal
-from harness.run import binary, case, engine, main, option, options, same
 from harness.spread import Spread
 
 option("--size", type=float, default=1, help="a factor for the transactions and rows of --long and --time")
@@ -147,8 +147,7 @@ def scene(given):
             node.refuse_lines(PASSWORD, "the log has the password")
 
 
-@case
-def a_commit_is_applied_and_a_rollback_is_not(s):
+def test_a_commit_is_applied_and_a_rollback_is_not(s):
     s.start()
     stream = s.listen("shop/*")
     s.sql("BEGIN; SELECT needletail.put('shop/no', '1'), needletail.append('shop/log', '0'); ROLLBACK")
@@ -177,8 +176,7 @@ def a_commit_is_applied_and_a_rollback_is_not(s):
     s.node.drain()
 
 
-@case
-def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
+def test_nobody_writes_without_the_grant_or_reads_without_a_rule(s):
     s.start()
     s.sql(
         "CREATE ROLE guest LOGIN; CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA needletail TO guest, app;"
@@ -232,8 +230,7 @@ def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
     assert (record["value"], record["owner"], s.entries("items/log")) == ({"v": "one"}, "node:postgres", [1])
 
 
-@case
-def an_append_never_replaces_the_log_of_another_owner(s):
+def test_an_append_never_replaces_the_log_of_another_owner(s):
     s.start()
     backend = granted("b", needletail="backend")
     s.rules("owned", read="owner")
@@ -248,8 +245,7 @@ def an_append_never_replaces_the_log_of_another_owner(s):
         assert s.entries(f"{table}/log") == [1, 2, 3]
 
 
-@case
-def no_role_gains_the_rights_of_another(s):
+def test_no_role_gains_the_rights_of_another(s):
     s.sql(
         f"CREATE ROLE thief LOGIN; GRANT CREATE ON DATABASE {s.database} TO thief; GRANT CREATE ON SCHEMA public TO thief"
     )
@@ -290,8 +286,7 @@ def no_role_gains_the_rights_of_another(s):
     assert s.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'") == "f"
 
 
-@case
-def a_mirror_follows_its_table(s):
+def test_a_mirror_follows_its_table(s):
     s.start()
     s.sql("""CREATE TABLE "a%b" (id text PRIMARY KEY, "n'" int, note text); INSERT INTO "a%b" VALUES ('x', 1), ('y', 2);
           CREATE FUNCTION even() RETURNS trigger LANGUAGE plpgsql AS
@@ -380,8 +375,7 @@ def check_refused(session, migration):
         raise AssertionError(f"{migration} was not refused")
 
 
-@case
-def a_mirror_survives_a_rename_and_keeps_its_fields(s):
+def test_a_mirror_survives_a_rename_and_keeps_its_fields(s):
     owner = start_as_owner(s)
     for migration, table in [
         ("ALTER TABLE orders RENAME state TO status", "orders"),
@@ -404,8 +398,7 @@ def a_mirror_survives_a_rename_and_keeps_its_fields(s):
     assert s.sql("TABLE needletail.failed") == []
 
 
-@case
-def a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
+def test_a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
     owner = start_as_owner(s)
     remake_orders(s, owner)
     retype = "ALTER TABLE orders ALTER state TYPE varchar(9)"
@@ -431,8 +424,7 @@ def a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
         assert s.records("orders") == {"k1": {"item": "tea", "state": "paid"}}
 
 
-@case
-def a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
+def test_a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
     owner = start_as_owner(s)
     for migration, cause in [
         ("ALTER TABLE shop.orders DROP state CASCADE", "column was dropped"),
@@ -456,8 +448,7 @@ def a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
         owner(sql)
 
 
-@case
-def an_old_snapshot_does_not_hide_a_new_owner(s):
+def test_an_old_snapshot_does_not_hide_a_new_owner(s):
     owner, heir = start_as_owner(s), plain_role(s, "heir")
     heir(
         "CREATE SCHEMA heir; CREATE TYPE bait AS ENUM ('x'); CREATE FUNCTION bite(bait) RETURNS json LANGUAGE plpgsql AS"
@@ -484,8 +475,7 @@ def an_old_snapshot_does_not_hide_a_new_owner(s):
         assert s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'") == [["t"]]
 
 
-@case
-def a_lost_right_stops_the_mirror_and_no_write(s):
+def test_a_lost_right_stops_the_mirror_and_no_write(s):
     s.start()
     maker = plain_role(s, "maker")
     s.sql("CREATE ROLE next")
@@ -515,8 +505,7 @@ def a_lost_right_stops_the_mirror_and_no_write(s):
         s.has_problems("outbox_failed")
 
 
-@case
-def writers_of_a_stopped_mirror_do_not_conflict(s):
+def test_writers_of_a_stopped_mirror_do_not_conflict(s):
     owner = start_as_owner(s)
     remake_orders(s, owner)
     owner("ALTER TABLE orders DROP state CASCADE")
@@ -532,8 +521,7 @@ def writers_of_a_stopped_mirror_do_not_conflict(s):
         eventually(lambda: len(s.sql("TABLE needletail.failed")) == 1, "there is not exactly one report")
 
 
-@case
-def rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
+def test_rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
     owner = start_as_owner(s)
     remake_orders(s, owner)
     owner("INSERT INTO orders VALUES (1), (2), (3)")
@@ -555,8 +543,7 @@ def rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
     assert sorted(s.records("orders")) == ["k3", "k4"]
 
 
-@case
-def a_migration_of_a_partitioned_table_respects_its_mirrors(s):
+def test_a_migration_of_a_partitioned_table_respects_its_mirrors(s):
     owner = start_as_owner(s)
     owner(
         "CREATE SCHEMA shop; SET search_path = shop; CREATE TABLE orders (id int, item text, state text,"
@@ -575,8 +562,7 @@ def a_migration_of_a_partitioned_table_respects_its_mirrors(s):
     check_mirrored(s, owner, "low")
 
 
-@case
-def a_mirror_survives_a_dump_and_a_restore(s):
+def test_a_mirror_survives_a_dump_and_a_restore(s):
     owner = start_as_owner(s)
     remake_orders(s, owner)
     # The restored key column has another number.
@@ -595,8 +581,7 @@ def install_first_version(session):
         session(file.read())
 
 
-@case
-def mirrors_of_the_first_version_are_upgraded(s):
+def test_mirrors_of_the_first_version_are_upgraded(s):
     owner, stranger = plain_role(s, "owner"), plain_role(s, "stranger")
     install_first_version(owner)
     owner(GRANTS.format("stranger"))
@@ -631,8 +616,7 @@ def mirrors_of_the_first_version_are_upgraded(s):
 # Problems
 
 
-@case
-def what_fails_or_waits_is_a_problem(s):
+def test_what_fails_or_waits_is_a_problem(s):
     s.start("--max-value", "1KiB", migrates=False)
     s.has_problems("outbox_not_migrated")
     both = s.migrate(OUTBOX_URL=s.url, DATABASE_URL=s.url)
@@ -681,8 +665,7 @@ def what_fails_or_waits_is_a_problem(s):
         assert (ran.returncode, "OUTBOX_URL" in ran.stderr, PASSWORD in ran.stdout + ran.stderr) == (1, True, False)
 
 
-@case
-def a_value_that_is_no_utf8_is_refused_at_the_call(s):
+def test_a_value_that_is_no_utf8_is_refused_at_the_call(s):
     s.sql("CREATE DATABASE bytes ENCODING SQL_ASCII TEMPLATE template0")
     assert s.migrate(OUTBOX_URL=s.postgres.url("bytes")).returncode == 0
     with closing(Session(s.postgres.url("bytes"))) as sql:
@@ -692,8 +675,7 @@ def a_value_that_is_no_utf8_is_refused_at_the_call(s):
         ] == ["22021", None]
 
 
-@case
-def a_key_that_must_wait_holds_no_other_up(s):
+def test_a_key_that_must_wait_holds_no_other_up(s):
     s.start("--max-memory", "8MiB")
     s.drain("SELECT needletail.put('t/other', '1')")
     with closing(Connection(s.node)) as http:
@@ -714,8 +696,7 @@ def a_key_that_must_wait_holds_no_other_up(s):
     s.has_problems()
 
 
-@case
-def a_user_at_the_quota_holds_no_append_up(s):
+def test_a_user_at_the_quota_holds_no_append_up(s):
     s.start("--quota-bytes", "64KiB")
     s.rules("t", read="granted", write="granted")
     user = granted("17", write=["t/*"])
@@ -727,8 +708,7 @@ def a_user_at_the_quota_holds_no_append_up(s):
     s.node.expect(507, "POST", "/t/append/log", {"value": "x"}, user)
 
 
-@case
-def appends_arrive_once_after_a_crash_and_a_restore(s):
+def test_appends_arrive_once_after_a_crash_and_a_restore(s):
     s.start()
     s.drain("SELECT needletail.append('t/log', '1')")
     s.postgres.run("pg_dump", "-f", "dump.sql", s.url)
@@ -755,8 +735,7 @@ def appends_arrive_once_after_a_crash_and_a_restore(s):
     assert s.entries("t/log") == [1, 2, 3, 4, 5, 6]
 
 
-@case
-def a_node_without_the_url_does_not_load_libpq(s):
+def test_a_node_without_the_url_does_not_load_libpq(s):
     def has_libpq():
         with open(f"/proc/{s.node.process.pid}/maps") as maps:
             return "libpq" in maps.read()
@@ -865,7 +844,7 @@ def freeze_reader(s):
 
 
 @case(mode="long")
-def appends_outlast_kills_on_one_node(s):
+def test_appends_outlast_kills_on_one_node(s):
     s.start()
     kills = [lambda: kill_reader(s)] * 5
     append_through(
@@ -889,13 +868,17 @@ def check_takeover(s, fault):
         raise AssertionError(f"the takeover took more than {TAKEOVER_S_MAX} s")
 
 
-@case(mode="long", measures="too")
-def another_node_takes_over_from_a_killed_reader(s):
+@pytest.mark.gate
+@pytest.mark.measure
+@case(mode="long")
+def test_another_node_takes_over_from_a_killed_reader(s):
     check_takeover(s, signal.SIGKILL)
 
 
-@case(mode="long", measures="too")
-def another_node_takes_over_from_a_frozen_reader(s):
+@pytest.mark.gate
+@pytest.mark.measure
+@case(mode="long")
+def test_another_node_takes_over_from_a_frozen_reader(s):
     check_takeover(s, signal.SIGSTOP)
 
 
@@ -905,21 +888,21 @@ def cluster_faults(s):
 
 
 @case(mode="long")
-def appends_outlast_kills_and_freezes_on_three_nodes(s):
+def test_appends_outlast_kills_and_freezes_on_three_nodes(s):
     s.start_cluster(3)
     s.rules("strong", consistency="strong")
     append_through(s, cluster_faults(s) + [lambda: kill_reader(s)] * 7, ["t/a", "t/b", "t/c", "strong/a", "strong/b"])
 
 
 @case(mode="long")
-def appends_outlast_kills_and_freezes_in_spread_tables(s):
+def test_appends_outlast_kills_and_freezes_in_spread_tables(s):
     s.start_cluster(4, replicas=3)
     s.rules("strong", consistency="strong")
     append_through(s, cluster_faults(s), [f"{table}/{n}" for table in ("t", "strong") for n in range(6)])
 
 
 @case(mode="long")
-def a_large_mirror_ends_equal_to_its_table(s):
+def test_a_large_mirror_ends_equal_to_its_table(s):
     s.start_cluster(3)
     count, has_ended = int(100_000 * options.size), threading.Event()
     fill = f"INSERT INTO big SELECT n, random()::text FROM generate_series(1, {count}) n ON CONFLICT DO NOTHING"
@@ -994,8 +977,7 @@ def another_node(s):
     return other
 
 
-@case
-def a_second_node_gets_no_calls_until_migrate_hands_the_outbox_over(s):
+def test_a_second_node_gets_no_calls_until_migrate_hands_the_outbox_over(s):
     s.start()
     s.reader()
     other = another_node(s).start().wait_ready()
@@ -1018,7 +1000,7 @@ def a_second_node_gets_no_calls_until_migrate_hands_the_outbox_over(s):
 
 
 @case(mode="long")
-def the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_survivor(s):
+def test_the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_survivor(s):
     first = s.start("--engine", engine())
     s.drain("SELECT needletail.append('t/log', '1')")
     second = another_node(s).start(first).wait_ready()
@@ -1063,14 +1045,14 @@ def measure_latency(s, call):
 
 
 @case(mode="time")
-def the_latency_on_one_node(s):
+def test_the_latency_on_one_node(s):
     s.start()
     for call in ("append", "put", "publish"):
         measure_latency(s, call)
 
 
 @case(mode="time")
-def the_cost_of_a_mirrored_write(s):
+def test_the_cost_of_a_mirrored_write(s):
     """PostgreSQL's processor time for each row: in one large statement, and with a commit for each."""
     count = int(2000 * options.size)
     backend = s.sql.one("SELECT pg_backend_pid()")
@@ -1104,7 +1086,7 @@ def the_cost_of_a_mirrored_write(s):
 
 
 @case(mode="time")
-def a_backlog_on_one_node(s):
+def test_a_backlog_on_one_node(s):
     count = int(200_000 * options.size)
     s.start()
     print(f"with an empty outbox, the node's peak is {s.node.peak_mib()} MiB")
@@ -1127,7 +1109,7 @@ def a_backlog_on_one_node(s):
 
 
 @case(mode="time")
-def the_cost_in_a_cluster(s):
+def test_the_cost_in_a_cluster(s):
     s.start_cluster(3)
     s.node, count = s.reader(), int(50_000 * options.size)
     measure_latency(s, "append")

@@ -1,19 +1,16 @@
-#!/usr/bin/env python3
 """Keys that live while a client is connected. --cluster runs the tests of three nodes instead."""
 
 import json
 import os
 import signal
-import sys
 import time
 
-sys.path[0] += "/.."
 from attacks.socket_talk import frame
 from harness import until
 from harness.listeners import Socket, Stream, granted
+from harness.machine import engine
 from harness.members import Member
-from harness.node import Node
-from harness.run import binary, case, engine, main, same
+from harness.node import Node, binary
 from live.scene import KEYS, Scene, messages_cross_protocols
 
 
@@ -27,8 +24,7 @@ def watch(node, table="online"):
     return stream
 
 
-@case
-def a_key_lives_while_its_stream_is_open_and_then_expires_once(scene):
+def test_a_key_lives_while_its_stream_is_open_and_then_expires_once(scene):
     node = scene.start()
     watcher = watch(node)
     holder = Stream(
@@ -48,8 +44,7 @@ def a_key_lives_while_its_stream_is_open_and_then_expires_once(scene):
     assert node.ask("GET", "/online/count").json == {"count": 1}
 
 
-@case
-def a_second_tab_and_a_reload_make_no_event(scene):
+def test_a_second_tab_and_a_reload_make_no_event(scene):
     node = scene.start()
     watcher, tab = watch(node), hold(node, scene.alice)
     assert watcher.next() == ("Updated", "alice")
@@ -70,8 +65,7 @@ def a_second_tab_and_a_reload_make_no_event(scene):
     assert node.ask("GET", "/online/key/alice").json["version"] == 1
 
 
-@case
-def a_write_keeps_the_hold_and_a_ttl_does_not_end_it(scene):
+def test_a_write_keeps_the_hold_and_a_ttl_does_not_end_it(scene):
     node = scene.start()
     scene.put("/online/key/alice?ttl=1h", "was there")
     tab = hold(node, scene.alice)
@@ -88,8 +82,7 @@ def a_write_keeps_the_hold_and_a_ttl_does_not_end_it(scene):
     assert [watcher.next(), watcher.next()] == [("Updated", "alice"), ("Expired", "alice")]
 
 
-@case
-def a_hold_needs_the_right_to_write_and_never_ends_the_record_of_another(scene):
+def test_a_hold_needs_the_right_to_write_and_never_ends_the_record_of_another(scene):
     node = scene.start()
     scene.rules("rooms", write="granted")
     guest = granted("guest", write=["rooms/guest"])
@@ -121,8 +114,7 @@ def a_hold_needs_the_right_to_write_and_never_ends_the_record_of_another(scene):
     assert node.ask("GET", "/online/count").json == {"count": len(KEYS) + 1}
 
 
-@case
-def a_hold_ends_with_its_token_and_with_its_right(scene):
+def test_a_hold_ends_with_its_token_and_with_its_right(scene):
     node = scene.start("--test-routes")
     scene.rules("online", write="granted")
     watcher, brief = watch(node), hold(node, granted("ann", 120, write=["online/ann"]), "ann")
@@ -145,8 +137,7 @@ def a_hold_ends_with_its_token_and_with_its_right(scene):
     assert [tab.message(), watcher.next(), watcher.next()] == [None, ("Updated", "ann"), ("Expired", "ann")]
 
 
-@case
-def a_socket_holds_and_releases_keys(scene):
+def test_a_socket_holds_and_releases_keys(scene):
     node = scene.start()
     socket_, name = Socket(node, scene.alice), {"table": "online", "key": "alice"}
     assert [
@@ -170,8 +161,7 @@ def a_socket_holds_and_releases_keys(scene):
     until(lambda: node.ask("GET", "/hasty/count").json == {"count": 0}, "a hold that was released at once stays")
 
 
-@case
-def after_a_restart_the_linger_begins_anew(scene):
+def test_after_a_restart_the_linger_begins_anew(scene):
     node = scene.start()
     for number, (stop, shards) in enumerate([(Node.kill, 2), (Node.drain, 1)]):
         table = f"online{number}"
@@ -201,8 +191,7 @@ def written(node):
     return [(path, os.stat(path).st_mtime_ns) for path in paths]
 
 
-@case
-def holders_that_stay_cause_no_write(scene):
+def test_holders_that_stay_cause_no_write(scene):
     node = scene.start()
     tabs = [hold(node, scene.alice, number) for number in range(100)]
 
@@ -219,7 +208,7 @@ def holders_that_stay_cause_no_write(scene):
 
 
 @case(mode="cluster")
-def messages_and_holds_reach_across_nodes(scene):
+def test_messages_and_holds_reach_across_nodes(scene):
     nodes = scene.start_three()
     messages_cross_protocols(scene, nodes[1], nodes[2])
     scene.rules("agreed", consistency="strong")
@@ -245,7 +234,7 @@ def messages_and_holds_reach_across_nodes(scene):
 
 
 @case(mode="cluster")
-def the_holders_of_a_dead_node_expire_unless_they_come_back(scene):
+def test_the_holders_of_a_dead_node_expire_unless_they_come_back(scene):
     nodes = scene.start_three()
     watchers = [watch(node) for node in nodes[1:]]
     tabs = [hold(nodes[0], scene.alice, key, "2s") for key in KEYS]
@@ -265,7 +254,7 @@ def the_holders_of_a_dead_node_expire_unless_they_come_back(scene):
 
 
 @case(mode="cluster")
-def a_key_that_is_held_on_a_single_node_outlives_the_first_join(scene):
+def test_a_key_that_is_held_on_a_single_node_outlives_the_first_join(scene):
     first, second = (Member(number, [binary(), "--engine", engine(), "--ttl", "3000"], scene.home) for number in (1, 2))
     scene.callback(first.kill)
     scene.callback(second.kill)
@@ -281,7 +270,7 @@ def a_key_that_is_held_on_a_single_node_outlives_the_first_join(scene):
 
 
 @case(mode="cluster")
-def a_node_that_was_frozen_brings_its_holders_back_and_ends_no_others(scene):
+def test_a_node_that_was_frozen_brings_its_holders_back_and_ends_no_others(scene):
     nodes = scene.start_three()
     watcher = watch(nodes[1])
     tabs = [hold(node, scene.alice, node.name) for node in nodes]

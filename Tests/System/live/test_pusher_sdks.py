@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Pusher's HTTP API and webhooks, with PyPI's unchanged `pusher` as the backend and `pysher` as its clients.
 
 --tls runs the cases over TLS, and --spread on a spread cluster of four, where each client takes the next node.
@@ -19,16 +18,16 @@ import sys
 import time
 from contextlib import ExitStack, closing, contextmanager
 
-sys.path[0] += "/.."
+import pytest
+from harness.packages import installing, pip
+
 from attacks.socket_talk import frame
 from harness import MEASURING, SEED, TIMEOUT_S, TOP, until
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN
-from harness.node import Node
-from harness.packages import installing, pip
+from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import Receiver
-from harness.run import binary, case, main, option, options, same
 from harness.spread import Spread
 
 PACKAGES = f"{TOP}/.build/pusher"
@@ -38,8 +37,9 @@ with installing(PACKAGES):
         os.rename(PACKAGES + ".new", PACKAGES)
 sys.path.insert(1, PACKAGES)
 import nacl.secret
-import pusher
 import pysher
+
+import pusher
 
 ID, KEY, SECRET = "7", "app-key", "the-secret-of-the-app-for-the-tests"
 option("--tls", action="store_true")
@@ -182,8 +182,9 @@ def event(**fields):
     return {"name": "n", "channel": "refusals", "data": "d", **fields}
 
 
-@case(measures="too")
-def events_reach_their_channels_in_order_but_not_their_sender(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_events_reach_their_channels_in_order_but_not_their_sender(app):
     one, two, text = Client(app), Client(app), 'ü "/\\\n🙂'
     one.join("news")
     one.join("private-orders")
@@ -197,8 +198,9 @@ def events_reach_their_channels_in_order_but_not_their_sender(app):
     assert one.hears("news", "text") == [text]
 
 
-@case(measures="too")
-def an_encrypted_channel_carries_what_only_its_clients_can_read(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_an_encrypted_channel_carries_what_only_its_clients_can_read(app):
     client = Client(app)
     key = client.join("private-encrypted-chart")["shared_secret"]
     app.sdk.trigger("private-encrypted-chart", "result", {"pulse": 61})
@@ -211,8 +213,9 @@ def an_encrypted_channel_carries_what_only_its_clients_can_read(app):
     }
 
 
-@case(measures="too")
-def each_node_counts_the_channels_and_members_of_all(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_each_node_counts_the_channels_and_members_of_all(app):
     for user in ["ann", "ann", "b/ö b"]:
         client = Client(app)
         client.join("presence-count.a", user)
@@ -250,8 +253,9 @@ def each_node_counts_the_channels_and_members_of_all(app):
     }
 
 
-@case(measures="too")
-def the_backend_gets_all_six_webhooks(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_the_backend_gets_all_six_webhooks(app):
     one, two, room = Client(app), Client(app), "presence-hooks"
     one.join(room, "ann")
     app.awaits_webhook("channel_occupied", room)
@@ -274,8 +278,9 @@ def the_backend_gets_all_six_webhooks(app):
     assert two.hears("cache-price", "price")[0] == "12"
 
 
-@case(measures="too")
-def a_user_gets_a_message_and_is_disconnected(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_user_gets_a_message_and_is_disconnected(app):
     client, user, said = Client(app), '{"id":"ann"}', []
     client.connection.bind("pusher:signin_success", said.append)
     client.connection.bind("pusher:error", said.append)
@@ -290,8 +295,9 @@ def a_user_gets_a_message_and_is_disconnected(app):
     until(lambda: client.connection.state != "connected", "the client stays")
 
 
-@case(measures="too")
-def wrong_requests_are_refused_and_send_nothing(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_wrong_requests_are_refused_and_send_nothing(app):
     client, node = Client(app), app.nodes[0]
     client.join("refusals")
     for status, arguments in [
@@ -342,8 +348,9 @@ def joined(node, *channels):
     return closing(socket)
 
 
-@case(measures="too")
-def the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
     def post(path, body):
         assert app.nodes[0].ask(*signed("POST", path, body)).json == {}
 
@@ -364,8 +371,9 @@ def the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
     assert client.hears("private-encrypted-long", "n") == [LONGEST]
 
 
-@case(measures="too")
-def damaged_requests_get_an_answer(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_damaged_requests_get_an_answer(app):
     def damaged(text, pieces):
         at = dice.randrange(len(text))
         return text[:at] + dice.choice(pieces) + text[at + dice.randrange(4) :]
@@ -386,8 +394,9 @@ def damaged_requests_get_an_answer(app):
             assert (arguments, app.nodes[0].ask(*arguments).status in (200, 400, 401, 404)) == (arguments, True)
 
 
-@case(measures="too")
-def an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
     client, node = Client(app), app.nodes[-1]
     client.join("world")
     token = node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
@@ -403,7 +412,7 @@ def an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
 
 
 @case(shared=alone)
-def webhooks_are_tried_again_and_those_of_members_survive_a_kill(app):
+def test_webhooks_are_tried_again_and_those_of_members_survive_a_kill(app):
     node, posts = app.nodes[0], app.receiver.answers
     posts["/pusher"] = 410
     client = Client(app)
@@ -430,7 +439,7 @@ def webhooks_are_tried_again_and_those_of_members_survive_a_kill(app):
 
 
 @case(shared=lambda home: alone(home, "--pusher-client-events", "--client-memory", "16MiB"))
-def clients_cannot_fill_the_node_with_webhooks(app):
+def test_clients_cannot_fill_the_node_with_webhooks(app):
     def metric(name):
         text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
         return int(text.split(f"\nneedletail_{name} ")[1].split()[0])
@@ -463,14 +472,14 @@ def clients_cannot_fill_the_node_with_webhooks(app):
 
 
 @case(shared=lambda home: alone(home, "--rate", "1/s,5"))
-def the_rate_limits_strangers_but_not_the_backend(app):
+def test_the_rate_limits_strangers_but_not_the_backend(app):
     node = app.nodes[0]
     until(lambda: node.ask(*signed("GET", "channels", secret="another")).status == 429, "a stranger has no limit")
     assert {node.ask(*signed("POST", "events", event())).status for _ in range(20)} == {200}
 
 
 @case(shared=lambda home: alone(home, "--pusher-max-event", "20KiB", "--max-value", "16KiB"))
-def a_refusal_for_size_names_its_limit(app):
+def test_a_refusal_for_size_names_its_limit(app):
     for path, body, words in [
         (
             "events",
@@ -498,8 +507,10 @@ def with_pusher_js(home):
                 client.kill()
 
 
-@case(added_by="pusher_js", shared=with_pusher_js, measures="too")
-def pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(node, path):
+@pytest.mark.gate
+@pytest.mark.measure
+@case(added_by="pusher_js", shared=with_pusher_js)
+def test_pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(node, path):
     def reports(name):
         with open(path) as lines:
             whole = [json.loads(line) for line in lines if line.endswith("\n")]

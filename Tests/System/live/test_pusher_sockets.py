@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Pusher's WebSocket protocol, with a raw client. --cluster runs the tests of several nodes instead.
 
 --memory only measures: what a client takes beside a native WebSocket listener.
@@ -8,27 +7,26 @@ import json
 import os
 import random
 import re
-import resource
 import select
 import ssl
 import subprocess
-import sys
 import threading
 import time
 from contextlib import ExitStack, contextmanager
 
-sys.path[0] += "/.."
+import pytest
+
 from attacks.socket_talk import frame
 from harness import MEASURING, SEED, TIMEOUT_S, until
 from harness.channels import APP, KEY, PATH, SUCCEEDED, Client, call, message, signin, subscription, trigger
 from harness.http1 import Origin
 from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.machine import engine
 from harness.members import ADMIN, PATIENCE_S, Member
-from harness.node import Node
+from harness.node import Node, binary
 from harness.receiver import Receiver
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, engine, main, option, options, same
 from harness.spread import Spread
 
 ENVIRONMENT = {**APP, "ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
@@ -77,8 +75,7 @@ def publish(node, token, key, value):
 # Channels
 
 
-@case
-def events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(scene):
+def test_events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(scene):
     node = scene.start()
     channels = ["news", "private-orders", "private-encrypted-mail", "a-b_c=d@e,f.g;h", "x" * 164]
     clients = [Client(node) for _ in range(4)]
@@ -103,8 +100,7 @@ def events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(scene
     node.drain()
 
 
-@case
-def a_member_with_two_tabs_is_one_member_and_leaves_with_the_last(scene):
+def test_a_member_with_two_tabs_is_one_member_and_leaves_with_the_last(scene):
     node = scene.start()
     alice = Client(node).join(ROOM, "alice", {"name": "Alice"})
     first = Client(node).join(ROOM, 7, {"name": "Bob"})
@@ -124,8 +120,7 @@ def a_member_with_two_tabs_is_one_member_and_leaves_with_the_last(scene):
     until(lambda: users(node) == [], "a member outlives a crash")
 
 
-@case
-def a_client_that_joins_and_leaves_without_waiting_ends_as_it_asked(scene):
+def test_a_client_that_joins_and_leaves_without_waiting_ends_as_it_asked(scene):
     node = scene.start()
     watcher, client = Client(node).join(ROOM, "watcher"), Client(node)
     join, leave = (
@@ -144,8 +139,7 @@ def a_client_that_joins_and_leaves_without_waiting_ends_as_it_asked(scene):
     assert sorted(client.members[ROOM]) == ["bob", "watcher"]
 
 
-@case
-def client_events_reach_the_others_ten_times_a_second(scene):
+def test_client_events_reach_the_others_ten_times_a_second(scene):
     node = scene.start("--pusher-client-events")
     sender, hearer = (Client(node).join("private-a").join(ROOM, name) for name in ("alice", "bob"))
     assert sender.next()[0] == ADDED
@@ -163,8 +157,7 @@ def client_events_reach_the_others_ten_times_a_second(scene):
         raise AssertionError(f"{len(counts)} events have passed")
 
 
-@case
-def a_cache_channel_begins_with_its_last_event(scene):
+def test_a_cache_channel_begins_with_its_last_event(scene):
     node = scene.start("--pusher-client-events")
     for channel, user in ("cache-a", None), ("private-cache-a", None), ("presence-cache-a", "alice"):
         early = Client(node).join(channel, user)
@@ -175,8 +168,7 @@ def a_cache_channel_begins_with_its_last_event(scene):
         assert Client(node).join(channel, user).next() == ("news", channel, "new")
 
 
-@case
-def a_user_gets_messages_and_is_terminated(scene):
+def test_a_user_gets_messages_and_is_terminated(scene):
     node = scene.start()
     tabs, bob = [Client(node).sign_in("alice", user_info={"a": 1}) for _ in range(3)], Client(node).sign_in("bob")
     assert bob.refusal({"channel": "#server-to-user-alice"}) == 401
@@ -193,8 +185,7 @@ def a_user_gets_messages_and_is_terminated(scene):
     until(lambda: users(node) == [], "a terminated member stays")
 
 
-@case
-def a_restore_into_a_running_node_leaves_its_webhook_url(scene):
+def test_a_restore_into_a_running_node_leaves_its_webhook_url(scene):
     receiver = scene.enter_context(Receiver())
     old, new = (
         scene.start(env=ENVIRONMENT | {"PUSHER_WEBHOOK_URL": f"{receiver.url}/{name}"}, name=name)
@@ -215,8 +206,7 @@ def a_restore_into_a_running_node_leaves_its_webhook_url(scene):
 # Refusals and limits
 
 
-@case
-def what_pusher_refuses_is_refused(scene):
+def test_what_pusher_refuses_is_refused(scene):
     node = scene.start("--pusher-client-events")
     for path, code in ("/app/other?protocol=7", 4001), (f"/app/{KEY}?protocol=4", 4007):
         socket = Socket(node, path=path)
@@ -260,8 +250,7 @@ def what_pusher_refuses_is_refused(scene):
     assert "--pusher-client-events" in client.error()[1]
 
 
-@case
-def a_connection_has_100_channels_and_a_channel_100_members(scene):
+def test_a_connection_has_100_channels_and_a_channel_100_members(scene):
     node = scene.start()
     client = Client(node)
     client.send(
@@ -280,8 +269,7 @@ def a_connection_has_100_channels_and_a_channel_100_members(scene):
     assert len(late.join(ROOM, 99).members[ROOM]) == len(members)
 
 
-@case
-def subscriptions_count_as_client_memory_and_write_nothing(scene):
+def test_subscriptions_count_as_client_memory_and_write_nothing(scene):
     node = scene.start("--client-memory", "4MiB", "--max-value", "64KiB")
     first, greedy, written = Client(node).join("news"), [], scene.metric("log_written_bytes_total")
     while len(greedy) < 200:
@@ -299,8 +287,7 @@ def subscriptions_count_as_client_memory_and_write_nothing(scene):
     node.drain()
 
 
-@case
-def strangers_who_do_not_read_a_long_cached_event_delay_nobody(scene):
+def test_strangers_who_do_not_read_a_long_cached_event_delay_nobody(scene):
     node = scene.start("--client-memory", "16MiB")
     honest, data = Client(node).join("news"), "x" * 102_400
     caches = [f"cache-{number}" for number in range(10)]
@@ -314,8 +301,7 @@ def strangers_who_do_not_read_a_long_cached_event_delay_nobody(scene):
         assert honest.next() == ("long", "news", data)
 
 
-@case
-def a_slow_client_is_told_to_reconnect_and_misses_nothing_before(scene):
+def test_a_slow_client_is_told_to_reconnect_and_misses_nothing_before(scene):
     node = scene.start("--stream-buffer", "64KiB")
     slow, quick, count = Client(node).join("news"), Client(node).join("news"), 0
     while node.ask("GET", "/pusher/subscribers/news", token=scene.admin).json["count"] == 2:
@@ -327,8 +313,7 @@ def a_slow_client_is_told_to_reconnect_and_misses_nothing_before(scene):
     assert 0 < len(heard) < count
 
 
-@case
-def the_many_clients_of_one_address_are_closed_when_they_make_a_channel_late(scene):
+def test_the_many_clients_of_one_address_are_closed_when_they_make_a_channel_late(scene):
     node = scene.start("--bandwidth", "4Mbit")
     many, other = [Client(node).join("news") for _ in range(100)], Client(Origin(node, "127.0.0.2")).join("news")
     trigger(node, "news", data="x" * 10_000)
@@ -336,10 +321,10 @@ def the_many_clients_of_one_address_are_closed_when_they_make_a_channel_late(sce
     assert {said if said == 4100 else said[0] for said in (client.next() for client in many)} == {"news", 4100}
 
 
-@case(measures="too")
-def signed_members_in_rooms_of_100_join_and_stay(scene):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_signed_members_in_rooms_of_100_join_and_stay(scene):
     """Measured: 8,000 over TLS, with the production guide's settings for 512 MiB. The control group needs root."""
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     if MEASURING:
         subprocess.run([binary(), "cert"], cwd=scene.home, check=True, capture_output=True)
         count, tls = 8000, ssl.create_default_context(cafile=f"{scene.home}/tls/ca.pem")
@@ -389,8 +374,7 @@ def signed_members_in_rooms_of_100_join_and_stay(scene):
     )
 
 
-@case
-def a_signed_user_has_one_share_on_all_sockets_and_leaves_that_of_the_address(scene):
+def test_a_signed_user_has_one_share_on_all_sockets_and_leaves_that_of_the_address(scene):
     node = scene.start("--client-memory", "2MiB", "--max-value", "64KiB")
     kept = []
 
@@ -410,8 +394,7 @@ def a_signed_user_has_one_share_on_all_sockets_and_leaves_that_of_the_address(sc
     assert fill(lambda _: Client(node).join("private-a")) > 0
 
 
-@case
-def a_flood_of_public_channels_does_not_delay_the_webhook_of_a_member(scene):
+def test_a_flood_of_public_channels_does_not_delay_the_webhook_of_a_member(scene):
     receiver, permits = scene.enter_context(Receiver()), threading.Semaphore(0)
     receiver.answers["/w"] = lambda _: (permits.acquire(timeout=TIMEOUT_S), (204, {}))[1]
     node = scene.start(env=ENVIRONMENT | {"PUSHER_WEBHOOK_URL": receiver.url + "/w"})
@@ -430,8 +413,7 @@ def a_flood_of_public_channels_does_not_delay_the_webhook_of_a_member(scene):
     member.close()
 
 
-@case
-def a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answer(scene):
+def test_a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answer(scene):
     node = scene.start()
     slow = Origin(node, "127.0.0.2", is_slow=True)
     pings = [
@@ -450,8 +432,7 @@ def a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answer(sce
             assert client.receive() == pong
 
 
-@case
-def a_client_that_is_half_a_mebibyte_behind_still_hears_of_a_new_member(scene):
+def test_a_client_that_is_half_a_mebibyte_behind_still_hears_of_a_new_member(scene):
     node = scene.start()
     client = Client(Origin(node, "127.0.0.2", is_slow=True)).join(ROOM, "alice")
     witness = Client(node).join(ROOM, "alice")
@@ -467,8 +448,7 @@ def a_client_that_is_half_a_mebibyte_behind_still_hears_of_a_new_member(scene):
 # One world
 
 
-@case
-def http_and_redis_share_the_channels(scene):
+def test_http_and_redis_share_the_channels(scene):
     node = scene.start()
     client, backend = Client(node).join("private-a"), granted("app", needletail="backend")
     stream, redis, hearer = Stream(node, "/pusher/subscribe/private-a?raw=true", backend), Redis(node), Redis(node)
@@ -489,8 +469,7 @@ def http_and_redis_share_the_channels(scene):
     assert client.next() == ("c", "private-a", "d")
 
 
-@case
-def a_log_with_the_name_of_a_channel_does_not_disturb_its_clients(scene):
+def test_a_log_with_the_name_of_a_channel_does_not_disturb_its_clients(scene):
     node = scene.start()
     client = Client(node).join("news")
     for _ in range(8):
@@ -499,8 +478,7 @@ def a_log_with_the_name_of_a_channel_does_not_disturb_its_clients(scene):
         assert client.next() == ("news", "news", "")
 
 
-@case
-def a_read_rule_opens_only_public_channels(scene):
+def test_a_read_rule_opens_only_public_channels(scene):
     node = scene.start()
     user, guest = granted("alice"), granted("bob", read=["pusher/private-a"], write=["pusher/private-a"])
     member = Client(node).join(ROOM, "alice", "a secret")
@@ -550,8 +528,7 @@ def a_read_rule_opens_only_public_channels(scene):
         assert member.next()[0] == "news"
 
 
-@case
-def no_other_table_is_reached(scene):
+def test_no_other_table_is_reached(scene):
     node = scene.start()
     client = Client(node).join("default").join("a")
     for op in "get", "subscribe":
@@ -567,8 +544,7 @@ def no_other_table_is_reached(scene):
     assert [client.next()[:2], client.heard()] == [("news", "a"), []]
 
 
-@case
-def without_the_variables_the_paths_are_ordinary_and_private_channels_stay_closed(scene):
+def test_without_the_variables_the_paths_are_ordinary_and_private_channels_stay_closed(scene):
     node = scene.start()
     trigger(node, "private-cache-a", data="a secret")
     assert node.ask("PUT", "/pusher", {"read": "public"}, scene.admin).status == 200
@@ -631,19 +607,19 @@ def members_come_and_go(cluster, victim):
 
 
 @case(mode="cluster")
-def a_hundred_members_on_three_nodes_agree_after_one_is_killed(scene):
+def test_a_hundred_members_on_three_nodes_agree_after_one_is_killed(scene):
     cluster = scene.cluster(3, None)
     members_come_and_go(cluster, cluster.nodes[0])
 
 
 @case(mode="cluster")
-def members_agree_after_the_node_with_their_records_is_killed(scene):
+def test_members_agree_after_the_node_with_their_records_is_killed(scene):
     cluster = scene.cluster(4, 2)
     members_come_and_go(cluster, cluster.holders(ROOM, "pusher")[0])
 
 
 @case(mode="cluster")
-def events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
+def test_events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
     cluster = scene.cluster(4, 2)
     channels = [f"private-cache-{number}" for number in range(16)]
     clients = [Client(node).sign_in("alice") for node in cluster.nodes]
@@ -683,7 +659,7 @@ def events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
 
 
 @case(mode="cluster")
-def nodes_that_disagree_about_the_app_refuse_to_join(scene):
+def test_nodes_that_disagree_about_the_app_refuse_to_join(scene):
     def start(number, environment, *flags, member=None):
         node = Member(number, [binary(), "--engine", engine(), *flags], scene.home)
         node.environment = environment
@@ -705,8 +681,7 @@ def nodes_that_disagree_about_the_app_refuse_to_join(scene):
 
 
 @case(mode="memory")
-def a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene):
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+def test_a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene):
 
     def bytes_each(name, connect):
         node = scene.start(name=name)

@@ -1,23 +1,17 @@
-#!/usr/bin/env python3
 """Raw and named events, CORS, messages that are not stored, and listeners whose credentials expire."""
 
 import json
-import sys
 from contextlib import suppress
 
-sys.path[0] += "/.."
 from harness import until
 from harness.http1 import Connection, Origin
 from harness.listeners import Socket, Stream, granted
-from harness.run import case, main, same
 from live.scene import KEYS, Scene, listening, messages_cross_protocols, refusal, texts
-
 
 # Raw and named events
 
 
-@case
-def raw_data_is_the_value_and_cannot_forge_an_event(scene):
+def test_raw_data_is_the_value_and_cannot_forge_an_event(scene):
     node = scene.start()
     scene.put("/t/key/k", "<b>first</b>")
     streams = [Stream(node, f"{path}?raw=true") for path in ("/t/subscribe/k", "/t/subscribe/k", "/t/subscribe")]
@@ -45,8 +39,7 @@ def raw_data_is_the_value_and_cannot_forge_an_event(scene):
     assert [stream.message() for stream in streams] == [(None, "")] * 3
 
 
-@case
-def many_raw_or_named_streams_of_a_long_record_share_its_memory(scene):
+def test_many_raw_or_named_streams_of_a_long_record_share_its_memory(scene):
     node = scene.start("--client-memory", "64MB")
     long = "x" * 1_000_000
     scene.put("/t/key/k", long)
@@ -64,8 +57,7 @@ def many_raw_or_named_streams_of_a_long_record_share_its_memory(scene):
     assert max(peak_mb() - before, 40) == 40
 
 
-@case
-def named_events_keep_their_names_after_a_reconnect(scene):
+def test_named_events_keep_their_names_after_a_reconnect(scene):
     node = scene.start()
     each, all_one = (
         Stream(node, "/subscribe?topic=t/*&event=*&raw=true"),
@@ -93,8 +85,7 @@ def named_events_keep_their_names_after_a_reconnect(scene):
     Socket(node, path="/t/subscribe?raw=true", status=400)
 
 
-@case
-def a_holder_reads_the_entries_of_a_log_raw(scene):
+def test_a_holder_reads_the_entries_of_a_log_raw(scene):
     node = scene.start()
     assert scene.status("POST", "/t/append/log", "<li>1</li>") == 201
     stream = Stream(node, "/t/subscribe/log?from=start&raw=true&event=*&hold=online/alice", scene.alice)
@@ -113,8 +104,7 @@ def a_holder_reads_the_entries_of_a_log_raw(scene):
     assert [stream.message(), stream.message()] == [("t/log", "missed"), ("t/log", "")]
 
 
-@case
-def each_named_origin_may_send_credentials_also_when_refused(scene):
+def test_each_named_origin_may_send_credentials_also_when_refused(scene):
     node = scene.start("--cors-origin", "https://a.example,http://b.example:8080")
 
     def allowed(answer):
@@ -142,8 +132,7 @@ def each_named_origin_may_send_credentials_also_when_refused(scene):
         assert {allowed(answer) for answer in answers} == {(expected and origin, expected)}
 
 
-@case
-def a_star_among_the_origins_lets_all_others_read_without_credentials(scene):
+def test_a_star_among_the_origins_lets_all_others_read_without_credentials(scene):
     node = scene.start("--cors-origin", "*,https://a.example")
     for origin, expected in [("https://a.example", ("https://a.example", "true")), ("https://c.example", ("*", None))]:
         headers = node.ask("GET", "/health", headers=[f"Origin: {origin}"]).headers
@@ -164,8 +153,7 @@ def stalled(node):
     return Origin(node, "127.0.0.1", is_slow=True)
 
 
-@case
-def messages_reach_a_listener_that_still_gets_its_records(scene):
+def test_messages_reach_a_listener_that_still_gets_its_records(scene):
     node = scene.start()
     fill(scene, 800, "x" * 1000)
     paths = "/t/subscribe", "/subscribe?topic=t/*&topic=t/z*&topic=t/z0"
@@ -177,8 +165,7 @@ def messages_reach_a_listener_that_still_gets_its_records(scene):
         assert sorted(event["key"] for event in events if event["event"] == "Published") == keys
 
 
-@case
-def a_message_during_a_replay_arrives_and_moves_no_id(scene):
+def test_a_message_during_a_replay_arrives_and_moves_no_id(scene):
     node = scene.start("--stream-buffer", "64KiB", shards=1)
     scene.put("/t/key/first", 1)
     first = Stream(node, "/t/subscribe")
@@ -192,8 +179,7 @@ def a_message_during_a_replay_arrives_and_moves_no_id(scene):
     assert len({event_id for name, event_id in events if name == "Updated"}) == 500
 
 
-@case
-def a_message_right_after_the_head_reaches_the_stream(scene):
+def test_a_message_right_after_the_head_reaches_the_stream(scene):
     node = scene.start()
     publisher = Connection(node)
     for number in range(300):
@@ -203,8 +189,7 @@ def a_message_right_after_the_head_reaches_the_stream(scene):
         stream.close()
 
 
-@case
-def lost_messages_are_counted_before_a_listing_begins_again(scene):
+def test_lost_messages_are_counted_before_a_listing_begins_again(scene):
     node = scene.start("--stream-buffer", "64KiB", shards=1)
     fill(scene, 800, "x" * 1000)
     stream = Stream(stalled(node), "/t/subscribe")
@@ -221,8 +206,7 @@ def lost_messages_are_counted_before_a_listing_begins_again(scene):
     assert count == 31
 
 
-@case
-def a_message_reaches_every_protocol_from_every_protocol(scene):
+def test_a_message_reaches_every_protocol_from_every_protocol(scene):
     node = scene.start()
     messages_cross_protocols(scene, node, node)
     stream, redis = Stream(node, "/u/subscribe/k?raw=true"), scene.redis("alice")
@@ -238,8 +222,7 @@ def a_message_reaches_every_protocol_from_every_protocol(scene):
     ] == ["ERR"] * 3
 
 
-@case
-def a_message_needs_the_rights_that_a_record_would(scene):
+def test_a_message_needs_the_rights_that_a_record_would(scene):
     node = scene.start()
     scene.rules("own", read="owner")
     scene.rules("rooms", read="granted", write="granted")
@@ -274,8 +257,7 @@ def a_message_needs_the_rights_that_a_record_would(scene):
     assert texts(redis.reply())[2:] == ["__topic__:own/k", '"his"']
 
 
-@case
-def a_message_is_not_replayed(scene):
+def test_a_message_is_not_replayed(scene):
     node = scene.start()
     scene.put("/t/key/k", 1)
     stream, other = Stream(node, "/t/subscribe/k"), Stream(node, "/t/subscribe/k")
@@ -287,8 +269,7 @@ def a_message_is_not_replayed(scene):
     assert (event["event"], event["value"]["value"], other.next()) == ("Updated", 2, ("Published", "k"))
 
 
-@case
-def a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_record(scene):
+def test_a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_record(scene):
     node = scene.start()
     scene.put("/t/key/k", 0)
     streams, http = [Stream(node, "/t/subscribe/k"), Stream(node, "/t/subscribe")], Connection(node)
@@ -311,8 +292,7 @@ def a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_record(
 # Credentials that expire
 
 
-@case
-def a_stream_that_outlives_its_token_shows_only_public_records(scene):
+def test_a_stream_that_outlives_its_token_shows_only_public_records(scene):
     node, short = (
         scene.start("--test-routes", "--heartbeat", "1h", "--idle-timeout", "1h", shards=1),
         granted("root", 600, needletail="admin"),
@@ -332,8 +312,7 @@ def a_stream_that_outlives_its_token_shows_only_public_records(scene):
     assert [stream.event()["key"] for stream in [*streams, idle]] == ["public"] * 3
 
 
-@case
-def a_stream_ends_when_a_new_rule_denies_one_of_its_topics(scene):
+def test_a_stream_ends_when_a_new_rule_denies_one_of_its_topics(scene):
     node = scene.start()
     carol = granted("carol", read=["for-granted/other"])
     for rule, token in ("admin", scene.bob), ("granted", carol), ("owner", scene.bob):
@@ -353,8 +332,7 @@ def a_stream_ends_when_a_new_rule_denies_one_of_its_topics(scene):
         assert allowed.next() == ("Updated", "k0")
 
 
-@case
-def a_new_rule_ends_a_listing_and_the_readers_of_a_log(scene):
+def test_a_new_rule_ends_a_listing_and_the_readers_of_a_log(scene):
     node = scene.start()
     fill(scene, 800, "x" * 1000)
     assert scene.status("POST", "/t/append/log", 1) == 201
@@ -368,8 +346,7 @@ def a_new_rule_ends_a_listing_and_the_readers_of_a_log(scene):
             assert len(list(stream.events())) < 799
 
 
-@case
-def a_redis_subscriber_ends_with_its_api_key(scene):
+def test_a_redis_subscriber_ends_with_its_api_key(scene):
     node = scene.start("--test-routes", shards=1)
     # A key can't subscribe, but it can take over a connection that has.
     subscriber = scene.redis("bob")

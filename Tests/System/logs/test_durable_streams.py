@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """What the suite of the Durable Streams protocol can't know of a node.
 
 Access rules, quotas, kills, the other ways to the same log, and a cluster.
@@ -9,19 +8,19 @@ import json
 import random
 import shutil
 import subprocess
-import sys
 import threading
 import time
 from contextlib import closing
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import SEED, until
 from harness.http1 import Answer, Connection, request
 from harness.listeners import SIGNING_KEY, EventReader, granted
+from harness.machine import engine
 from harness.members import ADMIN, PATIENCE_S, Member, eventually
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import Skipped, binary, case, engine, main, same
 from harness.small_disk import Mount
 
 JSON, TEXT, BYTES = ({"Content-Type": name} for name in ("application/json", "text/plain", "application/octet-stream"))
@@ -81,8 +80,7 @@ def events(reply):
     return ((name, data.encode()) for name, data in iter(reader.message, None))
 
 
-@case
-def rules_owners_and_topic_lists_hold(home):
+def test_rules_owners_and_topic_lists_hold(home):
     with start(home) as node:
         nobody, alice, bob = Client(node), Client(node, log_in(node, "alice")), Client(node, log_in(node, "bob"))
         nobody(401, "PUT", "/t/log/a")
@@ -116,8 +114,7 @@ def rules_owners_and_topic_lists_hold(home):
         writer.fork(201, "/g/log/mine2", "/g/log/mine")
 
 
-@case
-def a_delete_that_names_entries_leaves_the_log(home):
+def test_a_delete_that_names_entries_leaves_the_log(home):
     with start(home) as node:
         alice = Client(node, log_in(node, "alice"))
         offset = alice(201, "PUT", "/t/log/a", TEXT, "kept").headers["Stream-Next-Offset"]
@@ -127,8 +124,7 @@ def a_delete_that_names_entries_leaves_the_log(home):
         alice(204, "DELETE", "/t/log/a?other=1")
 
 
-@case
-def a_live_reader_gets_nothing_after_its_table_is_closed(home):
+def test_a_live_reader_gets_nothing_after_its_table_is_closed(home):
     with start(home) as node:
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a", TEXT)
@@ -139,8 +135,7 @@ def a_live_reader_gets_nothing_after_its_table_is_closed(home):
         assert [event for event in stream if event[0] == "data"] == []
 
 
-@case
-def pages_of_other_origins_may_send_and_see_the_fields(home):
+def test_pages_of_other_origins_may_send_and_see_the_fields(home):
     with start(home) as node:
         page = {"Origin": "https://example.com"}
         allowed = Client(node)(204, "OPTIONS", "/t/log/a", {**page, "Access-Control-Request-Method": "POST"}).headers
@@ -153,8 +148,7 @@ def pages_of_other_origins_may_send_and_see_the_fields(home):
         ) == set()
 
 
-@case
-def the_three_ways_reach_one_log_and_retention_gives_410(home):
+def test_the_three_ways_reach_one_log_and_retention_gives_410(home):
     with start(home) as node, closing(Redis(node)) as redis:
         token = log_in(node, "alice")
         alice = Client(node, token)
@@ -173,8 +167,7 @@ def the_three_ways_reach_one_log_and_retention_gives_410(home):
             alice(409, method, "/default/log/plain", JSON, "1")
 
 
-@case
-def a_slow_reader_gets_every_byte_and_then_the_end(home):
+def test_a_slow_reader_gets_every_byte_and_then_the_end(home):
     with start(home) as node:
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a", TEXT)
@@ -190,8 +183,7 @@ def a_slow_reader_gets_every_byte_and_then_the_end(home):
         assert json.loads(found[-1][1])["streamClosed"] is True
 
 
-@case
-def pipelined_requests_keep_their_order_around_a_long_poll(home):
+def test_pipelined_requests_keep_their_order_around_a_long_poll(home):
     with start(home) as node, closing(Connection(node)) as link:
         token = log_in(node, "alice")
         for key in "abcd":
@@ -209,8 +201,7 @@ def pipelined_requests_keep_their_order_around_a_long_poll(home):
             assert (link.read().json, link.read().status) == ([2], 204)
 
 
-@case
-def a_drain_answers_a_long_poll_and_ends_events(home):
+def test_a_drain_answers_a_long_poll_and_ends_events(home):
     with start(home) as node, closing(Connection(node)) as link:
         Client(node, log_in(node, "alice"))(201, "PUT", "/t/log/a", TEXT)
         link.send(request("GET", "/t/log/a?offset=now&live=long-poll"))
@@ -221,8 +212,7 @@ def a_drain_answers_a_long_poll_and_ends_events(home):
         assert [data for _, data in stream if b"streamClosed" in data] == []
 
 
-@case
-def a_long_fork_is_exact_and_counts_against_its_maker(home):
+def test_a_long_fork_is_exact_and_counts_against_its_maker(home):
     with start(home, "--quota-bytes", "3MiB", "--quota-keys", "3") as node:
         alice, bob = Client(node, log_in(node, "alice")), Client(node, log_in(node, "bob"))
         chance = random.Random(SEED)
@@ -244,8 +234,7 @@ def a_long_fork_is_exact_and_counts_against_its_maker(home):
         alice(201, "PUT", "/t/log/source")
 
 
-@case
-def a_deleted_source_is_free_however_its_last_fork_has_ended(home):
+def test_a_deleted_source_is_free_however_its_last_fork_has_ended(home):
     with start(home) as node:
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/source", JSON, '"secret"')
@@ -258,8 +247,7 @@ def a_deleted_source_is_free_however_its_last_fork_has_ended(home):
         alice(201, "PUT", "/t/log/source")
 
 
-@case
-def new_producers_end_at_the_quota(home):
+def test_new_producers_end_at_the_quota(home):
     with start(home, "--quota-bytes", "16KiB") as node:
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a?keep=1", JSON)
@@ -304,8 +292,7 @@ class Producing(threading.Thread):
         return list(range(self.count))
 
 
-@case
-def an_append_that_a_full_node_refuses_is_not_stored(home):
+def test_an_append_that_a_full_node_refuses_is_not_stored(home):
     with start(home, "--max-memory", "8MiB") as node:
         alice, admin = Client(node, log_in(node, "alice")), Redis(node)
         admin("AUTH", "admin", ADMIN)
@@ -335,12 +322,11 @@ def an_append_that_a_full_node_refuses_is_not_stored(home):
         assert 507 in statuses
 
 
-@case
-def an_append_that_a_full_disk_refuses_is_not_stored(home):
+def test_an_append_that_a_full_disk_refuses_is_not_stored(home):
     try:
         disk = Mount(home, "tmpfs", 64)
     except (OSError, subprocess.CalledProcessError):
-        raise Skipped("mounting a small disk needs root")
+        pytest.skip("mounting a small disk needs root")
     try:
         # Where the journal's last page ends depends on the length of the entries.
         for size in 3000, 3333, 3777:
@@ -363,15 +349,13 @@ def an_append_that_a_full_disk_refuses_is_not_stored(home):
         disk.unmount()
 
 
-@case
-def the_description_of_the_api_says_that_a_read_may_give_events(home):
+def test_the_description_of_the_api_says_that_a_read_may_give_events(home):
     with start(home) as node:
         read = node.ask("GET", "/openapi.json").json["paths"]["/{table}/log/{key}"]["get"]
         assert list(read["responses"]["200"]["content"]) == ["application/json", "text/event-stream"]
 
 
-@case
-def an_admin_by_the_application_s_token_has_no_quota(home):
+def test_an_admin_by_the_application_s_token_has_no_quota(home):
     with start(home, "--quota-keys", "1", "--quota-bytes", "10KB") as node:
         admin, user = Client(node, granted("boss", needletail="admin")), Client(node, granted("boss"))
         value = json.dumps({"value": "x" * 20_000})
@@ -383,8 +367,7 @@ def an_admin_by_the_application_s_token_has_no_quota(home):
             user(507, "POST", "/t/log/log-" + key, JSON, value)
 
 
-@case
-def an_entry_that_is_too_long_as_json_gets_304_or_413_and_can_be_skipped(home):
+def test_an_entry_that_is_too_long_as_json_gets_304_or_413_and_can_be_skipped(home):
     with start(home, "--max-value", "1536KiB", "--client-memory", "8MiB") as node:
         nobody, redis = Client(node), Redis(node)
         log_in(node, "alice")
@@ -400,8 +383,7 @@ def an_entry_that_is_too_long_as_json_gets_304_or_413_and_can_be_skipped(home):
         ]
 
 
-@case
-def events_end_at_an_entry_that_can_never_be_sent(home):
+def test_events_end_at_an_entry_that_can_never_be_sent(home):
     with start(home, "--max-value", "1536KiB", "--client-memory", "8MiB") as node:
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a", TEXT)
@@ -412,8 +394,7 @@ def events_end_at_an_entry_that_can_never_be_sent(home):
         assert len(alice(200, "GET", "/t/log/a").body) == 1_500_000
 
 
-@case
-def many_readers_of_long_entries_each_get_their_own(home):
+def test_many_readers_of_long_entries_each_get_their_own(home):
     with start(home, "--max-value", "1536KiB", "--client-memory", "8MiB") as node:
         alice = Client(node, log_in(node, "alice"))
         offsets = [alice(201, "PUT", "/t/log/a", TEXT).headers["Stream-Next-Offset"]]
@@ -427,8 +408,7 @@ def many_readers_of_long_entries_each_get_their_own(home):
             assert reader.read().body == b"%d" % (number % 3) * 1_200_000
 
 
-@case
-def a_producer_doubles_and_loses_nothing_over_kills(home):
+def test_a_producer_doubles_and_loses_nothing_over_kills(home):
     with start(home) as node:
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a", JSON)
@@ -446,8 +426,7 @@ def a_producer_doubles_and_loses_nothing_over_kills(home):
         assert alice.messages("/t/log/a") == [-1] + wanted
 
 
-@case
-def producers_readers_and_forks_change_nodes_in_a_cluster(home):
+def test_producers_readers_and_forks_change_nodes_in_a_cluster(home):
     nodes = [Member(number, [binary(), "--engine", engine()], home) for number in (1, 2, 3)]
     try:
         for node in nodes:
@@ -494,16 +473,14 @@ def producers_readers_and_forks_change_nodes_in_a_cluster(home):
             node.kill()
 
 
-@case
-def an_odd_content_type_lets_nobody_forge_an_event(home):
+def test_an_odd_content_type_lets_nobody_forge_an_event(home):
     with start(home) as node:
         alice, odd = Client(node, log_in(node, "alice")), {"Content-Type": "application/json;\u0301".encode()}
         alice(201, "PUT", "/t/log/a", odd)
         alice(400, "POST", "/t/log/a", odd, '1,"key":"other"')
 
 
-@case
-def a_renewed_log_keeps_its_entries_although_it_expired_on_a_member_that_was_alone(home):
+def test_a_renewed_log_keeps_its_entries_although_it_expired_on_a_member_that_was_alone(home):
     one, other = nodes = [Member(number, [binary(), "--engine", engine()], home) for number in (1, 2)]
     try:
         one.start().wait_ready()
@@ -529,6 +506,3 @@ def a_renewed_log_keeps_its_entries_although_it_expired_on_a_member_that_was_alo
     finally:
         for node in nodes:
             node.kill()
-
-
-main()

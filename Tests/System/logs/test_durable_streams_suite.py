@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The conformance suite of the Durable Streams protocol against a node.
 
     Tests/System/logs/durable-streams-suite.py SOURCES [--cluster eventual|strong|spread] [--pattern PATTERN]
@@ -13,13 +12,11 @@ It needs node and esbuild (apt-get install nodejs esbuild), and no npm: the file
 import json
 import os
 import subprocess
-import sys
 from contextlib import ExitStack
 
-sys.path[0] += "/.."
+from harness.machine import engine
 from harness.members import ADMIN, Member, eventually
-from harness.node import Node
-from harness.run import binary, case, engine, main, option, options, results_of
+from harness.node import Node, binary
 from harness.spread import Spread
 
 STAND_INS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "stand-ins")
@@ -72,8 +69,7 @@ def play(suite, node):
     return results_of(["node", suite, f"http://{node.host}:{node.port}/suite/log", token, options.pattern])
 
 
-@case
-def the_conformance_suite(home):
+def test_the_conformance_suite(home):
     suite = bundle(os.path.realpath(options.sources), home)
     if not options.cluster:
         with Node(binary(), home + "/data", shards=2).wait_ready() as node:
@@ -96,4 +92,3 @@ def the_conformance_suite(home):
 option("sources")
 option("--pattern", default="")
 option("--cluster", choices=["eventual", "strong", "spread"])
-main()

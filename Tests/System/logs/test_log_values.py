@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """A log among the other records of a real node: restarts, backups, quotas, eviction and the commands for all keys.
 
 --memory runs no test: it prints the memory that an entry takes beyond its own bytes.
@@ -6,17 +5,16 @@
 
 import pathlib
 import subprocess
-import sys
 import time
 from contextlib import ExitStack
 
-sys.path[0] += "/.."
+import pytest
+
 from cluster.logs import fill, numbers
 from harness import MEASURING, resp, until
 from harness.http1 import Connection
 from harness.members import ADMIN, Redis
-from harness.node import Node
-from harness.run import binary, case, main, same
+from harness.node import Node, binary
 
 
 class Place(ExitStack):
@@ -55,8 +53,7 @@ def refusal(redis, *words):
     raise AssertionError(f"{words[0]} was not refused")
 
 
-@case
-def a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(place):
+def test_a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(place):
     node = place.node()
     redis, keys = Redis(node), [f"log{n}" for n in range(6)]
     for key in keys:
@@ -89,8 +86,7 @@ def a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(place
     check(place.node(name="restored"))
 
 
-@case
-def however_a_log_ends_its_owner_gets_the_quota_back(place):
+def test_however_a_log_ends_its_owner_gets_the_quota_back(place):
     node = place.node(*QUOTA)
     ada, admin = User(node), Redis(node)
     whole = ada.left()
@@ -104,8 +100,7 @@ def however_a_log_ends_its_owner_gets_the_quota_back(place):
         until(lambda: ada.left() == whole, f"pages stay after {ending}", pause=0.05)
 
 
-@case
-def pages_go_although_the_node_is_killed_right_after_the_delete(place):
+def test_pages_go_although_the_node_is_killed_right_after_the_delete(place):
     node = place.node(*QUOTA)
     ada = User(node)
     whole = ada.left()
@@ -116,8 +111,7 @@ def pages_go_although_the_node_is_killed_right_after_the_delete(place):
     until(lambda: ada.left() == whole, "pages stay", pause=0.05)
 
 
-@case
-def each_record_takes_64_more_bytes_of_the_quota(place):
+def test_each_record_takes_64_more_bytes_of_the_quota(place):
     options = ["--quota-keys", "100", "--quota-bytes", str(10 * (2 + 1 + 64))]
     node = place.node(*options)
     ada = User(node)
@@ -132,16 +126,14 @@ def each_record_takes_64_more_bytes_of_the_quota(place):
     assert User(place.node(*options)).left() == (91, 67)
 
 
-@case
-def a_quota_above_a_quarter_of_a_shard_gives_a_warning(place):
+def test_a_quota_above_a_quarter_of_a_shard_gives_a_warning(place):
     for quota, warns in ("8MiB", False), ("9MiB", True):
         node = place.node("--max-memory", "64MiB", "--quota-bytes", quota, shards=2)
         assert ("warn one quota can fill" in node.log()) == warns
         node.kill()
 
 
-@case
-def a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(place):
+def test_a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(place):
     ada = User(place.node(*QUOTA))
     fill(ada, "log", 10, 100_000)
     assert "quota" in refusal(ada, "XADD", "log", "*", "n", f"{10:100000}")
@@ -150,8 +142,7 @@ def a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(place):
     assert numbers(ada, "log") == list(range(20, 30))
 
 
-@case
-def a_log_stops_at_the_memory_limit_and_loses_nothing(place):
+def test_a_log_stops_at_the_memory_limit_and_loses_nothing(place):
     redis, count = Redis(place.node("--max-memory", "8MiB", shards=1)), 0
     try:
         while count < 1000:
@@ -165,8 +156,7 @@ def a_log_stops_at_the_memory_limit_and_loses_nothing(place):
     until(lambda: accepts(redis), "the memory of trimmed entries does not come back", pause=0.05)
 
 
-@case
-def a_log_that_is_deleted_or_overwritten_can_be_filled_again_at_once(place):
+def test_a_log_that_is_deleted_or_overwritten_can_be_filled_again_at_once(place):
     redis = Redis(place.node("--max-memory", "48MiB"))
     # With keys of both shards, DEL is a transaction.
     others = [f"other{n}" for n in range(16)]
@@ -185,8 +175,7 @@ def accepts(redis):
         return False
 
 
-@case
-def eviction_takes_whole_logs_and_never_a_part(place):
+def test_eviction_takes_whole_logs_and_never_a_part(place):
     redis = Redis(place.node("--max-memory", "8MiB", "--eviction", "lru", shards=1))
     keys = [f"log{n}" for n in range(60)]
     for key in keys:
@@ -200,8 +189,7 @@ def eviction_takes_whole_logs_and_never_a_part(place):
         assert redis("XLEN", key) == len(found)
 
 
-@case
-def a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
+def test_a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
     redis = Redis(place.node(shards=3))
     fill(redis, "short", 3, 10)
     fill(redis, "long", 30, 1000)
@@ -225,8 +213,7 @@ def a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
         assert refusal(redis, *words)[:9] == "WRONGTYPE"
 
 
-@case
-def old_entries_go_although_nobody_writes(place):
+def test_old_entries_go_although_nobody_writes(place):
     node = place.node(*QUOTA)
     ada = User(node)
     whole = ada.left()
@@ -237,8 +224,9 @@ def old_entries_go_although_nobody_writes(place):
     until(lambda: ada("XLEN", "log") == 0 and whole[1] - ada.left()[1] < 1000, "old entries stay", pause=0.05)
 
 
-@case(measures="too")
-def deleted_entries_cost_only_the_reader_who_passes_them(place):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_deleted_entries_cost_only_the_reader_who_passes_them(place):
     node, count = place.node(), 10_500
     ada = User(node)
     for start in range(1, count, 500):
@@ -266,8 +254,7 @@ def deleted_entries_cost_only_the_reader_who_passes_them(place):
     assert ada("XTRIM", "s", "MINID", "~", count) == 1
 
 
-@case
-def a_group_that_the_quota_refuses_leaves_nothing_behind(place):
+def test_a_group_that_the_quota_refuses_leaves_nothing_behind(place):
     ada = User(place.node(*QUOTA))
     ada("XADD", "old", "*", "f", 1)
     ada("SET", "ballast", "x" * (ada.left()[1] - 1000))
@@ -277,8 +264,7 @@ def a_group_that_the_quota_refuses_leaves_nothing_behind(place):
     assert (ada("EXISTS", "new"), info[info.index("groups") + 1]) == (0, 0)
 
 
-@case
-def a_restore_that_the_quota_refuses_keeps_the_old_value(place):
+def test_a_restore_that_the_quota_refuses_keeps_the_old_value(place):
     ada = User(place.node(*QUOTA))
     ada("XADD", "s", "*", "f", "x" * 20_000)
     payload = ada("DUMP", "s").encode(errors="surrogateescape")
@@ -291,7 +277,7 @@ def a_restore_that_the_quota_refuses_keeps_the_old_value(place):
 
 
 @case(mode="memory")
-def measure_memory(place):
+def test_measure_memory(place):
     for size, count in [(16, 2_000_000), (256, 500_000), (1024, 200_000)]:
         node = place.node("--fsync", "no", name=f"data{size}", shards=1)
         redis, before = Redis(node), node.ask("GET", "/metrics").json["keyspace_bytes"]

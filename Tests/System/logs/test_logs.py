@@ -1,22 +1,19 @@
-#!/usr/bin/env python3
 """Appending to logs and following them, over HTTP, Server-Sent Events and WebSocket."""
 
 import re
 import shutil
 import socket
 import subprocess
-import sys
 import threading
 from contextlib import ExitStack
 from urllib.parse import quote
 
-sys.path[0] += "/.."
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import EventReader, Socket, Stream
+from harness.machine import engine, need
 from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually
-from harness.node import Node
-from harness.run import binary, case, engine, main, need, same
+from harness.node import Node, binary
 
 ZERO = "0" * 16 + "_" + "0" * 16
 
@@ -125,8 +122,7 @@ def grouped(entries):
     return found
 
 
-@case
-def a_client_that_accepts_gzip_gets_the_description_of_a_large_public_log(home):
+def test_a_client_that_accepts_gzip_gets_the_description_of_a_large_public_log(home):
     with start(home) as node:
         writer = Writer(node)
         for key in "abcdefgh":
@@ -138,8 +134,7 @@ def a_client_that_accepts_gzip_gets_the_description_of_a_large_public_log(home):
                 )
 
 
-@case
-def a_log_shows_its_size_and_offsets_but_no_entries(home):
+def test_a_log_shows_its_size_and_offsets_but_no_entries(home):
     with start(home) as node:
         alice = Writer(node)
         offsets = alice.append("t/a/b?ttl=1h", 1, "two", {"n": 3})
@@ -158,8 +153,7 @@ def a_log_shows_its_size_and_offsets_but_no_entries(home):
             assert alice.do(200, "GET", f"/t/key/a/b?from={word}") == record | {"offset": offset}
 
 
-@case
-def a_wrong_append_is_refused_and_adds_nothing(home):
+def test_a_wrong_append_is_refused_and_adds_nothing(home):
     with start(home, "--max-value", "1KiB") as node:
         alice, bob, one = Writer(node), Writer(node, "bob"), {"value": 1}
         alice.do(201, "POST", "/t/append/log", one, ["If-None-Match: *"])
@@ -188,8 +182,7 @@ def a_wrong_append_is_refused_and_adds_nothing(home):
         alice.do(201, "POST", "/t/append/log", one, ['If-Match: "1"'])
 
 
-@case
-def a_reader_begins_where_it_asks_and_goes_on_live(home):
+def test_a_reader_begins_where_it_asks_and_goes_on_live(home):
     with start(home) as node:
         alice = Writer(node)
         for key in "abcd":
@@ -216,8 +209,7 @@ def a_reader_begins_where_it_asks_and_goes_on_live(home):
                 reader.expect("Appended", table="t", key=key, offset=offset, value={"a": 1})
 
 
-@case
-def entries_of_any_length_keep_their_order(home):
+def test_entries_of_any_length_keep_their_order(home):
     with start(home) as node:
         alice = Writer(node)
         values = ["é" * size for size in [1, 200, 300, 3000, 1, 150_000, 1, 2, 5000, 5000]] * 2
@@ -230,8 +222,7 @@ def entries_of_any_length_keep_their_order(home):
                 assert reader.values(len(values)) == values
 
 
-@case
-def the_id_of_any_event_resumes_64_logs_after_a_kill(home):
+def test_the_id_of_any_event_resumes_64_logs_after_a_kill(home):
     path = "/t/subscribe?from=start&" + "&".join(f"key=k{number}" for number in range(64))
     entries = [(f"t/k{number % 64}", number) for number in range(1280)]
     found, last_id = {}, None
@@ -254,8 +245,7 @@ def the_id_of_any_event_resumes_64_logs_after_a_kill(home):
     assert found == grouped(entries)
 
 
-@case
-def a_reader_that_has_got_no_entry_yet_misses_none(home):
+def test_a_reader_that_has_got_no_entry_yet_misses_none(home):
     with start(home) as node:
         alice = Writer(node)
         alice.append("t/old", "before")
@@ -271,8 +261,7 @@ def a_reader_that_has_got_no_entry_yet_misses_none(home):
             ]
 
 
-@case
-def logs_and_keys_share_a_stream_and_each_resumes_in_its_way(home):
+def test_logs_and_keys_share_a_stream_and_each_resumes_in_its_way(home):
     path = "/subscribe?topic=t/log&topic=t/state&topic=u/log&topic=u/*&from=t/log:-1&from=u/log:start"
     with start(home) as node:
         alice = Writer(node)
@@ -297,8 +286,7 @@ def logs_and_keys_share_a_stream_and_each_resumes_in_its_way(home):
         assert sorted(event["key"] for event in events if event.get("initial")) == ["log", "state"]
 
 
-@case
-def a_slow_reader_gets_every_entry_and_costs_little_memory(home):
+def test_a_slow_reader_gets_every_entry_and_costs_little_memory(home):
     with start(home, "--client-memory", "16MiB", "--max-value", "64KiB") as node:
         alice = Writer(node)
         entries = [(f"t/k{number % 3}", f"{number:1000}") for number in range(3000)]
@@ -316,8 +304,7 @@ def a_slow_reader_gets_every_entry_and_costs_little_memory(home):
             assert reader.by_key(3000) == grouped(entries)
 
 
-@case
-def many_readers_of_one_busy_log_miss_nothing(home):
+def test_many_readers_of_one_busy_log_miss_nothing(home):
     with start(home) as node:
         readers = [Events(node, "/t/subscribe/busy?from=start") for _ in range(300)]
         for reader in readers:
@@ -329,8 +316,7 @@ def many_readers_of_one_busy_log_miss_nothing(home):
         writer.join()
 
 
-@case
-def under_a_prefix_logs_are_listed_followed_and_replayed(home):
+def test_under_a_prefix_logs_are_listed_followed_and_replayed(home):
     with start(home) as node:
         alice = Writer(node)
         last = alice.append("t/room/1", 0)[0]
@@ -345,8 +331,7 @@ def under_a_prefix_logs_are_listed_followed_and_replayed(home):
         assert Events(node, "/t/subscribe?prefix=room/", reader.link.id).values(2) == ["missed", "too"]
 
 
-@case
-def retention_drops_old_entries_and_a_reader_of_them_is_told(home):
+def test_retention_drops_old_entries_and_a_reader_of_them_is_told(home):
     with start(home) as node:
         alice = Writer(node)
         offsets = alice.append("t/count?keep=3", *range(5)) + alice.append("t/count?keep_for=1d", 5)
@@ -366,8 +351,7 @@ def retention_drops_old_entries_and_a_reader_of_them_is_told(home):
         until(lambda: alice.do(200, "GET", "/t/key/age")["value"]["count"] == 0, "an old entry stays", pause=0.05)
 
 
-@case
-def a_reader_hears_that_its_log_is_gone_and_follows_the_next(home):
+def test_a_reader_hears_that_its_log_is_gone_and_follows_the_next(home):
     with start(home, "--test-routes") as node:
         alice = Writer(node)
         alice.append("t/k", 1)
@@ -392,8 +376,7 @@ def a_reader_hears_that_its_log_is_gone_and_follows_the_next(home):
         reader.expect("Expired")
 
 
-@case
-def a_reader_gets_the_later_entries_of_a_log_that_is_renamed_over_its_own(home):
+def test_a_reader_gets_the_later_entries_of_a_log_that_is_renamed_over_its_own(home):
     with start(home, "--test-routes") as node:
         alice, redis = Writer(node), Redis(node)
         sources = ["{k}near", "a", "b", "c"]
@@ -411,8 +394,7 @@ def a_reader_gets_the_later_entries_of_a_log_that_is_renamed_over_its_own(home):
             assert reader.values(1) == [number]
 
 
-@case
-def after_reset_a_reader_gets_no_entry_before_its_offset(home):
+def test_after_reset_a_reader_gets_no_entry_before_its_offset(home):
     with start(home) as node:
         alice = Writer(node)
         values = [f"{number:1000}" for number in range(60)]
@@ -430,8 +412,7 @@ def after_reset_a_reader_gets_no_entry_before_its_offset(home):
         assert [reader.values(1), from_future.values(1)] == [["new"], ["new"]]
 
 
-@case
-def one_websocket_appends_and_follows_many_logs(home):
+def test_one_websocket_appends_and_follows_many_logs(home):
     with start(home) as node:
         assert Talk(node).ask("append", key="a", value=1)["status"] == 401
         talk = Talk(node, token=Writer(node).own)
@@ -458,8 +439,7 @@ def one_websocket_appends_and_follows_many_logs(home):
                 talk.expect("Appended", key=key, offset=offset)
 
 
-@case
-def a_repeated_idempotency_key_appends_nothing(home):
+def test_a_repeated_idempotency_key_appends_nothing(home):
     with start(home) as node:
         alice, bob = Writer(node), Writer(node, "bob")
         Writer(node, "admin").do(200, "PUT", "/t", {"write": "authenticated"})
@@ -481,8 +461,7 @@ def a_repeated_idempotency_key_appends_nothing(home):
         alice.do(404, "GET", "/t/key/a")
 
 
-@case
-def an_idempotency_key_lasts_five_minutes_through_a_trim_and_a_crash(home):
+def test_an_idempotency_key_lasts_five_minutes_through_a_trim_and_a_crash(home):
     with start(home) as node:
         alice = Writer(node)
         first = {
@@ -499,8 +478,7 @@ def an_idempotency_key_lasts_five_minutes_through_a_trim_and_a_crash(home):
         assert Writer(node).append_once("t/a", "other", "k")[1] is False
 
 
-@case
-def idempotency_keys_count_against_the_quota_until_they_expire(home):
+def test_idempotency_keys_count_against_the_quota_until_they_expire(home):
     with start(home, "--quota-bytes", "32KiB", "--test-routes") as node:
 
         def append(writer, key):
@@ -517,8 +495,7 @@ def idempotency_keys_count_against_the_quota_until_they_expire(home):
             until(lambda: append(alice, key) == 201, "expired keys still count")
 
 
-@case
-def only_those_who_may_read_a_log_get_its_entries(home):
+def test_only_those_who_may_read_a_log_get_its_entries(home):
     with start(home) as node:
         alice, bob = Writer(node), Writer(node, "bob")
         Writer(node, "admin").do(200, "PUT", "/t", {"read": "owner"})
@@ -541,8 +518,7 @@ def only_those_who_may_read_a_log_get_its_entries(home):
             assert reader.values(1) == ["his"]
 
 
-@case
-def entries_of_redis_are_objects(home):
+def test_entries_of_redis_are_objects(home):
     with start(home) as node:
         redis = Redis(node)
         redis("XADD", "hidden", "*", "n", "secret")
@@ -563,8 +539,7 @@ def entries_of_redis_are_objects(home):
         ]
 
 
-@case
-def a_closed_log_says_so_after_its_last_entry(home):
+def test_a_closed_log_says_so_after_its_last_entry(home):
     with start(home) as node:
         alice = Writer(node)
         offset = alice.append("t/answer", "one\ntwo")[0]
@@ -583,8 +558,7 @@ def a_closed_log_says_so_after_its_last_entry(home):
         alice.do(409, "POST", "/t/append/answer", {"value": 1})
 
 
-@case
-def a_long_log_streams_over_http2(home):
+def test_a_long_log_streams_over_http2(home):
     need(shutil.which("curl"), "curl")
     with start(home) as node:
         values = [f"{number:500}" for number in range(1500)]
@@ -610,8 +584,7 @@ def a_long_log_streams_over_http2(home):
                 curl.kill()
 
 
-@case
-def in_a_cluster_all_nodes_append_and_an_id_resumes_on_any(home):
+def test_in_a_cluster_all_nodes_append_and_an_id_resumes_on_any(home):
     with ExitStack() as stack:
         nodes = [Member(number, [binary(), "--engine", engine()], home) for number in range(1, 4)]
         for node in nodes:
@@ -640,6 +613,3 @@ def in_a_cluster_all_nodes_append_and_an_id_resumes_on_any(home):
             assert entries == sorted(entries)
             for reader in [steady, under]:
                 assert [(event["offset"], event["value"]) for event in (reader.next() for _ in entries)] == entries
-
-
-main()

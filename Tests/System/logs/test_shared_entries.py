@@ -1,17 +1,14 @@
-#!/usr/bin/env python3
 """Readers of one log share their bytes, yet each gets every entry once, in order, and with its own id."""
 
 import itertools
 import re
 import ssl
 import subprocess
-import sys
 
-sys.path[0] += "/.."
 from harness import until
 from harness.http1 import Connection, Origin, request
 from harness.listeners import Socket, Stream
-from harness.run import binary, case, main, same
+from harness.node import binary
 from live.scene import Scene
 
 LOG = "/t/subscribe/log?from=end"
@@ -136,8 +133,7 @@ for count_ in 1, 3:
     )
 
 
-@case
-def readers_that_are_slow_or_late_go_on_from_their_own_offsets(scene):
+def test_readers_that_are_slow_or_late_go_on_from_their_own_offsets(scene):
     node = scene.start(shards=1)
     fast, behind, values = [], [], []
     for kind in (Stream, Socket) * COPIES:
@@ -156,8 +152,7 @@ def readers_that_are_slow_or_late_go_on_from_their_own_offsets(scene):
         hear(fast + behind, append(scene, count))
 
 
-@case
-def messages_a_deletion_and_a_replacement_keep_their_places_among_entries(scene):
+def test_messages_a_deletion_and_a_replacement_keep_their_places_among_entries(scene):
     node = scene.start(shards=1)
     readers = [following(kind(node, path=LOG)) for kind in (Stream, Socket) * COPIES]
     steps = {
@@ -187,8 +182,7 @@ def messages_a_deletion_and_a_replacement_keep_their_places_among_entries(scene)
         assert heard == [heard[0]] * len(readers)
 
 
-@case
-def a_reader_at_the_same_offset_gets_no_entry_that_it_may_not_read(scene):
+def test_a_reader_at_the_same_offset_gets_no_entry_that_it_may_not_read(scene):
     node = scene.start(shards=1)
     scene.rules("t", read="owner")
     readers = [following(Stream(node, LOG, token)) for token in (scene.alice, scene.bob) * COPIES]
@@ -200,8 +194,7 @@ def a_reader_at_the_same_offset_gets_no_entry_that_it_may_not_read(scene):
     hear(readers[1::2], values)
 
 
-@case
-def the_unsent_entries_of_many_readers_are_in_memory_once(scene):
+def test_the_unsent_entries_of_many_readers_are_in_memory_once(scene):
     node = scene.start("--stream-buffer", "4MiB", shards=1)
     first = following(Stream(node, LOG))
     stopped = [following(kind(Origin(node, "127.0.0.1", is_slow=True), path=LOG)) for kind in (Stream, Socket) * 20]
@@ -213,8 +206,7 @@ def the_unsent_entries_of_many_readers_are_in_memory_once(scene):
     assert (grown < len(stopped) * 400_000 or grown) is True
 
 
-@case
-def each_kind_of_reader_gets_pages_with_its_own_ids(scene):
+def test_each_kind_of_reader_gets_pages_with_its_own_ids(scene):
     node = scene.start()
     send(scene, appends([0]) + appends([0], "second"))
     kinds = (Stream, LOG + "&event=entry"), (Stream, LOG), (Socket, LOG)
@@ -234,8 +226,7 @@ def each_kind_of_reader_gets_pages_with_its_own_ids(scene):
             assert "~" not in got[-1]["id"]
 
 
-@case
-def pages_of_readers_at_nearby_offsets_are_in_memory_once_and_then_gone(scene):
+def test_pages_of_readers_at_nearby_offsets_are_in_memory_once_and_then_gone(scene):
     node = scene.start(shards=1)
     values = append(scene, 400, 1000)
     offsets = [entry["offset"] for entry in entries(Stream(node, WHOLE), len(values))]
@@ -251,8 +242,7 @@ def pages_of_readers_at_nearby_offsets_are_in_memory_once_and_then_gone(scene):
     until(lambda: memory(scene) - before < 30_000, "pages stay in memory")
 
 
-@case
-def unsent_pages_bring_back_no_entry_that_is_gone(scene):
+def test_unsent_pages_bring_back_no_entry_that_is_gone(scene):
     node = scene.start(shards=1)
     redis, path, holders = scene.redis(), "/default/subscribe/log?from=start", []
 
@@ -275,8 +265,7 @@ def unsent_pages_bring_back_no_entry_that_is_gone(scene):
     check()
 
 
-@case
-def unsent_pages_do_not_reach_a_reader_that_may_not_read_them(scene):
+def test_unsent_pages_do_not_reach_a_reader_that_may_not_read_them(scene):
     node = scene.start(shards=1)
     scene.rules("t", read="owner")
     readers = [following(Stream(node, LOG, token)) for token in (scene.alice, scene.bob)]
@@ -291,8 +280,7 @@ def unsent_pages_do_not_reach_a_reader_that_may_not_read_them(scene):
     hear(readers[1:], values)
 
 
-@case
-def a_reader_that_loses_its_right_gets_no_further_pages(scene):
+def test_a_reader_that_loses_its_right_gets_no_further_pages(scene):
     node = scene.start(shards=1)
     values = append(scene, 1000, 1000)
     owner, other = (stalled(node, WHOLE, token)[1] for token in (scene.alice, scene.bob))
@@ -304,8 +292,7 @@ def a_reader_that_loses_its_right_gets_no_further_pages(scene):
     hear([owner], values[100:])
 
 
-@case
-def over_tls_a_reader_gets_its_waiting_entries_in_one_record(scene):
+def test_over_tls_a_reader_gets_its_waiting_entries_in_one_record(scene):
     folder = scene.home + "/tls"
     subprocess.run([binary(), "cert", "--out", folder], check=True, capture_output=True)
     node = scene.start("--tls-cert", folder + "/cert.pem", "--tls-key", folder + "/key.pem", shards=1)

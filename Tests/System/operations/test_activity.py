@@ -1,16 +1,12 @@
-#!/usr/bin/env python3
 """A running node tells its operator why a user did not get an event."""
 
-import sys
 from contextlib import suppress
 
-sys.path[0] += "/.."
 from harness import channels, until
 from harness.http1 import Connection, Origin, request
 from harness.listeners import SIGNING_KEY, UPGRADE, Socket, Stream, granted
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, same
 from harness.spread import Spread
 
 SECRET = "hunter2-hunter2"
@@ -70,8 +66,7 @@ def stall(node, user):
     return stream
 
 
-@case
-def a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
+def test_a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
     with start(home) as node:
         token = customer("51")
         # This is how the console asks for local mode.
@@ -106,8 +101,7 @@ def a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
         assert node.ask("GET", "/admin/activity?limit=0", token=ADMIN).status == 400
 
 
-@case
-def a_refused_token_names_its_user_only_if_its_signature_is_good(home):
+def test_a_refused_token_names_its_user_only_if_its_signature_is_good(home):
     with start(home) as node:
         path = "/subscribe?topic=orders/51/*"
         expired = granted("a+b@shop", exp=1_700_000_000, read=["orders/51/*"])
@@ -129,8 +123,7 @@ def a_refused_token_names_its_user_only_if_its_signature_is_good(home):
         assert activity(node, "user=alice") == [("refused", "alice", "orders/51/*", 401)]
 
 
-@case
-def refusals_from_any_shard_keep_their_user_and_key(home):
+def test_refusals_from_any_shard_keep_their_user_and_key(home):
     with start(home) as node:
         http, socket = Connection(node), Socket(node, customer("ws"))
         http.send(b"".join(request("PUT", f"/orders/key/{key}", {"value": SECRET}, customer(key)) for key in KEYS))
@@ -150,8 +143,7 @@ def refusals_from_any_shard_keep_their_user_and_key(home):
         assert SECRET not in node.ask("GET", "/admin/activity", token=ADMIN).body.decode()
 
 
-@case
-def a_shared_connection_blames_no_earlier_user(home):
+def test_a_shared_connection_blames_no_earlier_user(home):
     with start(home) as node:
         http = Connection(node)
         http.expect(404, "GET", "/orders/key/alice/1", token=customer("alice"))
@@ -168,8 +160,7 @@ def a_shared_connection_blames_no_earlier_user(home):
         assert (activity(node, "user=alice"), activity(node, "topic=orders/alice/*")) == ([], [])
 
 
-@case
-def a_stream_shows_its_age_its_last_event_and_its_token(home):
+def test_a_stream_shows_its_age_its_last_event_and_its_token(home):
     with start(home) as node:
         expiry = int(node.now()) + 3600
         stream = Stream(node, "/subscribe?topic=orders/51/*", granted("51", exp=expiry, read=["orders/51/*"]))
@@ -190,8 +181,7 @@ def a_stream_shows_its_age_its_last_event_and_its_token(home):
         other.close()
 
 
-@case
-def a_stream_that_the_node_ends_is_recorded_once(home):
+def test_a_stream_that_the_node_ends_is_recorded_once(home):
     with start(home) as node:
         streams = []
         for user, seconds in [("expires", 600), ("revoked", 9999)]:
@@ -208,8 +198,7 @@ def a_stream_that_the_node_ends_is_recorded_once(home):
         ]
 
 
-@case
-def a_slow_listener_lags_and_is_then_ended(home):
+def test_a_slow_listener_lags_and_is_then_ended(home):
     with start(home) as node:
         stream = stall(node, "51")
 
@@ -225,8 +214,7 @@ def a_slow_listener_lags_and_is_then_ended(home):
         stream.close()
 
 
-@case
-def a_stream_that_is_told_to_come_back_later_is_a_refusal(home):
+def test_a_stream_that_is_told_to_come_back_later_is_a_refusal(home):
     with start(home, "--rate", "1/h", "--trusted-proxy", "127.0.0.1") as node:
 
         def is_refused():
@@ -236,8 +224,7 @@ def a_stream_that_is_told_to_come_back_later_is_a_refusal(home):
         assert until(is_refused, "no stream is refused", node) == [("app:51", "203.0.113.9", "orders/51/*", 429)]
 
 
-@case
-def a_page_of_a_wrong_origin_is_recorded_and_logged_once_a_minute(home):
+def test_a_page_of_a_wrong_origin_is_recorded_and_logged_once_a_minute(home):
     with start(home) as node:
         path, wrong = "/subscribe?topic=orders/51/*", "Origin: https://www.shop.example"
         assert Stream(node, path, customer("51"), [f"Origin: {SHOP}"]).answer.headers["timing-allow-origin"] == SHOP
@@ -257,8 +244,7 @@ def a_page_of_a_wrong_origin_is_recorded_and_logged_once_a_minute(home):
         assert node.log().count("warn origin refused origin=https://www.shop.example") in (1, 2)
 
 
-@case
-def pusher_and_redis_clients_are_found_too(home):
+def test_pusher_and_redis_clients_are_found_too(home):
     with start(home) as node:
         client = channels.Client(node)
         client.sign_in("51")
@@ -276,8 +262,7 @@ def pusher_and_redis_clients_are_found_too(home):
         assert (command, reason.split()[0], count) == ("SET", "NOPERM", len(KEYS))
 
 
-@case
-def a_flood_of_refusals_pushes_out_no_other_row(home):
+def test_a_flood_of_refusals_pushes_out_no_other_row(home):
     with start(home) as node:
         node.ask("GET", "/subscribe?topic=orders/52/*", token=customer("51"))
         node.ask("GET", "/subscribe?topic=orders/53/*", token=customer("53", -1))
@@ -303,8 +288,7 @@ def a_flood_of_refusals_pushes_out_no_other_row(home):
         assert (len(before), before <= set(activity(node))) == (4, True)
 
 
-@case
-def the_log_level_changes_while_the_node_runs(home):
+def test_the_log_level_changes_while_the_node_runs(home):
     with start(home) as node:
         admin, clients = Redis(node), [Connection(node) for _ in range(4)]
         admin("AUTH", "admin", SECRET)
@@ -325,8 +309,7 @@ def the_log_level_changes_while_the_node_runs(home):
         assert (admin("CONFIG", "GET", "loglevel")[1], logged()) == ("warn", 0)
 
 
-@case
-def the_history_has_what_happened_before_anybody_looked(home):
+def test_the_history_has_what_happened_before_anybody_looked(home):
     with start(home) as node:
         started = node.now()
         node.advance_clock(3600)
@@ -335,8 +318,7 @@ def the_history_has_what_happened_before_anybody_looked(home):
         assert (points[0]["time"] / 1000 <= started + 1, points[0]["keys"], points[-1]["keys"]) == (True, 0, 2)
 
 
-@case
-def a_cluster_answers_for_all_its_nodes(home):
+def test_a_cluster_answers_for_all_its_nodes(home):
     with Spread(binary(), home, 3, *PRIVATE, env={"JWT_SECRET": SIGNING_KEY}) as cluster:
         first = cluster.nodes[0]
         assert first.ask("PUT", "/money", {"consistency": "strong"}, ADMIN).status == 200
@@ -354,6 +336,3 @@ def a_cluster_answers_for_all_its_nodes(home):
         assert len(connections(first, "all=1&user=51")) == len(streams)
         cluster.nodes[2].kill()
         assert first.ask("GET", "/admin/activity", token=ADMIN).json["silent"] == [cluster.nodes[2].address]
-
-
-main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """promtool checks deploy/alerts.yaml and the queries of deploy/grafana.json.
 
 That their metrics exist needs a cluster: cluster/promises.py tests it.
@@ -9,12 +8,10 @@ import pathlib
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 
-sys.path[0] += "/.."
 from harness import TOP
-from harness.run import case, main, need, same
+from harness.machine import need
 
 
 def promtool(*words):
@@ -25,18 +22,15 @@ def alerts_in(path):
     return set(re.findall(r"Needletail[A-Z]\w+", pathlib.Path(TOP, path).read_text()))
 
 
-@case
-def the_rules_are_valid():
+def test_the_rules_are_valid():
     promtool("check", "rules", "deploy/alerts.yaml")
 
 
-@case
-def alerts_fire_when_they_should_and_only_then():
+def test_alerts_fire_when_they_should_and_only_then():
     promtool("test", "rules", "Tests/System/operations/alerts.test.yaml")
 
 
-@case
-def the_queries_of_the_dashboard_are_valid():
+def test_the_queries_of_the_dashboard_are_valid():
     panels = json.loads(pathlib.Path(TOP, "deploy/grafana.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     rules = [
@@ -50,9 +44,5 @@ def the_queries_of_the_dashboard_are_valid():
         promtool("check", "rules", file.name)
 
 
-@case
-def the_guide_says_what_to_do_for_each_alert():
+def test_the_guide_says_what_to_do_for_each_alert():
     assert alerts_in("docs/guides/alerts.md") == alerts_in("deploy/alerts.yaml")
-
-
-main()

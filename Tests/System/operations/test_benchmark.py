@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """needletail-bench judges a node rightly over a slow link, and says so when it is the limit itself.
 
 The gate runs a small load, and checks only what also holds on a busy machine.
@@ -17,13 +16,17 @@ from pathlib import Path
 from urllib.request import urlopen
 from xml.etree import ElementTree
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import MEASURING, SEED, slow_link
 from harness.limits import limited
-from harness.members import Member, enter_own_network, run
-from harness.node import Node, Server
+from harness.machine import need
+from harness.members import Member, run
+from harness.network import has_network
+from harness.node import Node, Server, binary
 from harness.ports import free_port
-from harness.run import Skipped, binary, case, main, need, same
+
+pytestmark = pytest.mark.usefixtures("network")
 
 SECRET = "the-secret-of-the-benchmark"
 BRIEF = ["--duration", "1s", "--warmup", "0", "--timeout", "60s", "--drain", "60s"]
@@ -78,7 +81,7 @@ def quota(name, cores):
         try:
             launcher, _ = stack.enter_context(limited(name, cores))
         except OSError as error:
-            raise Skipped(f"it needs control groups: {error}") from None
+            pytest.skip(f"it needs control groups: {error}")
         yield launcher
 
 
@@ -237,8 +240,7 @@ def with_one_connection_the_generator_gives_no_verdict(distance, home):
     result.expect(result.json["holds"] is not True, "the promises hold without a verdict")
 
 
-@case
-def other_commands_blame_too_few_connections(home):
+def test_other_commands_blame_too_few_connections(home):
     with started_node(home) as node, link_to(node, FAR) as link:
         link.wait_listening()
         get = ["get", url(link) + "/health", *BRIEF]
@@ -248,8 +250,9 @@ def other_commands_blame_too_few_connections(home):
             result.expect_own_limit("--connections")
 
 
-@case(measures="too")
-def a_rate_gets_the_connections_that_it_needs(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_rate_gets_the_connections_that_it_needs(home):
     rate = 600
     with started_node(home) as node, link_to(node, FAR) as link:
         link.wait_listening()
@@ -261,8 +264,9 @@ def a_rate_gets_the_connections_that_it_needs(home):
         result.expect(not result.json["bottlenecks"], "the generator was the limit")
 
 
-@case(measures="too")
-def a_generator_without_processor_time_blames_itself(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_generator_without_processor_time_blames_itself(home):
     # The generator must never wait for the node, even on a busy machine. So the node has priority, and many requests are in flight.
     priority = ["nice", "-n", "-20"]
     # The run is long beside the quota's period of 100 ms.
@@ -278,12 +282,13 @@ def limit_link(node, limits):
     try:
         run(f"{node.inside} tc qdisc add dev eth0 root tbf {limits}")
     except subprocess.CalledProcessError:
-        raise Skipped("it needs tc, and the kernel's module sch_tbf") from None
+        pytest.skip("it needs tc, and the kernel's module sch_tbf")
 
 
-@case(measures="too")
-def a_generator_behind_a_full_link_blames_the_link(home):
-    need(HAS_NETWORK, "network namespaces")
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_generator_behind_a_full_link_blames_the_link(home):
+    need(has_network(), "network namespaces")
     with Member(1, [binary()], home, has_network=True) as node:
         node.start().wait_ready()
         get = ["get", url(node), "--user", "me", "--keys", "4", "--size", "50000", "--fill", *BRIEF, "--duration", "3s"]
@@ -295,9 +300,9 @@ def a_generator_behind_a_full_link_blames_the_link(home):
             result.expect(not result.json["bottlenecks"], "a link with room counts as full")
 
 
-@case(measures="only")
-def a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
-    need(HAS_NETWORK, "network namespaces")
+@pytest.mark.measure
+def test_a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
+    need(has_network(), "network namespaces")
     with Member(2, [binary()], home, has_network=True) as node:
         node.start().wait_ready()
         limit_link(node, "rate 400kbit burst 8kb latency 800ms")
@@ -311,8 +316,9 @@ def a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
 # The machine.
 
 
-@case(measures="too")
-def a_node_in_a_tiny_quota_fails_and_the_quota_is_the_cause(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_node_in_a_tiny_quota_fails_and_the_quota_is_the_cause(home):
     # Without thousands of listeners, it takes more writes to use up the quota.
     more_writes = [] if MEASURING else ["--rate", "2000"]
     with quota("node", 0.02) as launcher, started_node(home, launcher) as node:
@@ -334,8 +340,7 @@ def read_chart(page):
         return ElementTree.parse(file).getroot()
 
 
-@case
-def three_results_give_one_table_and_one_chart(home):
+def test_three_results_give_one_table_and_one_chart(home):
     labels = {"a.json": ["--label", "Small <VPS> & Co"], "b.json": ["--label", "laptop"], "unlabelled.json": []}
     names = ["Small <VPS> & Co", "laptop", "unlabelled"]
     with started_node(home) as node:
@@ -354,8 +359,7 @@ def three_results_give_one_table_and_one_chart(home):
     assert [name for name in names if name not in chart_text] == []
 
 
-@case
-def a_mistake_gets_one_line_and_no_crash(home):
+def test_a_mistake_gets_one_line_and_no_crash(home):
     nobody = f"127.0.0.1:{free_port()}"
     Path(home, "cut.json").write_text('{"tool":"needletail-bench","lines":[{')
     mistakes = [
@@ -378,5 +382,4 @@ def a_mistake_gets_one_line_and_no_crash(home):
             raise AssertionError(f"{words} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}")
 
 
-HAS_NETWORK = enter_own_network()
 main(at_once=3)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """`needletail status`, refusals in the log, and the listener of --operations."""
 
 import collections
@@ -8,18 +7,15 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import types
 from contextlib import suppress
 
-sys.path[0] += "/.."
 from harness import TOP, until
 from harness.http1 import Connection, request
 from harness.listeners import Socket
-from harness.node import Node
+from harness.node import Node, binary
 from harness.ports import free_port
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, same
 
 #: Every secret of these tests contains it.
 SECRET = "hunter2-hunter2"
@@ -63,8 +59,7 @@ def status(*words, **environment):
     return ran.returncode, (ran.stdout + ran.stderr).splitlines()
 
 
-@case
-def the_metrics_tell_how_full_the_disk_is(home):
+def test_the_metrics_tell_how_full_the_disk_is(home):
     def agrees():
         text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
         gauges = dict(re.findall(r"^needletail_disk_(\w+) (\d+)", text, re.M))
@@ -81,8 +76,7 @@ def the_metrics_tell_how_full_the_disk_is(home):
         until(agrees, "the metrics differ from df")
 
 
-@case
-def pipelined_refusals_are_logged_with_their_own_request(home):
+def test_pipelined_refusals_are_logged_with_their_own_request(home):
     for fsync in ["everysec", "always"]:
         os.mkdir(f"{home}/{fsync}")
         with start_logging(f"{home}/{fsync}", "--fsync", fsync) as node:
@@ -106,8 +100,7 @@ def pipelined_refusals_are_logged_with_their_own_request(home):
             assert logged(node) == sorted(expected)
 
 
-@case
-def a_refusal_is_logged_with_its_reason_and_without_secrets(home):
+def test_a_refusal_is_logged_with_its_reason_and_without_secrets(home):
     with start_logging(home) as node:
         http, bob = with_records_of_alice(node)
         http.expect(200, "PUT", "/closed", {"read": "admin"}, http.token("admin", SECRET))
@@ -127,8 +120,7 @@ def a_refusal_is_logged_with_its_reason_and_without_secrets(home):
         assert bob not in node.log()
 
 
-@case
-def refused_commands_are_logged_once(home):
+def test_refused_commands_are_logged_once(home):
     for fsync in ["everysec", "always"]:
         os.mkdir(f"{home}/{fsync}")
         with start_logging(f"{home}/{fsync}", "--fsync", fsync) as node:
@@ -152,16 +144,14 @@ def refused_commands_are_logged_once(home):
             ]
 
 
-@case
-def a_key_cannot_forge_a_line_of_the_log(home):
+def test_a_key_cannot_forge_a_line_of_the_log(home):
     with start_logging(home, "--resp", f":{(port := free_port())}") as node:
         with suppress(Refusal):
             Redis(types.SimpleNamespace(port=port))("GET", "a\n\x1b\x9b")
         assert logged(node) == [("GET", "a%0A%1B%C2%9B", "-", "DENIED")]
 
 
-@case
-def refused_operations_of_a_websocket_are_logged(home):
+def test_refused_operations_of_a_websocket_are_logged(home):
     with start_logging(home) as node:
         _, bob = with_records_of_alice(node)
         socket = Socket(node, path=f"/ws?access_token={bob}")
@@ -175,8 +165,7 @@ def refused_operations_of_a_websocket_are_logged(home):
         ]
 
 
-@case
-def a_flood_of_refusals_is_a_hundred_lines_a_second(home):
+def test_a_flood_of_refusals_is_a_hundred_lines_a_second(home):
     with start_logging(home) as node:
         connections, sent = [Connection(node), Connection(node)], 0
 
@@ -193,15 +182,13 @@ def a_flood_of_refusals_is_a_hundred_lines_a_second(home):
         assert max(seconds.values()) <= 102 and sum(seconds.values()) <= 100 * (len(seconds) + 1) < sent + 300
 
 
-@case
-def refusals_are_not_logged_at_info(home):
+def test_refusals_are_not_logged_at_info(home):
     with start(home).wait_ready() as node:
         assert node.ask("GET", "/admin/users").status == 401
         assert " refused " not in node.log()
 
 
-@case
-def only_the_operations_listener_serves_metrics_and_the_admin(home):
+def test_only_the_operations_listener_serves_metrics_and_the_admin(home):
     port = free_port()
     with start(home, "--operations", str(port)).wait_listening() as node:
         main, operations = Connection(node), Connection(types.SimpleNamespace(port=port))
@@ -243,14 +230,12 @@ def only_the_operations_listener_serves_metrics_and_the_admin(home):
         node.drain()
 
 
-@case
-def an_operations_listener_that_others_reach_ends_local_mode(home):
+def test_an_operations_listener_that_others_reach_ends_local_mode(home):
     with Node(binary(), home + "/data", "--operations", f":{free_port()}", env={"NEEDLETAIL_SIGNUP": ""}) as node:
         assert "made_by=nobody" in node.wait_listening().log() and "no TLS" in node.log()
 
 
-@case
-def beside_a_public_listener_a_redis_client_of_the_operations_listener_must_log_in(home):
+def test_beside_a_public_listener_a_redis_client_of_the_operations_listener_must_log_in(home):
     port = free_port()
     with start(home, "--operations", f"127.0.0.1:{port}") as node:
 
@@ -274,8 +259,7 @@ def beside_a_public_listener_a_redis_client_of_the_operations_listener_must_log_
         assert "DENIED" in answer or "NOAUTH" in answer
 
 
-@case
-def status_says_that_all_is_well_until_memory_is_full(home):
+def test_status_says_that_all_is_well_until_memory_is_full(home):
     with Node(binary(), home + "/data", "--max-memory", "16MiB", shards=1).wait_ready() as node:
         url, redis = f"http://127.0.0.1:{node.port}", Redis(node)
         redis("SET", "greeting", "hello")
@@ -288,13 +272,9 @@ def status_says_that_all_is_well_until_memory_is_full(home):
         assert (code, len(lines), lines[0].startswith("Memory is full")) == (1, 5, True)
 
 
-@case
-def status_fails_for_a_node_that_is_frozen_or_gone(home):
+def test_status_fails_for_a_node_that_is_frozen_or_gone(home):
     with start(home).wait_ready() as node:
         node.process.send_signal(signal.SIGSTOP)
         assert status(f"127.0.0.1:{node.port}")[0] == 2
     assert status(f"127.0.0.1:{node.port}")[0] == 2
     assert status("--loud")[0] == 64
-
-
-main()

@@ -1,25 +1,21 @@
-#!/usr/bin/env python3
 """Pipelines whose requests travel between shards together, beside those that have to travel alone."""
 
 import random
 import re
 import socket
 import struct
-import sys
 from binascii import crc_hqx
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import count
 from select import select
 
-sys.path[0] += "/.."
 from harness import SEED, until
 from harness.ftp import make_certificate
 from harness.http1 import Connection, Origin, request
 from harness.listeners import Stream
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, same
 from harness.threads import stopped_thread
 
 SECRET = "a secret of the tests"
@@ -136,26 +132,22 @@ def mix_reads_and_writes(node):
     http.close()
 
 
-@case
-def reads_see_the_writes_before_them_and_no_later_one(home):
+def test_reads_see_the_writes_before_them_and_no_later_one(home):
     with start(home) as node:
         mix_reads_and_writes(node)
 
 
-@case
-def reads_keep_their_order_while_some_wait_for_the_disk(home):
+def test_reads_keep_their_order_while_some_wait_for_the_disk(home):
     with start(home, "--fsync", "always") as node:
         mix_reads_and_writes(node)
 
 
-@case
-def reads_keep_their_order_when_few_may_be_in_flight(home):
+def test_reads_keep_their_order_when_few_may_be_in_flight(home):
     with start(home, "--pipeline-depth", "1", "--turn-requests", "21") as node:
         mix_reads_and_writes(node)
 
 
-@case
-def a_locked_key_delays_no_earlier_reply_and_no_later_write_overtakes_its_read(home):
+def test_a_locked_key_delays_no_earlier_reply_and_no_later_write_overtakes_its_read(home):
     with start(home) as node:
         store(node, {key_on(shard, stem): stem for shard in range(SHARDS) for stem in ("near", "far", "held")})
         http, shard = connect(node)
@@ -172,8 +164,7 @@ def a_locked_key_delays_no_earlier_reply_and_no_later_write_overtakes_its_read(h
         assert read(other) == "held"
 
 
-@case
-def clients_that_leave_with_reads_in_flight_leave_nothing_to_the_next_ones(home):
+def test_clients_that_leave_with_reads_in_flight_leave_nothing_to_the_next_ones(home):
     with start(home) as node:
         keys = [f"k{number}" for number in range(20)]
         store(node, {key: key for key in [*keys, "held"]})
@@ -191,8 +182,7 @@ def clients_that_leave_with_reads_in_flight_leave_nothing_to_the_next_ones(home)
             assert [read(http) for _ in keys] == keys
 
 
-@case
-def each_read_of_a_pipeline_has_the_rights_of_its_own_token(home):
+def test_each_read_of_a_pipeline_has_the_rights_of_its_own_token(home):
     with start(home) as node:
         keys = [key_on(shard, "k") for shard in range(SHARDS)]
         store(node, {key: key for key in keys})
@@ -214,8 +204,7 @@ def each_read_of_a_pipeline_has_the_rights_of_its_own_token(home):
         assert {read(http) for _ in keys * 6} == {401}
 
 
-@case
-def the_longest_keys_and_replies_pass_full_mailboxes(home):
+def test_the_longest_keys_and_replies_pass_full_mailboxes(home):
     with start(home) as node:
         values = {key_on(0, str(number) * 1020): str(number) * 1500 * number for number in range(10)}
         store(node, values)
@@ -231,8 +220,7 @@ def the_longest_keys_and_replies_pass_full_mailboxes(home):
                 assert read(http) == value
 
 
-@case
-def a_client_that_reads_nothing_is_served_only_up_to_its_bounds(home):
+def test_a_client_that_reads_nothing_is_served_only_up_to_its_bounds(home):
     with start(home, "--client-memory", "16MiB") as node:
         values = {f"k{number}": str(number) * 1500 * (1 + number % 2 * 9) for number in range(10)}
         store(node, values)
@@ -250,8 +238,7 @@ def a_client_that_reads_nothing_is_served_only_up_to_its_bounds(home):
                 assert read(slow) == value
 
 
-@case
-def redis_replies_pass_a_muted_command_and_do_not_wait_for_a_blocked_one(home):
+def test_redis_replies_pass_a_muted_command_and_do_not_wait_for_a_blocked_one(home):
     with start(home) as node:
         redis, pusher = log_in(node), log_in(node)
         keys = [key_on(shard, "k") for shard in range(SHARDS)]
@@ -274,8 +261,7 @@ def redis_replies_pass_a_muted_command_and_do_not_wait_for_a_blocked_one(home):
                 assert [redis.reply(), redis.reply()] == [[queue, "job"], key]
 
 
-@case
-def a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(home):
+def test_a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(home):
     with start(home, "--stream-buffer", "64MiB") as node:
         publisher, key = connect_to(node, 0), key_on(0, "busy")
         store(node, {key: "first"})
@@ -296,8 +282,7 @@ def a_drain_waits_for_accepted_messages_that_have_not_reached_their_shard(home):
         node.process.wait(node.timeout_s)
 
 
-@case
-def a_plain_read_that_is_too_long_for_a_redirect_is_refused(home):
+def test_a_plain_read_that_is_too_long_for_a_redirect_is_refused(home):
     origin = "https://" + "o" * 255
     longest_head = "--cors-origin", origin, "--quota-keys", "10"
     with Node(binary(), home + "/data", "--tls-only", *make_certificate(binary(), home), *longest_head) as node:
@@ -314,6 +299,3 @@ def a_plain_read_that_is_too_long_for_a_redirect_is_refused(home):
         assert replies[-1].headers["location"] == "https://node" + longest
         http.send(b"GET / HTTP/1.1\r\nHost: " + b"h" * 16_300 + b"\r\n\r\n")
         assert http.read().status == 403
-
-
-main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Causes each kind of problem, and sees it end.
 
 A single node's clock is moved. A cluster has the real clock, and its cases mostly wait, so two cases run side by side.
@@ -13,18 +12,18 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 from contextlib import ExitStack, closing, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import SEED, TOP, until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection
-from harness.node import Node
+from harness.machine import need
+from harness.node import Node, binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, need, same
 from harness.spread import ADMIN, Spread
 
 PATIENCE_S = 150
@@ -119,8 +118,7 @@ def listed(node, token):
     return node.ask("GET", "/admin/problems", token=token).json["problems"]
 
 
-@case
-def the_reference_has_a_row_for_each_problem(_):
+def test_the_reference_has_a_row_for_each_problem(_):
     with (
         open(TOP + "/Sources/Platform/Machine/Problem.swift") as code,
         open(TOP + "/docs/reference/operations.md") as page,
@@ -130,8 +128,7 @@ def the_reference_has_a_row_for_each_problem(_):
     assert sorted(rows) == sorted(names)
 
 
-@case
-def writes_refused_for_memory_are_a_problem_for_a_minute(home):
+def test_writes_refused_for_memory_are_a_problem_for_a_minute(home):
     with start(home, "--max-memory", "16MiB", shards=1).wait_ready() as node:
         redis, token, before_ms = admin_redis(node), log_in(node), time.time() * 1000
         assert listed(node, token) == []
@@ -152,8 +149,7 @@ def writes_refused_for_memory_are_a_problem_for_a_minute(home):
         is_well(node)
 
 
-@case
-def a_slow_turn_is_a_problem_for_a_minute(home):
+def test_a_slow_turn_is_a_problem_for_a_minute(home):
     with start(home, "--test-turn", "1s").wait_ready() as node:
         node.ask("GET", "/_test/compute?ms=1200", token=log_in(node, "ann"))
         assert "ann" not in begins(node, "slow_turn")
@@ -162,8 +158,7 @@ def a_slow_turn_is_a_problem_for_a_minute(home):
         is_well(node)
 
 
-@case
-def a_full_disk_is_a_problem_until_a_minute_after_it_has_room(home):
+def test_a_full_disk_is_a_problem_until_a_minute_after_it_has_room(home):
     faults = Faults(home)
     with start(home, env=faults.environment, shards=1).wait_ready() as node:
         token = log_in(node)
@@ -179,8 +174,7 @@ def a_full_disk_is_a_problem_until_a_minute_after_it_has_room(home):
         is_well(node)
 
 
-@case
-def a_disk_is_low_under_a_twentieth_or_without_space_for_the_next_snapshot(home):
+def test_a_disk_is_low_under_a_twentieth_or_without_space_for_the_next_snapshot(home):
     def leave_free(mebibytes):
         with open(disk + "/ballast", "wb") as ballast:
             os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk).free - (mebibytes << 20))
@@ -205,8 +199,7 @@ def a_disk_is_low_under_a_twentieth_or_without_space_for_the_next_snapshot(home)
         ends(node, "disk_low")
 
 
-@case
-def an_upload_that_declares_more_than_the_disk_has_is_no_problem(home):
+def test_an_upload_that_declares_more_than_the_disk_has_is_no_problem(home):
     with (
         start(home, "--max-file", "32TiB", "--file-quota", "32TiB").wait_ready() as node,
         closing(Connection(node)) as link,
@@ -221,8 +214,7 @@ def an_upload_that_declares_more_than_the_disk_has_is_no_problem(home):
         is_well(node)
 
 
-@case
-def a_disk_that_hangs_stalls_syncs_locks_snapshots_and_backups(home):
+def test_a_disk_that_hangs_stalls_syncs_locks_snapshots_and_backups(home):
     faults, names = Faults(home), ["sync_stalled", "lock_stalled", "snapshot_stalled", "backup_stalled"]
     with start(home, "--fsync", "always", env=faults.environment).wait_ready() as node:
         redis, token, backup = admin_redis(node), log_in(node), Connection(node, PATIENCE_S)
@@ -241,8 +233,7 @@ def a_disk_that_hangs_stalls_syncs_locks_snapshots_and_backups(home):
         is_well(node)
 
 
-@case
-def a_failed_snapshot_is_a_problem_until_one_succeeds(home):
+def test_a_failed_snapshot_is_a_problem_until_one_succeeds(home):
     with start(home).wait_ready() as node:
         token = log_in(node)
         os.mkdir(node.directory + "/storage.db.new")
@@ -255,8 +246,7 @@ def a_failed_snapshot_is_a_problem_until_one_succeeds(home):
         is_well(node)
 
 
-@case
-def a_backup_is_overdue_after_two_days_also_after_a_restart(home):
+def test_a_backup_is_overdue_after_two_days_also_after_a_restart(home):
     with start(home).wait_ready() as node:
         mark = node.directory + "/last-backup"
         assert node.ask("GET", "/admin/backup", token=log_in(node)).status == 200
@@ -321,8 +311,7 @@ def make_certificate(home, days_past, days_left):
     os.replace(home + "/new.pem", home + "/cert.pem")
 
 
-@case
-def a_certificate_is_a_problem_in_the_last_fifth_of_its_life(home):
+def test_a_certificate_is_a_problem_in_the_last_fifth_of_its_life(home):
     make_certificate(home, 73, 17.5)
     with start(home, "--tls-cert", home + "/cert.pem", "--tls-key", home + "/key.pem").wait_ready() as node:
         assert "expires in 17 days" in begins(node, "certificate_expiring")
@@ -332,8 +321,7 @@ def a_certificate_is_a_problem_in_the_last_fifth_of_its_life(home):
         is_well(node)
 
 
-@case
-def few_connections_are_a_problem_only_when_a_client_within_its_share_is_refused(home):
+def test_few_connections_are_a_problem_only_when_a_client_within_its_share_is_refused(home):
     def fill(address_of):
         for number in range(201):
             client = clients.enter_context(
@@ -356,8 +344,7 @@ def few_connections_are_a_problem_only_when_a_client_within_its_share_is_refused
         ends(node, "few_connections")
 
 
-@case
-def a_webhook_that_fails_for_one_key_is_a_problem_while_it_delivers_others(home):
+def test_a_webhook_that_fails_for_one_key_is_a_problem_while_it_delivers_others(home):
     with Receiver() as receiver, start(home).wait_ready() as node, closing(Connection(node)) as http:
         token = log_in(node)
         receiver.answers["/w"] = lambda post: (500, {"Retry-After": "3600"}) if post.json["key"] == "bad" else (204, {})
@@ -376,8 +363,7 @@ def a_webhook_that_fails_for_one_key_is_a_problem_while_it_delivers_others(home)
         hurry(lambda: "webhook_stalled" in logged(node), "the webhook is no problem", node)
 
 
-@case
-def a_webhook_that_fails_is_a_problem_until_it_delivers(home):
+def test_a_webhook_that_fails_is_a_problem_until_it_delivers(home):
     with Receiver() as receiver, start(home).wait_ready() as node, closing(Connection(node)) as http:
         token, hook = log_in(node), {"topics": ["t/*"], "url": receiver.url + "/orders"}
         receiver.answers["/orders"] = 500
@@ -394,8 +380,7 @@ def a_webhook_that_fails_is_a_problem_until_it_delivers(home):
         is_well(node)
 
 
-@case
-def client_memory_is_a_problem_only_when_the_admin_is_refused(home):
+def test_client_memory_is_a_problem_only_when_the_admin_is_refused(home):
     def refuses(token):
         with closing(Connection(node)) as http, suppress(OSError):
             return http.ask("PUT", "/t/key/k", {"value": "x" * 900_000}, token).status == 503
@@ -424,8 +409,7 @@ def client_memory_is_a_problem_only_when_the_admin_is_refused(home):
         ends(node, "client_memory_full")
 
 
-@case
-def a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
+def test_a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
     options = [
         "--quota-keys",
         "2",
@@ -473,8 +457,7 @@ def a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
         is_well(node)
 
 
-@case
-def the_keys_of_tenants_are_counted(home):
+def test_the_keys_of_tenants_are_counted(home):
     with start(home).wait_ready() as node, closing(Connection(node, PATIENCE_S)) as http:
         token = http.token("alice", ADMIN)
         for key in KEYS:
@@ -488,8 +471,7 @@ def skip_start(node):
         node.advance_clock(120)
 
 
-@case
-def an_idle_node_plans_no_look_for_problems(home):
+def test_an_idle_node_plans_no_look_for_problems(home):
     def plans_a_long_sleep():
         node.test_counts()
         # A request makes the main thread look for a second or two.
@@ -503,8 +485,8 @@ def an_idle_node_plans_no_look_for_problems(home):
         until(plans_a_long_sleep, "the main thread plans to wake again and again", node)
 
 
-@case(measures="only")
-def an_idle_node_does_not_wake_to_look_for_problems(home):
+@pytest.mark.measure
+def test_an_idle_node_does_not_wake_to_look_for_problems(home):
     def wakeups():
         with open(f"/proc/{node.process.pid}/status") as file:
             return int(re.search(r"^voluntary_ctxt_switches:\s*(\d+)", file.read(), re.M)[1])
@@ -520,8 +502,7 @@ def an_idle_node_does_not_wake_to_look_for_problems(home):
         wait(sleeps, "the main thread wakes again and again", node)
 
 
-@case
-def a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
+def test_a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
     def refuses_a_write():
         for key in KEYS:
             try:
@@ -552,8 +533,7 @@ def a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
         ends(first, "not_ready", "groups_unreachable", "member_dead", "no_majority")
 
 
-@case
-def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
+def test_a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
     def weight_at(node):
         return node.ask("GET", "/membership?detail=1").json[first.address]["weight"]
 
@@ -583,8 +563,7 @@ def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
         ends(first, "map_keeps_changing")
 
 
-@case
-def tcp_memory_under_pressure_is_a_problem(home):
+def test_tcp_memory_under_pressure_is_a_problem(home):
     """The real limit is the whole machine's, so the node gets a copy of the kernel's file."""
 
     def set_pressure(word):
@@ -605,8 +584,7 @@ def tcp_memory_under_pressure_is_a_problem(home):
         ends(node, "tcp_memory_pressure")
 
 
-@case
-def a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home):
+def test_a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home):
     faults = Faults(home)
     with Spread(binary(), home, 1, shards=1) as cluster:
         cluster.env.update(faults.environment)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """What clients see while systemd restarts a node, and a start on a full disk."""
 
 import errno
@@ -11,14 +10,14 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
-sys.path[0] += "/.."
 from harness import until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection, Link, Origin, request
+from harness.machine import engine
 from harness.members import ADMIN, ENVIRONMENT, eventually
+from harness.node import binary
 from harness.ports import free_port
 from harness.resp import encoded
-from harness.run import binary, case, engine, main, same
 from harness.systemd import Service
 
 
@@ -84,8 +83,7 @@ def queued_clients(node):
 # Starts.
 
 
-@case
-def a_single_node_on_all_addresses_starts_without_a_warning(s):
+def test_a_single_node_on_all_addresses_starts_without_a_warning(s):
     node = s.service(*s.tls_options(), NEEDLETAIL_SIGNUP="closed").wait_started()
     node.words[1] = f"0.0.0.0:{node.port}"
     node.restart()
@@ -93,23 +91,20 @@ def a_single_node_on_all_addresses_starts_without_a_warning(s):
     assert node.ask("GET", "/ready").status == 200
 
 
-@case
-def a_node_has_started_while_it_waits_for_its_cluster(s):
+def test_a_node_has_started_while_it_waits_for_its_cluster(s):
     port = free_port()
     for name, own, join in [("listed", port, f"127.0.0.1:{port},127.0.0.1:1"), ("joining", None, "127.0.0.1:1")]:
         node = s.service("--engine", engine(), name=name, port=own, NEEDLETAIL_JOIN=join, **ENVIRONMENT)
         assert "Waiting" in node.wait_started().notices[-1]["STATUS"], node.notices
 
 
-@case
-def a_join_without_nats_names_the_true_cause(s):
+def test_a_join_without_nats_names_the_true_cause(s):
     node = s.service("--engine", s.work + "/none", NEEDLETAIL_JOIN="127.0.0.1:1", **ENVIRONMENT)
     assert node.process.wait(node.timeout_s) == 1
     assert "join 127.0.0.1:1: there is no program at" in node.log(), node.log()
 
 
-@case
-def clients_are_refused_after_a_start_that_failed(s):
+def test_clients_are_refused_after_a_start_that_failed(s):
     node = s.service().wait_started()
     node.drain()
     assert not is_refused(node.port)
@@ -122,8 +117,7 @@ def clients_are_refused_after_a_start_that_failed(s):
     assert node.wait_started().ask("GET", "/ready").status == 200
 
 
-@case
-def a_new_port_closes_the_old_one(s):
+def test_a_new_port_closes_the_old_one(s):
     node = s.service().wait_started()
     old, node.port = node.port, free_port()
     node.words[1] = f"127.0.0.1:{node.port}"
@@ -135,8 +129,7 @@ def a_new_port_closes_the_old_one(s):
 # Restarts.
 
 
-@case
-def every_new_connection_is_served_through_restarts(s):
+def test_every_new_connection_is_served_through_restarts(s):
     node = s.service(*s.tls_options()).wait_started()
     token, ends, written = admin_token(node), threading.Event(), []
 
@@ -159,8 +152,7 @@ def every_new_connection_is_served_through_restarts(s):
     assert set(written) == {201}
 
 
-@case
-def a_client_that_connects_just_before_the_stop_is_answered(s):
+def test_a_client_that_connects_just_before_the_stop_is_answered(s):
     node = s.service().wait_started()
     with closing(Connection(node)) as client:
         until(lambda: queued_clients(node) == 0, "the client is not accepted", node)
@@ -169,8 +161,7 @@ def a_client_that_connects_just_before_the_stop_is_answered(s):
         client.expect(200, "GET", "/health")
 
 
-@case
-def clients_wait_while_the_node_loads_and_get_no_error(s):
+def test_clients_wait_while_the_node_loads_and_get_no_error(s):
     node = s.service().wait_started()
     token = admin_token(node)
     put(node, token, "k", "kept")
@@ -183,8 +174,7 @@ def clients_wait_while_the_node_loads_and_get_no_error(s):
     assert [redis.line(), redis.line()] == [b"+OK", b"+OK"]
 
 
-@case
-def a_flood_of_connections_drops_no_waiting_client(s):
+def test_a_flood_of_connections_drops_no_waiting_client(s):
     node = s.service("--max-connections", "100").wait_started()
     with s.loading(node):
         client = Connection(node)
@@ -195,8 +185,7 @@ def a_flood_of_connections_drops_no_waiting_client(s):
     assert client.read().status == 200
 
 
-@case
-def a_backends_handshake_passes_those_of_returning_listeners(s):
+def test_a_backends_handshake_passes_those_of_returning_listeners(s):
     node = s.service(*s.tls_options(), shards=1).wait_started()
     backend = "127.0.0.9"
     assert put(Origin(node, backend, trusting()), admin_token(node), "k").status == 201
@@ -226,8 +215,7 @@ def a_backends_handshake_passes_those_of_returning_listeners(s):
 # A full disk. `storage/disk-faults.py` has real ones.
 
 
-@case
-def a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
+def test_a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
     node = s.service().wait_started()
     token = admin_token(node)
     put(node, token, "old")
@@ -248,8 +236,7 @@ def a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
     assert set(node.wait_started().ask("GET", "/t/store", token=token).json) == set(keys)
 
 
-@case
-def a_backup_on_a_full_disk_fails_instead_of_waiting(s):
+def test_a_backup_on_a_full_disk_fails_instead_of_waiting(s):
     node = s.service().wait_started()
     token = admin_token(node)
     put(node, token, "k")
@@ -262,8 +249,7 @@ def a_backup_on_a_full_disk_fails_instead_of_waiting(s):
     assert node.wait_ready().ask("GET", "/admin/backup", token=token).status == 200
 
 
-@case
-def a_member_starts_on_a_full_disk_and_joins_when_there_is_room(s):
+def test_a_member_starts_on_a_full_disk_and_joins_when_there_is_room(s):
     def is_ready(node):
         return node.ask("GET", "/ready").status == 200
 

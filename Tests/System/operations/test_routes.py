@@ -1,20 +1,16 @@
-#!/usr/bin/env python3
 """Prefixes, slashes in keys, and the admin's routes, on one shard and on three."""
 
 import os
 import subprocess
-import sys
 import threading
 from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 
-sys.path[0] += "/.."
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Stream
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis
-from harness.run import binary, case, main, same
 
 TESTS = []
 

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The node's checks of its memory, of the time of its turns, and of rest. Test routes plant the faults."""
 
 import ftplib
@@ -7,17 +6,16 @@ import select
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import MEASURING, TIMEOUT_S, ftp, until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import Skipped, binary, case, main, same
 
 SECRET = "a long secret"
 #: In the gate, no ordinary request reaches this limit of a turn.
@@ -83,8 +81,9 @@ def seconds_of(call):
     return time.monotonic() - began
 
 
-@case(measures="too")
-def a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_itself(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_itself(home):
     with start(home, "--ftp", "127.0.0.1:0", JWT_SECRET=SIGNING_KEY) as node:
         http = Connection(node)
         admin, ann = http.token("admin", SECRET), http.token("ann", SECRET)
@@ -127,8 +126,9 @@ def a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_itsel
         node.drain()
 
 
-@case(measures="too")
-def records_and_password_hashes_are_no_leak(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_records_and_password_hashes_are_no_leak(home):
     with start(home, NEEDLETAIL_TEST_CHEAP_HASH="0") as node:
         operator = logged_in(node, "admin")
         for number in range(40):
@@ -143,8 +143,7 @@ def records_and_password_hashes_are_no_leak(home):
         node.drain()
 
 
-@case
-def a_slow_turn_is_logged_with_its_request_and_its_user_or_address(home):
+def test_a_slow_turn_is_logged_with_its_request_and_its_user_or_address(home):
     with start(home) as node:
         http = Connection(node)
         admin, ann = http.token("admin", SECRET), http.token("ann", SECRET)
@@ -156,8 +155,7 @@ def a_slow_turn_is_logged_with_its_request_and_its_user_or_address(home):
         node.drain()
 
 
-@case
-def after_a_long_step_a_user_rests_twice_as_long_on_every_protocol(home):
+def test_after_a_long_step_a_user_rests_twice_as_long_on_every_protocol(home):
     with start(home, shards=1) as node:
         ann = Connection(node).token("ann", SECRET)
         http, redis, socket_ = Connection(node), logged_in(node, "ann"), Socket(node, ann)
@@ -176,8 +174,7 @@ def after_a_long_step_a_user_rests_twice_as_long_on_every_protocol(home):
         node.drain()
 
 
-@case
-def a_rest_takes_at_most_a_second(home):
+def test_a_rest_takes_at_most_a_second(home):
     with start(home, shards=1) as node:
         slow, other = stranger(node, "127.0.0.2"), stranger(node, "127.0.0.3")
 
@@ -191,8 +188,7 @@ def a_rest_takes_at_most_a_second(home):
         node.drain()
 
 
-@case
-def a_client_that_is_alone_does_not_rest(home):
+def test_a_client_that_is_alone_does_not_rest(home):
     with start(home, shards=1) as node:
         slow = stranger(node, "127.0.0.2")
 
@@ -204,8 +200,7 @@ def a_client_that_is_alone_does_not_rest(home):
         node.drain()
 
 
-@case
-def a_stranger_rests_by_address_while_others_are_served(home):
+def test_a_stranger_rests_by_address_while_others_are_served(home):
     with start(home, shards=1) as node:
 
         def others_pass():
@@ -240,8 +235,7 @@ def a_stranger_rests_by_address_while_others_are_served(home):
         node.drain()
 
 
-@case
-def the_admin_is_no_problem_however_slow(home):
+def test_the_admin_is_no_problem_however_slow(home):
     with start(home) as node:
         admin = Connection(node).token("admin", SECRET)
         assert node.ask("GET", SLOW, token=admin).status == 200
@@ -250,8 +244,9 @@ def the_admin_is_no_problem_however_slow(home):
         node.drain()
 
 
-@case(measures="too")
-def time_in_which_the_process_is_stopped_counts_against_nobody(home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_time_in_which_the_process_is_stopped_counts_against_nobody(home):
     with start(home) as node:
         ann, is_over = Connection(node).token("ann", SECRET), threading.Event()
 
@@ -272,15 +267,14 @@ def time_in_which_the_process_is_stopped_counts_against_nobody(home):
         node.drain()
 
 
-@case
-def the_shards_and_the_default_limits_fit_a_small_machine(home):
+def test_the_shards_and_the_default_limits_fit_a_small_machine(home):
     def start_in(mebibytes, *options):
         pretend = (
             f'mount -t tmpfs none /sys/fs/cgroup && echo {mebibytes << 20} >/sys/fs/cgroup/memory.max && exec "$@"'
         )
         launcher = ["unshare", "-rm", "sh", "-c", pretend, "-"]
         if subprocess.run([*launcher, "true"], capture_output=True).returncode:
-            raise Skipped("it needs the right to mount")
+            pytest.skip("it needs the right to mount")
         return Node(binary(), home + "/data", *options, launcher=launcher)
 
     def chosen(*words):
@@ -296,8 +290,7 @@ def the_shards_and_the_default_limits_fit_a_small_machine(home):
     assert chosen(512, "--shards", "6", "--max-memory", "300MiB") == [6, 300, 90]
 
 
-@case
-def memory_that_is_not_given_back_fails_a_clean_stop(home):
+def test_memory_that_is_not_given_back_fails_a_clean_stop(home):
     with start(home) as node:
         node.ask("GET", "/_test/unbalance")
         try:
@@ -305,6 +298,3 @@ def memory_that_is_not_given_back_fails_a_clean_stop(home):
         except AssertionError as failure:
             return same("left=client_memory_bytes:1 " in str(failure), True)
         raise AssertionError("the stop was taken for clean")
-
-
-main()

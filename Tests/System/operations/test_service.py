@@ -1,18 +1,13 @@
-#!/usr/bin/env python3
 """`status`, `backup` and `token` find the service by its settings. /metrics has the times of backup and certificate."""
 
-import os
 import re
 import ssl
 import subprocess
-import sys
 import time
 import urllib.request
 
-sys.path[0] += "/.."
 from harness import until
-from harness.node import Node
-from harness.run import binary, case, main, same
+from harness.node import Node, binary
 
 SECRETS = {"ADMIN_PASSWORD": 'a "long" $ecret\\', "JWT_SECRET": "0123456789abcdef # 0123456789abcdef"}
 #: The same, as systemd reads them.
@@ -66,8 +61,7 @@ def metric(node, name):
     return int(re.search(rf"^needletail_{name} (\d+)$", get(node, "/metrics", Accept="text/plain"), re.M)[1])
 
 
-@case
-def commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
+def test_commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
     succeeds(home, "cert", "live.example.com")
     tls = {
         "NEEDLETAIL_TLS_CERT": home + "/tls/cert.pem",
@@ -95,8 +89,7 @@ def commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
         assert metric(node, "last_backup_time_seconds") >= began - 1
 
 
-@case
-def the_secrets_of_the_service_are_not_used_for_another_node(home):
+def test_the_secrets_of_the_service_are_not_used_for_another_node(home):
     with start(home) as service:
         succeeds(home, "backup", "night.backup")
         fails(run(home, "backup", f"http://127.0.0.1:{service.port}", "other.backup"), "jwt-key")
@@ -116,14 +109,10 @@ def the_secrets_of_the_service_are_not_used_for_another_node(home):
             ]
 
 
-@case
-def migrate_takes_the_database_of_the_service_unless_one_is_named(home):
+def test_migrate_takes_the_database_of_the_service_unless_one_is_named(home):
     with open(home + "/settings", "w") as settings:
         settings.write("OUTBOX_URL=postgres://127.0.0.1:1/d\n")
     assert run(home, "migrate").returncode == 1
     fails(run(home, "migrate"), "OUTBOX_URL")
     named = run(home, "migrate", DATABASE_URL="postgres://127.0.0.1:1/d")
     assert ("DATABASE_URL" in named.stderr, "OUTBOX_URL" in named.stderr) == (True, False)
-
-
-main()

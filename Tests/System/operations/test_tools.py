@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """needletail-bench and needletail-cli with a service that has the settings of docs/guides/production.md."""
 
 import os
@@ -6,15 +5,13 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 import urllib.request
 from contextlib import contextmanager
 from xml.etree import ElementTree
 
-sys.path[0] += "/.."
 from harness import until
-from harness.node import Node
-from harness.run import binary, case, main, need, same
+from harness.machine import need
+from harness.node import Node, binary
 
 PASSWORD = "the-password-of-the-admin"
 PRODUCTION = {
@@ -86,8 +83,7 @@ def ask_table(home, command):
     return output.split()[1:]
 
 
-@case
-def one_command_measures_the_service_and_leaves_no_key(home):
+def test_one_command_measures_the_service_and_leaves_no_key(home):
     with service(home):
         ask_table(home, "set key00000000 mine")
         code, output = run(home, "-bench", *BRIEF, "--html", "report.html", SUDO_UID="1234", SUDO_GID="1234")
@@ -115,8 +111,7 @@ def one_command_measures_the_service_and_leaves_no_key(home):
     assert (chart.tag, "5 ms: promised" in "".join(chart.itertext())) == ("{http://www.w3.org/2000/svg}svg", True)
 
 
-@case
-def an_interrupted_run_removes_its_keys_and_those_of_a_killed_run_expire(home):
+def test_an_interrupted_run_removes_its_keys_and_those_of_a_killed_run_expire(home):
     with service(home, JWT_SECRET="") as node:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGKILL):
             assert ask_table(home, "dbsize") == ["0"]
@@ -128,8 +123,7 @@ def an_interrupted_run_removes_its_keys_and_those_of_a_killed_run_expire(home):
         assert int(ask_table(home, f"ttl {key}")[0]) > 0
 
 
-@case
-def refusals_come_first_with_the_reason_of_the_node(home):
+def test_refusals_come_first_with_the_reason_of_the_node(home):
     def push():
         return ["-bench", "push", f"https://localhost:{node.port}", "--cacert", "cert.pem", "--rate", "1000", *BRIEF]
 
@@ -151,15 +145,13 @@ def refusals_come_first_with_the_reason_of_the_node(home):
         assert os.path.exists(home + "/report.html")
 
 
-@case
-def a_node_with_few_connections_keeps_half_of_them(home):
+def test_a_node_with_few_connections_keeps_half_of_them(home):
     with service(home, "--max-connections", "64"):
         assert "half of the node's free connections" in run(home, "-bench", *BRIEF[2:])[1]
         begins(run(home, "-bench", "hold", *BRIEF, "--listeners", "80"), 1, r"\d+ streams were refused.*full")
 
 
-@case
-def a_run_on_the_service_neither_evicts_nor_overwrites_records(home):
+def test_a_run_on_the_service_neither_evicts_nor_overwrites_records(home):
     with service(home, "--eviction", "lru", "--max-memory", "16MiB"):
         begins(run(home, "-bench", "mixed", "--keys", "100000"), 1, ".*near its --max-memory")
         begins(run(home, "-bench", "resp", "--command", "set"), 1, ".*give the server's address")
@@ -168,8 +160,7 @@ def a_run_on_the_service_neither_evicts_nor_overwrites_records(home):
         begins(run(home, "-bench", *BRIEF), 1, ".*near its --max-memory")
 
 
-@case
-def a_target_must_prove_its_name(home):
+def test_a_target_must_prove_its_name(home):
     with service(home) as node:
         for host, trust, code in [
             ("localhost", [], 1),
@@ -186,16 +177,14 @@ def a_target_must_prove_its_name(home):
             )
 
 
-@case
-def errors_name_the_remedy(home):
+def test_errors_name_the_remedy(home):
     begins(run(home, "-bench"), 1, ".*try sudo")
     with open(home + "/settings", "w") as file:
         file.write("NEEDLETAIL_LISTEN=1\n")
     begins(run(home, "-bench"), 1, ".*nobody answers at 127.0.0.1:1: try sudo systemctl start")
 
 
-@case
-def another_user_on_the_port_of_the_service_gets_no_secret(home):
+def test_another_user_on_the_port_of_the_service_gets_no_secret(home):
     need(os.geteuid() == 0, "root")
     with service(home) as node:
         node.drain()
@@ -213,8 +202,7 @@ def another_user_on_the_port_of_the_service_gets_no_secret(home):
             begins(run(home, *command), 1, ".*a program of user 65534 has the service's port")
 
 
-@case
-def root_writes_no_report_through_a_link(home):
+def test_root_writes_no_report_through_a_link(home):
     need(os.geteuid() == 0, "root")
     os.symlink("victim", home + "/report.html")
     with service(home):
@@ -226,8 +214,7 @@ def root_writes_no_report_through_a_link(home):
     assert not os.path.exists(home + "/victim")
 
 
-@case
-def the_cli_is_the_admin_of_the_service_and_of_no_other_server(home):
+def test_the_cli_is_the_admin_of_the_service_and_of_no_other_server(home):
     with service(home) as node:
         value = "v" * 500_000
         assert run(home, "-cli", "-x", "set", "long", text=value) == (0, "OK\n")
@@ -243,14 +230,10 @@ def the_cli_is_the_admin_of_the_service_and_of_no_other_server(home):
             assert "5000" in watch.stdout.readline()
 
 
-@case
-def the_cli_shows_a_client_certificate(home):
+def test_the_cli_shows_a_client_certificate(home):
     with service(home, NEEDLETAIL_TLS_CLIENT_CA=home + "/cert.pem") as node:
         digest = subprocess.check_output(["openssl", "x509", "-noout", "-hash", "-in", home + "/cert.pem"], text=True)
         os.symlink("cert.pem", f"{home}/{digest.strip()}.0")
         cli = ["-cli", "--tls", "-p", str(node.port), "--sni", "localhost", "--cacertdir", home]
         assert run(home, *cli, "ping")[0] == 1
         assert run(home, *cli, "--cert", "cert.pem", "--key", "key.pem", "ping") == (0, "PONG\n")
-
-
-main()

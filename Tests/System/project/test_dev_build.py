@@ -1,15 +1,11 @@
-#!/usr/bin/env python3
 """Green means tested: how ./dev counts and explains steps that fail, die or cannot run, and what it says while it builds."""
 
 import os
 import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 
-sys.path[0] += "/.."
 from harness import TOP
-from harness.run import case, main, same
 
 LACKING = 'echo "skipped browsers: needs Chromium"; echo "2 passed, 0 failed"'
 
@@ -50,8 +46,7 @@ for name, *row in [
     case(partial(check, *row), name=name)
 
 
-@case
-def a_red_run_goes_on_and_ends_with_each_failure_and_its_command(folder):
+def test_a_red_run_goes_on_and_ends_with_each_failure_and_its_command(folder):
     own = 'echo "FAILED a case"; echo "its reason"; echo "repeat: program case"; exit 1'
     code, lines = dev(
         'step First bash -c "$1"; step good echo fine; step "the last" ls "no file"; summary', folder, own
@@ -74,8 +69,7 @@ def run_swift_tests(folder, output):
     return dev("tests SaveTests", folder, NEEDLETAIL_SEED="7")[1]
 
 
-@case
-def a_swift_test_that_fails_gets_a_command_of_its_own(folder):
+def test_a_swift_test_that_fails_gets_a_command_of_its_own(folder):
     lines = run_swift_tests(
         folder,
         """✘ Test "a user's key (old) stays" with 2 test cases failed after 0.1 seconds with 1 issue.
@@ -87,8 +81,7 @@ def a_swift_test_that_fails_gets_a_command_of_its_own(folder):
     ]
 
 
-@case
-def swift_tests_that_crash_have_failed(folder):
+def test_swift_tests_that_crash_have_failed(folder):
     lines = run_swift_tests(folder, "Fatal error: Index out of range")
     assert lines[-2:] == ["repeat: NEEDLETAIL_SEED=7 ./dev test --release 'SaveTests'", "0 passed, 1 failed, 0 skipped"]
 
@@ -110,34 +103,26 @@ def build(folder, prelude):
     )
 
 
-@case
-def a_build_replaces_what_another_has_left_as_the_release(folder):
+def test_a_build_replaces_what_another_has_left_as_the_release(folder):
     for old in "mkdir -p .build/release", "mkdir .build/other; ln -sfn other .build/release":
         assert build(folder, old + "; echo old >.build/release/needletail")[0] == 0
         assert Path(folder, ".build/release/needletail").read_text() == "new\n"
     assert Path(folder, ".build/other/needletail").read_text() == "old\n"
 
 
-@case
-def a_first_build_begins_with_the_modules_that_node_waits_for(folder):
+def test_a_first_build_begins_with_the_modules_that_node_waits_for(folder):
     assert build(folder, "") == (0, ["compiling below-Node", "compiling needletail needletail-cli"])
 
 
-@case
-def a_target_that_does_not_build_fails_the_build(folder):
+def test_a_target_that_does_not_build_fails_the_build(folder):
     assert build(folder, "swift_build() { echo error; return 1; }") == (1, ["error"])
 
 
-@case
-def a_lack_of_memory_is_said_before_the_build_begins(folder):
+def test_a_lack_of_memory_is_said_before_the_build_begins(folder):
     assert "needs 999999999 MiB of memory" in build(folder, "build_memory_mib=999999999")[1][0]
 
 
-@case
-def a_long_build_shows_the_elapsed_time(folder):
+def test_a_long_build_shows_the_elapsed_time(folder):
     endless = "sleep() { :; }; swift_build() { until grep -q building said; do :; done; }"
     dev(endless + "; mkdir .build; build needletail 2>said", folder)
     assert "dev: still building after 0:" in Path(folder, "said").read_text()
-
-
-main()

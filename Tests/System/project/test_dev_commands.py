@@ -1,18 +1,14 @@
-#!/usr/bin/env python3
 """Starts each command of ./dev for its shortest run. A command that `./dev help` lists and this file does not know fails."""
 
 import os
 import re
 import shutil
 import subprocess
-import sys
 from contextlib import suppress
 from functools import partial
 
-sys.path[0] += "/.."
 from harness import TOP, until
 from harness.node import Server
-from harness.run import case, main, same
 
 # The engines listen 10,000 higher, which must stay below the ports that the kernel gives to clients.
 PORT = 21000 + os.getpid() % 200 * 8
@@ -69,12 +65,8 @@ for command in dict.fromkeys(
         case(partial(start, command), name=f"./dev {command}")
 
 
-@case
-def swifts_own_commands_work_and_leave_the_build_of_dev_alone(home):
+def test_swifts_own_commands_work_and_leave_the_build_of_dev_alone(home):
     script = """./dev build && before=$(stat -c %y .build/release/needletail) &&
         swift build && swift test --filter 'StartTests|TreeTests' && swift run needletail --version &&
         ./dev build && [ "$before" = "$(stat -c %y .build/release/needletail)" ]"""
     assert Server(["bash", "-c", script], home + "/swift.log").process.wait() == 0
-
-
-main()

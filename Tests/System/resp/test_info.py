@@ -1,13 +1,8 @@
-#!/usr/bin/env python3
 """What INFO tells a monitor about errors, channels and memory; and ACL GENPASS."""
 
-import sys
-
-sys.path[0] += "/.."
 from harness import until
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis
-from harness.run import binary, case, main, same
 
 #: Enough to reach both shards.
 KEYS = [f"k{number}" for number in range(8)]
@@ -34,8 +29,7 @@ class Monitor(Redis):
         return {name: count for name, count in found.items() if count}
 
 
-@case
-def each_error_counts_once_for_its_own_command(home):
+def test_each_error_counts_once_for_its_own_command(home):
     mixed = [(name, key) for key in KEYS for name in ("INCR", "GET", "LLEN")]
     examples = [
         (mixed, {"total": 16, "incr failed": 8, "llen failed": 8}),
@@ -63,8 +57,7 @@ def each_error_counts_once_for_its_own_command(home):
                 assert (redis.errors(), shards, commands) == (expected, shards, commands)
 
 
-@case
-def a_channel_counts_once_however_many_listen(home):
+def test_a_channel_counts_once_however_many_listen(home):
     def counts():
         info = redis.info()
         return info["pubsub_channels"], info["pubsub_patterns"]
@@ -82,8 +75,7 @@ def a_channel_counts_once_however_many_listen(home):
         until(lambda: counts() == ("0", "0"), "the last connection still counts")
 
 
-@case
-def the_peak_of_memory_outlasts_a_value_that_no_monitor_saw(home):
+def test_the_peak_of_memory_outlasts_a_value_that_no_monitor_saw(home):
     with Node(binary(), home + "/data", shards=2).wait_ready() as node:
         redis = Monitor(node)
         redis("SET", "long", "x" * 4_000_000)
@@ -93,11 +85,7 @@ def the_peak_of_memory_outlasts_a_value_that_no_monitor_saw(home):
         assert (int(info["used_memory_peak"]) >= 4_000_000, info["used_memory_peak_human"][-1]) == (True, "M")
 
 
-@case
-def a_generated_password_has_a_digit_for_every_four_bits(home):
+def test_a_generated_password_has_a_digit_for_every_four_bits(home):
     with Node(binary(), home + "/data").wait_ready() as node:
         redis = Redis(node)
         assert [len(redis("ACL", "GENPASS", bits)) for bits in (1, 28, 256, 555, 4096)] == [1, 7, 64, 139, 1024]
-
-
-main()

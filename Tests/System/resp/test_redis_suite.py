@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Redis' own tests against a node.
 
     Tests/System/resp/redis-suite.py SOURCES [--with redis-server|BINARY] [--keep DIR] [--beside DIR] [UNIT…]
@@ -27,11 +26,9 @@ import sys
 import tempfile
 from functools import partial
 
-sys.path[0] += "/.."
 from harness import TOP
-from harness.node import Node, RedisServer
+from harness.node import Node, RedisServer, binary
 from harness.ports import free_port
-from harness.run import Case, binary, main, option, options
 
 UNIT_S_MAX = 600
 # A test that waits for what never comes ends its unit after this time.

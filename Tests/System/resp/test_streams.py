@@ -1,18 +1,16 @@
-#!/usr/bin/env python3
 """Redis' streams, where a transcript is not enough: waiting clients, notifications, kills, and dumps of redis-server."""
 
 import json
 import os
 import re
 import shutil
-import sys
 import time
 
-sys.path[0] += "/.."
+import pytest
+
 from harness.http1 import Connection, request
-from harness.node import Node, RedisServer
+from harness.node import Node, RedisServer, binary
 from harness.resp import Redis, Refusal
-from harness.run import Skipped, binary, case, main, same
 
 #: With four shards these lie on more than one.
 KEYS = ["s1", "s2", "s3", "s4"]
@@ -85,8 +83,7 @@ def contents(redis):
     ]
 
 
-@case
-def pending_entries_are_found_across_pages_holes_and_a_trimmed_start(home):
+def test_pending_entries_are_found_across_pages_holes_and_a_trimmed_start(home):
     with start(home) as node:
         redis = Redis(node)
         numbers = range(2, 3000, 2)
@@ -107,8 +104,7 @@ def pending_entries_are_found_across_pages_holes_and_a_trimmed_start(home):
         assert redis("XCLAIM", "s", "g", "ann", 0, *asked, "JUSTID") == [id for id in asked if id in kept]
 
 
-@case
-def a_reader_that_waits_with_a_dollar_gets_only_what_is_new(home):
+def test_a_reader_that_waits_with_a_dollar_gets_only_what_is_new(home):
     with start(home) as node:
         redis = Redis(node)
         for key in KEYS:
@@ -120,8 +116,7 @@ def a_reader_that_waits_with_a_dollar_gets_only_what_is_new(home):
         assert [reader.reply() for reader in readers] == [[["s3", [["2-0", ["new", "2"]]]]]] * 3
 
 
-@case
-def waiting_consumers_share_the_entries_and_each_group_gets_all(home):
+def test_waiting_consumers_share_the_entries_and_each_group_gets_all(home):
     with start(home) as node:
         redis = Redis(node)
         redis.pipeline(*[("XGROUP", "CREATE", key, group, "$", "MKSTREAM") for key in KEYS for group in "gh"])
@@ -139,8 +134,7 @@ def waiting_consumers_share_the_entries_and_each_group_gets_all(home):
             assert sorted(client.reply()[0][1][0][0] for client in clients) == [f"{n}-0" for n in range(1, 6)]
 
 
-@case
-def a_consumer_stops_waiting_when_its_group_or_stream_goes(home):
+def test_a_consumer_stops_waiting_when_its_group_or_stream_goes(home):
     with start(home) as node:
         redis = Redis(node)
         for words, error in [
@@ -162,8 +156,7 @@ def a_consumer_stops_waiting_when_its_group_or_stream_goes(home):
             assert [refusal(client.reply).split()[0] for client in clients] == [error] * 3, words
 
 
-@case
-def each_change_of_a_stream_is_notified(home):
+def test_each_change_of_a_stream_is_notified(home):
     with start(home) as node:
         redis, listener = Redis(node), Redis(node)
         redis("CONFIG", "SET", "notify-keyspace-events", "Kt")
@@ -185,8 +178,7 @@ def each_change_of_a_stream_is_notified(home):
         assert [listener.reply()[2] for _ in events] == events
 
 
-@case
-def a_long_range_is_whole_and_a_long_read_goes_on_where_it_ended(home):
+def test_a_long_range_is_whole_and_a_long_read_goes_on_where_it_ended(home):
     with start(home) as node:
         redis = Redis(node)
         redis("EVAL", "for i = 1, 12000 do redis.call('XADD', KEYS[1], i, 'n', i) end", 1, "s")
@@ -203,8 +195,7 @@ def a_long_range_is_whole_and_a_long_read_goes_on_where_it_ended(home):
             assert redis("XREADGROUP", "GROUP", "other", "c" * 512, "STREAMS", "s", ">") == [["s", part]]
 
 
-@case
-def http_and_redis_clients_share_one_stream(home):
+def test_http_and_redis_clients_share_one_stream(home):
     with start(home) as node:
         redis, web = Redis(node), Connection(node)
         token = web.token("ann", "a long secret")
@@ -222,8 +213,7 @@ def http_and_redis_clients_share_one_stream(home):
         assert values == [{"name": 'say "hi"', "n": "1"}, [1]]
 
 
-@case
-def entries_and_groups_survive_a_kill(home):
+def test_entries_and_groups_survive_a_kill(home):
     with start(home) as node:
         fill(Redis(node))
         before = contents(Redis(node))
@@ -232,10 +222,9 @@ def entries_and_groups_survive_a_kill(home):
         assert contents(Redis(node)) == before
 
 
-@case
-def streams_come_from_redis_server_and_go_back_in_a_dump(home):
+def test_streams_come_from_redis_server_and_go_back_in_a_dump(home):
     if not shutil.which("redis-server"):
-        raise Skipped("needs redis-server")
+        pytest.skip("needs redis-server")
     for folder in "data", "back":
         os.mkdir(f"{home}/{folder}", 0o700)
     with RedisServer(home) as server:
@@ -257,6 +246,3 @@ def streams_come_from_redis_server_and_go_back_in_a_dump(home):
     shutil.move(home + "/data/dump.rdb", home + "/back")
     with RedisServer(home + "/back") as server:
         assert contents(Redis(server.wait_ready())) == before
-
-
-main()

@@ -1,15 +1,11 @@
-#!/usr/bin/env python3
 """Commands across shards and scripts, sent by users who lack rights or keys."""
 
-import sys
 from contextlib import closing, suppress
 from itertools import takewhile
 
-sys.path[0] += "/.."
 from harness.http1 import Connection
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, same
 
 SECRET = "a secret of the tests"
 
@@ -30,8 +26,7 @@ def take_snapshot(node):
     http.expect(200, "POST", "/admin/snapshot", token=http.token("admin", SECRET))
 
 
-@case
-def commands_across_shards_on_hidden_records_change_nothing_and_end_no_node(home):
+def test_commands_across_shards_on_hidden_records_change_nothing_and_end_no_node(home):
     commands = [
         "MOVE A 1",
         "COPY A B DB 1",
@@ -67,16 +62,14 @@ def commands_across_shards_on_hidden_records_change_nothing_and_end_no_node(home
         node.drain()
 
 
-@case
-def a_snapshot_ends_after_a_script_has_read_a_key_that_it_did_not_declare(home):
+def test_a_snapshot_ends_after_a_script_has_read_a_key_that_it_did_not_declare(home):
     with start(home) as node:
         assert log_in(node, "admin")("EVAL", "#!lua flags=no-writes\nreturn redis.call('GET','other')", 1, "k") is None
         take_snapshot(node)
         node.drain()
 
 
-@case
-def a_snapshot_ends_after_a_script_has_named_a_key_that_its_user_may_not_read(home):
+def test_a_snapshot_ends_after_a_script_has_named_a_key_that_its_user_may_not_read(home):
     with start(home, "--scripts", "everyone", "--table-read", "admin", "--table-write", "admin") as node:
         mallory = log_in(node, "mallory")
         for number in range(8):
@@ -86,8 +79,7 @@ def a_snapshot_ends_after_a_script_has_named_a_key_that_its_user_may_not_read(ho
         node.drain()
 
 
-@case
-def a_script_may_have_the_flag_allow_key_locking(home):
+def test_a_script_may_have_the_flag_allow_key_locking(home):
     with start(home) as node:
         assert (
             log_in(node, "admin")("EVAL", "#!lua flags=allow-key-locking\nreturn redis.call('INCR',KEYS[1])", 1, "k")
@@ -96,8 +88,7 @@ def a_script_may_have_the_flag_allow_key_locking(home):
         node.drain()
 
 
-@case
-def save_has_the_writes_that_came_before_it_in_a_pipeline(home):
+def test_save_has_the_writes_that_came_before_it_in_a_pipeline(home):
     with start(home) as node:
         redis = log_in(node, "admin")
         for number in range(12):
@@ -108,8 +99,7 @@ def save_has_the_writes_that_came_before_it_in_a_pipeline(home):
         node.drain()
 
 
-@case
-def save_sleeps_while_the_write_before_it_waits(home):
+def test_save_sleeps_while_the_write_before_it_waits(home):
     """A monitor sees each attempt."""
     with start(home, "--fsync", "always") as node:
         redis, monitor = log_in(node, "admin"), log_in(node, "admin")
@@ -124,8 +114,7 @@ def save_sleeps_while_the_write_before_it_waits(home):
         assert attempts <= 24, f"12 commands were tried {attempts} times"
 
 
-@case
-def no_message_follows_the_reply_to_quit(home):
+def test_no_message_follows_the_reply_to_quit(home):
     """The replies wait for the sync of the write, and messages keep coming meanwhile."""
     with start(home, "--fsync", "always") as node:
         publisher = Redis(node)
@@ -139,8 +128,7 @@ def no_message_follows_the_reply_to_quit(home):
                 assert leaver.unread + leaver.socket.recv(100) == b""
 
 
-@case
-def a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
+def test_a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
     """The estimate of the command's work comes before the check of the type."""
     names = range(8000)
     with start(home) as node:
@@ -163,8 +151,7 @@ def a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
                 assert (name, key, redis.line()[:10]) == (name, key, b"-WRONGTYPE")
 
 
-@case
-def a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home):
+def test_a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home):
     """When client memory is full, the node closes a connection that has read nothing for a second."""
     value, reads, pause = "x" * 12_000, [["GET", "key"]] * 2000, ["DEBUG", "SLEEP", 1.1]
     # The pause comes some turns before the reply, or in the same turn.
@@ -182,6 +169,3 @@ def a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home):
                 except Refusal as refusal:
                     replies.add(str(refusal).split()[0])
             assert replies - {"OK"} == {value, "OOM"}
-
-
-main()

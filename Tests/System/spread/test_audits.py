@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """The audit, and what operators see of the map.
 
 --brief runs one join under load instead. --six runs the long tests on six nodes, and prints their metrics.
@@ -9,17 +8,15 @@ import json
 import os
 import statistics
 import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
-sys.path[0] += "/.."
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Stream
-from harness.run import binary, case, main, same
+from harness.node import binary
 from harness.spread import PATIENCE_S, Spread
 
 
@@ -146,15 +143,13 @@ def damage_and_mend(cluster, victim_of):
     assert cluster.nodes[0].log().count("a copy differs table=audited key=") == 2
 
 
-@case
-def the_audit_mends_a_record_that_changed_on_one_of_three_nodes(folder):
+def test_the_audit_mends_a_record_that_changed_on_one_of_three_nodes(folder):
     with Spread(binary(), folder, 3, "--test-routes", replicas=None) as cluster:
         assert cluster.map["number"] == 0
         damage_and_mend(cluster, lambda key: cluster.nodes[int(key)])
 
 
-@case
-def the_audit_finds_no_difference_in_long_collections(folder):
+def test_the_audit_finds_no_difference_in_long_collections(folder):
     with Spread(binary(), folder, 3, "--test-routes", replicas=None) as cluster:
         # Each node lays out by itself a short collection that one command makes long.
         names = [f"member-{number}" for number in range(8000)]
@@ -174,8 +169,7 @@ def the_audit_finds_no_difference_in_long_collections(folder):
         assert until(lambda: audit(cluster.nodes[0]), "nothing is found", pause=1) == 1
 
 
-@case
-def with_a_map_the_audit_mends_a_holder_and_operators_see_each_share(folder):
+def test_with_a_map_the_audit_mends_a_holder_and_operators_see_each_share(folder):
     with Spread(binary(), folder, 4, "--test-routes", replicas=3) as cluster:
         damage_and_mend(cluster, lambda key: cluster.holders(key, "audited")[0])
         node = cluster.nodes[1]
@@ -187,7 +181,7 @@ def with_a_map_the_audit_mends_a_holder_and_operators_see_each_share(folder):
 
 
 @case(mode="brief")
-def a_node_joins_under_load_and_then_each_node_has_its_share_and_answers_for_all_keys(folder):
+def test_a_node_joins_under_load_and_then_each_node_has_its_share_and_answers_for_all_keys(folder):
     # On a busy machine a slow node must not count as dead.
     with Spread(binary(), folder, 3, "--ttl", "10s") as cluster:
         with under_load(cluster, cluster.living, 500):
@@ -199,7 +193,7 @@ def a_node_joins_under_load_and_then_each_node_has_its_share_and_answers_for_all
 
 
 @case(mode="six")
-def every_key_is_read_written_and_heard_through_every_node(folder):
+def test_every_key_is_read_written_and_heard_through_every_node(folder):
     with Spread(binary(), folder, 6, replicas=3) as cluster:
         listeners = [Listener(cluster, node, "/shop/subscribe") for node in cluster.nodes]
         for number, node in enumerate(cluster.nodes):
@@ -245,7 +239,7 @@ def every_key_is_read_written_and_heard_through_every_node(folder):
 
 
 @case(mode="six")
-def six_nodes_hold_nearly_twice_what_three_hold(folder):
+def test_six_nodes_hold_nearly_twice_what_three_hold(folder):
     counts = []
     for size in (3, 6):
         os.mkdir(f"{folder}/{size}")
@@ -267,7 +261,7 @@ def six_nodes_hold_nearly_twice_what_three_hold(folder):
 
 
 @case(mode="six")
-def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(folder):
+def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(folder):
     with Spread(binary(), folder, 6, replicas=3) as cluster:
         node, *others = cluster.nodes
         keys = [key for key in (f"k{number}" for number in range(6000)) if node not in cluster.holders(key, "shop")]
@@ -281,7 +275,7 @@ def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(f
 
 
 @case(mode="six")
-def a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right(folder):
+def test_a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right(folder):
     def places():
         return {(group, address) for group, holders in enumerate(cluster.map["groups"]) for address in holders}
 
@@ -303,6 +297,3 @@ def a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right
             f"copies of groups moved: {joined} at the join, {forgotten} at FORGET, of a share of 64",
         )
         assert [max(times) <= 3, max(joined, forgotten) <= 1.05 * 64] == [True, True]
-
-
-main()

@@ -1,20 +1,23 @@
-#!/usr/bin/env python3
 """Only nodes that have caught up get requests, and only one node plans the map."""
 
 import os
 import signal
 import subprocess
-import sys
 import time
 from contextlib import ExitStack, closing, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import until
 from harness.http1 import Connection
-from harness.members import Member, enter_own_network
-from harness.run import Skipped, binary, case, engine, main, same
+from harness.machine import engine
+from harness.members import Member
+from harness.network import has_network
+from harness.node import binary
 from harness.small_disk import Mount
 from harness.spread import PATIENCE_S, Spread
+
+pytestmark = pytest.mark.usefixtures("network")
 
 KEYS = [f"k{number}" for number in range(60)]
 
@@ -48,13 +51,12 @@ def next_value(lines):
     return next(line for line in lines if b'"Updated"' in line)
 
 
-@case
-def a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
+def test_a_node_with_a_full_disk_gives_no_old_values_to_the_others(home):
     with ExitStack() as stack:
         try:
             disk = Mount(home, "tmpfs", 100)
         except subprocess.CalledProcessError:
-            raise Skipped("it needs the right to mount a disk") from None
+            pytest.skip("it needs the right to mount a disk")
         stack.callback(disk.unmount)
         os.mkdir(disk.path + "/data", 0o700)
         os.symlink(disk.path + "/data", home + "/node3")
@@ -119,20 +121,17 @@ def miss_writes(home, leave, come_back):
         assert read(cluster, absent, KEYS) == {"new"}
 
 
-@case
-def no_key_is_missing_while_a_restarted_node_catches_up(home):
+def test_no_key_is_missing_while_a_restarted_node_catches_up(home):
     miss_writes(home, lambda node: node.kill(), lambda node: node.start())
 
 
-@case
-def no_key_is_missing_while_a_node_that_was_frozen_catches_up(home):
+def test_no_key_is_missing_while_a_node_that_was_frozen_catches_up(home):
     miss_writes(home, lambda node: node.signal(signal.SIGSTOP), lambda node: node.signal(signal.SIGCONT))
 
 
-@case
-def the_map_rests_and_reshard_works_while_one_link_is_cut(home):
-    if not HAS_NETWORK:
-        raise Skipped("it needs network namespaces")
+def test_the_map_rests_and_reshard_works_while_one_link_is_cut(home):
+    if not has_network():
+        pytest.skip("it needs network namespaces")
     with ExitStack() as stack:
         command = [binary(), "--engine", engine()]
         nodes = first, second, third = [Member(number, command, home, True) for number in (3, 6, 9)]
@@ -160,7 +159,3 @@ def the_map_rests_and_reshard_works_while_one_link_is_cut(home):
         wait(lambda: held()[2] > 120, "no group moves")
         until(rests, "the map keeps changing", seconds=30)
         assert min(held()) > 0
-
-
-HAS_NETWORK = enter_own_network()
-main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """What covers many groups, on four nodes with two copies.
 
 Lists, counts, files, hooks, backups and restores. The tests share one cluster, and the later ones add and kill nodes.
@@ -8,20 +7,17 @@ import json
 import os
 import re
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
 from contextlib import ExitStack, closing
 
-sys.path[0] += "/.."
 from harness import ftp, until
 from harness.http1 import Connection, request
 from harness.listeners import Socket
-from harness.node import Node
+from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
-from harness.run import binary, case, main, same
 from harness.spread import ADMIN, PATIENCE_S, Spread
 
 OPTIONS = ("--ttl", "3000", "--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8", *ftp.OPTIONS)
@@ -126,8 +122,7 @@ class Scene(ExitStack):
             raise AssertionError(f"{words[0]} ended with {ended.returncode}: {ended.stderr}")
 
 
-@case
-def files_and_debts_from_before_the_map_go_to_their_holders(s):
+def test_files_and_debts_from_before_the_map_go_to_their_holders(s):
     s.await_bytes_on_holders()
     eventually(lambda: s.owed(s.nodes[3], "early"), 50, "what is owed")
     del s.receiver.answers["/early"]
@@ -135,8 +130,7 @@ def files_and_debts_from_before_the_map_go_to_their_holders(s):
     assert s.sent("early") == Counter(f"{kind}{n}" for kind in ("sent", "owed") for n in range(50))
 
 
-@case
-def every_node_lists_each_record_once_and_in_order(s):
+def test_every_node_lists_each_record_once_and_in_order(s):
     for node in s.nodes:
         assert ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS)
         assert list(values(node, "books").items()) == sorted(BOOKS.items())
@@ -149,8 +143,7 @@ def every_node_lists_each_record_once_and_in_order(s):
     assert keys == sorted(key for key in BOOKS if key.startswith("b/"))
 
 
-@case
-def a_node_finds_a_table_of_which_it_has_never_had_a_record(s):
+def test_a_node_finds_a_table_of_which_it_has_never_had_a_record(s):
     def stranger(table):
         s.put(table, "k", 1, node=s.cluster.holders("k", table)[0])
         return s.cluster.strangers("k", table)[0]
@@ -170,8 +163,7 @@ def a_node_finds_a_table_of_which_it_has_never_had_a_record(s):
     assert s.count(s.nodes[0], "never") == 0
 
 
-@case
-def lists_and_deletions_keep_to_the_rules_on_every_holder(s):
+def test_lists_and_deletions_keep_to_the_rules_on_every_holder(s):
     ask(s.nodes[0], 200, "PUT", "/notes", {"read": "owner"}, s.admin)
     s.store("notes", {f"n/ada{n:02}": n for n in range(40)}, s.ada)
     s.store("notes", {f"n/bob{n:02}": n for n in range(40)}, s.bob)
@@ -196,8 +188,7 @@ def lists_and_deletions_keep_to_the_rules_on_every_holder(s):
     assert [s.count(node, "notes", token=s.admin) for node in s.nodes] == [40] * 4
 
 
-@case
-def a_list_shows_a_strong_write_and_the_write_that_a_token_names(s):
+def test_a_list_shows_a_strong_write_and_the_write_that_a_token_names(s):
     ask(s.nodes[0], 200, "PUT", "/ledger", {"consistency": "strong"}, s.admin)
     for n in range(12):
         s.put("ledger", f"k{n}", n, node=s.nodes[n % 4])
@@ -209,8 +200,7 @@ def a_list_shows_a_strong_write_and_the_write_that_a_token_names(s):
         )
 
 
-@case
-def only_the_holders_keep_a_files_bytes_and_every_node_serves_them(s):
+def test_only_the_holders_keep_a_files_bytes_and_every_node_serves_them(s):
     for n in range(16):
         s.upload(s.nodes[n % 4], f"pics/{n}.bin", os.urandom(2_500_000 if n == 0 else (n - 1) * 5000))
     s.await_bytes_on_holders()
@@ -228,8 +218,7 @@ def only_the_holders_keep_a_files_bytes_and_every_node_serves_them(s):
     s.await_bytes_on_holders()
 
 
-@case
-def each_change_is_sent_once_and_any_node_shows_all_that_is_owed(s):
+def test_each_change_is_sent_once_and_any_node_shows_all_that_is_owed(s):
     s.webhook("orders", "orders/*")
     s.webhook("plain", "default/*")
     keys = [f"k{n}" for n in range(200)]
@@ -246,8 +235,7 @@ def each_change_is_sent_once_and_any_node_shows_all_that_is_owed(s):
     assert [node.metric("hook_deliveries_total") > 0 for node in s.nodes] == [True] * 4
 
 
-@case
-def no_push_goes_to_a_user_who_is_online_at_another_node(s):
+def test_no_push_goes_to_a_user_who_is_online_at_another_node(s):
     push = {"endpoint": s.receiver.url + "/push", "keys": PUSH_KEYS}
     ask(s.nodes[0], 201, "PUT", "/hooks/push", {"topics": ["inbox/*"], "push": push, "unless": "online/ada"}, s.ada)
     s.webhook("witness", "inbox/*")
@@ -294,8 +282,7 @@ def entries(node, table="chat"):
             return found
 
 
-@case
-def a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_a_cluster(s):
+def test_a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_a_cluster(s):
     ask(s.nodes[0], 200, "PUT", "/diary", {"read": "owner"}, s.admin)
     ask(s.nodes[0], 200, "PUT", "/vault", {"consistency": "strong"}, s.admin)
     s.put("diary", "monday", 1, s.ada)
@@ -343,8 +330,7 @@ def a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_
     assert [name for name in os.listdir(s.home) if "restore" in name] == []
 
 
-@case
-def during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
+def test_during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
     s.webhook("moving", "moving/*")
     s.webhook("stuck", "stuck/*")
     s.receiver.answers["/stuck"] = 503
@@ -393,8 +379,7 @@ def during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
     s.await_bytes_on_holders()
 
 
-@case
-def after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_answer_is_503(s):
+def test_after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_answer_is_503(s):
     s.webhook("death", "death/*")
     s.store("death", {f"old{n}": n for n in range(100)})
     s.receiver.wait("/death", 100)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Listeners on nodes that do not hold their keys.
 
 Four nodes with two copies and different numbers of shards serve all tests.
@@ -8,17 +7,15 @@ Four nodes with two copies and different numbers of shards serve all tests.
 import itertools
 import signal
 import statistics
-import sys
 import threading
 import time
 from contextlib import nullcontext, suppress
 
-sys.path[0] += "/.."
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.node import binary
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, same
 from harness.spread import Spread
 
 KEYS = [f"k{number}" for number in range(24)]
@@ -110,8 +107,7 @@ class Mirror(threading.Thread):
         assert self.faults == []
 
 
-@case
-def every_node_tells_the_state_of_a_key_and_then_its_changes(cluster):
+def test_every_node_tells_the_state_of_a_key_and_then_its_changes(cluster):
     cluster.fill("one", {"k": 1})
     streams = [Stream(node, "/one/subscribe/k") for node in cluster.nodes for _ in range(2)]
     sockets = [Socket(node) for node in cluster.nodes]
@@ -126,8 +122,7 @@ def every_node_tells_the_state_of_a_key_and_then_its_changes(cluster):
         assert [change(one) for _ in range(3)] == [("Updated", "k", 2), ("Deleted", "k", None), ("Updated", "k", 3)]
 
 
-@case
-def a_table_of_many_pages_is_listed_once_while_it_changes(cluster):
+def test_a_table_of_many_pages_is_listed_once_while_it_changes(cluster):
     padded = [key + "x" * 900 + str(number) for key in KEYS for number in range(12)]
     truth = dict.fromkeys(padded, 0)
     cluster.fill("pages", truth)
@@ -142,8 +137,7 @@ def a_table_of_many_pages_is_listed_once_while_it_changes(cluster):
     assert [mirror.resets for mirror in mirrors] == [0] * len(mirrors)
 
 
-@case
-def a_listener_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
+def test_a_listener_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
     tagged = [Stream(node, "/subscribe?topic=later/%7Broom%7D*") for node in cluster.nodes]
     whole = [Stream(node, "/later/subscribe") for node in cluster.nodes]
     for key in [*KEYS, "{room}1"]:
@@ -153,8 +147,7 @@ def a_listener_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
         assert changes(stream, len(KEYS) + 1) == updates([*KEYS, "{room}1"], 1)
 
 
-@case
-def a_listener_without_initial_records_misses_no_write_after_the_head(cluster):
+def test_a_listener_without_initial_records_misses_no_write_after_the_head(cluster):
     cluster.fill("now", dict.fromkeys(KEYS, 1))
     for key in KEYS:
         stream = Stream(cluster.stranger(key, "now"), f"/now/subscribe/{key}?initial=false")
@@ -163,8 +156,7 @@ def a_listener_without_initial_records_misses_no_write_after_the_head(cluster):
         stream.close()
 
 
-@case
-def a_listener_that_reconnects_gets_what_it_missed(cluster):
+def test_a_listener_that_reconnects_gets_what_it_missed(cluster):
     cluster.fill("again", dict.fromkeys(KEYS, 1))
     node = cluster.stranger("k0", "again")
     streams = {path: Stream(node, path) for path in ("/again/subscribe/k0", "/again/subscribe")}
@@ -181,8 +173,7 @@ def a_listener_that_reconnects_gets_what_it_missed(cluster):
         assert [change(again), change(again)] == [("Updated", "k0", 3), ("Updated", "k0", 4)]
 
 
-@case
-def long_values_and_a_reader_that_falls_behind_end_at_the_newest_state(cluster):
+def test_long_values_and_a_reader_that_falls_behind_end_at_the_newest_state(cluster):
     cluster.fill("long", {"k": "a" * 900_000})
     streams = [Stream(cluster.stranger("k", "long"), path) for path in ("/long/subscribe/k", "/long/subscribe")]
     assert [change(stream)[2] == "a" * 900_000 for stream in streams] == [True, True]
@@ -193,8 +184,7 @@ def long_values_and_a_reader_that_falls_behind_end_at_the_newest_state(cluster):
             pass
 
 
-@case
-def a_log_is_followed_from_any_place_on_any_node(cluster):
+def test_a_log_is_followed_from_any_place_on_any_node(cluster):
     entries = [*range(40), "x" * 50_000, *(f"{number}" * 500 for number in range(100))]
     for entry in entries:
         cluster.write("POST", "logs", "k", entry, verb="append")
@@ -213,8 +203,7 @@ def a_log_is_followed_from_any_place_on_any_node(cluster):
         assert sorted([change(again), change(again)]) == [("Appended", "k", "missed"), ("following", "k", None)]
 
 
-@case
-def an_expiry_and_a_strong_write_are_heard_once(cluster):
+def test_an_expiry_and_a_strong_write_are_heard_once(cluster):
     assert cluster.nodes[0].ask("PUT", "/strong", {"consistency": "strong"}, cluster.token).status == 200
     for table in "strong", "brief":
         streams = [Stream(node, f"/{table}/subscribe/k") for node in cluster.nodes]
@@ -226,8 +215,7 @@ def an_expiry_and_a_strong_write_are_heard_once(cluster):
         assert {change(stream)[0] for stream in streams} == {"Expired"}
 
 
-@case
-def a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
+def test_a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
     node, holder = cluster.stranger("k", "burst"), cluster.holders("k", "burst")[0]
     truth = {f"{{k}}{number}": 0 for number in range(10)}
     cluster.fill("burst", truth)
@@ -248,8 +236,7 @@ def a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
     cluster.settle()
 
 
-@case
-def nobody_hears_of_a_record_that_the_rules_hide(cluster):
+def test_nobody_hears_of_a_record_that_the_rules_hide(cluster):
     cluster.rules("own", read="owner")
     mine, theirs = KEYS[::2], KEYS[1::2]
     cluster.fill("own", dict.fromkeys(mine, 1))
@@ -281,8 +268,7 @@ def nobody_hears_of_a_record_that_the_rules_hide(cluster):
             cluster.put("lists", key, value + 1)
 
 
-@case
-def a_new_rule_holds_for_a_stream_that_is_open(cluster):
+def test_a_new_rule_holds_for_a_stream_that_is_open(cluster):
     cluster.fill("closing", {"k": 1})
     cluster.fill("closing", {"{k}bob": 1}, bob)
     node = cluster.stranger("k", "closing")
@@ -298,8 +284,7 @@ def a_new_rule_holds_for_a_stream_that_is_open(cluster):
     assert (anonymous.message(), change(signed)) == (None, ("Updated", "{k}bob", 2))
 
 
-@case
-def a_message_right_after_the_head_reaches_a_stream_on_any_node(cluster):
+def test_a_message_right_after_the_head_reaches_a_stream_on_any_node(cluster):
     for number, node in enumerate(cluster.nodes * 5):
         stream = Stream(node, f"/early/subscribe?prefix={number}-")
         assert node.ask("POST", f"/early/publish/{number}-k", {"value": 1}, alice).status == 202
@@ -307,8 +292,7 @@ def a_message_right_after_the_head_reaches_a_stream_on_any_node(cluster):
         stream.close()
 
 
-@case
-def a_private_space_is_heard_only_by_its_user(cluster):
+def test_a_private_space_is_heard_only_by_its_user(cluster):
     node = cluster.nodes[0]
     tokens = [Connection(node).token(name, "a long password") for name in ("dora", "emil")]
     streams = [[Stream(other, "/v1/subscribe", token) for other in cluster.nodes] for token in tokens]
@@ -320,8 +304,7 @@ def a_private_space_is_heard_only_by_its_user(cluster):
             assert changes(stream, len(KEYS)) == updates(KEYS, str(value))
 
 
-@case
-def a_message_reaches_each_listener_once_and_only_from_a_writer_of_the_key(cluster):
+def test_a_message_reaches_each_listener_once_and_only_from_a_writer_of_the_key(cluster):
     password = "a long password"
     owner, other = (Connection(cluster.nodes[0]).token(name, password) for name in ("fay", "gil"))
     for node in cluster.nodes:
@@ -350,8 +333,7 @@ def a_message_reaches_each_listener_once_and_only_from_a_writer_of_the_key(clust
     assert {change(stream) for stream in streams} == {("Updated", "k", 2)}
 
 
-@case
-def a_key_is_held_from_a_node_that_lacks_it(cluster):
+def test_a_key_is_held_from_a_node_that_lacks_it(cluster):
     node, holder = cluster.stranger("alice", "online"), cluster.holders("alice", "online")[0]
     watchers = [Stream(one, "/online/subscribe/alice") for one in cluster.nodes]
     tab = Stream(node, "/subscribe?hold=online/alice&linger=1ms", alice)
@@ -387,8 +369,7 @@ def under_load(cluster, table, event):
     return mirrors, truth
 
 
-@case
-def listeners_and_held_keys_follow_their_groups_to_a_new_node(cluster):
+def test_listeners_and_held_keys_follow_their_groups_to_a_new_node(cluster):
     cluster.nodes[1].redis("SET", "plain", 1)
     plain, tab = Stream(cluster.nodes[1], "/default/subscribe/plain", cluster.token), Socket(cluster.nodes[1], alice)
     assert [tab("hold", table="here", key=key, linger="1ms") for key in KEYS[:16]] == [200] * 16
@@ -407,8 +388,7 @@ def listeners_and_held_keys_follow_their_groups_to_a_new_node(cluster):
     assert sorted(watcher.next() for _ in range(16)) == sorted(("Expired", key) for key in KEYS[:16])
 
 
-@case
-def listeners_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is_left(cluster):
+def test_listeners_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is_left(cluster):
     first, second = cluster.holders("k", "death")
     node = cluster.stranger("k", "death")
     cluster.fill("death", {"k": 1, "{k}log": 0})
@@ -432,7 +412,7 @@ def listeners_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is
 
 
 @case(mode="time")
-def time_pushes(cluster):
+def test_time_pushes(cluster):
     source, holder = cluster.holders("k", "timed")
     cluster.fill("timed", {"k": 0})
     for name, node in ("another holder", holder), ("a node without the key", cluster.stranger("k", "timed")):

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Groups move between nodes, and no record or file is lost or comes back.
 
 --long adds the slow tests.
@@ -8,18 +7,17 @@ import os
 import random
 import shutil
 import subprocess
-import sys
 import threading
 import time
 from contextlib import closing, contextmanager
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import SEED, until
 from harness.http1 import Connection, request
-from harness.node import Node
+from harness.node import Node, binary
 from harness.receiver import Receiver
 from harness.resp import Refusal
-from harness.run import Skipped, binary, case, main, same
 from harness.small_disk import Mount
 from harness.spread import PATIENCE_S, Spread, group_of
 
@@ -219,14 +217,16 @@ def four_nodes(folder):
         yield scene
 
 
-@case(shared=four_nodes, follows=True)
-def each_node_has_its_share_and_nothing_else(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_each_node_has_its_share_and_nothing_else(scene):
     assert [held(scene.cluster.map, node) for node in scene.cluster.nodes] == [64] * 4
     scene.check()
 
 
-@case(shared=four_nodes, follows=True)
-def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(scene):
     node = scene.cluster.nodes[0]
     keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
     # Every node reads all strong writes.
@@ -244,8 +244,9 @@ def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(s
     scene.write("shop", dict.fromkeys(keys))
 
 
-@case(shared=four_nodes, follows=True)
-def a_new_node_copies_only_its_share_and_the_others_free_it(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_a_new_node_copies_only_its_share_and_the_others_free_it(scene):
     scene.change(1)
     before = scene.cluster.map
     node = scene.cluster.add()
@@ -264,8 +265,9 @@ def a_new_node_copies_only_its_share_and_the_others_free_it(scene):
     scene.check()
 
 
-@case(shared=four_nodes, follows=True)
-def after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(scene):
     for node in scene.cluster.nodes:
         node.kill()
     for node in scene.cluster.nodes:
@@ -276,8 +278,9 @@ def after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(scen
     scene.check()
 
 
-@case(shared=four_nodes, follows=True)
-def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
     first, node = scene.cluster.nodes[1], scene.cluster.nodes[0]
     assert "Unknown node" in refusal(first, "CLUSTER", "RESHARD", "nobody", 0)
     assert "The weight" in refusal(first, "CLUSTER", "RESHARD", "node1", "nan")
@@ -296,8 +299,9 @@ def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
     scene.check()
 
 
-@case(shared=four_nodes, follows=True)
-def the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(scene):
     node = scene.cluster.nodes[2]
     assert node.redis("CONFIG", "SET", "heal-after", "2s") == "OK"
     node.kill()
@@ -311,8 +315,9 @@ def the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(
     scene.check()
 
 
-@case(shared=four_nodes, follows=True)
-def a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not_forgotten(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not_forgotten(scene):
     cluster = scene.cluster
     one, other = cluster.holders("k0", "shop")
     names = [os.path.basename(node.directory) for node in (one, other)]
@@ -341,16 +346,18 @@ def a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not
     scene.check()
 
 
-@case(shared=four_nodes, follows=True)
-def config_set_changes_the_number_of_copies(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_config_set_changes_the_number_of_copies(scene):
     assert "must be auto, all" in refusal(scene.cluster.living[0], "CONFIG", "SET", "replicas", 1)
     for value, count in [("all", 4), ("auto", 3)]:
         scene.set_replicas(value, count)
         scene.check()
 
 
-@case(shared=four_nodes, follows=True)
-def a_table_begins_to_be_spread_at_any_time_and_stops_only_while_it_is_empty(scene):
+@pytest.mark.in_order
+@case(shared=four_nodes)
+def test_a_table_begins_to_be_spread_at_any_time_and_stops_only_while_it_is_empty(scene):
     assert scene.ask("GET", "/default").json["spread"] is False
     assert scene.ask("PUT", "/default", {"spread": True}).json["spread"] is True
     scene.unspread = set()
@@ -389,8 +396,7 @@ def remove(cluster, node):
     )
 
 
-@case
-def going_back_to_one_node_keeps_every_file(folder):
+def test_going_back_to_one_node_keeps_every_file(folder):
     # On a busy machine a slow node must not count as dead.
     with Spread(binary(), folder, 3, "--ttl", "10s", replicas=2, shards=1) as cluster:
         one, *others = cluster.nodes
@@ -409,8 +415,7 @@ def going_back_to_one_node_keeps_every_file(folder):
         await_status(one, "All is well.")
 
 
-@case
-def forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(folder):
+def test_forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(folder):
     with Spread(binary(), folder, 3, replicas=3, shards=1) as cluster:
         one, *others = cluster.nodes
         scene = Scene(cluster).upload(20, 1000)
@@ -439,7 +444,7 @@ def forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(folder
 
 
 @case(added_by="long")
-def an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_on(folder):
+def test_an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_on(folder):
     with Receiver() as receiver, Spread(binary(), folder, 3, *HOOKS, replicas=2, shards=1) as cluster:
         node, *others = cluster.nodes
         scene, ends = Scene(cluster), threading.Event()
@@ -472,11 +477,11 @@ def an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_o
 
 
 @case(added_by="long")
-def a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(folder):
+def test_a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(folder):
     try:
         disk = Mount(folder, "tmpfs", 64)
     except subprocess.CalledProcessError:
-        raise Skipped("no right to mount a disk")
+        pytest.skip("no right to mount a disk")
     try:
         with Spread(binary(), folder, 2, replicas=2, shards=1) as cluster:
             scene = Scene(cluster).fill_lightly().upload(60, 1 << 20)
@@ -498,11 +503,11 @@ def a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(folder):
 
 
 @case(added_by="long")
-def a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_deleted(folder):
+def test_a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_deleted(folder):
     try:
         disk = Mount(folder, "tmpfs", 64)
     except subprocess.CalledProcessError:
-        raise Skipped("no right to mount a disk")
+        pytest.skip("no right to mount a disk")
     try:
         with Spread(binary(), folder, 1, shards=1) as cluster:
             cluster.folder = disk.path
@@ -517,7 +522,7 @@ def a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_delete
 
 
 @case(added_by="long")
-def with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_helps(folder):
+def test_with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_helps(folder):
     with Spread(binary(), folder, 1, "--zone", "a", replicas=3, shards=2) as cluster:
         cluster.options = ()
         for zone in "bcab":
@@ -547,7 +552,7 @@ def with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_h
 
 
 @case(added_by="long")
-def a_write_whose_replicas_have_no_majority_is_refused_with_that_reason(folder):
+def test_a_write_whose_replicas_have_no_majority_is_refused_with_that_reason(folder):
     with Spread(binary(), folder, 3, replicas=2, shards=1) as cluster:
         one, dead = cluster.holders("n", "shop")
         refusing = held(cluster.map, dead)
@@ -566,7 +571,7 @@ def a_write_whose_replicas_have_no_majority_is_refused_with_that_reason(folder):
 
 
 @case(added_by="long")
-def with_auto_every_record_outlives_half_of_six_nodes_and_force_lets_the_rest_go_on(folder):
+def test_with_auto_every_record_outlives_half_of_six_nodes_and_force_lets_the_rest_go_on(folder):
     with Spread(binary(), folder, 6, replicas=None, shards=1) as cluster:
         assert cluster.map["replicas"] == 4
         scene = Scene(cluster).fill()
@@ -619,18 +624,17 @@ def force_without_holders(folder, survivor_count):
         assert listed() == []
 
 
-@case
-def deleted_keys_stay_deleted_on_the_last_survivor_of_force(folder):
+def test_deleted_keys_stay_deleted_on_the_last_survivor_of_force(folder):
     force_without_holders(folder, 1)
 
 
 @case(added_by="long")
-def deleted_keys_stay_deleted_on_two_survivors_of_force(folder):
+def test_deleted_keys_stay_deleted_on_two_survivors_of_force(folder):
     force_without_holders(folder, 2)
 
 
 @case(added_by="long")
-def two_of_six_nodes_die_and_their_copies_are_made_again(folder):
+def test_two_of_six_nodes_die_and_their_copies_are_made_again(folder):
     with Spread(binary(), folder, 6, "--heal-after", "5", replicas=3, shards=1) as cluster:
         scene = Scene(cluster).fill()
         scene.check()
@@ -643,7 +647,7 @@ def two_of_six_nodes_die_and_their_copies_are_made_again(folder):
 
 
 @case(added_by="long")
-def the_copies_of_a_record_lie_in_different_zones(folder):
+def test_the_copies_of_a_record_lie_in_different_zones(folder):
     with Spread(binary(), folder, 1, "--zone", "a", replicas=2, shards=1) as cluster:
         cluster.options = ()
         for zone in "abb":
@@ -656,7 +660,7 @@ def the_copies_of_a_record_lie_in_different_zones(folder):
 
 
 @case(added_by="long")
-def a_node_without_room_refuses_groups_and_they_stay_where_they_are(folder):
+def test_a_node_without_room_refuses_groups_and_they_stay_where_they_are(folder):
     with Spread(binary(), folder, 3, replicas=2, shards=1) as cluster:
         scene = Scene(cluster)
         scene.write("shop", {f"k{key}": "x" * 20000 for key in range(2000)})

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Requests about one key, through nodes that do not hold it.
 
 All tests share four nodes with two copies, and the last ones stop some of them.
@@ -9,17 +8,17 @@ import itertools
 import random
 import signal
 import statistics
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import SEED, until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, granted
-from harness.run import binary, case, main, same
+from harness.node import binary
 from harness.spread import PATIENCE_S, Spread
 
 QUOTA_KEYS = 20
@@ -49,8 +48,7 @@ def pipeline(node, requests):
         return [client.read() for _ in requests]
 
 
-@case
-def a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_it(cluster):
+def test_a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_it(cluster):
     alice, bob = granted("alice"), granted("bob")
     with link(stranger(cluster, "shop")) as client:
         client.expect(404, "GET", "/shop/key/k")
@@ -66,8 +64,7 @@ def a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_it(cl
         client.expect(404, "GET", "/shop/key/k")
 
 
-@case
-def a_node_that_has_never_seen_a_table_finds_its_records(cluster):
+def test_a_node_that_has_never_seen_a_table_finds_its_records(cluster):
     for table, read in [
         ("new1", lambda node: node.ask("GET", "/new1/key/k").json),
         ("new2", lambda node: node.ask("POST", "/new2/keys", ["k", "absent"]).json["k"]),
@@ -83,8 +80,7 @@ def a_node_that_has_never_seen_a_table_finds_its_records(cluster):
         assert found["value"] == 5
 
 
-@case
-def a_token_shows_its_write_on_every_node(cluster):
+def test_a_token_shows_its_write_on_every_node(cluster):
     for number, (writer, reader) in enumerate(itertools.permutations(cluster.nodes, 2)):
         for path, body in [("PUT /seen/key/k", {"value": number}), ("POST /seen/store", {"j": number, "l": 0, "m": 0})]:
             token = writer.ask(*path.split(), body, cluster.token).headers["x-needletail-token"]
@@ -94,8 +90,7 @@ def a_token_shows_its_write_on_every_node(cluster):
             )
 
 
-@case
-def a_pipeline_keeps_its_order(cluster):
+def test_a_pipeline_keeps_its_order(cluster):
     requests, expected = [], []
     for number in range(60):
         path = f"/order/key/k{number % 7}"
@@ -108,8 +103,7 @@ def a_pipeline_keeps_its_order(cluster):
     assert [answer.json.get("value", answer) for answer in pipeline(cluster.nodes[1], requests)] == expected
 
 
-@case
-def a_pipeline_of_long_reads_costs_the_holder_little(cluster):
+def test_a_pipeline_of_long_reads_costs_the_holder_little(cluster):
     node, holder = stranger(cluster, "long"), cluster.holders("k", "long")[0]
     assert node.ask("PUT", "/long/key/k", {"value": "x" * (1 << 20)}, cluster.token).status == 201
     before = holder.peak_mib()
@@ -117,8 +111,7 @@ def a_pipeline_of_long_reads_costs_the_holder_little(cluster):
     assert max(holder.peak_mib() - before, 30) == 30
 
 
-@case
-def patches_through_all_nodes_lose_nothing(cluster):
+def test_patches_through_all_nodes_lose_nothing(cluster):
     cluster.holders("k", "sum")[0].ask("PUT", "/sum/key/k", {"value": {}}, cluster.token)
     until(lambda: all(node.ask("GET", "/sum/key/k").status == 200 for node in cluster.nodes), "the record is missing")
 
@@ -132,8 +125,7 @@ def patches_through_all_nodes_lose_nothing(cluster):
     until(lambda: len(cluster.nodes[0].ask("GET", "/sum/key/k").json["value"]) == 60, "a patch is lost")
 
 
-@case
-def the_holder_checks_rules_owners_and_topic_lists(cluster):
+def test_the_holder_checks_rules_owners_and_topic_lists(cluster):
     set_rules(cluster, "mine", read="owner")
     set_rules(cluster, "rooms", read="granted", write="granted")
     with link(stranger(cluster, "mine")) as client:
@@ -156,8 +148,7 @@ def the_holder_checks_rules_owners_and_topic_lists(cluster):
             client.expect(status, method, "/rooms/" + path, body, granted("eve", read=["rooms/k"], write=["rooms/k"]))
 
 
-@case
-def subscribers_are_counted_once_on_every_node(cluster):
+def test_subscribers_are_counted_once_on_every_node(cluster):
     cluster.nodes[0].ask("PUT", "/crowd/key/k", {"value": 1}, cluster.token)
     listeners = [Connection(node, PATIENCE_S) for node in cluster.nodes]
     for listener in listeners:
@@ -170,8 +161,7 @@ def subscribers_are_counted_once_on_every_node(cluster):
     )
 
 
-@case
-def a_private_value_keeps_its_bytes_and_its_type_and_stays_private(cluster):
+def test_a_private_value_keeps_its_bytes_and_its_type_and_stays_private(cluster):
     value = random.Random(SEED).randbytes(3 << 20)
     for number, node in enumerate(cluster.nodes):
         with link(node) as client:
@@ -183,8 +173,7 @@ def a_private_value_keeps_its_bytes_and_its_type_and_stays_private(cluster):
             client.expect(404, "GET", "/v1/kv/k", token=granted("other"))
 
 
-@case
-def a_quota_holds_on_the_holder(cluster):
+def test_a_quota_holds_on_the_holder(cluster):
     answers = pipeline(
         stranger(cluster, "quota", "{q}"),
         [
@@ -196,8 +185,7 @@ def a_quota_holds_on_the_holder(cluster):
     assert min(int(answer.headers["quota-keys-remaining"]) for answer in answers) == 0
 
 
-@case
-def a_batch_stores_and_reads_keys_of_all_nodes_or_none(cluster):
+def test_a_batch_stores_and_reads_keys_of_all_nodes_or_none(cluster):
     values = {f"k{number}": number for number in range(600)}
     with link(cluster.nodes[2]) as client:
         assert client.expect(200, "POST", "/many/store", values, cluster.token).json == {"stored": 600}
@@ -208,8 +196,7 @@ def a_batch_stores_and_reads_keys_of_all_nodes_or_none(cluster):
         client.expect(404, "GET", "/many/key/free")
 
 
-@case
-def appends_on_a_websocket_keep_their_order(cluster):
+def test_appends_on_a_websocket_keep_their_order(cluster):
     node = stranger(cluster, "chat")
     with closing(Socket(node, cluster.token, timeout=PATIENCE_S)) as socket:
         answers = socket.pipeline(
@@ -219,8 +206,7 @@ def appends_on_a_websocket_keep_their_order(cluster):
     assert node.ask("GET", "/chat/log/k").json == list(range(50, 200))
 
 
-@case
-def a_strong_table_answers_through_every_node(cluster):
+def test_a_strong_table_answers_through_every_node(cluster):
     set_rules(cluster, "bank", consistency="strong")
     for number, (writer, reader) in enumerate(itertools.permutations(cluster.nodes, 2)):
         condition = f'If-Match: "{number}"' if number else "If-None-Match: *"
@@ -228,8 +214,7 @@ def a_strong_table_answers_through_every_node(cluster):
         assert reader.ask("GET", "/bank/key/k").json["value"] == number
 
 
-@case
-def a_durable_stream_is_polled_and_followed_through_a_node_that_does_not_hold_it(cluster):
+def test_a_durable_stream_is_polled_and_followed_through_a_node_that_does_not_hold_it(cluster):
     node, path = stranger(cluster, "story"), "/story/log/k"
     with link(node) as writer, link(node) as poller, link(node) as follower:
         made = writer.expect(201, "PUT", path, [1], cluster.token)
@@ -247,8 +232,7 @@ def a_durable_stream_is_polled_and_followed_through_a_node_that_does_not_hold_it
         until(lambda: node.ask("GET", "/story/subscribers/k").json == {"count": 0}, "the reader stays", pause=0.1)
 
 
-@case
-def a_log_is_forked_to_other_nodes_and_keeps_its_name_until_the_fork_is_deleted(cluster):
+def test_a_log_is_forked_to_other_nodes_and_keeps_its_name_until_the_fork_is_deleted(cluster):
     fork = "/tree/log/" + key_where(lambda key: not {*cluster.holders(key, "tree")} & {*cluster.holders("k", "tree")})
     entries = [str(number) * 100_000 for number in range(8)]
     with link(stranger(cluster, "tree")) as client:
@@ -264,8 +248,7 @@ def a_log_is_forked_to_other_nodes_and_keeps_its_name_until_the_fork_is_deleted(
         until(lambda: client.ask("GET", "/tree/log/k").status == 404, "the source stays")
 
 
-@case
-def no_request_fails_while_a_holder_stops(cluster):
+def test_no_request_fails_while_a_holder_stops(cluster):
     holder, node, stop, counts = cluster.holders("k", "calm")[0], stranger(cluster, "calm"), threading.Event(), [0]
 
     def write():
@@ -290,8 +273,7 @@ def no_request_fails_while_a_holder_stops(cluster):
         writer.result()
 
 
-@case
-def when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluster):
+def test_when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluster):
     holder, node = cluster.holders("k", "quiet")[0], stranger(cluster, "quiet")
     with link(node) as reader, link(node) as writer:
         writer.expect(201, "PUT", "/quiet/key/k", {"value": 1}, cluster.token)
@@ -310,8 +292,8 @@ def when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluster):
             holder.kill()
 
 
-@case(follows=True)
-def a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
+@pytest.mark.in_order
+def test_a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
     node = stranger(cluster, "quiet")
     for holder in cluster.holders("k", "quiet"):
         if holder.is_running:
@@ -332,7 +314,7 @@ def a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
 
 
 @case(mode="time")
-def a_passed_get_takes_at_most_a_millisecond(cluster):
+def test_a_passed_get_takes_at_most_a_millisecond(cluster):
     medians = {}
     for name, node in [("passed", stranger(cluster, "time")), ("held", cluster.holders("k", "time")[0])]:
         with link(node) as client:

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Redis' protocol on spread tables, on one cluster of four nodes with three copies.
 
 --clients adds redis-py, valkey-glide, Celery and redis-cli, and installs them into .build/cluster-clients.
@@ -16,10 +15,10 @@ import time
 import traceback
 from contextlib import contextmanager, suppress
 
-sys.path[0] += "/.."
 from harness import TOP, until
+from harness.machine import need
+from harness.node import binary
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, need, same
 from harness.spread import ADMIN, PATIENCE_S, Spread, group_of
 
 NUMBERS = itertools.count()
@@ -128,8 +127,7 @@ def looping(*steps):
         raise AssertionError("\n".join(errors))
 
 
-@case
-def every_key_is_written_and_read_through_every_node(cluster):
+def test_every_key_is_written_and_read_through_every_node(cluster):
     keys = [f"plain{number}" for number in range(200)]
     for node in cluster.nodes:
         redis = connect(node)
@@ -145,8 +143,7 @@ def every_key_is_written_and_read_through_every_node(cluster):
     assert [connect(node)("INCR", key) for node in cluster.nodes] == [1, 2, 3, 4]
 
 
-@case
-def replies_of_every_shape_and_size_come_back(cluster):
+def test_replies_of_every_shape_and_size_come_back(cluster):
     redis, key = connect(cluster.nodes[0], version=3), foreign(cluster, cluster.nodes[0])
     value = "\r\n@elsewhere\r\n" * 60_000
     assert redis.pipeline(("SET", key, value), ("GET", key), ("GET", key + "none")) == ["OK", value, None]
@@ -164,8 +161,7 @@ def replies_of_every_shape_and_size_come_back(cluster):
     assert redis("GET", key) == "quiet"
 
 
-@case
-def a_client_that_reads_long_replies_late_gets_them_all_and_costs_its_node_little(cluster):
+def test_a_client_that_reads_long_replies_late_gets_them_all_and_costs_its_node_little(cluster):
     node, value = cluster.nodes[0], "x" * (1 << 20)
     redis, key = connect(node), foreign(cluster, node)
     redis("SET", key, value)
@@ -176,8 +172,7 @@ def a_client_that_reads_long_replies_late_gets_them_all_and_costs_its_node_littl
     assert [redis.reply() == value for _ in range(100)] == [True] * 100
 
 
-@case
-def keys_of_two_slots_are_refused_on_every_node(cluster):
+def test_keys_of_two_slots_are_refused_on_every_node(cluster):
     for node in cluster.nodes:
         redis = connect(node)
         for words in (
@@ -198,8 +193,7 @@ def keys_of_two_slots_are_refused_on_every_node(cluster):
         assert redis.pipeline(("EXISTS", "a", "b"), ("SET", "{t}a", 1), ("RENAME", "{t}a", "{t}b")) == [0, "OK", "OK"]
 
 
-@case
-def mget_and_its_like_take_any_keys(cluster):
+def test_mget_and_its_like_take_any_keys(cluster):
     set_rules(cluster, "ledger", consistency="strong")
     for node, table in zip(cluster.nodes, ["shop", "ledger"]):
         redis, keys = connect(node, table), [f"many{number}" for number in range(150)]
@@ -215,8 +209,7 @@ def mget_and_its_like_take_any_keys(cluster):
         refused("ERR wrong number", redis, "MSET", "a", 1, "b")
 
 
-@case
-def a_transaction_runs_whole_and_a_watched_key_stops_it(cluster):
+def test_a_transaction_runs_whole_and_a_watched_key_stops_it(cluster):
     for table in ("shop", "ledger"):
         redis, other = connect(cluster.nodes[0], table), connect(cluster.nodes[0], table)
         key = foreign(cluster, cluster.nodes[0], table)
@@ -229,8 +222,7 @@ def a_transaction_runs_whole_and_a_watched_key_stops_it(cluster):
             assert redis.pipeline((ending,), *block)[-1] == wanted
 
 
-@case
-def a_script_that_one_node_knows_runs_on_the_holder(cluster):
+def test_a_script_that_one_node_knows_runs_on_the_holder(cluster):
     redis, key = connect(cluster.nodes[0]), foreign(cluster, cluster.nodes[0])
     name = redis("SCRIPT", "LOAD", "return redis.call('INCRBY', KEYS[1], ARGV[1])")
     assert redis("EVALSHA", name, 1, key, 2) == 2
@@ -238,8 +230,7 @@ def a_script_that_one_node_knows_runs_on_the_holder(cluster):
     refused("NOSCRIPT", redis, "EVALSHA", "0" * 40, 1, key)
 
 
-@case
-def a_blocked_client_is_served_unblocked_or_forgotten(cluster):
+def test_a_blocked_client_is_served_unblocked_or_forgotten(cluster):
     node = cluster.nodes[0]
     redis, other, key = connect(node), connect(cluster.nodes[1]), foreign(cluster, node)
     assert redis("BLPOP", key, 0.05) is None
@@ -263,8 +254,7 @@ def a_blocked_client_is_served_unblocked_or_forgotten(cluster):
     assert other.pipeline(("RPUSH", key, "job"), ("LLEN", key)) == [1, 1]
 
 
-@case
-def a_cache_hears_of_a_key_on_another_node(cluster):
+def test_a_cache_hears_of_a_key_on_another_node(cluster):
     node = cluster.nodes[0]
     redis, key = connect(node, version=3), foreign(cluster, node)
     redis.pipeline(("CLIENT", "TRACKING", "ON"), ("GET", key))
@@ -278,8 +268,7 @@ def a_cache_hears_of_a_key_on_another_node(cluster):
     assert listener.reply() == ["message", "__redis__:invalidate", [key]]
 
 
-@case
-def the_holder_checks_the_rights_of_the_caller(cluster):
+def test_the_holder_checks_the_rights_of_the_caller(cluster):
     node = cluster.nodes[0]
     set_rules(cluster, "diary", read="owner")
     for name in ("alice", "bob"):
@@ -294,8 +283,7 @@ def the_holder_checks_the_rights_of_the_caller(cluster):
     refused("NOPERM", redis, "FLUSHDB")
 
 
-@case
-def wait_counts_the_other_holders(cluster):
+def test_wait_counts_the_other_holders(cluster):
     redis = connect(cluster.nodes[0])
     others = cluster.map["replicas"] - 1
     redis("SET", foreign(cluster, cluster.nodes[0]), 1)
@@ -304,8 +292,7 @@ def wait_counts_the_other_holders(cluster):
     assert redis.pipeline(("SET", foreign(cluster, cluster.nodes[0]), 1), ("WAIT", 3, 500))[1] <= others
 
 
-@case
-def commands_on_the_whole_table_see_each_key_once(cluster):
+def test_commands_on_the_whole_table_see_each_key_once(cluster):
     keys = sorted(f"k{number}" for number in range(1500))
     redis = connect(cluster.nodes[0], "whole")
     assert redis.pipeline(("DBSIZE",), ("RANDOMKEY",), ("SCAN", 0)) == [0, None, ["0", []]]
@@ -321,8 +308,7 @@ def commands_on_the_whole_table_see_each_key_once(cluster):
     assert redis.pipeline(("FLUSHDB",), ("DBSIZE",), ("MGET", *keys)) == ["OK", 0, [None] * len(keys)]
 
 
-@case
-def the_table_default_takes_any_keys_as_before(cluster):
+def test_the_table_default_takes_any_keys_as_before(cluster):
     redis = connect(cluster.nodes[0], 0)
     assert redis.pipeline(("MULTI",), ("SET", "a", 1), ("RENAME", "a", "b"), ("DEL", "b"), ("EXEC",))[-1] == [
         "OK",
@@ -333,10 +319,11 @@ def the_table_default_takes_any_keys_as_before(cluster):
 
 
 @case(added_by="clients")
-def celery_runs_a_task_that_another_node_took(cluster):
+def test_celery_runs_a_task_that_another_node_took(cluster):
+    from urllib.parse import quote
+
     from celery import Celery
     from celery.contrib.testing.worker import start_worker
-    from urllib.parse import quote
 
     urls = [f"redis://:{quote(ADMIN)}@{node.address}/0" for node in cluster.nodes]
     worker, caller = (Celery("jobs", broker=url, backend=url) for url in urls[:2])
@@ -350,8 +337,7 @@ def celery_runs_a_task_that_another_node_took(cluster):
         assert [result.get(timeout=PATIENCE_S) for result in results] == list(range(1, 11))
 
 
-@case
-def no_command_fails_or_runs_twice_while_groups_move(cluster):
+def test_no_command_fails_or_runs_twice_while_groups_move(cluster):
     source, stranger = cluster.nodes[3], cluster.nodes[0]
 
     def counter(node):
@@ -389,8 +375,7 @@ def no_command_fails_or_runs_twice_while_groups_move(cluster):
             assert redis.reply() == [key, "job"]
 
 
-@case
-def no_watched_update_is_lost_while_groups_move(cluster):
+def test_no_watched_update_is_lost_while_groups_move(cluster):
     source = cluster.nodes[3]
     keys = [led_by(cluster, source, cluster.nodes[0]) for _ in range(4)]
     added = []
@@ -428,8 +413,7 @@ def spread_default(cluster, mode):
     cluster.settle()
 
 
-@case
-def the_dumps_of_all_nodes_have_each_key_once(cluster):
+def test_the_dumps_of_all_nodes_have_each_key_once(cluster):
     spread_default(cluster, "proxy")
     redis, keys = connect(cluster.nodes[0], 0), [f"saved-{number}-" for number in range(100)]
     assert redis.pipeline(("MSET", *[word for key in keys for word in (key, 1)]), ("SAVE",)) == ["OK", "OK"]
@@ -438,8 +422,7 @@ def the_dumps_of_all_nodes_have_each_key_once(cluster):
     assert redis.pipeline(("FLUSHALL",), ("DBSIZE",)) == ["OK", 0]
 
 
-@case
-def a_cluster_client_is_sent_to_the_primary(cluster):
+def test_a_cluster_client_is_sent_to_the_primary(cluster):
     spread_default(cluster, "redirect")
     key = foreign(cluster, cluster.nodes[0], "default")
     primary, holder = cluster.holders(key)[:2]
@@ -480,7 +463,7 @@ def a_cluster_client_is_sent_to_the_primary(cluster):
 
 
 @case(added_by="clients")
-def cluster_clients_work_through_a_move(cluster):
+def test_cluster_clients_work_through_a_move(cluster):
     need(shutil.which("redis-cli"), "redis-cli")
     import glide
     from redis.cluster import RedisCluster
@@ -529,8 +512,7 @@ def cluster_clients_work_through_a_move(cluster):
     loop.run_until_complete(valkey.close())
 
 
-@case
-def a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
+def test_a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
     node, silent = cluster.nodes[0], cluster.nodes[1]
     redis, key = connect(node), led_by(cluster, silent, node)
     assert redis.pipeline(("SET", key, "kept"), ("WAIT", 3, 2000))[0] == "OK"
@@ -553,8 +535,7 @@ def a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
     assert redis("INCR", key + "n") in (1, 2)
 
 
-@case
-def a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its_node_was_away(cluster):
+def test_a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its_node_was_away(cluster):
     node, holder = cluster.nodes[0], cluster.nodes[1]
     writer, tag = connect(holder), led_by(cluster, holder, node)
     writer("XADD", tag + "old", "1-1", "n", 0)
@@ -585,8 +566,7 @@ def a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its_node
     cluster.settle()
 
 
-@case
-def a_node_that_stops_hands_its_blocked_clients_back(cluster):
+def test_a_node_that_stops_hands_its_blocked_clients_back(cluster):
     node, stopping = cluster.nodes[0], cluster.nodes[2]
     redis, other, key = connect(node), connect(node), led_by(cluster, stopping, node)
     redis.post(("BLPOP", key, 0))
@@ -600,8 +580,7 @@ def a_node_that_stops_hands_its_blocked_clients_back(cluster):
     assert redis.reply() == [key, "job"]
 
 
-@case
-def a_key_without_a_living_holder_is_an_error_and_not_missing(cluster):
+def test_a_key_without_a_living_holder_is_an_error_and_not_missing(cluster):
     node = cluster.nodes[0]
     redis, key = connect(node), foreign(cluster, node)
     for other in cluster.living[1:]:

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Backs up real nodes, and restores them elsewhere.
 
 `--memory 1024` runs no test: it fills a node with that many MiB of random values, and measures the further memory
@@ -11,18 +10,18 @@ import random
 import re
 import socket
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
 
-sys.path[0] += "/.."
+import pytest
+
 from harness import SEED, until
 from harness.http1 import Connection, request
+from harness.machine import engine
 from harness.members import ADMIN, Member, Redis, eventually, together
-from harness.node import Node
-from harness.run import Skipped, binary, case, engine, main, option, options, same
+from harness.node import Node, binary
 
 FURTHER_MEMORY_MAX = 32_000_000
 
@@ -132,8 +131,7 @@ class Writer(threading.Thread):
             assert sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 1)])) == steps
 
 
-@case
-def a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(place):
+def test_a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(place):
     node = place.node("old", "--snapshot-after", "1MiB", shards=3)
     fill(node, 4)
     writers = [Writer(node, f"writer{n}") for n in range(3)]
@@ -156,8 +154,7 @@ def a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(pla
             assert after("GET", "big:3:255") == before("GET", "big:3:255")
 
 
-@case
-def a_restored_node_has_the_accounts_keys_and_rules_but_another_id_and_signing_key(place):
+def test_a_restored_node_has_the_accounts_keys_and_rules_but_another_id_and_signing_key(place):
     old = place.node("old", "--table-read", "authenticated")
     alice = log_in(old, "alice", "her own secret")
     key = old.ask("POST", "/apikeys", {"name": "a program"}, alice).json["key"]
@@ -183,8 +180,7 @@ def a_restored_node_has_the_accounts_keys_and_rules_but_another_id_and_signing_k
     assert place.node("new", "--table-read", "public").ask("GET", "/notes/key/a").status == 200
 
 
-@case
-def a_damaged_or_cut_backup_is_refused_with_the_place(place):
+def test_a_damaged_or_cut_backup_is_refused_with_the_place(place):
     node = place.node("old")
     fill(node, 1)
     place.back_up(node)
@@ -220,8 +216,7 @@ def a_damaged_or_cut_backup_is_refused_with_the_place(place):
     place.do("restore", "backup", "new")
 
 
-@case
-def a_restore_does_not_touch_a_directory_that_has_data(place):
+def test_a_restore_does_not_touch_a_directory_that_has_data(place):
     node = place.node("old")
     place.back_up(node)
     refused(place.run("backup", "old", "other"), "a node is running there")
@@ -245,8 +240,7 @@ def a_restore_does_not_touch_a_directory_that_has_data(place):
     assert state() == before
 
 
-@case
-def a_backup_that_fails_keeps_the_file_of_the_last_one(place):
+def test_a_backup_that_fails_keeps_the_file_of_the_last_one(place):
     node = place.node("old")
     place.back_up(node)
     whole = place.read("backup")
@@ -267,8 +261,7 @@ def a_backup_that_fails_keeps_the_file_of_the_last_one(place):
     assert [name for name in os.listdir(place.folder) if name.startswith("backup")] == ["backup"]
 
 
-@case
-def a_restore_follows_no_planted_link(place):
+def test_a_restore_follows_no_planted_link(place):
     place.back_up(place.node("old"))
     os.mkdir(place.path("home"))
     open(place.path("home/letter"), "w").close()
@@ -282,8 +275,7 @@ def a_restore_follows_no_planted_link(place):
         assert os.listdir(place.path("home")) == ["letter"]
 
 
-@case
-def a_backup_replaces_no_link_and_no_file_of_a_node(place):
+def test_a_backup_replaces_no_link_and_no_file_of_a_node(place):
     place.node("old").drain()
     manifest = place.read("old/manifest")
     os.symlink("old", place.path("alias"))
@@ -294,12 +286,11 @@ def a_backup_replaces_no_link_and_no_file_of_a_node(place):
     assert (os.readlink(place.path("link")), place.read("old/manifest")) == ("old/manifest", manifest)
 
 
-@case
-def an_interrupted_backup_leaves_no_file(place):
+def test_an_interrupted_backup_leaves_no_file(place):
     try:
         os.close(os.open(place.folder, os.O_TMPFILE | os.O_WRONLY))
     except OSError:
-        raise Skipped("this file system has no unnamed files")
+        pytest.skip("this file system has no unnamed files")
     node = place.node("old")
     fill(node, 1)
     whole = place.back_up(node, "-")
@@ -322,8 +313,7 @@ def an_interrupted_backup_leaves_no_file(place):
     assert [name for name in os.listdir(place.folder) if name.startswith("backup")] == []
 
 
-@case
-def the_commands_say_what_they_did_and_what_to_do_next(place):
+def test_the_commands_say_what_they_did_and_what_to_do_next(place):
     place.node("old").drain()
     ended = place.run("backup", "old", "backup")
     refused(ended, f"backed up {len(place.read('backup'))} bytes to backup", 0)
@@ -334,8 +324,7 @@ def the_commands_say_what_they_did_and_what_to_do_next(place):
     refused(place.run("backup", "127.0.0.1:6660", "other"), "needs http://")
 
 
-@case
-def backup_and_restore_say_how_many_files_lack_their_bytes(place):
+def test_backup_and_restore_say_how_many_files_lack_their_bytes(place):
     old, new = place.node("old"), place.node("new")
     ada = log_in(old, "ada", "hers")
     ids = [old.ask("PUT", f"/file/ada/{name}", b"12345", ada).json["id"] for name in ("gone", "cut", "whole")]
@@ -352,8 +341,7 @@ def backup_and_restore_say_how_many_files_lack_their_bytes(place):
         assert node.ask("GET", "/file/ada/whole", token=log_in(node)).body == b"12345"
 
 
-@case
-def a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_pending(place):
+def test_a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_pending(place):
     old, new = place.node("old"), place.node("new")
     admin = log_in(old)
     assert old.ask("PUT", "/hooks/h", {"url": "http://127.0.0.1:1/", "topics": ["orders/*"]}, admin).status == 201
@@ -381,8 +369,7 @@ def a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_p
     assert (new.ask("GET", "/t/key/doc").status, b" 2 pending changes" in said) == (200, True)
 
 
-@case
-def after_a_clean_stop_storage_db_has_the_last_write(place):
+def test_after_a_clean_stop_storage_db_has_the_last_write(place):
     for value in "first", "second":
         node = place.node("old")
         node.ask("PUT", "/t/key/k", {"value": value}, log_in(node))
@@ -393,8 +380,7 @@ def after_a_clean_stop_storage_db_has_the_last_write(place):
     assert place.node("new").ask("GET", "/t/key/k").json["value"] == "second"
 
 
-@case
-def only_the_admin_gets_a_backup_and_only_on_loopback_or_over_tls(place):
+def test_only_the_admin_gets_a_backup_and_only_on_loopback_or_over_tls(place):
     assert place.run("cert").returncode == 0
     node = place.node("old", "--tls-cert", place.path("tls/cert.pem"), "--tls-key", place.path("tls/key.pem"))
     assert node.ask("GET", "/admin/backup").status == 401
@@ -407,8 +393,7 @@ def only_the_admin_gets_a_backup_and_only_on_loopback_or_over_tls(place):
     place.do("restore", "backup", "new")
 
 
-@case
-def a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(place):
+def test_a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(place):
     node = place.node("old")
     fill(node, 16)
     admin = log_in(node)
@@ -434,8 +419,7 @@ def a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(place)
     until(lambda: node.ask("GET", "/admin/backup", None, admin).status == 200, "the backup stays in progress", node)
 
 
-@case
-def a_terminal_shows_the_progress_and_gets_no_backup(place):
+def test_a_terminal_shows_the_progress_and_gets_no_backup(place):
     node = place.node("old")
     screen, terminal = pty.openpty()
     place.callback(os.close, screen)
@@ -448,8 +432,7 @@ def a_terminal_shows_the_progress_and_gets_no_backup(place):
     assert b"#] 100% of " in shown
 
 
-@case
-def a_cluster_of_three_comes_back_from_one_backup(place):
+def test_a_cluster_of_three_comes_back_from_one_backup(place):
     nodes = one, two, three = [Member(n, [binary(), "--engine", engine()], place.folder) for n in (1, 2, 3)]
     for node in nodes:
         place.callback(node.kill)
@@ -495,8 +478,7 @@ def in_first_format(cluster_file, shards):
     return b"NTLCLUS1" + cluster_file[8:-added_bytes]
 
 
-@case
-def a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(place):
+def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(place):
     one, two = [Member(n, [binary(), "--engine", engine()], place.folder) for n in (1, 2)]
     place.callback(one.kill)
     place.callback(two.kill)
@@ -519,7 +501,7 @@ def a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(place):
 
 
 @case(mode="memory")
-def a_backup_takes_little_memory(place):
+def test_a_backup_takes_little_memory(place):
     """Compares the peak of resident memory during a backup with the memory before it."""
     mib = options.memory
     node = place.node("old", "--max-memory", f"{2 * mib}MiB", "--snapshot-after", f"{2 * mib}MiB", "--fsync", "no")

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """A node on disks that fill up, fail, go read-only, vanish, or lose their power.
 
 Real file systems on small loop mounts and tmpfs, where root runs this. Failing calls come from a preloaded library,
@@ -9,22 +8,20 @@ import errno
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 from contextlib import ExitStack, suppress
 from functools import cache
 
-sys.path[0] += "/.."
 from cluster.strong import STRONG, Strong, make_strong
 from harness import until
 from harness.faults import Faults
 from harness.http1 import Connection, request
+from harness.machine import need
 from harness.members import ADMIN
-from harness.node import Node
+from harness.node import Node, binary
 from harness.resp import encoded
-from harness.run import binary, case, main, need, option, options
 from harness.small_disk import Mount, shell
 
 FULL = "The disk is full: writes are refused until there is space"
@@ -205,23 +202,19 @@ def fills_up(s, kind, level):
     s.restarted(directory, alice).drain()
 
 
-@case
-def a_full_tmpfs_refuses_writes_until_there_is_space(s):
+def test_a_full_tmpfs_refuses_writes_until_there_is_space(s):
     fills_up(s, "tmpfs", "everysec")
 
 
-@case
-def a_full_ext4_refuses_writes_until_there_is_space(s):
+def test_a_full_ext4_refuses_writes_until_there_is_space(s):
     fills_up(s, "ext4", "everysec")
 
 
-@case
-def a_full_ext4_refuses_writes_until_there_is_space_with_fsync_always(s):
+def test_a_full_ext4_refuses_writes_until_there_is_space_with_fsync_always(s):
     fills_up(s, "ext4", "always")
 
 
-@case
-def a_full_disk_leaves_no_key_under_two_names(s):
+def test_a_full_disk_leaves_no_key_under_two_names(s):
     """RENAME to another shard: that one's log may have room when the key's own has none."""
     mount = s.mount("ext4", 48)
     node = s.node(os.path.join(mount.path, "data"), shards=2)
@@ -247,8 +240,7 @@ def a_full_disk_leaves_no_key_under_two_names(s):
         raise AssertionError("the disk was not full")
 
 
-@case
-def a_disk_that_fills_during_a_copy_keeps_no_part_of_it(s):
+def test_a_disk_that_fills_during_a_copy_keeps_no_part_of_it(s):
     """Another client's EXEC takes the last bytes of the log between two steps of the copy."""
     mount = s.mount("tmpfs", 64)
     node = s.node(os.path.join(mount.path, "data"), "--snapshot-after", "1GiB")
@@ -267,8 +259,7 @@ def a_disk_that_fills_during_a_copy_keeps_no_part_of_it(s):
         raise AssertionError(f"COPY is answered {answer}, and LLEN of its target {length}")
 
 
-@case
-def a_first_start_on_a_full_disk_says_so(s):
+def test_a_first_start_on_a_full_disk_says_so(s):
     """A full ext4 still has room for the node's id and keys."""
     mount = s.mount("tmpfs", 8)
     mount.fill()
@@ -279,8 +270,7 @@ def a_first_start_on_a_full_disk_says_so(s):
         raise AssertionError(f"ended with {code}: {line}")
 
 
-@case
-def a_used_up_quota_is_like_a_full_disk(s):
+def test_a_used_up_quota_is_like_a_full_disk(s):
     faults = Faults(s.work)
     directory = s.work + "/data"
     node = s.node(directory, env=faults.environment)
@@ -296,8 +286,7 @@ def a_used_up_quota_is_like_a_full_disk(s):
     s.restarted(directory, alice).drain()
 
 
-@case
-def a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(s):
+def test_a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(s):
     faults = Faults(s.work)
     directory = s.work + "/data"
     node = s.node(directory, env=faults.environment, shards=2)
@@ -377,28 +366,23 @@ def fails(s, call, code, level, shards=2):
     s.restarted(directory, alice, bob, shards=shards).drain()
 
 
-@case
-def a_failed_sync_ends_writes_until_a_restart_with_fsync_always(s):
+def test_a_failed_sync_ends_writes_until_a_restart_with_fsync_always(s):
     fails(s, "sync", errno.EIO, "always")
 
 
-@case
-def a_failed_sync_ends_writes_until_a_restart(s):
+def test_a_failed_sync_ends_writes_until_a_restart(s):
     fails(s, "sync", errno.EIO, "everysec")
 
 
-@case
-def a_failed_write_ends_writes_until_a_restart(s):
+def test_a_failed_write_ends_writes_until_a_restart(s):
     fails(s, "pwrite", errno.EIO, "everysec")
 
 
-@case
-def a_failed_write_ends_writes_until_a_restart_with_fsync_always(s):
+def test_a_failed_write_ends_writes_until_a_restart_with_fsync_always(s):
     fails(s, "pwrite", errno.EIO, "always", shards=1)
 
 
-@case
-def a_failed_sync_gives_no_account(s):
+def test_a_failed_sync_gives_no_account(s):
     faults = Faults(s.work)
     directory = s.work + "/data"
     node = s.node(directory, env=faults.environment)
@@ -418,8 +402,7 @@ def a_failed_sync_gives_no_account(s):
     node.drain()
 
 
-@case
-def a_snapshot_of_a_log_that_failed_is_not_taken(s):
+def test_a_snapshot_of_a_log_that_failed_is_not_taken(s):
     faults = Faults(s.work)
     directory = s.work + "/data"
     admin = {"ADMIN_PASSWORD": "the operator's"}
@@ -439,8 +422,7 @@ def a_snapshot_of_a_log_that_failed_is_not_taken(s):
     s.restarted(directory, alice).drain()
 
 
-@case
-def short_writes_are_gone_on_with(s):
+def test_short_writes_are_gone_on_with(s):
     faults = Faults(s.work)
     directory = s.work + "/data"
     node = s.node(directory, env=faults.environment)
@@ -455,8 +437,7 @@ def short_writes_are_gone_on_with(s):
     s.restarted(directory, alice).drain()
 
 
-@case
-def a_file_system_that_goes_read_only_ends_writes(s):
+def test_a_file_system_that_goes_read_only_ends_writes(s):
     mount = s.mount("ext4", 24)
     directory = mount.path + "/data"
     node = s.node(directory)
@@ -482,8 +463,7 @@ def a_file_system_that_goes_read_only_ends_writes(s):
     node.drain()
 
 
-@case
-def a_read_only_directory_refuses_the_start(s):
+def test_a_read_only_directory_refuses_the_start(s):
     mount = s.mount("ext4", 24)
     directory = mount.path + "/data"
     s.node(directory).drain()
@@ -521,18 +501,15 @@ def deleted(s, level):
     node.kill()
 
 
-@case
-def a_deleted_directory_ends_writes(s):
+def test_a_deleted_directory_ends_writes(s):
     deleted(s, "everysec")
 
 
-@case
-def a_deleted_directory_ends_writes_with_fsync_always(s):
+def test_a_deleted_directory_ends_writes_with_fsync_always(s):
     deleted(s, "always")
 
 
-@case
-def a_moved_directory_goes_on(s):
+def test_a_moved_directory_goes_on(s):
     directory = s.work + "/data"
     node = s.node(directory)
     alice = Client(node)
@@ -575,13 +552,11 @@ def loses_power(s, level, shards):
     print(f"    --fsync {level}, {shards} shards: {power_cuts} power cuts, {total} acknowledged, {lost} of them lost")
 
 
-@case
-def a_power_cut_loses_nothing_acknowledged_with_fsync_always(s):
+def test_a_power_cut_loses_nothing_acknowledged_with_fsync_always(s):
     loses_power(s, "always", 2)
 
 
-@case
-def a_power_cut_loses_no_strong_write(s):
+def test_a_power_cut_loses_no_strong_write(s):
     mount = s.mount("ext4", 96)
 
     def start():
@@ -614,13 +589,11 @@ def a_power_cut_loses_no_strong_write(s):
                 raise AssertionError(f"write {value} of {key} is gone")
 
 
-@case
-def a_power_cut_loses_at_most_the_last_second(s):
+def test_a_power_cut_loses_at_most_the_last_second(s):
     loses_power(s, "everysec", 2)
 
 
-@case
-def a_power_cut_without_syncs_leaves_a_directory_that_starts(s):
+def test_a_power_cut_without_syncs_leaves_a_directory_that_starts(s):
     loses_power(s, "no", 2)
 
 

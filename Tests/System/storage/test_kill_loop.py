@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Kills a node in the middle of everything, again and again, and looks what is left.
 
 A round is a node on the directory of the round before, with another driver and number of shards
@@ -24,14 +23,12 @@ import time
 from contextlib import closing, nullcontext
 from functools import partial
 
-sys.path[0] += "/.."
 from harness import SEED, redis_members, until
 from harness.http1 import Connection, request
 from harness.listeners import Stream
-from harness.node import Node, has_uring
+from harness.node import Node, binary, has_uring
 from harness.producers import Log, Producer
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, option, options
 
 LEVELS = ["always", "everysec", "no"]
 TABLES = ["t", "orders", "a.b-c_d"]

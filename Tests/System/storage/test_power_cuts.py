@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Cuts the power of a node that syncs each write, again and again, and looks what is left.
 
 A round is a node with `--fsync always` on an ext4 file system of its own; Redis clients that write,
@@ -12,18 +11,16 @@ import concurrent.futures
 import json
 import os
 import random
-import sys
 import threading
 import time
 
-sys.path[0] += "/.."
 from attacks import http_talk, redis_talk
 from attacks.battle import ADMIN, commands_of
 from attacks.peer import Peer, carry_out
 from harness import SEED, redis_members
-from harness.node import Node, has_uring
+from harness.machine import need
+from harness.node import Node, binary, has_uring
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, need, option, options
 from harness.small_disk import Mount
 
 CLIENTS = 5
@@ -186,8 +183,7 @@ def look(node, client):
     return values
 
 
-@case
-def no_acknowledged_write_is_lost(work):
+def test_no_acknowledged_write_is_lost(work):
     need(os.geteuid() == 0, "root, to mount a file system of its own")
     dice = random.Random(options.seed)
     drivers = ["epoll", "uring"] if has_uring(binary(), work + "/probe") else ["epoll"]

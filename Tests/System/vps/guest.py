@@ -12,9 +12,10 @@ import socket
 import subprocess
 from contextlib import contextmanager
 
+from pages import blocks, is_alike, steps
+
 from harness import TOP, until
 from harness.ports import free_port
-from pages import blocks, is_alike, steps
 
 HERE = pathlib.Path(__file__).resolve().parent
 KEPT = pathlib.Path(TOP, ".build/vps")

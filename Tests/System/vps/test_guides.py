@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Plays the guides on an emulated 1 GB VPS, under the real systemd and in the real Docker engine. `./dev vps` installs what it needs.
 
 Each case starts from a snapshot of the guest, so each can run alone. The three programs come from the folder of NEEDLETAIL_BINARY.
@@ -11,14 +10,13 @@ import platform
 import re
 import shlex
 import shutil
-import sys
 import textwrap
 from contextlib import contextmanager, suppress
 
-sys.path += [sys.path[0] + "/..", sys.path[0] + "/../documentation"]
-from guest import HERE, KEPT, booted, run, section
 from harness import TOP
-from harness.run import binary, case, main, need, same
+from harness.machine import need
+from harness.node import binary
+from vps.guest import HERE, KEPT, booted, run, section
 
 PRODUCTION = "docs/guides/production.md"
 INSTALL = "docs/guides/install.md"
@@ -228,8 +226,7 @@ def in_a_container(guest):
 # --- The production guide ---------------------------------------------------------------------
 
 
-@case
-def guide_leads_to_https_without_a_warning(guest):
+def test_guide_leads_to_https_without_a_warning(guest):
     guest.become(in_production)
     assert codes(guest, "/inbox/key/7", "/dashboard") == ["401", "200"]
     rules = guest.do("cat " + printed(PRODUCTION, r"rule_files: \[(.*)\]"))
@@ -243,8 +240,7 @@ def guide_leads_to_https_without_a_warning(guest):
     assert warnings(log) == []
 
 
-@case
-def guide_leads_to_a_benchmark_report(guest):
+def test_guide_leads_to_a_benchmark_report(guest):
     guest.become(in_production)
     assert guest.do("sudo needletail-cli ping") == "PONG"
     keys = f"""curl -sSf {SITE}/stats | grep -oE '"total_keys": ?[0-9]+'"""
@@ -261,8 +257,7 @@ def guide_leads_to_a_benchmark_report(guest):
     assert guest.do(keys) == before
 
 
-@case
-def guide_renews_the_certificate_and_the_listener_stays(guest):
+def test_guide_renews_the_certificate_and_the_listener_stays(guest):
     guest.become(in_production)
     listen(guest)
     served = "openssl s_client -connect live.example.com:443 -verify_return_error </dev/null 2>/dev/null | openssl x509 -noout -serial"
@@ -276,8 +271,7 @@ def guide_renews_the_certificate_and_the_listener_stays(guest):
     hears(guest, "After the renewal")
 
 
-@case
-def guide_with_caddy_passes_events_on_and_hides_the_metrics(guest):
+def test_guide_with_caddy_passes_events_on_and_hides_the_metrics(guest):
     guest.become(before_https)
     guest.do("sudo systemctl start caddy")
     guest.play(PRODUCTION, "With Caddy")
@@ -292,8 +286,7 @@ def guide_with_caddy_passes_events_on_and_hides_the_metrics(guest):
     guest.play(PRODUCTION, "Back up")
 
 
-@case
-def backups_are_made_at_night_in_a_sandbox_and_only_the_oldest_go(guest):
+def test_backups_are_made_at_night_in_a_sandbox_and_only_the_oldest_go(guest):
     guest.become(in_production)
     guest.do("systemd-analyze security --threshold=20 needletail needletail-backup")
     old = [f"2020-01-0{day}T030000Z.backup" for day in range(1, 8)]
@@ -313,8 +306,7 @@ def backups_are_made_at_night_in_a_sandbox_and_only_the_oldest_go(guest):
     assert backups(guest) == kept
 
 
-@case
-def restore_works_twice(guest):
+def test_restore_works_twice(guest):
     guest.become(in_production)
     append(guest, "In the evening")
     guest.play(PRODUCTION, "Back up")
@@ -326,8 +318,7 @@ def restore_works_twice(guest):
         assert re.findall(r"In the \w+", hears(guest, "After the restore")) == ["In the evening"]
 
 
-@case
-def purge_leaves_only_backups_and_old_data_and_gives_them_to_root(guest):
+def test_purge_leaves_only_backups_and_old_data_and_gives_them_to_root(guest):
     guest.become(in_production)
     guest.play(PRODUCTION, "Back up")
     guest.play(PRODUCTION, "Restore")
@@ -342,8 +333,7 @@ def purge_leaves_only_backups_and_old_data_and_gives_them_to_root(guest):
 # --- systemd ----------------------------------------------------------------------------------
 
 
-@case
-def idle_node_with_io_uring_causes_no_iowait(guest):
+def test_idle_node_with_io_uring_causes_no_iowait(guest):
     guest.become(serving)
     # The second round sleeps as on a kernel without the flag, whatever Debian has backported.
     for setting in "NEEDLETAIL_IO=uring", "NEEDLETAIL_IO_MASK=no-iowait":
@@ -357,8 +347,7 @@ def idle_node_with_io_uring_causes_no_iowait(guest):
         assert (percent["wa"] < 2, percent["id"] > 50) == (True, True)
 
 
-@case
-def restart_refuses_no_connection_and_stop_refuses_all(guest):
+def test_restart_refuses_no_connection_and_stop_refuses_all(guest):
     guest.become(serving)
     for _ in range(2):
         is_served_during(guest, "sudo systemctl restart needletail")
@@ -367,8 +356,7 @@ def restart_refuses_no_connection_and_stop_refuses_all(guest):
     is_refused(guest, 6660)
 
 
-@case
-def restart_loses_no_https_request(guest):
+def test_restart_loses_no_https_request(guest):
     guest.become(in_production)
     answers = guest.do(f"""(while [ ! -e enough ]; do curl -s -o /dev/null -w '%{{http_code}}\\n' {SITE}/health || true; done) &
         for _ in 1 2; do sudo systemctl restart needletail; done
@@ -376,8 +364,7 @@ def restart_loses_no_https_request(guest):
     assert set(answers) == {"200"}
 
 
-@case
-def restart_moves_to_a_changed_port(guest):
+def test_restart_moves_to_a_changed_port(guest):
     guest.become(serving)
     add_settings(guest, "NEEDLETAIL_LISTEN=127.0.0.1:7000")
     guest.do("sudo systemctl restart needletail")
@@ -388,8 +375,7 @@ def restart_moves_to_a_changed_port(guest):
     guest.do("sudo systemctl restart needletail; curl -sSf 10.0.2.15:7000/health")
 
 
-@case
-def killed_node_comes_back_and_its_clients_wait(guest):
+def test_killed_node_comes_back_and_its_clients_wait(guest):
     guest.become(serving)
     pid = unit(guest, "MainPID")
     guest.do(f"sudo needletail-cli SAVE; sudo kill -9 {pid}; while [ -e /proc/{pid} ]; do :; done")
@@ -397,8 +383,7 @@ def killed_node_comes_back_and_its_clients_wait(guest):
     assert unit(guest, "NRestarts") == "1"
 
 
-@case
-def bad_setting_fails_the_restart(guest):
+def test_bad_setting_fails_the_restart(guest):
     guest.become(serving)
     add_settings(guest, "NEEDLETAIL_FSYNC=allways")
     guest.fails("sudo systemctl restart needletail")
@@ -410,8 +395,7 @@ def bad_setting_fails_the_restart(guest):
     is_served(guest)
 
 
-@case
-def taken_port_fails_the_start_and_the_node_comes_up_when_it_is_free(guest):
+def test_taken_port_fails_the_start_and_the_node_comes_up_when_it_is_free(guest):
     guest.become(serving)
     guest.do("""sudo systemctl stop needletail
         sudo systemd-run --unit squatter --socket-property ListenStream=127.0.0.1:6660 true""")
@@ -423,8 +407,7 @@ def taken_port_fails_the_start_and_the_node_comes_up_when_it_is_free(guest):
     is_served(guest)
 
 
-@case
-def full_disk_lets_the_node_restart_and_boot(guest):
+def test_full_disk_lets_the_node_restart_and_boot(guest):
     guest.become(serving)
     # This also takes half of root's reserve, so files that a restart deletes make no room for the node.
     guest.do("sudo needletail-cli SAVE; sync; sudo fallocate -l $(($(stat -f -c '(%a + %f) / 2 * %S' /))) /filler")
@@ -448,15 +431,13 @@ def full_disk_lets_the_node_restart_and_boot(guest):
     assert guest.do("sudo systemctl restart needletail; needletail-cli GET late") == "stored"
 
 
-@case
-def upgrade_refuses_no_connection(guest):
+def test_upgrade_refuses_no_connection(guest):
     guest.become(serving)
     ((_, commands),) = section(PRODUCTION, "Upgrade")
     is_served_during(guest, "bash -ec " + shlex.quote(commands))
 
 
-@case
-def upgrade_replaces_a_unit_that_does_not_wait_for_the_node(guest):
+def test_upgrade_replaces_a_unit_that_does_not_wait_for_the_node(guest):
     """As that of version 1.1.0."""
     guest.become(serving)
     guest.do("""sudo systemctl stop needletail
@@ -468,8 +449,7 @@ def upgrade_replaces_a_unit_that_does_not_wait_for_the_node(guest):
     is_served_during(guest, "sudo systemctl restart needletail")
 
 
-@case
-def upgrade_says_that_the_node_did_not_start_and_leaves_dpkg_in_order(guest):
+def test_upgrade_says_that_the_node_did_not_start_and_leaves_dpkg_in_order(guest):
     guest.become(serving)
     add_settings(guest, "NEEDLETAIL_FSYNC=allways")
     said = guest.do(printed(PRODUCTION, r"^(.*--reinstall.*deb)$"))
@@ -478,8 +458,7 @@ def upgrade_says_that_the_node_did_not_start_and_leaves_dpkg_in_order(guest):
     assert guest.do("sudo dpkg --audit") == ""
 
 
-@case
-def unit_of_the_tarball_runs_with_a_dynamic_user(guest):
+def test_unit_of_the_tarball_runs_with_a_dynamic_user(guest):
     guest.become(empty)
     guest.put(TOP + "/deploy/needletail.service", "needletail.service")
     guest.do(printed(INSTALL, r"`(sudo install[^`]*)`"))
@@ -495,7 +474,7 @@ def unit_of_the_tarball_runs_with_a_dynamic_user(guest):
 
 
 @case(shared=with_a_slow_clock)
-def cluster_forms_from_the_package_alone(guest):
+def test_cluster_forms_from_the_package_alone(guest):
     guest.become(in_a_cluster)
     admin = "redis-cli -p 6660 --no-auth-warning --user admin --pass ADMIN_PASSWORD-of-this-test-and-of-no-other"
     assert guest.do(f"{admin} -h 10.0.0.2 SET gate B44") == "OK"
@@ -505,7 +484,7 @@ def cluster_forms_from_the_package_alone(guest):
 
 
 @case(shared=with_a_slow_clock)
-def cluster_node_keeps_its_nats_until_it_has_stopped(guest):
+def test_cluster_node_keeps_its_nats_until_it_has_stopped(guest):
     guest.become(in_a_cluster)
     for verb in "restart", "stop":
         cluster_is_whole(guest)
@@ -516,7 +495,7 @@ def cluster_node_keeps_its_nats_until_it_has_stopped(guest):
 
 
 @case(shared=with_a_slow_clock)
-def cluster_node_survives_an_oom_kill_of_nats(guest):
+def test_cluster_node_survives_an_oom_kill_of_nats(guest):
     guest.become(in_a_cluster)
     node = unit(guest, "MainPID")
     nats = guest.do(f"pgrep -P {node}")
@@ -535,7 +514,7 @@ def commands_in_comments(name):
 
 
 @case(shared=with_a_slow_clock)
-def docker_builds_and_runs_as_the_guides_say(guest):
+def test_docker_builds_and_runs_as_the_guides_say(guest):
     guest.become(in_a_container)
     guest.play(INSTALL, "Get the package")
     guest.do("ls dist/*.deb")
@@ -551,7 +530,7 @@ def docker_builds_and_runs_as_the_guides_say(guest):
 
 
 @case(shared=with_a_slow_clock)
-def docker_compose_forms_a_cluster_and_forms_it_again(guest):
+def test_docker_compose_forms_a_cluster_and_forms_it_again(guest):
     guest.become(in_a_container)
     guest.do("docker rm -f needletail")
     secrets, up = commands_in_comments("compose.yaml")
