@@ -31,7 +31,7 @@ import sys
 import tempfile
 import time
 
-from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
+from harness.http2 import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
 from harness.node import Node, find_binary
 from harness.resp import encoded
 

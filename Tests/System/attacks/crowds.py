@@ -9,9 +9,10 @@ import re
 import struct
 from collections import Counter
 
-from attacks import http2_talk, http_talk, socket_talk
+from attacks import http_talk, socket_talk
 from attacks.peer import Closed, Peer, carry_out, unless_disconnected
 from attacks.redis_talk import Error, RedisPeer
+from harness import http2, websocket
 from harness.http1 import request
 from harness.listeners import granted
 from harness.resp import encoded
@@ -128,7 +129,7 @@ class Crowds:
                 peer.say(b"".join(request("GET", path, token=token) for path in paths) * 15)
             elif protocol == "http/2":
                 peer = self.connect("hoarder", protocol, is_slow=True, application="h2")
-                peer.say(http2_talk.preface(window=0))
+                peer.say(http2.preface(window=0))
                 for number, path in enumerate(paths):
                     peer.say(http2_get(2 * number + 1, path, token))
             else:
@@ -163,11 +164,11 @@ def exchange(redis, commands):
 
 
 def operation(number, op, **fields):
-    return socket_talk.frame(json.dumps({"id": number, "op": op, "table": TABLE, **fields}).encode())
+    return websocket.frame(json.dumps({"id": number, "op": op, "table": TABLE, **fields}).encode())
 
 
 def http2_get(stream, path, token):
-    return http2_talk.head(stream, b"GET", path.encode(), [(b"authorization", f"Bearer {token}".encode())])
+    return http2.head(stream, b"GET", path.encode(), [(b"authorization", f"Bearer {token}".encode())])
 
 
 class Broadcast:
@@ -337,7 +338,7 @@ class LongPolls:
         pending = set()
 
         def begin():
-            peer.say(http2_talk.preface())
+            peer.say(http2.preface())
             stream = -1
             for _ in range(count // POLLS_AT_ONCE):
                 # The plain read is answered after the polls before it have begun.
@@ -365,10 +366,10 @@ class LongPolls:
         start = yield from peer.take(9)
         kind, flags, stream = struct.unpack(">BBI", start[3:])
         yield from peer.take(int.from_bytes(start[:3], "big"))
-        if kind == http2_talk.RST_STREAM and stream in pending:
+        if kind == http2.RST_STREAM and stream in pending:
             self.resets += 1
             pending.remove(stream)
-        elif kind in (http2_talk.DATA, http2_talk.HEADERS) and flags & http2_talk.END_STREAM:
+        elif kind in (http2.DATA, http2.HEADERS) and flags & http2.END_STREAM:
             pending.remove(stream)
 
     def talks(self, lockers, appends=True):

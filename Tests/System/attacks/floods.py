@@ -20,9 +20,9 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
-from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM, frame, head, literal, preface
 from harness import until
 from harness.http1 import Connection, Origin, request
+from harness.http2 import DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM, frame, head, literal, preface
 from harness.listeners import granted
 
 #: The README's promise.

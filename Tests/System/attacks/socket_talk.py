@@ -2,10 +2,10 @@
 
 import base64
 import json
-import struct
 
 from attacks import http_talk
 from attacks.peer import Closed
+from harness.websocket import frame
 
 # Those of a minute.
 HEARTBEATS_MAX = 4
@@ -33,19 +33,6 @@ FITTING = {
     "auth": ["token"],
     "brew": [],
 }
-
-
-def frame(payload, opcode=1, first=0x80):
-    """A client's frame; the mask is zero, which changes nothing and is allowed."""
-    count = len(payload)
-    length = (
-        bytes([0x80 | count])
-        if count < 126
-        else struct.pack("!BH", 0xFE, count)
-        if count < 65536
-        else struct.pack("!BQ", 0xFF, count)
-    )
-    return bytes([first | opcode]) + length + bytes(4) + payload
 
 
 def opening(random, tokens, path="/ws"):

@@ -37,7 +37,7 @@ from attacks.crowds import Crowds
 from attacks.peer import SILENCE_S_MAX, Closed, Peer, carry_out
 from attacks.redis_talk import Error, RedisPeer, shown
 from attacks.tables import FIELDS, SCRIPTS, STRINGS, command_forms, route_forms
-from harness import SEED, channels, ftp, scarcity, until
+from harness import SEED, channels, ftp, scarcity, until, websocket
 from harness.bystander import Bystander
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, UPGRADE, Socket, granted
@@ -685,7 +685,7 @@ class Visit:
                 | {name: self.field(name) or random.choice(FIELDS.get(name, STRINGS)) for name in names}
             )
             self.log(text)
-            peer.say(socket_talk.frame(text.encode()))
+            peer.say(websocket.frame(text.encode()))
         while waiting:
             opcode, payload = yield from socket_talk.message(peer)
             # The node closes with 1008 when a login ends.

@@ -36,12 +36,12 @@ from attacks.forms import (
     route_target,
     short_forms,
 )
-from attacks.socket_talk import frame
 from harness import MEASURING, channels, until
 from harness.http1 import Connection, request
 from harness.listeners import UPGRADE
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
+from harness.websocket import frame
 
 SNAPSHOT_AFTER_BYTES = 128 * MB
 OPTIONS = [

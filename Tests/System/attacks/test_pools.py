@@ -19,10 +19,10 @@ from functools import cached_property
 
 import pytest
 
-from attacks.http2_talk import DATA, END_STREAM, GOAWAY, RST_STREAM, head, preface
 from harness import channels, ftp, until
 from harness.bystander import SETTINGS, Bystander, expect_event
 from harness.http1 import Connection, Origin, request
+from harness.http2 import DATA, END_STREAM, GOAWAY, RST_STREAM, head, preface
 from harness.limits import limited
 from harness.listeners import Socket, Stream, granted
 from harness.machine import need

@@ -56,7 +56,6 @@ from attacks.forms import (
     route_target,
     short_forms,
 )
-from attacks.socket_talk import frame
 from harness import MEASURING, channels, until
 from harness.bystander import SETTINGS
 from harness.ftp import make_certificate
@@ -65,6 +64,7 @@ from harness.listeners import UPGRADE, Socket
 from harness.machine import need
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
+from harness.websocket import frame
 
 #: For a new TLS connection and its first read, by the clock.
 CONNECT_S_MAX = 0.2

@@ -19,7 +19,6 @@ import types
 import urllib.parse
 
 import harness.node
-from attacks.socket_talk import frame
 from clients.node import ADMIN, Node
 from harness import ftp, spread, until
 from harness.browser import ROOT, chromium
@@ -31,6 +30,7 @@ from harness.members import Member
 from harness.node import binary
 from harness.ports import free_port
 from harness.resp import Redis
+from harness.websocket import frame
 
 TASK_MS_MAX = 100
 PASSWORD = "correct horse"

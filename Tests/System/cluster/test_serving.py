@@ -10,13 +10,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from attacks.http2_talk import head, preface
 from cluster.pauses import StrongCluster, Writers
 from cluster.promises import is_down
 from harness import ftp
 from harness.channels import APP, PATH, Client, call, trigger
 from harness.faults import HANG, Faults
 from harness.http1 import Connection, Link, request
+from harness.http2 import head, preface
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.machine import engine, need
 from harness.members import PATIENCE_S, Member, eventually

@@ -18,8 +18,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 
-from attacks import http2_talk
-from harness import MEASURING, SEED, until
+from harness import MEASURING, SEED, http2, until
 from harness.http1 import Connection, Link, request
 from harness.listeners import Stream
 from harness.machine import engine
@@ -583,7 +582,7 @@ class Streams(Link):
     def __init__(self, user):
         super().__init__(user.node)
         self.user, self.last = user, -1
-        self.send(http2_talk.preface(0))
+        self.send(http2.preface(0))
 
     def begin(self, method, path):
         self.last += 2
@@ -591,12 +590,12 @@ class Streams(Link):
             (b"authorization", b"Bearer " + self.user.token.encode()),
             *[(b"expect", b"100-continue")] * (method == "PUT"),
         ]
-        flags = http2_talk.END_HEADERS | http2_talk.END_STREAM * (method != "PUT")
-        self.send(http2_talk.head(self.last, method.encode(), self.user.target(path).encode(), fields, flags))
+        flags = http2.END_HEADERS | http2.END_STREAM * (method != "PUT")
+        self.send(http2.head(self.last, method.encode(), self.user.target(path).encode(), fields, flags))
         while True:
             start = self.take(9)
             self.take(int.from_bytes(start[:3], "big"))
-            if start[3] == http2_talk.HEADERS and int.from_bytes(start[5:], "big") == self.last:
+            if start[3] == http2.HEADERS and int.from_bytes(start[5:], "big") == self.last:
                 return self.last
 
 
@@ -615,7 +614,7 @@ def test_one_users_stalled_transfers_leave_memory_for_the_others_and_give_it_bac
                 for _ in range(16):
                     stream = streams.begin(method, path)
                     if method == "PUT":
-                        streams.send(http2_talk.frame(http2_talk.DATA, 0, stream, b"x"))
+                        streams.send(http2.frame(http2.DATA, 0, stream, b"x"))
                 assert b"your whole share" in alice.put(503, "more", BYTES[:MIB]).body
                 bob.put(201, "film", BYTES[:MIB])
                 assert [bob.get("film") == BYTES[:MIB], bob.names("")] == [True, ["film"]]

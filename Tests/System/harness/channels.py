@@ -5,9 +5,8 @@ import hmac
 import json
 import time
 
-from attacks.socket_talk import frame
-
 from .listeners import Socket
+from .websocket import frame
 
 ID, KEY, SECRET = "7", "app-key", "the-secret-of-the-app"
 APP = {"PUSHER_APP_ID": ID, "PUSHER_APP_KEY": KEY, "PUSHER_APP_SECRET": SECRET}

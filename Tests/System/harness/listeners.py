@@ -6,10 +6,9 @@ import hmac
 import json
 import time
 
-from attacks.socket_talk import frame
-
 from . import TIMEOUT_S
 from .http1 import Connection, request
+from .websocket import frame
 
 SIGNING_KEY = "the signing key of these tests, long enough"
 UPGRADE = [

@@ -8,9 +8,9 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-from attacks.http2_talk import DATA, head, preface
 from harness import until
 from harness.http1 import Connection, Origin, request
+from harness.http2 import DATA, head, preface
 from harness.listeners import Socket, Stream, granted
 from live.scene import Scene, listening, texts
 

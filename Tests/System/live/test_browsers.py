@@ -8,9 +8,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
 from harness import MEASURING, until
 from harness.http1 import Connection, Link
+from harness.http2 import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
 from harness.node import Node, binary
 from harness.resp import Redis
 

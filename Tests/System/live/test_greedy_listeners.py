@@ -10,15 +10,15 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from attacks.http2_talk import CONTINUATION, HEADERS, RST_STREAM, frame, head, literal, preface
-from attacks.socket_talk import frame as websocket_frame
 from harness import MEASURING, TIMEOUT_S, until
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Link, Origin
+from harness.http2 import CONTINUATION, HEADERS, RST_STREAM, frame, head, literal, preface
 from harness.listeners import Socket, Stream, granted
 from harness.node import Node, binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, Refusal
+from harness.websocket import frame as websocket_frame
 
 MIB = 1 << 20
 SECRET = "the secret of everybody"

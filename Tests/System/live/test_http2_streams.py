@@ -5,9 +5,9 @@ import struct
 import subprocess
 import time
 
-from attacks.http2_talk import DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE, frame, head, preface
 from harness import TIMEOUT_S, until
 from harness.http1 import Link
+from harness.http2 import DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE, frame, head, preface
 from harness.listeners import Socket, Stream
 from harness.node import Node, binary
 from harness.resp import Redis

@@ -5,12 +5,12 @@ import os
 import signal
 import time
 
-from attacks.socket_talk import frame
 from harness import until
 from harness.listeners import Socket, Stream, granted
 from harness.machine import engine
 from harness.members import Member
 from harness.node import Node, binary
+from harness.websocket import frame
 from live.scene import KEYS, Scene, messages_cross_protocols
 
 

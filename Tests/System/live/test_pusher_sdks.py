@@ -21,7 +21,6 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 from harness.packages import installing, pip
 
-from attacks.socket_talk import frame
 from harness import MEASURING, SEED, TIMEOUT_S, TOP, until
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN
@@ -29,6 +28,7 @@ from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import Receiver
 from harness.spread import Spread
+from harness.websocket import frame
 
 PACKAGES = f"{TOP}/.build/pusher"
 with installing(PACKAGES):

@@ -16,7 +16,6 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from attacks.socket_talk import frame
 from harness import MEASURING, SEED, TIMEOUT_S, until
 from harness.channels import APP, KEY, PATH, SUCCEEDED, Client, call, message, signin, subscription, trigger
 from harness.http1 import Origin
@@ -28,6 +27,7 @@ from harness.node import Node, binary
 from harness.receiver import Receiver
 from harness.resp import Redis, Refusal
 from harness.spread import Spread
+from harness.websocket import frame
 
 ENVIRONMENT = {**APP, "ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
 ROOM = "presence-room"
