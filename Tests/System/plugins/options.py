@@ -6,6 +6,7 @@ OPTIONS = {
     "--size": (int, "the number of clients, keys or MiB in a test that prints a figure"),
     "--faults": (str, "the only faults that strike a cluster, with commas between them"),
     "--sources": (str, "your checkout of the project whose test suite is to run"),
+    "--fuzz-seconds": (int, "how long each fuzz target runs"),
     "--swift-filter": (str, "a regular expression for the Swift tests to run"),
     "--swift-build": (str, "the folder with the built Swift tests, in place of .build/release"),
 }

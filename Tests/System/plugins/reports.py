@@ -17,7 +17,8 @@ from .options import given_options
 from .suites import LEFT_OUT
 
 #: The variables that choose what a test does.
-VARIABLES = ["NEEDLETAIL_MEASURE", "NEEDLETAIL_SEED", "NEEDLETAIL_BINARY", "NEEDLETAIL_IO"]
+VARIABLES = [f"NEEDLETAIL_{name}" for name in ("MEASURE", "SEED", "BINARY", "IO", "SOAK", "VIA")]
+VARIABLES += ["ASAN_OPTIONS", "TSAN_OPTIONS"]
 LOG_LINES = 15
 #: Enough for the largest cluster.
 LOGS_MAX = 8
@@ -49,7 +50,7 @@ def ends_of_logs():
 def reason_of(report):
     crash = getattr(report.longrepr, "reprcrash", None)
     text = crash.message if crash else str(report.longrepr)
-    return text.strip().partition("\n")[0][:400]
+    return text.strip().removeprefix("Failed: ").partition("\n")[0][:400]
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -86,7 +87,7 @@ class Summary:
 
     def pytest_runtest_logreport(self, report):
         # If a worker crashes, xdist adds the test's group to its name.
-        test = name = re.sub(r"@(alone|Tests/.*)$", "", report.nodeid)
+        test = name = re.sub(r"@(alone|\S+\.py\b.*)$", "", report.nodeid)
         if isinstance(report, pytest.SubtestReport):
             self.tests_with_subtests.add(name)
             name += f" ({report.context.msg})"

@@ -3,17 +3,21 @@
 import os
 import re
 import shutil
-import subprocess
 from contextlib import suppress
-from functools import partial
+
+import pytest
 
 from harness import TOP, until
 from harness.node import Server
+
+# They change the builds that other tests use.
+pytestmark = [pytest.mark.all, pytest.mark.alone]
 
 # The engines listen 10,000 higher, which must stay below the ports that the kernel gives to clients.
 PORT = 21000 + os.getpid() % 200 * 8
 SCRIPTS = {
     "test": "./dev test TreeTests && ./dev test --release TreeTests && ! ./dev test 'TreeTests.*no such test'",
+    "pytest": "./dev pytest Tests/System/resp/test_info.py",
     "commands": "./dev commands strings",
     "build": "./dev build && ./dev build --debug",
     "docs": "./dev docs && ./dev docs --run docs/guides/cache.md",
@@ -44,25 +48,29 @@ def serves(home, port, *words):
     assert code == 0
 
 
-def start(command, home):
+def commands():
+    """Those that `./dev help` lists."""
+    with open(f"{TOP}/dev") as script:
+        listed = dict.fromkeys(re.findall(r"^\./dev ([a-z]+)", script.read(), re.MULTILINE))
+    return [command for command in listed if command not in LEFT_OUT]
+
+
+@pytest.fixture(autouse=True)
+def as_a_developer(monkeypatch):
+    monkeypatch.chdir(TOP)
+    monkeypatch.delenv("NEEDLETAIL_BINARY", raising=False)
+
+
+@pytest.mark.parametrize("command", commands())
+def test_a_command_works(command, home):
     if command == "run":
         for build in [], ["--debug"]:
             serves(home, PORT, "run", *build, str(PORT), "--dir", home + "/data")
     elif command == "cluster":
         serves(home, PORT + 2, "cluster", str(PORT))
-    elif command in SCRIPTS:
-        assert Server(["bash", "-c", SCRIPTS[command]], home + "/dev.log").process.wait() == 0
     else:
-        raise AssertionError("this program does not know how to try the command")
-
-
-os.chdir(TOP)
-os.environ.pop("NEEDLETAIL_BINARY", None)
-for command in dict.fromkeys(
-    re.findall(r"^\./dev ([a-z]+)", subprocess.check_output(["./dev", "help"], text=True), re.M)
-):
-    if command not in LEFT_OUT:
-        case(partial(start, command), name=f"./dev {command}")
+        assert command in SCRIPTS, "this file does not know how to try the command"
+        assert Server(["bash", "-c", SCRIPTS[command]], home + "/dev.log").process.wait() == 0
 
 
 def test_swifts_own_commands_work_and_leave_the_build_of_dev_alone(home):
