@@ -38,7 +38,7 @@ part() {
         million) run bench-scripts/million.py ;;
         pusher) run bench-scripts/pusher.py ;;
         three) run bench-scripts/cluster.py heard eventual home strong appends join ;;
-        six) run Tests/System/spread/audits.py --six every_key ;;
+        six) run ./dev pytest -q -s Tests/System/spread/test_audits.py -m all -k every_key ;;
         waits) ROUNDS=1 run bench-scripts/waits.py idle lposall keys mset flushall sunionstore ;;
         logs) PARTS="everysec crowd" SECONDS_EACH=1 run bench-scripts/logs.sh ;;
         inboxes) run bench-scripts/inboxes.py ;;

@@ -1,6 +1,7 @@
 """The audit, and what operators see of the map.
 
---brief runs one join under load instead. --six runs the long tests on six nodes, and prints their metrics.
+The gate runs one join under load. The tests on six nodes print their metrics, which `-s` shows.
+Four or more nodes under load need both processors, so those tests run alone.
 """
 
 import itertools
@@ -12,6 +13,8 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+
+import pytest
 
 from harness import until
 from harness.http1 import Connection, request
@@ -86,9 +89,8 @@ def under_load(cluster, nodes, count):
                 start = time.monotonic()
                 link.expect(201, "PUT", f"/shop/key/{key}", {"value": values[key]}, cluster.token)
                 times.append(time.monotonic() - start)
-                assert (key, link.expect(200, "GET", f"/shop/key/{key}", token=cluster.token).json["value"]) == (
-                    key,
-                    values[key],
+                assert link.expect(200, "GET", f"/shop/key/{key}", token=cluster.token).json["value"] == values[key], (
+                    key
                 )
                 time.sleep(0.005)
 
@@ -143,14 +145,16 @@ def damage_and_mend(cluster, victim_of):
     assert cluster.nodes[0].log().count("a copy differs table=audited key=") == 2
 
 
-def test_the_audit_mends_a_record_that_changed_on_one_of_three_nodes(folder):
-    with Spread(binary(), folder, 3, "--test-routes", replicas=None) as cluster:
+@pytest.mark.all
+def test_the_audit_mends_a_record_that_changed_on_one_of_three_nodes(home):
+    with Spread(binary(), home, 3, "--test-routes", replicas=None) as cluster:
         assert cluster.map["number"] == 0
         damage_and_mend(cluster, lambda key: cluster.nodes[int(key)])
 
 
-def test_the_audit_finds_no_difference_in_long_collections(folder):
-    with Spread(binary(), folder, 3, "--test-routes", replicas=None) as cluster:
+@pytest.mark.all
+def test_the_audit_finds_no_difference_in_long_collections(home):
+    with Spread(binary(), home, 3, "--test-routes", replicas=None) as cluster:
         # Each node lays out by itself a short collection that one command makes long.
         names = [f"member-{number}" for number in range(8000)]
         pairs = [word for pair in enumerate(names) for word in pair]
@@ -169,8 +173,9 @@ def test_the_audit_finds_no_difference_in_long_collections(folder):
         assert until(lambda: audit(cluster.nodes[0]), "nothing is found", pause=1) == 1
 
 
-def test_with_a_map_the_audit_mends_a_holder_and_operators_see_each_share(folder):
-    with Spread(binary(), folder, 4, "--test-routes", replicas=3) as cluster:
+@pytest.mark.all
+def test_with_a_map_the_audit_mends_a_holder_and_operators_see_each_share(home):
+    with Spread(binary(), home, 4, "--test-routes", replicas=3) as cluster:
         damage_and_mend(cluster, lambda key: cluster.holders(key, "audited")[0])
         node = cluster.nodes[1]
         assert [node.metric(f"cluster_groups_{name}") for name in ("held", "moving", "short_of_copies")] == [96, 0, 0]
@@ -180,10 +185,10 @@ def test_with_a_map_the_audit_mends_a_holder_and_operators_see_each_share(folder
         until(lambda: node.metric("cluster_groups_short_of_copies") == 96, "no copy is missed", node, pause=0.1)
 
 
-@case(mode="brief")
-def test_a_node_joins_under_load_and_then_each_node_has_its_share_and_answers_for_all_keys(folder):
+@pytest.mark.alone
+def test_a_node_joins_under_load_and_then_each_node_has_its_share_and_answers_for_all_keys(home):
     # On a busy machine a slow node must not count as dead.
-    with Spread(binary(), folder, 3, "--ttl", "10s") as cluster:
+    with Spread(binary(), home, 3, "--ttl", "10s") as cluster:
         with under_load(cluster, cluster.living, 500):
             cluster.add()
             cluster.settle()
@@ -192,9 +197,10 @@ def test_a_node_joins_under_load_and_then_each_node_has_its_share_and_answers_fo
             until(lambda: key_count(node) == share, f"it should have {share} keys", node, PATIENCE_S, 0.1)
 
 
-@case(mode="six")
-def test_every_key_is_read_written_and_heard_through_every_node(folder):
-    with Spread(binary(), folder, 6, replicas=3) as cluster:
+@pytest.mark.all
+@pytest.mark.alone
+def test_every_key_is_read_written_and_heard_through_every_node(home):
+    with Spread(binary(), home, 6, replicas=3) as cluster:
         listeners = [Listener(cluster, node, "/shop/subscribe") for node in cluster.nodes]
         for number, node in enumerate(cluster.nodes):
             values = {f"k{key}": number for key in range(2000)}
@@ -232,18 +238,19 @@ def test_every_key_is_read_written_and_heard_through_every_node(folder):
                     start = time.perf_counter()
                     link.ask("PUT", f"/{table}/key/k1", {"value": number}, cluster.token)
                     while listener.state.get("k1") != number:
-                        assert listener.heard.acquire(timeout=10) is True
+                        assert listener.heard.acquire(timeout=10)
                     times.append(listener.heard_at - start)
                     time.sleep(0.002)
             print(f"push to a node {name}: p50 {statistics.median(times) * 1000:.2f} ms")
 
 
-@case(mode="six")
-def test_six_nodes_hold_nearly_twice_what_three_hold(folder):
+@pytest.mark.all
+@pytest.mark.alone
+def test_six_nodes_hold_nearly_twice_what_three_hold(home):
     counts = []
     for size in (3, 6):
-        os.mkdir(f"{folder}/{size}")
-        with Spread(binary(), f"{folder}/{size}", size, "--max-memory", "32MiB", replicas=3) as cluster:
+        os.mkdir(f"{home}/{size}")
+        with Spread(binary(), f"{home}/{size}", size, "--max-memory", "32MiB", replicas=3) as cluster:
             for start in itertools.count(0, 100):
                 answers = pipeline(
                     cluster.nodes[start // 100 % size],
@@ -260,9 +267,10 @@ def test_six_nodes_hold_nearly_twice_what_three_hold(folder):
     assert counts[1] >= 1.8 * counts[0]
 
 
-@case(mode="six")
-def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(folder):
-    with Spread(binary(), folder, 6, replicas=3) as cluster:
+@pytest.mark.all
+@pytest.mark.alone
+def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(home):
+    with Spread(binary(), home, 6, replicas=3) as cluster:
         node, *others = cluster.nodes
         keys = [key for key in (f"k{number}" for number in range(6000)) if node not in cluster.holders(key, "shop")]
         before = node.received()
@@ -274,12 +282,13 @@ def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_h
         assert 0 < grown <= 100 * len(keys)
 
 
-@case(mode="six")
-def test_a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right(folder):
+@pytest.mark.all
+@pytest.mark.alone
+def test_a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right(home):
     def places():
         return {(group, address) for group, holders in enumerate(cluster.map["groups"]) for address in holders}
 
-    with Spread(binary(), folder, 5, replicas=3) as cluster:
+    with Spread(binary(), home, 5, replicas=3) as cluster:
         with under_load(cluster, cluster.nodes[:4], 3000) as times:
             before = places()
             cluster.add()
@@ -296,4 +305,5 @@ def test_a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_
             f"{len(times)} writes, the longest {max(times):.2f} s;",
             f"copies of groups moved: {joined} at the join, {forgotten} at FORGET, of a share of 64",
         )
-        assert [max(times) <= 3, max(joined, forgotten) <= 1.05 * 64] == [True, True]
+        assert max(times) <= 3
+        assert max(joined, forgotten) <= 1.05 * 64

@@ -17,7 +17,7 @@ from harness.node import binary
 from harness.small_disk import Mount
 from harness.spread import PATIENCE_S, Spread
 
-pytestmark = pytest.mark.usefixtures("network")
+pytestmark = [pytest.mark.all, pytest.mark.usefixtures("network")]
 
 KEYS = [f"k{number}" for number in range(60)]
 

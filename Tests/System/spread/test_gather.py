@@ -10,7 +10,9 @@ import subprocess
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import closing
+
+import pytest
 
 from harness import ftp, until
 from harness.http1 import Connection, request
@@ -19,6 +21,8 @@ from harness.node import Node, binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.spread import ADMIN, PATIENCE_S, Spread
+
+pytestmark = pytest.mark.all
 
 OPTIONS = ("--ttl", "3000", "--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8", *ftp.OPTIONS)
 BOOKS = {f"{'ab'[n % 2]}/{n:04}": n for n in range(3000)} | {f"long/{n}": str(n) * 200_000 for n in range(8)}
@@ -44,11 +48,9 @@ def eventually(find, expected, what):
         assert find() == expected
 
 
-class Scene(ExitStack):
-    def __init__(self, home):
-        super().__init__()
-        self.home, self.receiver = home, self.enter_context(Receiver())
-        self.cluster = self.enter_context(Spread(binary(), self.home, 4, *OPTIONS, replicas="all"))
+class Scene:
+    def __init__(self, home, receiver, cluster):
+        self.home, self.receiver, self.cluster = home, receiver, cluster
         self.nodes, self.admin = self.cluster.nodes, self.cluster.token
         self.ada, self.bob, self.files = log_in(self.nodes[0], "ada"), log_in(self.nodes[0], "bob"), {}
         self.store("books", BOOKS)
@@ -122,137 +124,153 @@ class Scene(ExitStack):
             raise AssertionError(f"{words[0]} ended with {ended.returncode}: {ended.stderr}")
 
 
-def test_files_and_debts_from_before_the_map_go_to_their_holders(s):
-    s.await_bytes_on_holders()
-    eventually(lambda: s.owed(s.nodes[3], "early"), 50, "what is owed")
-    del s.receiver.answers["/early"]
-    eventually(lambda: s.owed(s.nodes[3], "early"), 0, "what is owed")
-    assert s.sent("early") == Counter(f"{kind}{n}" for kind in ("sent", "owed") for n in range(50))
+@pytest.fixture(scope="module")
+def scene(tmp_path_factory):
+    home = str(tmp_path_factory.mktemp("gather"))
+    with Receiver() as receiver, Spread(binary(), home, 4, *OPTIONS, replicas="all") as cluster:
+        yield Scene(home, receiver, cluster)
 
 
-def test_every_node_lists_each_record_once_and_in_order(s):
-    for node in s.nodes:
+def test_files_and_debts_from_before_the_map_go_to_their_holders(scene):
+    scene.await_bytes_on_holders()
+    eventually(lambda: scene.owed(scene.nodes[3], "early"), 50, "what is owed")
+    del scene.receiver.answers["/early"]
+    eventually(lambda: scene.owed(scene.nodes[3], "early"), 0, "what is owed")
+    assert scene.sent("early") == Counter(f"{kind}{n}" for kind in ("sent", "owed") for n in range(50))
+
+
+def test_every_node_lists_each_record_once_and_in_order(scene):
+    for node in scene.nodes:
         assert ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS)
         assert list(values(node, "books").items()) == sorted(BOOKS.items())
-        assert s.count(node, "books", "?prefix=a/") == 1500
+        assert scene.count(node, "books", "?prefix=a/") == 1500
     keys, path = [], "/books/keys?prefix=b/&limit=400"
     while path:
-        page = ask(s.nodes[len(keys) // 400], 200, "GET", path)
+        page = ask(scene.nodes[len(keys) // 400], 200, "GET", path)
         keys += page.json
         path = "link" in page.headers and re.match("<(.*)>", page.headers["link"])[1]
     assert keys == sorted(key for key in BOOKS if key.startswith("b/"))
 
 
-def test_a_node_finds_a_table_of_which_it_has_never_had_a_record(s):
+def test_a_node_finds_a_table_of_which_it_has_never_had_a_record(scene):
     def stranger(table):
-        s.put(table, "k", 1, node=s.cluster.holders("k", table)[0])
-        return s.cluster.strangers("k", table)[0]
+        scene.put(table, "k", 1, node=scene.cluster.holders("k", table)[0])
+        return scene.cluster.strangers("k", table)[0]
 
     assert ask(stranger("rare1"), 200, "GET", "/rare1/keys").json == ["k"]
-    assert s.count(stranger("rare2"), "rare2") == 1
-    assert ask(stranger("rare3"), 200, "DELETE", "/rare3/keys?prefix=", token=s.admin).json == {"deleted": 1}
+    assert scene.count(stranger("rare2"), "rare2") == 1
+    assert ask(stranger("rare3"), 200, "DELETE", "/rare3/keys?prefix=", token=scene.admin).json == {"deleted": 1}
     assert Socket(stranger("rare4")).reply("keys", table="rare4")["keys"] == ["k"]
     ask(stranger("rare5"), 200, "GET", "/rare5")
-    ask(stranger("rare6"), 409, "PUT", "/rare6", {"consistency": "strong"}, s.admin)
-    tables = ask(stranger("rare7"), 200, "GET", "/admin/tables", token=s.admin).json["tables"]
+    ask(stranger("rare6"), 409, "PUT", "/rare6", {"consistency": "strong"}, scene.admin)
+    tables = ask(stranger("rare7"), 200, "GET", "/admin/tables", token=scene.admin).json["tables"]
     assert {table["name"]: table["keys"] for table in tables if table["name"] in ("books", "rare3", "rare7")} == {
         "books": len(BOOKS),
         "rare7": 1,
     }
-    ask(s.nodes[0], 404, "GET", "/never/keys")
-    assert s.count(s.nodes[0], "never") == 0
+    ask(scene.nodes[0], 404, "GET", "/never/keys")
+    assert scene.count(scene.nodes[0], "never") == 0
 
 
-def test_lists_and_deletions_keep_to_the_rules_on_every_holder(s):
-    ask(s.nodes[0], 200, "PUT", "/notes", {"read": "owner"}, s.admin)
-    s.store("notes", {f"n/ada{n:02}": n for n in range(40)}, s.ada)
-    s.store("notes", {f"n/bob{n:02}": n for n in range(40)}, s.bob)
+def test_lists_and_deletions_keep_to_the_rules_on_every_holder(scene):
+    ask(scene.nodes[0], 200, "PUT", "/notes", {"read": "owner"}, scene.admin)
+    scene.store("notes", {f"n/ada{n:02}": n for n in range(40)}, scene.ada)
+    scene.store("notes", {f"n/bob{n:02}": n for n in range(40)}, scene.bob)
     narrow = subprocess.check_output(
-        [binary(), "token", "--dir", s.nodes[0].directory, "--sub", "app", "--read", "shelf/a*"], text=True
+        [binary(), "token", "--dir", scene.nodes[0].directory, "--sub", "app", "--read", "shelf/a*"], text=True
     ).strip()
-    ask(s.nodes[0], 200, "PUT", "/shelf", {"read": "granted"}, s.admin)
-    s.store("shelf", {f"{letter}{n}": n for letter in "ab" for n in range(20)})
+    ask(scene.nodes[0], 200, "PUT", "/shelf", {"read": "granted"}, scene.admin)
+    scene.store("shelf", {f"{letter}{n}": n for letter in "ab" for n in range(20)})
     for n in range(20):
-        ask(s.nodes[n % 4], 200, "PUT", f"/v1/kv/k{n:02}", b"1", s.ada)
-    for node in s.nodes:
+        ask(scene.nodes[n % 4], 200, "PUT", f"/v1/kv/k{n:02}", b"1", scene.ada)
+    for node in scene.nodes:
         eventually(
-            lambda: ask(node, 200, "GET", "/notes/keys", token=s.ada).json,
+            lambda: ask(node, 200, "GET", "/notes/keys", token=scene.ada).json,
             [f"n/ada{n:02}" for n in range(40)],
             "a list",
         )
-        eventually(lambda: s.count(node, "shelf", token=narrow), 20, "a count")
-        eventually(lambda: len(ask(node, 200, "GET", "/v1/kv", token=s.ada).json), 20, "a private list")
-        assert ask(node, 200, "GET", "/v1/kv", token=s.bob).json == []
+        eventually(lambda: scene.count(node, "shelf", token=narrow), 20, "a count")
+        eventually(lambda: len(ask(node, 200, "GET", "/v1/kv", token=scene.ada).json), 20, "a private list")
+        assert ask(node, 200, "GET", "/v1/kv", token=scene.bob).json == []
         ask(node, 401, "GET", "/notes/keys")
-    assert ask(s.nodes[1], 200, "DELETE", "/notes/keys?prefix=n/", token=s.bob).json == {"deleted": 40}
-    assert [s.count(node, "notes", token=s.admin) for node in s.nodes] == [40] * 4
+    assert ask(scene.nodes[1], 200, "DELETE", "/notes/keys?prefix=n/", token=scene.bob).json == {"deleted": 40}
+    assert [scene.count(node, "notes", token=scene.admin) for node in scene.nodes] == [40] * 4
 
 
-def test_a_list_shows_a_strong_write_and_the_write_that_a_token_names(s):
-    ask(s.nodes[0], 200, "PUT", "/ledger", {"consistency": "strong"}, s.admin)
+def test_a_list_shows_a_strong_write_and_the_write_that_a_token_names(scene):
+    ask(scene.nodes[0], 200, "PUT", "/ledger", {"consistency": "strong"}, scene.admin)
     for n in range(12):
-        s.put("ledger", f"k{n}", n, node=s.nodes[n % 4])
-        assert len(values(s.nodes[(n + 1) % 4], "ledger")) == n + 1
-        token = s.put("drafts", f"k{n}", n, node=s.nodes[n % 4]).headers["x-needletail-token"]
+        scene.put("ledger", f"k{n}", n, node=scene.nodes[n % 4])
+        assert len(values(scene.nodes[(n + 1) % 4], "ledger")) == n + 1
+        token = scene.put("drafts", f"k{n}", n, node=scene.nodes[n % 4]).headers["x-needletail-token"]
         assert (
-            len(ask(s.nodes[(n + 2) % 4], 200, "GET", "/drafts/keys", headers=["X-Needletail-Token: " + token]).json)
+            len(
+                ask(scene.nodes[(n + 2) % 4], 200, "GET", "/drafts/keys", headers=["X-Needletail-Token: " + token]).json
+            )
             == n + 1
         )
 
 
-def test_only_the_holders_keep_a_files_bytes_and_every_node_serves_them(s):
+def test_only_the_holders_keep_a_files_bytes_and_every_node_serves_them(scene):
     for n in range(16):
-        s.upload(s.nodes[n % 4], f"pics/{n}.bin", os.urandom(2_500_000 if n == 0 else (n - 1) * 5000))
-    s.await_bytes_on_holders()
-    for node in s.nodes:
-        s.check_files(node, s.ada)
-        part = ask(node, 206, "GET", "/file/ada/pics/0.bin", token=s.ada, headers=["Range: bytes=1000000-2200000"])
-        assert part.body == s.files["pics/0.bin"][1][1_000_000:2_200_001]
-        ask(node, 403, "GET", "/file/ada/pics/1.bin", token=s.bob)
-    with closing(ftp.connect(s.nodes[1], "ada", ADMIN)) as client:
+        scene.upload(scene.nodes[n % 4], f"pics/{n}.bin", os.urandom(2_500_000 if n == 0 else (n - 1) * 5000))
+    scene.await_bytes_on_holders()
+    for node in scene.nodes:
+        scene.check_files(node, scene.ada)
+        part = ask(node, 206, "GET", "/file/ada/pics/0.bin", token=scene.ada, headers=["Range: bytes=1000000-2200000"])
+        assert part.body == scene.files["pics/0.bin"][1][1_000_000:2_200_001]
+        ask(node, 403, "GET", "/file/ada/pics/1.bin", token=scene.bob)
+    with closing(ftp.connect(scene.nodes[1], "ada", ADMIN)) as client:
         client.rename("pics", "old pics")
         client.rename("old pics", "photos")
-        s.files = {name.replace("pics", "photos"): file for name, file in s.files.items()}
+        scene.files = {name.replace("pics", "photos"): file for name, file in scene.files.items()}
         assert len(client.nlst("photos")) == 16
-        assert all(ftp.fetch(client, name) == content for name, (_, content) in s.files.items())
-    s.await_bytes_on_holders()
+        assert all(ftp.fetch(client, name) == content for name, (_, content) in scene.files.items())
+    scene.await_bytes_on_holders()
 
 
-def test_each_change_is_sent_once_and_any_node_shows_all_that_is_owed(s):
-    s.webhook("orders", "orders/*")
-    s.webhook("plain", "default/*")
+def test_each_change_is_sent_once_and_any_node_shows_all_that_is_owed(scene):
+    scene.webhook("orders", "orders/*")
+    scene.webhook("plain", "default/*")
     keys = [f"k{n}" for n in range(200)]
-    s.receiver.answers["/orders"] = 503
-    s.store("orders", dict.fromkeys(keys, 1))
-    s.store("default", dict.fromkeys(keys, 1))
-    for node in s.nodes:
-        eventually(lambda: s.owed(node, "orders"), 200, "what is owed")
-    del s.receiver.answers["/orders"]
+    scene.receiver.answers["/orders"] = 503
+    scene.store("orders", dict.fromkeys(keys, 1))
+    scene.store("default", dict.fromkeys(keys, 1))
+    for node in scene.nodes:
+        eventually(lambda: scene.owed(node, "orders"), 200, "what is owed")
+    del scene.receiver.answers["/orders"]
     for path in "/orders", "/plain":
-        s.receiver.wait(path, 200, accepted=True)
-    eventually(lambda: [s.owed(node, "orders") for node in s.nodes], [0] * 4, "what is owed")
-    assert (s.sent("orders"), s.sent("plain")) == (Counter(keys), Counter(keys))
-    assert [node.metric("hook_deliveries_total") > 0 for node in s.nodes] == [True] * 4
+        scene.receiver.wait(path, 200, accepted=True)
+    eventually(lambda: [scene.owed(node, "orders") for node in scene.nodes], [0] * 4, "what is owed")
+    assert (scene.sent("orders"), scene.sent("plain")) == (Counter(keys), Counter(keys))
+    assert [node.metric("hook_deliveries_total") > 0 for node in scene.nodes] == [True] * 4
 
 
-def test_no_push_goes_to_a_user_who_is_online_at_another_node(s):
-    push = {"endpoint": s.receiver.url + "/push", "keys": PUSH_KEYS}
-    ask(s.nodes[0], 201, "PUT", "/hooks/push", {"topics": ["inbox/*"], "push": push, "unless": "online/ada"}, s.ada)
-    s.webhook("witness", "inbox/*")
-    with closing(Connection(s.cluster.holders("ada", "online")[0])) as page:
-        page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=s.ada))
+def test_no_push_goes_to_a_user_who_is_online_at_another_node(scene):
+    push = {"endpoint": scene.receiver.url + "/push", "keys": PUSH_KEYS}
+    ask(
+        scene.nodes[0],
+        201,
+        "PUT",
+        "/hooks/push",
+        {"topics": ["inbox/*"], "push": push, "unless": "online/ada"},
+        scene.ada,
+    )
+    scene.webhook("witness", "inbox/*")
+    with closing(Connection(scene.cluster.holders("ada", "online")[0])) as page:
+        page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=scene.ada))
         assert page.head().status == 200
         # This answer comes after all nodes have heard of the hold.
-        s.webhook("later", "nothing/*")
-        s.store("inbox", {f"k{n}": n for n in range(30)})
-        s.receiver.wait("/witness", 30)
+        scene.webhook("later", "nothing/*")
+        scene.store("inbox", {f"k{n}": n for n in range(30)})
+        scene.receiver.wait("/witness", 30)
         time.sleep(1)
-        eventually(lambda: s.owed(s.nodes[0], "push", s.ada), 0, "what is owed")
-        assert s.receiver.at("/push") == []
-    until(lambda: s.put("inbox", "late", 1) and s.receiver.at("/push"), "no push comes", pause=0.3)
+        eventually(lambda: scene.owed(scene.nodes[0], "push", scene.ada), 0, "what is owed")
+        assert scene.receiver.at("/push") == []
+    until(lambda: scene.put("inbox", "late", 1) and scene.receiver.at("/push"), "no push comes", pause=0.3)
 
 
-def check_restored(s, node, admin, expected):
+def check_restored(scene, node, admin, expected):
     ada = log_in(node, "ada")
     assert node.ask("POST", "/auth/bob", {"secret": "not his secret"}).status == 401
     for table, records in expected.items():
@@ -269,7 +287,7 @@ def check_restored(s, node, admin, expected):
             7 * 86_400_000,
             "its limit",
         )
-    s.check_files(node, ada)
+    scene.check_files(node, ada)
 
 
 def entries(node, table="chat"):
@@ -282,70 +300,79 @@ def entries(node, table="chat"):
             return found
 
 
-def test_a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_a_cluster(s):
-    ask(s.nodes[0], 200, "PUT", "/diary", {"read": "owner"}, s.admin)
-    ask(s.nodes[0], 200, "PUT", "/vault", {"consistency": "strong"}, s.admin)
-    s.put("diary", "monday", 1, s.ada)
-    s.put("diary", "tuesday", 2, s.bob)
+def test_a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_a_cluster(scene):
+    ask(scene.nodes[0], 200, "PUT", "/diary", {"read": "owner"}, scene.admin)
+    ask(scene.nodes[0], 200, "PUT", "/vault", {"consistency": "strong"}, scene.admin)
+    scene.put("diary", "monday", 1, scene.ada)
+    scene.put("diary", "tuesday", 2, scene.bob)
     for n in range(20):
-        s.put("vault", f"k{n}", n)
-    s.put("default", "plain", "on every node")
-    s.upload(s.nodes[2], "late.bin", os.urandom(1_500_000))
-    ask(s.nodes[1], 200, "PUT", "/v1/kv/mine", b"private", s.ada)
+        scene.put("vault", f"k{n}", n)
+    scene.put("default", "plain", "on every node")
+    scene.upload(scene.nodes[2], "late.bin", os.urandom(1_500_000))
+    ask(scene.nodes[1], 200, "PUT", "/v1/kv/mine", b"private", scene.ada)
     for n in range(120):
-        ask(s.nodes[1], 201, "POST", "/chat/append/room", {"value": f"{n:03}" * 700}, s.admin)
-    expected = {table: values(s.nodes[0], table) for table in ("books", "vault", "default")}
-    ask(s.nodes[0], 200, "PUT", "/everywhere", {"spread": False}, s.admin)
-    ask(s.nodes[0], 200, "PUT", "/ledger", {"consistency": "strong"}, s.admin)
+        ask(scene.nodes[1], 201, "POST", "/chat/append/room", {"value": f"{n:03}" * 700}, scene.admin)
+    expected = {table: values(scene.nodes[0], table) for table in ("books", "vault", "default")}
+    ask(scene.nodes[0], 200, "PUT", "/everywhere", {"spread": False}, scene.admin)
+    ask(scene.nodes[0], 200, "PUT", "/ledger", {"consistency": "strong"}, scene.admin)
     for n in range(120):
         for table in ("everywhere", "ledger"):
-            ask(s.nodes[1], 201, "POST", f"/{table}/append/room?keep_for=7d", {"value": f"{n:03}" * 700}, s.admin)
-    s.webhook("restored", "books/*")
-    s.run("backup", f"http://{s.nodes[3].address}", "all.backup")
+            ask(
+                scene.nodes[1],
+                201,
+                "POST",
+                f"/{table}/append/room?keep_for=7d",
+                {"value": f"{n:03}" * 700},
+                scene.admin,
+            )
+    scene.webhook("restored", "books/*")
+    scene.run("backup", f"http://{scene.nodes[3].address}", "all.backup")
 
-    with open(s.home + "/all.backup", "rb") as file, open(s.home + "/cut.backup", "wb") as cut:
+    with open(scene.home + "/all.backup", "rb") as file, open(scene.home + "/cut.backup", "wb") as cut:
         whole = file.read()
         # All that is left is sound: only the last part is missing.
         cut.write(whole[: whole.rindex(b"ntl-bak\n")])
-    s.run("restore", "cut.backup", "cut", code=1, says="truncated")
-    s.run("restore", "all.backup", f"http://{s.nodes[0].address}", code=1, says="without records")
+    scene.run("restore", "cut.backup", "cut", code=1, says="truncated")
+    scene.run("restore", "all.backup", f"http://{scene.nodes[0].address}", code=1, says="without records")
 
-    s.run("restore", "all.backup", "single")
-    with Node(binary(), s.home + "/single", env=s.cluster.env, shards=3, port=free_port()).wait_ready() as single:
-        check_restored(s, single, log_in(single, "admin"), expected)
+    scene.run("restore", "all.backup", "single")
+    with Node(
+        binary(), scene.home + "/single", env=scene.cluster.env, shards=3, port=free_port()
+    ).wait_ready() as single:
+        check_restored(scene, single, log_in(single, "admin"), expected)
 
-    os.mkdir(s.home + "/new")
-    with Spread(binary(), s.home + "/new", 3, *OPTIONS, shards=1) as new:
+    os.mkdir(scene.home + "/new")
+    with Spread(binary(), scene.home + "/new", 3, *OPTIONS, shards=1) as new:
         new.nodes[0].redis("CONFIG", "SET", "table-read", "admin")
-        s.run("restore", "all.backup", f"http://{new.nodes[1].address}", code=1, says="--table-read public")
+        scene.run("restore", "all.backup", f"http://{new.nodes[1].address}", code=1, says="--table-read public")
         new.nodes[0].redis("CONFIG", "SET", "table-read", "public")
-        s.run("restore", "all.backup", f"http://{new.nodes[1].address}")
+        scene.run("restore", "all.backup", f"http://{new.nodes[1].address}")
         for node in new.nodes:
-            check_restored(s, node, new.token, expected)
+            check_restored(scene, node, new.token, expected)
         ask(new.nodes[0], 201, "POST", "/chat/append/room", {"value": "new"}, new.token)
         eventually(lambda: len(entries(new.nodes[2])), 121, "a restored log")
         ask(new.nodes[0], 201, "PUT", "/books/key/new", {"value": 1}, new.token)
-        s.receiver.wait("/restored", 1)
-    assert s.sent("restored") == {"new": 1}
-    assert [name for name in os.listdir(s.home) if "restore" in name] == []
+        scene.receiver.wait("/restored", 1)
+    assert scene.sent("restored") == {"new": 1}
+    assert [name for name in os.listdir(scene.home) if "restore" in name] == []
 
 
-def test_during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
-    s.webhook("moving", "moving/*")
-    s.webhook("stuck", "stuck/*")
-    s.receiver.answers["/stuck"] = 503
-    s.store("stuck", {f"k{n}": n for n in range(100)})
+def test_during_a_join_lists_stay_whole_and_no_hook_is_lost(scene):
+    scene.webhook("moving", "moving/*")
+    scene.webhook("stuck", "stuck/*")
+    scene.receiver.answers["/stuck"] = 503
+    scene.store("stuck", {f"k{n}": n for n in range(100)})
     written, errors, ends = [], [], threading.Event()
 
     def write():
-        s.put("moving", f"k{len(written)}", 1, node=s.nodes[len(written) % 4])
+        scene.put("moving", f"k{len(written)}", 1, node=scene.nodes[len(written) % 4])
         written.append(f"k{len(written)}")
 
     def read():
-        node = s.nodes[len(written) % 4]
+        node = scene.nodes[len(written) % 4]
         assert ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS)
-        assert s.count(node, "books") == len(BOOKS)
-        s.check_files(node, s.ada)
+        assert scene.count(node, "books") == len(BOOKS)
+        scene.check_files(node, scene.ada)
 
     def repeat(step):
         try:
@@ -358,8 +385,8 @@ def test_during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
     for worker in workers:
         worker.start()
     try:
-        s.cluster.add()
-        s.cluster.settle()
+        scene.cluster.add()
+        scene.cluster.settle()
         # The old senders hand their groups over after the map has changed.
         time.sleep(2)
     finally:
@@ -367,34 +394,36 @@ def test_during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
         for worker in workers:
             worker.join()
     assert errors == []
-    del s.receiver.answers["/stuck"]
-    eventually(lambda: set(written) - set(s.sent("moving")), set(), "the changes")
-    eventually(lambda: len(s.sent("stuck")), 100, "the debts")
-    repeated = sum(s.sent("moving").values()) - len(written)
+    del scene.receiver.answers["/stuck"]
+    eventually(lambda: set(written) - set(scene.sent("moving")), set(), "the changes")
+    eventually(lambda: len(scene.sent("stuck")), 100, "the debts")
+    repeated = sum(scene.sent("moving").values()) - len(written)
     print(f"{repeated} of {len(written)} changes were sent again during the join")
-    assert set(s.sent("stuck").values()) == {1}
+    assert set(scene.sent("stuck").values()) == {1}
     # A sender that loses a group quickly repeats its last changes. The receiver must be able to tell.
-    assert len({(post.json["key"], post.headers["webhook-id"]) for post in s.receiver.at("/moving")}) == len(written)
-    assert ask(s.nodes[4], 200, "GET", "/books/keys").json == sorted(BOOKS)
-    s.await_bytes_on_holders()
+    assert len({(post.json["key"], post.headers["webhook-id"]) for post in scene.receiver.at("/moving")}) == len(
+        written
+    )
+    assert ask(scene.nodes[4], 200, "GET", "/books/keys").json == sorted(BOOKS)
+    scene.await_bytes_on_holders()
 
 
-def test_after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_answer_is_503(s):
-    s.webhook("death", "death/*")
-    s.store("death", {f"old{n}": n for n in range(100)})
-    s.receiver.wait("/death", 100)
+def test_after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_answer_is_503(scene):
+    scene.webhook("death", "death/*")
+    scene.store("death", {f"old{n}": n for n in range(100)})
+    scene.receiver.wait("/death", 100)
     time.sleep(1.5)
-    s.receiver.answers["/death"] = 503
-    s.store("death", {f"owed{n}": n for n in range(100)})
-    eventually(lambda: s.owed(s.nodes[0], "death"), 100, "what is owed")
-    first, second = s.cluster.holders("a/0000", "books")
-    node = s.cluster.strangers("a/0000", "books")[0]
+    scene.receiver.answers["/death"] = 503
+    scene.store("death", {f"owed{n}": n for n in range(100)})
+    eventually(lambda: scene.owed(scene.nodes[0], "death"), 100, "what is owed")
+    first, second = scene.cluster.holders("a/0000", "books")
+    node = scene.cluster.strangers("a/0000", "books")[0]
     first.kill()
     assert ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS)
-    s.check_files(node, s.ada)
-    del s.receiver.answers["/death"]
-    eventually(lambda: len(s.sent("death")), 200, "the debts")
-    assert {count for key, count in s.sent("death").items() if key.startswith("old")} == {1}
+    scene.check_files(node, scene.ada)
+    del scene.receiver.answers["/death"]
+    eventually(lambda: len(scene.sent("death")), 200, "the debts")
+    assert {count for key, count in scene.sent("death").items() if key.startswith("old")} == {1}
 
     second.kill()
     for path in (
@@ -405,9 +434,6 @@ def test_after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_
         "/admin/tables",
         "/admin/backup",
     ):
-        ask(node, 503, "GET", path, token=s.admin)
-    ask(node, 503, "DELETE", "/books/keys?prefix=a/", token=s.admin)
-    s.run("backup", first.directory, "share.backup", code=1, says="only its part")
-
-
-main(shared=Scene)
+        ask(node, 503, "GET", path, token=scene.admin)
+    ask(node, 503, "DELETE", "/books/keys?prefix=a/", token=scene.admin)
+    scene.run("backup", first.directory, "share.backup", code=1, says="only its part")

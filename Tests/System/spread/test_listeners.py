@@ -1,7 +1,7 @@
 """Listeners on nodes that do not hold their keys.
 
 Four nodes with two copies and different numbers of shards serve all tests.
---time prints instead how long a push takes from a holder to another holder, and to a node without the key.
+`-m manual -s` prints how long a push takes from a holder to another holder, and to a node without the key.
 """
 
 import itertools
@@ -9,7 +9,9 @@ import signal
 import statistics
 import threading
 import time
-from contextlib import nullcontext, suppress
+from contextlib import suppress
+
+import pytest
 
 from harness import until
 from harness.http1 import Connection, request
@@ -39,7 +41,7 @@ class Cluster(Spread):
         answer = self.connections[node].ask(
             method, f"/{table}/{verb}/{key}", None if value is None else {"value": value}, token
         )
-        assert (key, answer.status // 100) == (key, 2)
+        assert answer.status // 100 == 2, key
 
     def put(self, table, key, value, token=alice):
         self.write("PUT", table, key, value, token)
@@ -48,7 +50,7 @@ class Cluster(Spread):
         """Returns when all holders have the records."""
         for key, value in values.items():
             self.put(table, key, value, token)
-        for key, value in values.items():
+        for key in values:
             for node in self.holders(key, table):
                 until(
                     lambda: node.ask("GET", f"/{table}/key/{key}", None, self.token).status == 200,
@@ -62,6 +64,19 @@ class Cluster(Spread):
 
     def stranger(self, key, table):
         return self.strangers(key, table)[0]
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory):
+    with Cluster(str(tmp_path_factory.mktemp("listeners"))) as started:
+        yield started
+
+
+@pytest.fixture
+def cluster(shared_cluster):
+    """Each test writes over connections of its own."""
+    shared_cluster.connections = {}
+    return shared_cluster
 
 
 def change(stream):
@@ -107,6 +122,7 @@ class Mirror(threading.Thread):
         assert self.faults == []
 
 
+@pytest.mark.all
 def test_every_node_tells_the_state_of_a_key_and_then_its_changes(cluster):
     cluster.fill("one", {"k": 1})
     streams = [Stream(node, "/one/subscribe/k") for node in cluster.nodes for _ in range(2)]
@@ -122,6 +138,7 @@ def test_every_node_tells_the_state_of_a_key_and_then_its_changes(cluster):
         assert [change(one) for _ in range(3)] == [("Updated", "k", 2), ("Deleted", "k", None), ("Updated", "k", 3)]
 
 
+@pytest.mark.all
 def test_a_table_of_many_pages_is_listed_once_while_it_changes(cluster):
     padded = [key + "x" * 900 + str(number) for key in KEYS for number in range(12)]
     truth = dict.fromkeys(padded, 0)
@@ -137,6 +154,7 @@ def test_a_table_of_many_pages_is_listed_once_while_it_changes(cluster):
     assert [mirror.resets for mirror in mirrors] == [0] * len(mirrors)
 
 
+@pytest.mark.all
 def test_a_listener_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
     tagged = [Stream(node, "/subscribe?topic=later/%7Broom%7D*") for node in cluster.nodes]
     whole = [Stream(node, "/later/subscribe") for node in cluster.nodes]
@@ -147,6 +165,7 @@ def test_a_listener_may_come_before_the_table_and_may_name_a_hash_tag(cluster):
         assert changes(stream, len(KEYS) + 1) == updates([*KEYS, "{room}1"], 1)
 
 
+@pytest.mark.all
 def test_a_listener_without_initial_records_misses_no_write_after_the_head(cluster):
     cluster.fill("now", dict.fromkeys(KEYS, 1))
     for key in KEYS:
@@ -156,6 +175,7 @@ def test_a_listener_without_initial_records_misses_no_write_after_the_head(clust
         stream.close()
 
 
+@pytest.mark.all
 def test_a_listener_that_reconnects_gets_what_it_missed(cluster):
     cluster.fill("again", dict.fromkeys(KEYS, 1))
     node = cluster.stranger("k0", "again")
@@ -173,6 +193,7 @@ def test_a_listener_that_reconnects_gets_what_it_missed(cluster):
         assert [change(again), change(again)] == [("Updated", "k0", 3), ("Updated", "k0", 4)]
 
 
+@pytest.mark.all
 def test_long_values_and_a_reader_that_falls_behind_end_at_the_newest_state(cluster):
     cluster.fill("long", {"k": "a" * 900_000})
     streams = [Stream(cluster.stranger("k", "long"), path) for path in ("/long/subscribe/k", "/long/subscribe")]
@@ -184,6 +205,7 @@ def test_long_values_and_a_reader_that_falls_behind_end_at_the_newest_state(clus
             pass
 
 
+@pytest.mark.all
 def test_a_log_is_followed_from_any_place_on_any_node(cluster):
     entries = [*range(40), "x" * 50_000, *(f"{number}" * 500 for number in range(100))]
     for entry in entries:
@@ -203,6 +225,7 @@ def test_a_log_is_followed_from_any_place_on_any_node(cluster):
         assert sorted([change(again), change(again)]) == [("Appended", "k", "missed"), ("following", "k", None)]
 
 
+@pytest.mark.all
 def test_an_expiry_and_a_strong_write_are_heard_once(cluster):
     assert cluster.nodes[0].ask("PUT", "/strong", {"consistency": "strong"}, cluster.token).status == 200
     for table in "strong", "brief":
@@ -215,6 +238,7 @@ def test_an_expiry_and_a_strong_write_are_heard_once(cluster):
         assert {change(stream)[0] for stream in streams} == {"Expired"}
 
 
+@pytest.mark.all
 def test_a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
     node, holder = cluster.stranger("k", "burst"), cluster.holders("k", "burst")[0]
     truth = {f"{{k}}{number}": 0 for number in range(10)}
@@ -236,6 +260,7 @@ def test_a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
     cluster.settle()
 
 
+@pytest.mark.all
 def test_nobody_hears_of_a_record_that_the_rules_hide(cluster):
     cluster.rules("own", read="owner")
     mine, theirs = KEYS[::2], KEYS[1::2]
@@ -268,6 +293,7 @@ def test_nobody_hears_of_a_record_that_the_rules_hide(cluster):
             cluster.put("lists", key, value + 1)
 
 
+@pytest.mark.all
 def test_a_new_rule_holds_for_a_stream_that_is_open(cluster):
     cluster.fill("closing", {"k": 1})
     cluster.fill("closing", {"{k}bob": 1}, bob)
@@ -284,6 +310,7 @@ def test_a_new_rule_holds_for_a_stream_that_is_open(cluster):
     assert (anonymous.message(), change(signed)) == (None, ("Updated", "{k}bob", 2))
 
 
+@pytest.mark.all
 def test_a_message_right_after_the_head_reaches_a_stream_on_any_node(cluster):
     for number, node in enumerate(cluster.nodes * 5):
         stream = Stream(node, f"/early/subscribe?prefix={number}-")
@@ -292,6 +319,7 @@ def test_a_message_right_after_the_head_reaches_a_stream_on_any_node(cluster):
         stream.close()
 
 
+@pytest.mark.all
 def test_a_private_space_is_heard_only_by_its_user(cluster):
     node = cluster.nodes[0]
     tokens = [Connection(node).token(name, "a long password") for name in ("dora", "emil")]
@@ -304,6 +332,7 @@ def test_a_private_space_is_heard_only_by_its_user(cluster):
             assert changes(stream, len(KEYS)) == updates(KEYS, str(value))
 
 
+@pytest.mark.all
 def test_a_message_reaches_each_listener_once_and_only_from_a_writer_of_the_key(cluster):
     password = "a long password"
     owner, other = (Connection(cluster.nodes[0]).token(name, password) for name in ("fay", "gil"))
@@ -319,9 +348,8 @@ def test_a_message_reaches_each_listener_once_and_only_from_a_writer_of_the_key(
         assert node.ask("POST", "/chat/publish/k", {"value": 0}, bob).status == 401
         writer, intruder = Redis(node), Redis(node)
         assert [writer("AUTH", "fay", password), intruder("AUTH", "gil", password)] == ["OK", "OK"]
-        with suppress(Refusal):
+        with pytest.raises(Refusal):
             intruder("PUBLISH", "__topic__:chat/k", "0")
-            raise AssertionError("another user has published on the key")
         assert node.ask("POST", "/chat/publish/k", {"value": node.port}, owner).status == 202
         node.redis("SPUBLISH", "room", node.port)
         assert {change(stream) for stream in streams} == {("Published", "k", node.port)}
@@ -333,6 +361,7 @@ def test_a_message_reaches_each_listener_once_and_only_from_a_writer_of_the_key(
     assert {change(stream) for stream in streams} == {("Updated", "k", 2)}
 
 
+@pytest.mark.all
 def test_a_key_is_held_from_a_node_that_lacks_it(cluster):
     node, holder = cluster.stranger("alice", "online"), cluster.holders("alice", "online")[0]
     watchers = [Stream(one, "/online/subscribe/alice") for one in cluster.nodes]
@@ -348,6 +377,24 @@ def test_a_key_is_held_from_a_node_that_lacks_it(cluster):
         while (event := change(watcher))[0] == "Updated":
             assert event[2] == "away"
         assert event[0] == "Expired"
+
+
+@pytest.mark.manual
+def test_time_pushes(cluster):
+    source, holder = cluster.holders("k", "timed")
+    cluster.fill("timed", {"k": 0})
+    for name, node in ("another holder", holder), ("a node without the key", cluster.stranger("k", "timed")):
+        stream, writer, times = Stream(node, "/timed/subscribe/k"), Connection(source), []
+        change(stream)
+        for value in range(2000):
+            start = time.perf_counter()
+            writer.send(request("PUT", "/timed/key/k", {"value": value}, alice))
+            stream.message()
+            times.append((time.perf_counter() - start) * 1000)
+            writer.read()
+            time.sleep(0.002)
+        stream.close()
+        print(f"to {name}: p50 {statistics.median(times):.3f} ms, p99 {statistics.quantiles(times, n=100)[98]:.3f} ms")
 
 
 def under_load(cluster, table, event):
@@ -369,6 +416,7 @@ def under_load(cluster, table, event):
     return mirrors, truth
 
 
+@pytest.mark.all
 def test_listeners_and_held_keys_follow_their_groups_to_a_new_node(cluster):
     cluster.nodes[1].redis("SET", "plain", 1)
     plain, tab = Stream(cluster.nodes[1], "/default/subscribe/plain", cluster.token), Socket(cluster.nodes[1], alice)
@@ -388,6 +436,7 @@ def test_listeners_and_held_keys_follow_their_groups_to_a_new_node(cluster):
     assert sorted(watcher.next() for _ in range(16)) == sorted(("Expired", key) for key in KEYS[:16])
 
 
+@pytest.mark.all
 def test_listeners_go_on_at_another_holder_when_theirs_dies_and_are_told_when_none_is_left(cluster):
     first, second = cluster.holders("k", "death")
     node = cluster.stranger("k", "death")
@@ -409,29 +458,3 @@ def test_listeners_go_on_at_another_holder_when_theirs_dies_and_are_told_when_no
     assert [change(stream), change(calm)] == [("Updated", "k", 2), ("Updated", other, 2)]
     second.kill()
     assert [change(stream)[0], change(stream)[0], stream.message()] == ["reset", "bye", None]
-
-
-@case(mode="time")
-def test_time_pushes(cluster):
-    source, holder = cluster.holders("k", "timed")
-    cluster.fill("timed", {"k": 0})
-    for name, node in ("another holder", holder), ("a node without the key", cluster.stranger("k", "timed")):
-        stream, writer, times = Stream(node, "/timed/subscribe/k"), Connection(source), []
-        change(stream)
-        for value in range(2000):
-            start = time.perf_counter()
-            writer.send(request("PUT", "/timed/key/k", {"value": value}, alice))
-            stream.message()
-            times.append((time.perf_counter() - start) * 1000)
-            writer.read()
-            time.sleep(0.002)
-        stream.close()
-        print(f"to {name}: p50 {statistics.median(times):.3f} ms, p99 {statistics.quantiles(times, n=100)[98]:.3f} ms")
-
-
-def with_new_connections(cluster):
-    cluster.connections = {}
-    return nullcontext(cluster)
-
-
-main(with_new_connections, shared=Cluster)

@@ -1,6 +1,6 @@
 """Groups move between nodes, and no record or file is lost or comes back.
 
---long adds the slow tests.
+The gate runs one test, and `-m soak` adds the slow ones to those of `-m all`.
 """
 
 import os
@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import threading
 import time
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
@@ -87,7 +87,7 @@ class Scene:
         with closing(self.holders(table, key)[0].connect()) as redis:
             redis("SELECT", table)
             for _ in range(count):
-                assert type(redis("XADD", key, "*", "text", "x" * 3000)) == str
+                assert isinstance(redis("XADD", key, "*", "text", "x" * 3000), str)
             if (table, key) not in self.logs:
                 redis("XGROUP", "CREATE", key, "readers", 0)
         self.logs[table, key] = self.logs.get((table, key), 0) + count
@@ -209,164 +209,146 @@ def held(map, node):
     return sum(node.address in group for group in map["groups"])
 
 
-@contextmanager
-def four_nodes(folder):
-    with Spread(binary(), folder, 4) as cluster:
-        scene = Scene(cluster).fill()
+@pytest.fixture(scope="class")
+def scene(tmp_path_factory):
+    with Spread(binary(), str(tmp_path_factory.mktemp("moves")), 4) as cluster:
+        filled = Scene(cluster).fill()
+        filled.check()
+        yield filled
+
+
+@pytest.mark.all
+@pytest.mark.soak
+@pytest.mark.in_order
+class TestOneCluster:
+    """It begins with four nodes, and each test leaves it to the next."""
+
+    def test_each_node_has_its_share_and_nothing_else(self, scene):
+        assert [held(scene.cluster.map, node) for node in scene.cluster.nodes] == [64] * 4
         scene.check()
-        yield scene
 
+    def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(self, scene):
+        node = scene.cluster.nodes[0]
+        keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
+        # Every node reads all strong writes.
+        assert scene.ask("PUT", "/shop", {"logs": "eventual"}).status == 200
+        before = node.received()
+        scene.write("shop", dict.fromkeys(keys, "x" * 3000))
+        for number in range(20):
+            if node not in scene.holders("shop", f"pages{number}"):
+                scene.append("shop", f"pages{number}", 60)
+        written = 3000 * (len(keys) + sum(count for (_, key), count in scene.logs.items() if key.startswith("pages")))
+        grown = node.received() - before
+        print(f"it received {grown} of {written} bytes")
+        assert 0 < grown < written / 10
+        assert scene.ask("PUT", "/shop", {"logs": "strong"}).status == 200
+        scene.write("shop", dict.fromkeys(keys))
 
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_each_node_has_its_share_and_nothing_else(scene):
-    assert [held(scene.cluster.map, node) for node in scene.cluster.nodes] == [64] * 4
-    scene.check()
+    def test_a_new_node_copies_only_its_share_and_the_others_free_it(self, scene):
+        scene.change(1)
+        before = scene.cluster.map
+        node = scene.cluster.add()
+        scene.cluster.settle()
+        assert [
+            set(new) - set(old) - {node.address} for old, new in zip(before["groups"], scene.cluster.map["groups"])
+        ] == [set()] * 128
+        share = sum(
+            len(str(value)) + 100
+            for name, value in scene.records.items()
+            if name[0] != "default" and node in scene.holders(*name)
+        ) + sum(
+            3100 * count for name, count in scene.logs.items() if name[0] != "default" and node in scene.holders(*name)
+        )
+        moved = node.metric("cluster_moved_bytes_total")
+        print(f"it copied {moved:.0f} bytes for a share of about {share}")
+        assert 0 < moved <= 1.05 * share
+        scene.check()
 
+    def test_after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(self, scene):
+        for node in scene.cluster.nodes:
+            node.kill()
+        for node in scene.cluster.nodes:
+            node.start()
+        for node in scene.cluster.nodes:
+            node.wait_ready()
+        scene.cluster.settle()
+        scene.check()
 
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(scene):
-    node = scene.cluster.nodes[0]
-    keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
-    # Every node reads all strong writes.
-    assert scene.ask("PUT", "/shop", {"logs": "eventual"}).status == 200
-    before = node.received()
-    scene.write("shop", dict.fromkeys(keys, "x" * 3000))
-    for number in range(20):
-        if node not in scene.holders("shop", f"pages{number}"):
-            scene.append("shop", f"pages{number}", 60)
-    written = 3000 * (len(keys) + sum(count for (_, key), count in scene.logs.items() if key.startswith("pages")))
-    grown = node.received() - before
-    print(f"it received {grown} of {written} bytes")
-    assert 0 < grown < written / 10
-    assert scene.ask("PUT", "/shop", {"logs": "strong"}).status == 200
-    scene.write("shop", dict.fromkeys(keys))
+    def test_reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(self, scene):
+        first, node = scene.cluster.nodes[1], scene.cluster.nodes[0]
+        assert "Unknown node" in refusal(first, "CLUSTER", "RESHARD", "nobody", 0)
+        assert "The weight" in refusal(first, "CLUSTER", "RESHARD", "node1", "nan")
+        assert first.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
+        scene.wait_map(lambda map: held(map, node) == 0, "the node is not emptied")
+        scene.change(2)
+        scene.check()
+        # Only a snapshot counts the pages of logs. Those of `default` stay.
+        eventually(
+            lambda: node.ask("POST", "/admin/snapshot", token=scene.cluster.token).json.get("records", 999) <= 130,
+            "pages of logs stay behind",
+            node,
+        )
+        assert first.redis("CLUSTER", "RESHARD", "node1", 1) == "OK"
+        scene.cluster.settle()
+        scene.check()
 
-
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_a_new_node_copies_only_its_share_and_the_others_free_it(scene):
-    scene.change(1)
-    before = scene.cluster.map
-    node = scene.cluster.add()
-    scene.cluster.settle()
-    assert [
-        set(new) - set(old) - {node.address} for old, new in zip(before["groups"], scene.cluster.map["groups"])
-    ] == [set()] * 128
-    share = sum(
-        len(str(value)) + 100
-        for name, value in scene.records.items()
-        if name[0] != "default" and node in scene.holders(*name)
-    ) + sum(3100 * count for name, count in scene.logs.items() if name[0] != "default" and node in scene.holders(*name))
-    moved = node.metric("cluster_moved_bytes_total")
-    print(f"it copied {moved:.0f} bytes for a share of about {share}")
-    assert 0 < moved <= 1.05 * share
-    scene.check()
-
-
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(scene):
-    for node in scene.cluster.nodes:
+    def test_the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(self, scene):
+        node = scene.cluster.nodes[2]
+        assert node.redis("CONFIG", "SET", "heal-after", "2s") == "OK"
         node.kill()
-    for node in scene.cluster.nodes:
+        scene.cluster.settle()
+        scene.change(3)
+        scene.check(is_swept=False)
+        assert scene.cluster.living[0].redis("CONFIG", "SET", "heal-after", "600") == "OK"
         node.start()
-    for node in scene.cluster.nodes:
         node.wait_ready()
-    scene.cluster.settle()
-    scene.check()
-
-
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
-    first, node = scene.cluster.nodes[1], scene.cluster.nodes[0]
-    assert "Unknown node" in refusal(first, "CLUSTER", "RESHARD", "nobody", 0)
-    assert "The weight" in refusal(first, "CLUSTER", "RESHARD", "node1", "nan")
-    assert first.redis("CLUSTER", "RESHARD", "node1", 0) == "OK"
-    scene.wait_map(lambda map: held(map, node) == 0, "the node is not emptied")
-    scene.change(2)
-    scene.check()
-    # Only a snapshot counts the pages of logs. Those of `default` stay.
-    eventually(
-        lambda: node.ask("POST", "/admin/snapshot", token=scene.cluster.token).json.get("records", 999) <= 130,
-        "pages of logs stay behind",
-        node,
-    )
-    assert first.redis("CLUSTER", "RESHARD", "node1", 1) == "OK"
-    scene.cluster.settle()
-    scene.check()
-
-
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(scene):
-    node = scene.cluster.nodes[2]
-    assert node.redis("CONFIG", "SET", "heal-after", "2s") == "OK"
-    node.kill()
-    scene.cluster.settle()
-    scene.change(3)
-    scene.check(is_swept=False)
-    assert scene.cluster.living[0].redis("CONFIG", "SET", "heal-after", "600") == "OK"
-    node.start()
-    node.wait_ready()
-    scene.cluster.settle()
-    scene.check()
-
-
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not_forgotten(scene):
-    cluster = scene.cluster
-    one, other = cluster.holders("k0", "shop")
-    names = [os.path.basename(node.directory) for node in (one, other)]
-    one.kill()
-    other.kill()
-    wait_dead(cluster)
-    first = cluster.living[0]
-    assert first.redis("CLUSTER", "FORGET", names[0]) == "OK"
-    eventually(lambda: len(first.ask("GET", "/membership").json) == 4, "the node is not forgotten")
-    assert "last copy" in refusal(first, "CLUSTER", "FORGET", names[1])
-    assert first.redis("CLUSTER", "RESHARD") == "OK"
-    lost = sum(set(group) == {one.address, other.address} for group in cluster.map["groups"])
-    eventually(lambda: held(first.map(), other) == lost, "the other groups are not healed", first)
-    assert first.map()["groups"][group_of("k0", "shop")] == [other.address]
-    assert scene.ask("GET", "/shop/key/k0").status == 503
-    # Its disk is not mounted.
-    os.rename(other.directory, other.directory + ".away")
-    with Node(binary(), other.directory, first.address, env=cluster.env, shards=1, port=other.port) as empty:
-        eventually(lambda: empty.process.poll() is not None, "an empty node takes the last holder's place", empty)
-        assert "last copy" in empty.log()
-    shutil.rmtree(other.directory, ignore_errors=True)
-    os.rename(other.directory + ".away", other.directory)
-    other.start()
-    other.wait_ready()
-    cluster.settle()
-    scene.check()
-
-
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_config_set_changes_the_number_of_copies(scene):
-    assert "must be auto, all" in refusal(scene.cluster.living[0], "CONFIG", "SET", "replicas", 1)
-    for value, count in [("all", 4), ("auto", 3)]:
-        scene.set_replicas(value, count)
+        scene.cluster.settle()
         scene.check()
 
+    def test_a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not_forgotten(self, scene):
+        cluster = scene.cluster
+        one, other = cluster.holders("k0", "shop")
+        names = [os.path.basename(node.directory) for node in (one, other)]
+        one.kill()
+        other.kill()
+        wait_dead(cluster)
+        first = cluster.living[0]
+        assert first.redis("CLUSTER", "FORGET", names[0]) == "OK"
+        eventually(lambda: len(first.ask("GET", "/membership").json) == 4, "the node is not forgotten")
+        assert "last copy" in refusal(first, "CLUSTER", "FORGET", names[1])
+        assert first.redis("CLUSTER", "RESHARD") == "OK"
+        lost = sum(set(group) == {one.address, other.address} for group in cluster.map["groups"])
+        eventually(lambda: held(first.map(), other) == lost, "the other groups are not healed", first)
+        assert first.map()["groups"][group_of("k0", "shop")] == [other.address]
+        assert scene.ask("GET", "/shop/key/k0").status == 503
+        # Its disk is not mounted.
+        os.rename(other.directory, other.directory + ".away")
+        with Node(binary(), other.directory, first.address, env=cluster.env, shards=1, port=other.port) as empty:
+            eventually(lambda: empty.process.poll() is not None, "an empty node takes the last holder's place", empty)
+            assert "last copy" in empty.log()
+        shutil.rmtree(other.directory, ignore_errors=True)
+        os.rename(other.directory + ".away", other.directory)
+        other.start()
+        other.wait_ready()
+        cluster.settle()
+        scene.check()
 
-@pytest.mark.in_order
-@case(shared=four_nodes)
-def test_a_table_begins_to_be_spread_at_any_time_and_stops_only_while_it_is_empty(scene):
-    assert scene.ask("GET", "/default").json["spread"] is False
-    assert scene.ask("PUT", "/default", {"spread": True}).json["spread"] is True
-    scene.unspread = set()
-    scene.check()
-    assert scene.ask("PUT", "/shop", {"spread": False}).status == 409
-    assert scene.ask("PUT", "/small", {"spread": False}).json["spread"] is False
-    scene.unspread = {"small"}
-    scene.write("small", {f"k{key}": 1 for key in range(50)})
-    scene.check()
+    def test_config_set_changes_the_number_of_copies(self, scene):
+        assert "must be auto, all" in refusal(scene.cluster.living[0], "CONFIG", "SET", "replicas", 1)
+        for value, count in [("all", 4), ("auto", 3)]:
+            scene.set_replicas(value, count)
+            scene.check()
+
+    def test_a_table_begins_to_be_spread_at_any_time_and_stops_only_while_it_is_empty(self, scene):
+        assert scene.ask("GET", "/default").json["spread"] is False
+        assert scene.ask("PUT", "/default", {"spread": True}).json["spread"] is True
+        scene.unspread = set()
+        scene.check()
+        assert scene.ask("PUT", "/shop", {"spread": False}).status == 409
+        assert scene.ask("PUT", "/small", {"spread": False}).json["spread"] is False
+        scene.unspread = {"small"}
+        scene.write("small", {f"k{key}": 1 for key in range(50)})
+        scene.check()
 
 
 def await_status(node, *texts):
@@ -396,9 +378,11 @@ def remove(cluster, node):
     )
 
 
-def test_going_back_to_one_node_keeps_every_file(folder):
+# The nodes and their engines need both processors.
+@pytest.mark.alone
+def test_going_back_to_one_node_keeps_every_file(home):
     # On a busy machine a slow node must not count as dead.
-    with Spread(binary(), folder, 3, "--ttl", "10s", replicas=2, shards=1) as cluster:
+    with Spread(binary(), home, 3, "--ttl", "10s", replicas=2, shards=1) as cluster:
         one, *others = cluster.nodes
         scene = Scene(cluster).fill_lightly().upload(150, 300_000, others[0])
         assert one.redis("CONFIG", "SET", "replicas", "all") == "OK"
@@ -415,8 +399,10 @@ def test_going_back_to_one_node_keeps_every_file(folder):
         await_status(one, "All is well.")
 
 
-def test_forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(folder):
-    with Spread(binary(), folder, 3, replicas=3, shards=1) as cluster:
+@pytest.mark.all
+@pytest.mark.soak
+def test_forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(home):
+    with Spread(binary(), home, 3, replicas=3, shards=1) as cluster:
         one, *others = cluster.nodes
         scene = Scene(cluster).upload(20, 1000)
         eventually(lambda: scene.copies_on(cluster.nodes) == 3, "the files do not arrive")
@@ -443,9 +429,9 @@ def test_forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(f
         assert scene.copies_on(cluster.living) >= 2
 
 
-@case(added_by="long")
-def test_an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_on(folder):
-    with Receiver() as receiver, Spread(binary(), folder, 3, *HOOKS, replicas=2, shards=1) as cluster:
+@pytest.mark.soak
+def test_an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_on(home):
+    with Receiver() as receiver, Spread(binary(), home, 3, *HOOKS, replicas=2, shards=1) as cluster:
         node, *others = cluster.nodes
         scene, ends = Scene(cluster), threading.Event()
         receiver.answers["/shop"] = 503
@@ -476,18 +462,18 @@ def test_an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads
         )
 
 
-@case(added_by="long")
-def test_a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(folder):
+@pytest.mark.soak
+def test_a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(home):
     try:
-        disk = Mount(folder, "tmpfs", 64)
+        disk = Mount(home, "tmpfs", 64)
     except subprocess.CalledProcessError:
-        pytest.skip("no right to mount a disk")
+        pytest.skip("it needs the right to mount a disk")
     try:
-        with Spread(binary(), folder, 2, replicas=2, shards=1) as cluster:
+        with Spread(binary(), home, 2, replicas=2, shards=1) as cluster:
             scene = Scene(cluster).fill_lightly().upload(60, 1 << 20)
             cluster.folder = disk.path
             node, small = cluster.nodes[0], cluster.add()
-            cluster.folder = folder
+            cluster.folder = home
             eventually(
                 lambda: "no room for more groups" in small.log()[small.run_start :], "it takes all groups", small
             )
@@ -502,14 +488,14 @@ def test_a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(fol
         disk.unmount()
 
 
-@case(added_by="long")
-def test_a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_deleted(folder):
+@pytest.mark.soak
+def test_a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_deleted(home):
     try:
-        disk = Mount(folder, "tmpfs", 64)
+        disk = Mount(home, "tmpfs", 64)
     except subprocess.CalledProcessError:
-        pytest.skip("no right to mount a disk")
+        pytest.skip("it needs the right to mount a disk")
     try:
-        with Spread(binary(), folder, 1, shards=1) as cluster:
+        with Spread(binary(), home, 1, shards=1) as cluster:
             cluster.folder = disk.path
             node, _ = cluster.nodes[0], cluster.add()
             await_status(node, "All is well.", "copies   complete")
@@ -521,9 +507,9 @@ def test_a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_d
         disk.unmount()
 
 
-@case(added_by="long")
-def test_with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_helps(folder):
-    with Spread(binary(), folder, 1, "--zone", "a", replicas=3, shards=2) as cluster:
+@pytest.mark.soak
+def test_with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_helps(home):
+    with Spread(binary(), home, 1, "--zone", "a", replicas=3, shards=2) as cluster:
         cluster.options = ()
         for zone in "bcab":
             cluster.add("--zone", zone)
@@ -551,28 +537,26 @@ def test_with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_w
         assert scene.copies_on(cluster.living) == 3
 
 
-@case(added_by="long")
-def test_a_write_whose_replicas_have_no_majority_is_refused_with_that_reason(folder):
-    with Spread(binary(), folder, 3, replicas=2, shards=1) as cluster:
+@pytest.mark.soak
+def test_a_write_whose_replicas_have_no_majority_is_refused_with_that_reason(home):
+    with Spread(binary(), home, 3, replicas=2, shards=1) as cluster:
         one, dead = cluster.holders("n", "shop")
         refusing = held(cluster.map, dead)
         dead.kill()
         wait_dead(cluster)
         with closing(one.connect()) as redis:
             redis("SELECT", "shop")
-            try:
-                raise AssertionError(f"INCR gives {redis('INCR', 'n')}")
-            except Refusal as error:
-                assert "replicas of this key" in str(error)
+            with pytest.raises(Refusal, match="replicas of this key"):
+                redis("INCR", "n")
             await_status(one, f"read-modify-writes refused in {refusing} groups", "CLUSTER RESHARD")
             assert one.redis("CLUSTER", "RESHARD") == "OK"
             await_status(one, "copies   complete", "none moving")
             assert redis("INCR", "n") == 1
 
 
-@case(added_by="long")
-def test_with_auto_every_record_outlives_half_of_six_nodes_and_force_lets_the_rest_go_on(folder):
-    with Spread(binary(), folder, 6, replicas=None, shards=1) as cluster:
+@pytest.mark.soak
+def test_with_auto_every_record_outlives_half_of_six_nodes_and_force_lets_the_rest_go_on(home):
+    with Spread(binary(), home, 6, replicas=None, shards=1) as cluster:
         assert cluster.map["replicas"] == 4
         scene = Scene(cluster).fill()
         scene.check()
@@ -588,8 +572,8 @@ def test_with_auto_every_record_outlives_half_of_six_nodes_and_force_lets_the_re
         scene.check()
 
 
-def force_without_holders(folder, survivor_count):
-    with Spread(binary(), folder, 3 + survivor_count, replicas=2, shards=survivor_count) as cluster:
+def force_without_holders(home, survivor_count):
+    with Spread(binary(), home, 3 + survivor_count, replicas=2, shards=survivor_count) as cluster:
         scene, (emptied, *holders, dead) = Scene(cluster), cluster.nodes
         # While a member is dead, a node keeps the newer records of the groups that it gives away.
         dead.kill()
@@ -624,18 +608,20 @@ def force_without_holders(folder, survivor_count):
         assert listed() == []
 
 
-def test_deleted_keys_stay_deleted_on_the_last_survivor_of_force(folder):
-    force_without_holders(folder, 1)
+@pytest.mark.all
+@pytest.mark.soak
+def test_deleted_keys_stay_deleted_on_the_last_survivor_of_force(home):
+    force_without_holders(home, 1)
 
 
-@case(added_by="long")
-def test_deleted_keys_stay_deleted_on_two_survivors_of_force(folder):
-    force_without_holders(folder, 2)
+@pytest.mark.soak
+def test_deleted_keys_stay_deleted_on_two_survivors_of_force(home):
+    force_without_holders(home, 2)
 
 
-@case(added_by="long")
-def test_two_of_six_nodes_die_and_their_copies_are_made_again(folder):
-    with Spread(binary(), folder, 6, "--heal-after", "5", replicas=3, shards=1) as cluster:
+@pytest.mark.soak
+def test_two_of_six_nodes_die_and_their_copies_are_made_again(home):
+    with Spread(binary(), home, 6, "--heal-after", "5", replicas=3, shards=1) as cluster:
         scene = Scene(cluster).fill()
         scene.check()
         for node in cluster.nodes[:2]:
@@ -646,9 +632,9 @@ def test_two_of_six_nodes_die_and_their_copies_are_made_again(folder):
         scene.check(is_swept=False)
 
 
-@case(added_by="long")
-def test_the_copies_of_a_record_lie_in_different_zones(folder):
-    with Spread(binary(), folder, 1, "--zone", "a", replicas=2, shards=1) as cluster:
+@pytest.mark.soak
+def test_the_copies_of_a_record_lie_in_different_zones(home):
+    with Spread(binary(), home, 1, "--zone", "a", replicas=2, shards=1) as cluster:
         cluster.options = ()
         for zone in "abb":
             cluster.add("--zone", zone)
@@ -659,9 +645,9 @@ def test_the_copies_of_a_record_lie_in_different_zones(folder):
         )
 
 
-@case(added_by="long")
-def test_a_node_without_room_refuses_groups_and_they_stay_where_they_are(folder):
-    with Spread(binary(), folder, 3, replicas=2, shards=1) as cluster:
+@pytest.mark.soak
+def test_a_node_without_room_refuses_groups_and_they_stay_where_they_are(home):
+    with Spread(binary(), home, 3, replicas=2, shards=1) as cluster:
         scene = Scene(cluster)
         scene.write("shop", {f"k{key}": "x" * 20000 for key in range(2000)})
         node = cluster.add("--max-memory", "8MiB")
@@ -671,6 +657,3 @@ def test_a_node_without_room_refuses_groups_and_they_stay_where_they_are(folder)
             "the move does not end",
         )
         scene.check()
-
-
-main(stops=True)

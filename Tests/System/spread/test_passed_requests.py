@@ -1,7 +1,7 @@
 """Requests about one key, through nodes that do not hold it.
 
 All tests share four nodes with two copies, and the last ones stop some of them.
---time measures a passed GET instead, and fails if its median is above 1 ms.
+`-m manual -s` measures a passed GET, and fails if its median is above 1 ms.
 """
 
 import itertools
@@ -24,6 +24,14 @@ from harness.spread import PATIENCE_S, Spread
 QUOTA_KEYS = 20
 #: A busy machine's nodes must not pass for dead.
 TTL_S = 10
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    home = str(tmp_path_factory.mktemp("passed"))
+    options = "--quota-keys", str(QUOTA_KEYS), "--ttl", f"{TTL_S}s"
+    with Spread(binary(), home, 4, *options, env={"JWT_SECRET": SIGNING_KEY}) as started:
+        yield started
 
 
 def link(node):
@@ -108,7 +116,7 @@ def test_a_pipeline_of_long_reads_costs_the_holder_little(cluster):
     assert node.ask("PUT", "/long/key/k", {"value": "x" * (1 << 20)}, cluster.token).status == 201
     before = holder.peak_mib()
     assert {answer.status for answer in pipeline(node, [request("GET", "/long/key/k")] * 100)} == {200}
-    assert max(holder.peak_mib() - before, 30) == 30
+    assert holder.peak_mib() - before <= 30
 
 
 def test_patches_through_all_nodes_lose_nothing(cluster):
@@ -248,6 +256,22 @@ def test_a_log_is_forked_to_other_nodes_and_keeps_its_name_until_the_fork_is_del
         until(lambda: client.ask("GET", "/tree/log/k").status == 404, "the source stays")
 
 
+@pytest.mark.manual
+def test_a_passed_get_takes_at_most_a_millisecond(cluster):
+    medians = {}
+    for name, node in [("passed", stranger(cluster, "time")), ("held", cluster.holders("k", "time")[0])]:
+        with link(node) as client:
+            client.expect(201, "PUT", "/time/key/k", {"value": "x" * 100}, cluster.token)
+            times = []
+            for _ in range(3000):
+                start = time.perf_counter()
+                client.expect(200, "GET", "/time/key/k")
+                times.append(1000 * (time.perf_counter() - start))
+        medians[name] = statistics.median(times)
+        print(f"a {name} GET: p50 {medians[name]:.3f} ms, p99 {sorted(times)[2970]:.3f} ms")
+    assert medians["passed"] <= 1
+
+
 def test_no_request_fails_while_a_holder_stops(cluster):
     holder, node, stop, counts = cluster.holders("k", "calm")[0], stranger(cluster, "calm"), threading.Event(), [0]
 
@@ -273,6 +297,7 @@ def test_no_request_fails_while_a_holder_stops(cluster):
         writer.result()
 
 
+@pytest.mark.in_order
 def test_when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluster):
     holder, node = cluster.holders("k", "quiet")[0], stranger(cluster, "quiet")
     with link(node) as reader, link(node) as writer:
@@ -311,26 +336,3 @@ def test_a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
             error = client.expect(503, method, "/quiet/" + path, body, cluster.token).json["error"]
             if "nothing was changed" not in error:
                 raise AssertionError(f"{method} {path}: {error}")
-
-
-@case(mode="time")
-def test_a_passed_get_takes_at_most_a_millisecond(cluster):
-    medians = {}
-    for name, node in [("passed", stranger(cluster, "time")), ("held", cluster.holders("k", "time")[0])]:
-        with link(node) as client:
-            client.expect(201, "PUT", "/time/key/k", {"value": "x" * 100}, cluster.token)
-            times = []
-            for _ in range(3000):
-                start = time.perf_counter()
-                client.expect(200, "GET", "/time/key/k")
-                times.append(1000 * (time.perf_counter() - start))
-        medians[name] = statistics.median(times)
-        print(f"a {name} GET: p50 {medians[name]:.3f} ms, p99 {sorted(times)[2970]:.3f} ms")
-    assert medians["passed"] <= 1
-
-
-main(
-    shared=lambda home: Spread(
-        binary(), home, 4, "--quota-keys", str(QUOTA_KEYS), "--ttl", f"{TTL_S}s", env={"JWT_SECRET": SIGNING_KEY}
-    )
-)

@@ -1,12 +1,12 @@
 """Redis' protocol on spread tables, on one cluster of four nodes with three copies.
 
---clients adds redis-py, valkey-glide, Celery and redis-cli, and installs them into .build/cluster-clients.
+Two tests use real clients: redis-py, valkey-glide, Celery and redis-cli.
 """
 
 import asyncio
 import itertools
+import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -14,23 +14,32 @@ import threading
 import time
 import traceback
 from contextlib import contextmanager, suppress
+from pathlib import Path
+from urllib.parse import quote
 
-from harness import TOP, until
-from harness.machine import need
+import pytest
+from redis.cluster import RedisCluster
+
+from harness import until
 from harness.node import binary
 from harness.resp import Redis, Refusal
 from harness.spread import ADMIN, PATIENCE_S, Spread, group_of
 
+pytestmark = pytest.mark.all
+
 NUMBERS = itertools.count()
-PACKAGES = ["redis==8.2.1", "valkey-glide==2.6.2", "celery==5.7.0", "packaging"]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Spread(binary(), str(tmp_path_factory.mktemp("redis")), 4, replicas=3) as started:
+        yield started
 
 
 def refused(start, call, *words):
-    try:
-        reply = call(*words)
-    except Refusal as error:
-        return same(str(error)[: len(start)], start)
-    raise AssertionError(f"{words} got {reply!r}, not {start}")
+    with pytest.raises(Refusal) as refusal:
+        call(*words)
+    assert str(refusal.value).startswith(start), words
 
 
 def connect(node, table="shop", login=(ADMIN,), version=2):
@@ -168,7 +177,7 @@ def test_a_client_that_reads_long_replies_late_gets_them_all_and_costs_its_node_
     before = node.peak_mib()
     redis.post(*[("GETEX", key)] * 100)
     time.sleep(3)
-    assert max(node.peak_mib() - before, 30) == 30
+    assert node.peak_mib() - before <= 30
     assert [redis.reply() == value for _ in range(100)] == [True] * 100
 
 
@@ -318,23 +327,12 @@ def test_the_table_default_takes_any_keys_as_before(cluster):
     assert [one[:2] for one in redis("CLUSTER", "SLOTS")] == [[0, 16383]]
 
 
-@case(added_by="clients")
 def test_celery_runs_a_task_that_another_node_took(cluster):
-    from urllib.parse import quote
-
-    from celery import Celery
-    from celery.contrib.testing.worker import start_worker
-
-    urls = [f"redis://:{quote(ADMIN)}@{node.address}/0" for node in cluster.nodes]
-    worker, caller = (Celery("jobs", broker=url, backend=url) for url in urls[:2])
-
-    @worker.task(name="add")
-    def add(one, other):
-        return one + other
-
-    with start_worker(worker, perform_ping_check=False, loglevel="error"):
-        results = [caller.send_task("add", (number, 1)) for number in range(10)]
-        assert [result.get(timeout=PATIENCE_S) for result in results] == list(range(1, 11))
+    pytest.importorskip("celery")
+    urls = [f"redis://:{quote(ADMIN)}@{node.address}/0" for node in cluster.nodes[:2]]
+    program = Path(__file__).with_name("celery_sums.py")
+    sums = subprocess.check_output([sys.executable, program, *urls, str(PATIENCE_S)], text=True)
+    assert json.loads(sums) == list(range(1, 11))
 
 
 def test_no_command_fails_or_runs_twice_while_groups_move(cluster):
@@ -462,15 +460,14 @@ def test_a_cluster_client_is_sent_to_the_primary(cluster):
     assert subprocess.run([*cli, "INCR", key], capture_output=True, text=True).stdout == "1\n"
 
 
-@case(added_by="clients")
-def test_cluster_clients_work_through_a_move(cluster):
-    need(shutil.which("redis-cli"), "redis-cli")
-    import glide
-    from redis.cluster import RedisCluster
-
+@pytest.mark.needs("redis-cli")
+def test_cluster_clients_work_through_a_move(cluster, request):
+    glide = pytest.importorskip("glide")
     spread_default(cluster, "redirect")
     node, loop = cluster.nodes[0], asyncio.new_event_loop()
+    request.addfinalizer(loop.close)
     python = RedisCluster(node.host, node.port, password=ADMIN, socket_timeout=PATIENCE_S)
+    request.addfinalizer(python.close)
     valkey = loop.run_until_complete(
         glide.GlideClusterClient.create(
             glide.GlideClusterClientConfiguration(
@@ -481,6 +478,7 @@ def test_cluster_clients_work_through_a_move(cluster):
             )
         )
     )
+    request.addfinalizer(lambda: loop.run_until_complete(valkey.close()))
 
     def by_redis_py(number):
         assert [python.incr(f"py{place}") for place in range(8)] == [number] * 8
@@ -509,7 +507,6 @@ def test_cluster_clients_work_through_a_move(cluster):
             pass
     python.nodes_manager.initialize()
     assert sorted(python.scan_iter("py*")) == [b"py%d" % place for place in range(8)]
-    loop.run_until_complete(valkey.close())
 
 
 def test_a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
@@ -571,9 +568,11 @@ def test_a_node_that_stops_hands_its_blocked_clients_back(cluster):
     redis, other, key = connect(node), connect(node), led_by(cluster, stopping, node)
     redis.post(("BLPOP", key, 0))
     await_blocked(cluster, 1)
-    with looping(
-        lambda number: same(other.pipeline(("SET", key + "n", number), ("GET", key + "n")), ["OK", str(number)])
-    ):
+
+    def write_and_read(number):
+        assert other.pipeline(("SET", key + "n", number), ("GET", key + "n")) == ["OK", str(number)]
+
+    with looping(write_and_read):
         stopping.process.terminate()
         stopping.process.wait()
     other("RPUSH", key, "job")
@@ -588,18 +587,3 @@ def test_a_key_without_a_living_holder_is_an_error_and_not_missing(cluster):
     for words in (("GET", key), ("SET", key, 1), ("MGET", key, "other"), ("DBSIZE",), ("SCAN", 0)):
         refused("CLUSTERDOWN", redis, *words)
     assert redis("GET", key_where(lambda key: node in cluster.holders(key, "shop"))) is None
-
-
-def run_with_clients():
-    """Starts this program again, with a Python that has the libraries."""
-    home = f"{TOP}/.build/cluster-clients"
-    if os.path.realpath(sys.prefix) != os.path.realpath(home):
-        if not os.path.exists(home + "/bin/python"):
-            subprocess.run([sys.executable, "-m", "venv", home], check=True)
-        subprocess.run([home + "/bin/python", "-m", "pip", "install", "-q", *PACKAGES], check=True)
-        os.execv(home + "/bin/python", [home + "/bin/python", *sys.argv])
-
-
-if "--clients" in sys.argv and "--list" not in sys.argv:
-    run_with_clients()
-main(shared=lambda home: Spread(binary(), home, 4, replicas=3))
