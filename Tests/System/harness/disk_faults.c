@@ -1,5 +1,5 @@
 /*
- * Makes the disk below a process fail on demand: preloaded by Tests/System/storage/disk-faults.py.
+ * Makes the disk below a process fail on demand: preloaded by Tests/System/storage/test_disk_faults.py.
  *
  * The file named by DISK_FAULTS is mapped; each call below has two words in it, a countdown and an
  * errno. With every call on a file of a journal a countdown above 0 goes down, and at 1 the calls

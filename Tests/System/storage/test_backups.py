@@ -1,7 +1,7 @@
 """Backs up real nodes, and restores them elsewhere.
 
-`--memory 1024` runs no test: it fills a node with that many MiB of random values, and measures the further memory
-that a backup takes.
+`-m manual -s --size=1024` fills a node with that many MiB of random values, and measures the further memory that a
+backup takes.
 """
 
 import os
@@ -80,6 +80,12 @@ class Place(ExitStack):
 
     def back_up(self, node, to="backup", **more):
         return self.do("backup", f"http://127.0.0.1:{node.port}", to, "--dir", node.directory, **more)
+
+
+@pytest.fixture
+def place(home):
+    with Place(home) as made:
+        yield made
 
 
 class Writer(threading.Thread):
@@ -500,10 +506,10 @@ def test_a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(pla
     refused(back_up_with(saved[:-5] + b"\3\0\0\0why" + saved[-1:]), "may be out of date", 0)
 
 
-@case(mode="memory")
-def test_a_backup_takes_little_memory(place):
+@pytest.mark.manual
+def test_a_backup_takes_little_memory(place, pytestconfig):
     """Compares the peak of resident memory during a backup with the memory before it."""
-    mib = options.memory
+    mib = pytestconfig.getoption("size") or 1024
     node = place.node("old", "--max-memory", f"{2 * mib}MiB", "--snapshot-after", f"{2 * mib}MiB", "--fsync", "no")
     fill(node, mib)
 
@@ -536,7 +542,3 @@ def test_a_backup_takes_little_memory(place):
     )
     if max(further, client) >= FURTHER_MEMORY_MAX:
         raise AssertionError(f"a backup may take {FURTHER_MEMORY_MAX / 1e6:.0f} MB")
-
-
-option("--memory", type=int, metavar="MIB")
-main(Place)

@@ -12,7 +12,9 @@ import tempfile
 import threading
 import time
 from contextlib import ExitStack, suppress
-from functools import cache
+from functools import cache, partial
+
+import pytest
 
 from cluster.strong import STRONG, Strong, make_strong
 from harness import until
@@ -23,6 +25,8 @@ from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.resp import encoded
 from harness.small_disk import Mount, shell
+
+pytestmark = pytest.mark.root
 
 FULL = "The disk is full: writes are refused until there is space"
 FAILED = "The disk failed: writes are refused until the node is restarted"
@@ -129,7 +133,6 @@ class Scene(ExitStack):
     def __init__(self, work):
         super().__init__()
         self.work = work
-        need(can_mount(), "root, and a machine that lets it mount")
 
     def mount(self, kind, megabytes):
         mount = Mount(self.work, kind, megabytes)
@@ -150,13 +153,20 @@ class Scene(ExitStack):
         return node
 
 
+@pytest.fixture
+def scene(home):
+    need(can_mount(), "a machine that lets root mount")
+    with Scene(home) as made:
+        yield made
+
+
 # Full.
 
 
-def fills_up(s, kind, level):
-    mount = s.mount(kind, 24)
+def fills_up(scene, kind, level):
+    mount = scene.mount(kind, 24)
     directory = mount.path + "/data"
-    node = s.node(directory, "--fsync", level)
+    node = scene.node(directory, "--fsync", level)
     alice = Client(node)
     for _ in range(20):
         if alice.put().status != 201:
@@ -176,7 +186,7 @@ def fills_up(s, kind, level):
     for _ in range(300):
         alice.put()
     node.kill()
-    node = s.restarted(directory, alice)
+    node = scene.restarted(directory, alice)
     # Once more, and killed while it is full.
     mount.fill()
     alice.put_until_refused()
@@ -184,8 +194,8 @@ def fills_up(s, kind, level):
     mount.fill()
 
     def start_without_space():
-        node = s.enter_context(
-            Node(binary(), directory, "--fsync", level, shards=2, log=s.work + "/node.log")
+        node = scene.enter_context(
+            Node(binary(), directory, "--fsync", level, shards=2, log=scene.work + "/node.log")
         ).wait_listening()
         expect_ready(node, 503, "full")
         alice.verify(node)
@@ -199,25 +209,33 @@ def fills_up(s, kind, level):
     mount.free()
     alice.until_accepted()
     node.kill()
-    s.restarted(directory, alice).drain()
+    scene.restarted(directory, alice).drain()
 
 
-def test_a_full_tmpfs_refuses_writes_until_there_is_space(s):
-    fills_up(s, "tmpfs", "everysec")
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_full_tmpfs_refuses_writes_until_there_is_space(scene):
+    fills_up(scene, "tmpfs", "everysec")
 
 
-def test_a_full_ext4_refuses_writes_until_there_is_space(s):
-    fills_up(s, "ext4", "everysec")
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_full_ext4_refuses_writes_until_there_is_space(scene):
+    fills_up(scene, "ext4", "everysec")
 
 
-def test_a_full_ext4_refuses_writes_until_there_is_space_with_fsync_always(s):
-    fills_up(s, "ext4", "always")
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_full_ext4_refuses_writes_until_there_is_space_with_fsync_always(scene):
+    fills_up(scene, "ext4", "always")
 
 
-def test_a_full_disk_leaves_no_key_under_two_names(s):
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_full_disk_leaves_no_key_under_two_names(scene):
     """RENAME to another shard: that one's log may have room when the key's own has none."""
-    mount = s.mount("ext4", 48)
-    node = s.node(os.path.join(mount.path, "data"), shards=2)
+    mount = scene.mount("ext4", 48)
+    node = scene.node(os.path.join(mount.path, "data"), shards=2)
     clients = [Connection(node) for _ in range(4)]
     tags = "abcdefgh"
     for number in range(len(tags) * len(clients)):
@@ -240,10 +258,12 @@ def test_a_full_disk_leaves_no_key_under_two_names(s):
         raise AssertionError("the disk was not full")
 
 
-def test_a_disk_that_fills_during_a_copy_keeps_no_part_of_it(s):
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_disk_that_fills_during_a_copy_keeps_no_part_of_it(scene):
     """Another client's EXEC takes the last bytes of the log between two steps of the copy."""
-    mount = s.mount("tmpfs", 64)
-    node = s.node(os.path.join(mount.path, "data"), "--snapshot-after", "1GiB")
+    mount = scene.mount("tmpfs", 64)
+    node = scene.node(os.path.join(mount.path, "data"), "--snapshot-after", "1GiB")
     copier, other = Connection(node), Connection(node)
     for _ in range(24):
         ask(copier, "RPUSH", "list", *["e" * 1000] * 500)
@@ -259,21 +279,25 @@ def test_a_disk_that_fills_during_a_copy_keeps_no_part_of_it(s):
         raise AssertionError(f"COPY is answered {answer}, and LLEN of its target {length}")
 
 
-def test_a_first_start_on_a_full_disk_says_so(s):
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_first_start_on_a_full_disk_says_so(scene):
     """A full ext4 still has room for the node's id and keys."""
-    mount = s.mount("tmpfs", 8)
+    mount = scene.mount("tmpfs", 8)
     mount.fill()
-    node = s.enter_context(Node(binary(), mount.path + "/data", log=s.work + "/node.log"))
+    node = scene.enter_context(Node(binary(), mount.path + "/data", log=scene.work + "/node.log"))
     code = node.process.wait(30)
     line = node.log().strip().split("\n")[-1]
     if code != 1 or "No space left" not in line:
         raise AssertionError(f"ended with {code}: {line}")
 
 
-def test_a_used_up_quota_is_like_a_full_disk(s):
-    faults = Faults(s.work)
-    directory = s.work + "/data"
-    node = s.node(directory, env=faults.environment)
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_used_up_quota_is_like_a_full_disk(scene):
+    faults = Faults(scene.work)
+    directory = scene.work + "/data"
+    node = scene.node(directory, env=faults.environment)
     alice = Client(node)
     faults.arm("allocate", errno.EDQUOT)
     answer = alice.put_until_refused()
@@ -283,13 +307,15 @@ def test_a_used_up_quota_is_like_a_full_disk(s):
     faults.disarm("allocate")
     alice.until_accepted()
     node.kill()
-    s.restarted(directory, alice).drain()
+    scene.restarted(directory, alice).drain()
 
 
-def test_a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(s):
-    faults = Faults(s.work)
-    directory = s.work + "/data"
-    node = s.node(directory, env=faults.environment, shards=2)
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(scene):
+    faults = Faults(scene.work)
+    directory = scene.work + "/data"
+    node = scene.node(directory, env=faults.environment, shards=2)
     alice = Client(node)
     for _ in range(10):
         alice.put()
@@ -308,16 +334,16 @@ def test_a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(s):
     for _ in range(20):
         alice.put()
     node.kill()
-    s.restarted(directory, alice, shards=2).drain()
+    scene.restarted(directory, alice, shards=2).drain()
 
 
 # Failing.
 
 
-def fails(s, call, code, level, shards=2):
-    faults = Faults(s.work)
-    directory = s.work + "/data"
-    node = s.node(directory, "--fsync", level, env=faults.environment, shards=shards)
+def fails(scene, call, code, level, shards=2):
+    faults = Faults(scene.work)
+    directory = scene.work + "/data"
+    node = scene.node(directory, "--fsync", level, env=faults.environment, shards=shards)
     alice, bob = Client(node), Client(node, "bob")
     # Small ones: the log does not come to need another segment.
     for _ in range(30):
@@ -334,6 +360,7 @@ def fails(s, call, code, level, shards=2):
 
     thread = threading.Thread(target=write)
     thread.start()
+    scene.callback(stop.set)
     faults.arm(call, code, nth=7)
     expect_ready(node, 503, "failed")
     until(lambda: faults.hits(call) > 0, "no call failed")
@@ -363,29 +390,39 @@ def fails(s, call, code, level, shards=2):
     if Connection(node).ask("GET", "/t/key/alice-1").status != 200:
         raise AssertionError("reads don't go on")
     node.kill()
-    s.restarted(directory, alice, bob, shards=shards).drain()
+    scene.restarted(directory, alice, bob, shards=shards).drain()
 
 
-def test_a_failed_sync_ends_writes_until_a_restart_with_fsync_always(s):
-    fails(s, "sync", errno.EIO, "always")
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_failed_sync_ends_writes_until_a_restart_with_fsync_always(scene):
+    fails(scene, "sync", errno.EIO, "always")
 
 
-def test_a_failed_sync_ends_writes_until_a_restart(s):
-    fails(s, "sync", errno.EIO, "everysec")
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_failed_sync_ends_writes_until_a_restart(scene):
+    fails(scene, "sync", errno.EIO, "everysec")
 
 
-def test_a_failed_write_ends_writes_until_a_restart(s):
-    fails(s, "pwrite", errno.EIO, "everysec")
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_failed_write_ends_writes_until_a_restart(scene):
+    fails(scene, "pwrite", errno.EIO, "everysec")
 
 
-def test_a_failed_write_ends_writes_until_a_restart_with_fsync_always(s):
-    fails(s, "pwrite", errno.EIO, "always", shards=1)
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_failed_write_ends_writes_until_a_restart_with_fsync_always(scene):
+    fails(scene, "pwrite", errno.EIO, "always", shards=1)
 
 
-def test_a_failed_sync_gives_no_account(s):
-    faults = Faults(s.work)
-    directory = s.work + "/data"
-    node = s.node(directory, env=faults.environment)
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_failed_sync_gives_no_account(scene):
+    faults = Faults(scene.work)
+    directory = scene.work + "/data"
+    node = scene.node(directory, env=faults.environment)
     faults.arm("sync", errno.EIO)
     connection = Connection(node)
     try:
@@ -395,18 +432,19 @@ def test_a_failed_sync_gives_no_account(s):
     except ConnectionError:
         pass
     node.kill()
-    node = s.node(directory)
-    Connection(node).expect(200, "POST", "/auth/alice", {"secret": "another's"}) if Connection(node).ask(
-        "POST", "/auth/alice", {"secret": "alice's"}
-    ).status != 200 else None
+    node = scene.node(directory)
+    if Connection(node).ask("POST", "/auth/alice", {"secret": "alice's"}).status != 200:
+        Connection(node).expect(200, "POST", "/auth/alice", {"secret": "another's"})
     node.drain()
 
 
-def test_a_snapshot_of_a_log_that_failed_is_not_taken(s):
-    faults = Faults(s.work)
-    directory = s.work + "/data"
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_snapshot_of_a_log_that_failed_is_not_taken(scene):
+    faults = Faults(scene.work)
+    directory = scene.work + "/data"
     admin = {"ADMIN_PASSWORD": "the operator's"}
-    node = s.node(directory, env={**faults.environment, **admin})
+    node = scene.node(directory, env={**faults.environment, **admin})
     alice = Client(node)
     token = alice.connection.token("admin", "the operator's")
     for _ in range(5):
@@ -419,13 +457,15 @@ def test_a_snapshot_of_a_log_that_failed_is_not_taken(s):
     if answer.status != 503:
         raise AssertionError(f"a snapshot of a failed log was answered {answer}")
     node.kill()
-    s.restarted(directory, alice).drain()
+    scene.restarted(directory, alice).drain()
 
 
-def test_short_writes_are_gone_on_with(s):
-    faults = Faults(s.work)
-    directory = s.work + "/data"
-    node = s.node(directory, env=faults.environment)
+@pytest.mark.all
+@pytest.mark.soak
+def test_short_writes_are_gone_on_with(scene):
+    faults = Faults(scene.work)
+    directory = scene.work + "/data"
+    node = scene.node(directory, env=faults.environment)
     faults.arm("pwrite", 0)
     alice = Client(node)
     for _ in range(200):
@@ -434,13 +474,15 @@ def test_short_writes_are_gone_on_with(s):
     if faults.hits("pwrite") == 0:
         raise AssertionError("no write was short")
     node.kill()
-    s.restarted(directory, alice).drain()
+    scene.restarted(directory, alice).drain()
 
 
-def test_a_file_system_that_goes_read_only_ends_writes(s):
-    mount = s.mount("ext4", 24)
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_file_system_that_goes_read_only_ends_writes(scene):
+    mount = scene.mount("ext4", 24)
     directory = mount.path + "/data"
-    node = s.node(directory)
+    node = scene.node(directory)
     alice = Client(node)
     for _ in range(20):
         alice.put()
@@ -457,18 +499,20 @@ def test_a_file_system_that_goes_read_only_ends_writes(s):
     subprocess.run(["e2fsck", "-fy", mount.image], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     mount.mount()
     # Nothing before the last sync is gone; what the error took after it may be.
-    node = s.node(directory)
+    node = scene.node(directory)
     if Connection(node).ask("GET", "/t/key/alice-1").status == 500:
         raise AssertionError("reads fail")
     node.drain()
 
 
-def test_a_read_only_directory_refuses_the_start(s):
-    mount = s.mount("ext4", 24)
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_read_only_directory_refuses_the_start(scene):
+    mount = scene.mount("ext4", 24)
     directory = mount.path + "/data"
-    s.node(directory).drain()
+    scene.node(directory).drain()
     shell("mount", "-o", "remount,ro", mount.path)
-    node = s.enter_context(Node(binary(), directory, log=s.work + "/node.log"))
+    node = scene.enter_context(Node(binary(), directory, log=scene.work + "/node.log"))
     code = node.process.wait(30)
     line = node.log().strip().split("\n")[-1]
     if code != 1 or "Read-only file system" not in line:
@@ -478,9 +522,9 @@ def test_a_read_only_directory_refuses_the_start(s):
 # Gone.
 
 
-def deleted(s, level):
-    directory = s.work + "/data"
-    node = s.node(directory, "--fsync", level)
+def deleted(scene, level):
+    directory = scene.work + "/data"
+    node = scene.node(directory, "--fsync", level)
     alice = Client(node)
     for _ in range(20):
         alice.put("small")
@@ -501,17 +545,23 @@ def deleted(s, level):
     node.kill()
 
 
-def test_a_deleted_directory_ends_writes(s):
-    deleted(s, "everysec")
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_deleted_directory_ends_writes(scene):
+    deleted(scene, "everysec")
 
 
-def test_a_deleted_directory_ends_writes_with_fsync_always(s):
-    deleted(s, "always")
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_deleted_directory_ends_writes_with_fsync_always(scene):
+    deleted(scene, "always")
 
 
-def test_a_moved_directory_goes_on(s):
-    directory = s.work + "/data"
-    node = s.node(directory)
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_moved_directory_goes_on(scene):
+    directory = scene.work + "/data"
+    node = scene.node(directory)
     alice = Client(node)
     alice.put()
     os.rename(directory, directory + "-moved")
@@ -520,18 +570,25 @@ def test_a_moved_directory_goes_on(s):
             raise AssertionError("a write was refused")
     expect_ready(node, 200)
     node.kill()
-    s.restarted(directory + "-moved", alice).drain()
+    scene.restarted(directory + "-moved", alice).drain()
 
 
 # Without power.
 
 
-def loses_power(s, level, shards):
-    mount = s.mount("ext4", 96)
+@pytest.fixture(
+    params=[pytest.param(1, id="brief", marks=pytest.mark.all), pytest.param(6, id="long", marks=pytest.mark.soak)]
+)
+def power_cuts(request):
+    return request.param
+
+
+def loses_power(scene, level, shards, power_cuts):
+    mount = scene.mount("ext4", 96)
     directory = mount.path + "/data"
-    lost, total, power_cuts = 0, 0, 1 if options.brief else 6
+    lost = total = 0
     for number in range(power_cuts):
-        node = s.node(directory, "--fsync", level, shards=shards)
+        node = scene.node(directory, "--fsync", level, shards=shards)
         clients = [Load(node, f"round{number}-{place}") for place in range(4)]
         for client in clients:
             client.start()
@@ -544,7 +601,7 @@ def loses_power(s, level, shards):
             client.join(30)
         mount.unmount()
         mount.mount()
-        node = s.node(directory, shards=shards)
+        node = scene.node(directory, shards=shards)
         for client in clients:
             total += len(client.times)
             lost += client.verify(node, cut, level)
@@ -552,32 +609,43 @@ def loses_power(s, level, shards):
     print(f"    --fsync {level}, {shards} shards: {power_cuts} power cuts, {total} acknowledged, {lost} of them lost")
 
 
-def test_a_power_cut_loses_nothing_acknowledged_with_fsync_always(s):
-    loses_power(s, "always", 2)
+def test_a_power_cut_loses_nothing_acknowledged_with_fsync_always(scene, power_cuts):
+    loses_power(scene, "always", 2, power_cuts)
 
 
-def test_a_power_cut_loses_no_strong_write(s):
-    mount = s.mount("ext4", 96)
+@pytest.mark.all
+@pytest.mark.soak
+def test_a_power_cut_loses_no_strong_write(scene):
+    mount = scene.mount("ext4", 96)
 
     def start():
-        return s.node(mount.path + "/data", "--fsync", "no", env={"ADMIN_PASSWORD": ADMIN}, shards=2)
+        return scene.node(mount.path + "/data", "--fsync", "no", env={"ADMIN_PASSWORD": ADMIN}, shards=2)
 
     node = start()
     http = Connection(node)
     admin = make_strong(http)
-    for value, (table, keys, write) in enumerate(
-        [
-            ("db9", "ab", lambda: Strong(node).pipeline(("SET", "a", value), ("SET", "b", value))),
-            ("db9", "abcd", lambda: Strong(node)("MSET", *[word for key in keys for word in [key, value]])),
-            *[
-                ("db9", key, lambda: Strong(node)("EVAL", "redis.call('SET', KEYS[1], ARGV[1])", 1, keys, value))
-                for key in "abcd"
-            ],
-            ("db9", "abcd", lambda: http.expect(200, "POST", "/db9/store", dict.fromkeys(keys, value), admin)),
-            ("t", "abcd", lambda: http.expect(200, "POST", "/t/store", dict.fromkeys(keys, value), admin, STRONG)),
-        ]
-    ):
-        write()
+
+    def by_sets(table, keys, value):
+        Strong(node).pipeline(*[("SET", key, value) for key in keys])
+
+    def by_mset(table, keys, value):
+        Strong(node)("MSET", *[word for key in keys for word in [key, value]])
+
+    def by_script(table, key, value):
+        Strong(node)("EVAL", "redis.call('SET', KEYS[1], ARGV[1])", 1, key, value)
+
+    def by_batch(table, keys, value, headers=()):
+        http.expect(200, "POST", f"/{table}/store", dict.fromkeys(keys, value), admin, headers)
+
+    writes = [
+        ("db9", "ab", by_sets),
+        ("db9", "abcd", by_mset),
+        *[("db9", key, by_script) for key in "abcd"],
+        ("db9", "abcd", by_batch),
+        ("t", "abcd", partial(by_batch, headers=STRONG)),
+    ]
+    for value, (table, keys, write) in enumerate(writes):
+        write(table, keys, value)
         mount.cut_power()
         node.kill()
         mount.unmount()
@@ -589,12 +657,12 @@ def test_a_power_cut_loses_no_strong_write(s):
                 raise AssertionError(f"write {value} of {key} is gone")
 
 
-def test_a_power_cut_loses_at_most_the_last_second(s):
-    loses_power(s, "everysec", 2)
+def test_a_power_cut_loses_at_most_the_last_second(scene, power_cuts):
+    loses_power(scene, "everysec", 2, power_cuts)
 
 
-def test_a_power_cut_without_syncs_leaves_a_directory_that_starts(s):
-    loses_power(s, "no", 2)
+def test_a_power_cut_without_syncs_leaves_a_directory_that_starts(scene, power_cuts):
+    loses_power(scene, "no", 2, power_cuts)
 
 
 class Load(threading.Thread):
@@ -644,7 +712,3 @@ def can_mount():
     with suppress(OSError, subprocess.CalledProcessError), tempfile.TemporaryDirectory() as work:
         Mount(work, "ext4", 8).unmount()
         return True
-
-
-option("--brief", action="store_true", help="one power cut in a test instead of six")
-main(Scene)

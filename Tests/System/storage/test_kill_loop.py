@@ -9,7 +9,7 @@ come back with the last id they saw, in this run or the next, hear of each key i
 Accounts that got a token still log in, and nobody else does with their name. What Redis clients wrote is there likewise; of a transaction, a script or a command about several keys that was
 not answered, on one shard or more, all is there or nothing.
 A log has every acknowledged append once, although its producers repeat what was not answered, and no offset names two entries.
-Each level of --fsync is a case.
+Each level of --fsync is a test. `--rounds=10` sets how often it kills the node.
 """
 
 import itertools
@@ -20,8 +20,9 @@ import shutil
 import sys
 import threading
 import time
-from contextlib import closing, nullcontext
-from functools import partial
+from contextlib import closing
+
+import pytest
 
 from harness import SEED, redis_members, until
 from harness.http1 import Connection, request
@@ -124,7 +125,7 @@ class Writer(threading.Thread):
             self.load()
         except (ConnectionError, TimeoutError, OSError):
             pass
-        except Exception as failure:  # noqa: BLE001: told by the main thread
+        except Exception as failure:  # The main thread raises it.
             self.failure = failure
 
     def load(self):
@@ -277,7 +278,7 @@ class Appender(threading.Thread):
                 time.sleep(0.005)
         except OSError:
             pass
-        except Exception as failure:  # noqa: BLE001: told by the main thread
+        except Exception as failure:  # The main thread raises it.
             self.failure = failure
 
 
@@ -301,7 +302,7 @@ class RedisWriter(threading.Thread):
                 self.go_on(connection)
         except (ConnectionError, TimeoutError, OSError):
             pass
-        except Exception as failure:  # noqa: BLE001: told by the main thread
+        except Exception as failure:  # The main thread raises it.
             self.failure = failure
 
     def go_on(self, connection):
@@ -455,7 +456,7 @@ class Registrar(threading.Thread):
                 self.random.choice([self.register, self.set_rule, self.snapshot])(connection)
         except (ConnectionError, TimeoutError, OSError):
             pass
-        except Exception as failure:  # noqa: BLE001
+        except Exception as failure:
             self.failure = failure
 
     def register(self, connection):
@@ -500,7 +501,7 @@ class Listener(threading.Thread):
             self.listen()
         except OSError:
             pass
-        except Exception as failure:  # noqa: BLE001
+        except Exception as failure:
             self.failure = failure
 
     def listen(self):
@@ -714,7 +715,7 @@ class Returner:
                 self.listen(node, lambda: next(count) >= left)
         except OSError:
             pass
-        except Exception as failure:  # noqa: BLE001
+        except Exception as failure:
             self.failure = failure
 
     def settle(self, node):
@@ -851,21 +852,21 @@ class Loop:
         )
         return self.node
 
-    def run(self, level):
-        self.random = random.Random(f"{options.seed} {level}")
+    def run(self, level, round_count):
+        self.random = random.Random(f"{SEED} {level}")
         counts = Counts()
         began = time.monotonic()
         try:
-            self.rounds(level, counts)
+            self.rounds(level, round_count, counts)
         finally:
             # Also of a run that failed, or was stopped with Ctrl-C.
             counts.print(f"--fsync {level}", time.monotonic() - began)
             if self.node:
                 self.node.kill()
 
-    def rounds(self, level, counts):
-        last = options.rounds - 1
-        for number in range(options.rounds):
+    def rounds(self, level, round_count, counts):
+        last = round_count - 1
+        for number in range(round_count):
             if number % ROUNDS_OF_DIRECTORY == 0:
                 directory = f"{self.work}/{level}-{number // ROUNDS_OF_DIRECTORY}"
                 world = World(self.random, self.writers)
@@ -935,8 +936,10 @@ class Loop:
         return again
 
 
-for level in LEVELS:
-    case(partial(Loop.run, level=level), name=f"fsync {level}")
-option("--rounds", type=int, default=200)
-option("--seed", type=int, default=SEED)
-main(shared=lambda work: nullcontext(Loop(work)), keeps_files=True)
+@pytest.mark.parametrize(
+    "round_count",
+    [pytest.param(3, id="brief", marks=pytest.mark.seeded), pytest.param(200, id="long", marks=pytest.mark.soak)],
+)
+@pytest.mark.parametrize("level", LEVELS)
+def test_a_kill_loses_no_acknowledged_write(home, level, round_count, pytestconfig):
+    Loop(home).run(level, pytestconfig.getoption("rounds") or round_count)

@@ -2,7 +2,7 @@
 
 A round is a node with `--fsync always` on an ext4 file system of its own; Redis clients that write,
 append, push, delete, change collections and run scripts in pipelines, among commands that are refused (empty keys, keys that
-are too long, wrong types); the strangers of Tests/System/attacks/attack.py; an end of the file system at a random moment, as when the power goes; and a
+are too long, wrong types); the strangers of Tests/System/attacks/test_attack.py; an end of the file system at a random moment, as when the power goes; and a
 restart. The node has to start, every key has to be what its acknowledged commands made of it, and of
 those that were not answered a first part may have been carried out. Needs root.
 """
@@ -14,15 +14,17 @@ import random
 import threading
 import time
 
+import pytest
+
 from attacks import http_talk, redis_talk
 from attacks.battle import ADMIN, commands_of
 from attacks.peer import Peer, carry_out
 from harness import SEED, redis_members
-from harness.machine import need
 from harness.node import Node, binary, has_uring
 from harness.resp import Redis, Refusal
 from harness.small_disk import Mount
 
+ROUNDS = 50
 CLIENTS = 5
 KEYS_OF_CLIENT = 12
 ROUND_S = (0.05, 0.8)
@@ -77,7 +79,7 @@ class Client(threading.Thread):
                 self.batch(connection)
         except (ConnectionError, TimeoutError, OSError):
             pass
-        except Exception as failure:  # noqa: BLE001: told by the main thread
+        except Exception as failure:  # The main thread raises it.
             self.failure = failure
 
     def batch(self, connection):
@@ -183,21 +185,23 @@ def look(node, client):
     return values
 
 
-def test_no_acknowledged_write_is_lost(work):
-    need(os.geteuid() == 0, "root, to mount a file system of its own")
-    dice = random.Random(options.seed)
-    drivers = ["epoll", "uring"] if has_uring(binary(), work + "/probe") else ["epoll"]
+@pytest.mark.soak
+@pytest.mark.root
+def test_no_acknowledged_write_is_lost(home, pytestconfig):
+    rounds = pytestconfig.getoption("rounds") or ROUNDS
+    dice = random.Random(SEED)
+    drivers = ["epoll", "uring"] if has_uring(binary(), home + "/probe") else ["epoll"]
     disk = node = None
     acknowledged = attacks = 0
     attacker = concurrent.futures.ThreadPoolExecutor(1)
     began = time.monotonic()
     try:
-        for number in range(options.rounds):
+        for number in range(rounds):
             if number % ROUNDS_OF_DISK == 0:
                 if disk:
                     disk.unmount()
                     os.rmdir(disk.path)
-                disk = Mount(work, "ext4", 300)
+                disk = Mount(home, "ext4", 300)
                 clients = [Client(client, dice.random()) for client in range(CLIENTS)]
                 kept = [{} for _ in clients]
 
@@ -214,11 +218,12 @@ def test_no_acknowledged_write_is_lost(work):
                     "--scripts",
                     "everyone",
                     env={"ADMIN_PASSWORD": ADMIN},
-                    log=os.path.join(work, "node.log"),
+                    log=os.path.join(home, "node.log"),
                     shards=dice.randint(1, 3),
-                ).wait_ready()
+                )
 
             node = start()
+            node.wait_ready()
             is_cut = threading.Event()
             attacking = attacker.submit(attack, node, commands_of(node), random.Random(dice.random()), is_cut)
             for client, values in zip(clients, kept):
@@ -235,6 +240,7 @@ def test_no_acknowledged_write_is_lost(work):
             disk.unmount()
             disk.mount()
             node = start()
+            node.wait_ready()
             kept = [look(node, client) for client in clients]
             acknowledged += sum(client.acknowledged for client in clients)
             node.kill()
@@ -243,14 +249,10 @@ def test_no_acknowledged_write_is_lost(work):
     finally:
         if node:
             node.kill()
+        attacker.shutdown()
         if disk:
             disk.unmount()
     print(
-        f"{options.rounds} power cuts in {time.monotonic() - began:.0f} s: all of {acknowledged} "
+        f"{rounds} power cuts in {time.monotonic() - began:.0f} s: all of {acknowledged} "
         f"acknowledged writes are there, after {attacks} requests of an attacker"
     )
-
-
-option("--rounds", type=int, default=50)
-option("--seed", type=int, default=SEED)
-main(keeps_files=True)
