@@ -13,6 +13,8 @@ import time
 import uuid
 
 from documentation.place import Place
+from harness import TOP
+from harness.browser import chromium
 
 #: What changes the machine, or needs one that is not here.
 ELSEWHERE = re.compile(
@@ -29,10 +31,10 @@ PROXIES = {
 }
 
 
-def all_pages(top):
-    """Generated pages have no commands of their own, and vps/run.py plays the production guide."""
+def all_pages():
+    """Generated pages have no commands of their own, and vps/test_guides.py plays the production guide."""
     generated = {f"docs/reference/{name}.md" for name in ("http", "options", "commands", "counts")}
-    found = ["README.md", *sorted(os.path.relpath(p, top) for p in glob.glob(f"{top}/docs/*/*.md"))]
+    found = ["README.md", *sorted(os.path.relpath(p, TOP) for p in glob.glob(f"{TOP}/docs/*/*.md"))]
     return [name for name in found if name not in generated | {"docs/guides/production.md"}]
 
 
@@ -143,27 +145,27 @@ def is_alike(found, wanted):
     return re.fullmatch(pattern, plain(found), re.S) is not None
 
 
-def run(top, name):
-    with open(os.path.join(top, name)) as file:
+def run(name, home):
+    with open(os.path.join(TOP, name)) as file:
         text = file.read()
     if "```" not in text:
         return
     settings = re.search(r"<!-- node: (.*) -->", text)
-    if settings and settings[1] == "none":
-        settings = None  # the page starts its own
-    else:
-        settings = dict(word.split("=", 1) for word in shlex.split(settings[1])) if settings else {}
-    place = Place(top, settings)
-    if "<!-- with PostgreSQL -->" in text:
-        place.add_database()
-    shell = Shell(place)
-    try:
+    words = shlex.split(settings[1]) if settings else []
+    with Place(home) as place:
+        # With "none", the page starts its own.
+        if words != ["none"]:
+            place.start_node(dict(word.split("=", 1) for word in words))
+        if "<!-- with PostgreSQL -->" in text:
+            place.add_database()
+        shell = Shell(place)
+        place.callback(shell.end)
         for language, block, line, note in blocks(text):
             said = f"{name}:{line}"
             if "not run" in note:
                 yield None, f"{said}: {note['not run']}"
             elif "from" in note:
-                with open(os.path.join(top, note["from"])) as file:
+                with open(os.path.join(TOP, note["from"])) as file:
                     yield is_alike(file.read(), f"…{block}…"), f"{said}: a quote from {note['from']}"
             elif language == "console" or (not language and block.startswith("$ ")):
                 for command, wanted in steps(block):
@@ -205,20 +207,12 @@ def run(top, name):
                 yield from proxy(place, said, language, block)
             elif language not in ("json", "text", *PROXIES, "yaml", "http", "mermaid", ""):
                 yield False, f"{said}: nothing here runs {language}"
-    finally:
-        shell.end()
-        place.end()
 
 
 def page(place, said, text):
     """A page has run when Chromium loaded all of it, and nothing in it failed."""
     if not shutil.which("chromium"):
         yield LACKING, f"{said}: needs Chromium"
-        return
-    try:
-        from browser import Browser
-    except ImportError:
-        yield LACKING, f"{said}: needs websockets for Python, which drives Chromium"
         return
     with open(os.path.join(place.folder, "index.html"), "w") as file:
         file.write(text)
@@ -230,13 +224,10 @@ def page(place, said, text):
     )
 
     async def look():
-        browser = await Browser().start()
-        try:
+        async with chromium() as browser:
             await browser.open("http://127.0.0.1:8000/")
             await asyncio.sleep(2)
             return [error for error in browser.errors() if "favicon" not in error]
-        finally:
-            browser.stop()
 
     try:
         time.sleep(0.5)

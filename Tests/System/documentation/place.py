@@ -7,9 +7,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 
-from harness import until
+from harness import TOP, until
 from harness.node import Server, binary
 from harness.postgres import Postgres, Session
 
@@ -19,10 +19,12 @@ ADDRESS = f"127.0.0.1:{PORT}"
 ADMIN = {"ADMIN_PASSWORD": "a long secret", "NEEDLETAIL_SIGNUP": "open"}
 
 
-class Place:
-    def __init__(self, top, settings=None):
-        self.top = top
-        self.folder = tempfile.mkdtemp(prefix="needletail-docs-")
+class Place(ExitStack):
+    """Its folder is a new one below `home`."""
+
+    def __init__(self, home):
+        super().__init__()
+        self.folder = tempfile.mkdtemp(prefix="place-", dir=home)
         commands = os.path.join(self.folder, ".commands")
         os.mkdir(commands)
         program = os.path.realpath(binary())
@@ -31,32 +33,36 @@ class Place:
         # On a terminal curl shows no progress; here it would.
         with open(os.path.join(self.folder, ".curlrc"), "w") as settings_of_curl:
             settings_of_curl.write("silent\nshow-error\n")
+        packages = os.path.join(self.folder, ".packages")
         self.environment = {
             **os.environ,
-            "PATH": f"{commands}:{top}/.build/engine:{os.environ['PATH']}",
+            "PATH": f"{commands}:{TOP}/.build/engine:{os.environ['PATH']}",
             "HOME": self.folder,
-            "PYTHONPATH": os.path.join(top, "clients", "python"),
+            "PYTHONPATH": f"{TOP}/clients/python:{packages}",
+            # A page's `pip install` must not change the Python that runs all tests.
+            "PIP_TARGET": packages,
             "PYTHONUNBUFFERED": "1",
-            # What the node was started with, a reader has in the environment, too.
-            **(settings or {}),
         }
         self.node = None
         self.postgres = None
-        if settings is not None:
-            self.node = Server(
-                ["needletail", "--dir", "data"], self.folder + "/log", PORT, self.environment, self.folder
-            )
-            self.node.wait_ready()
+
+    def start_node(self, settings):
+        # What the node was started with, a reader has in the environment, too.
+        self.environment |= settings
+        self.node = self.enter_context(
+            Server(["needletail", "--dir", "data"], self.folder + "/log", PORT, self.environment, self.folder)
+        )
+        self.node.wait_ready()
 
     def add_database(self):
         """OUTBOX_URL names a database whose owner is no superuser. The examples are there, with a Python that has httpx."""
-        self.postgres = Postgres()
+        self.postgres = self.enter_context(Postgres())
         with closing(Session(self.postgres.url("postgres"))) as sql:
             sql("CREATE ROLE shop LOGIN")
             sql("CREATE DATABASE shop OWNER shop")
         self.environment["OUTBOX_URL"] = self.postgres.url("shop", "shop")
         self.environment["PATH"] = os.path.dirname(sys.executable) + ":" + self.environment["PATH"]
-        os.symlink(os.path.join(self.top, "Examples"), os.path.join(self.folder, "Examples"))
+        os.symlink(os.path.join(TOP, "Examples"), os.path.join(self.folder, "Examples"))
 
     def wait_for_outbox(self):
         with closing(Session(self.environment["OUTBOX_URL"])) as sql:
@@ -66,7 +72,7 @@ class Place:
         """What a program prints. One that listens is ended after its first line and a moment."""
         if language == "js":
             shutil.copy(
-                os.path.join(self.top, "clients/javascript/needletail.js"), os.path.join(self.folder, "needletail.mjs")
+                os.path.join(TOP, "clients/javascript/needletail.js"), os.path.join(self.folder, "needletail.mjs")
             )
             # node imports nothing over HTTP.
             text = re.sub(r"'http[^']*/needletail.js'|'needletail'", "'./needletail.mjs'", text)
@@ -75,15 +81,8 @@ class Place:
             file.write(text)
         out = os.path.join(self.folder, "out")
         with open(out, "wb") as output:
-            # What `Tests/System/clients/run.py` has installed is there for samples, too.
-            own = os.path.join(self.top, ".build/clients/bin/python")
-            packages = " ".join(re.findall(r"# pip install (.+)", text)).split()
-            if packages and os.path.exists(own):
-                subprocess.run([own, "-m", "pip", "install", "-q", *packages], capture_output=True, check=False)
-            command = {
-                "js": ["node", "--experimental-websocket"],
-                "python": [own if os.path.exists(own) else "python3"],
-            }[language]
+            # Samples import the packages that pyproject.toml pins.
+            command = {"js": ["node", "--experimental-websocket"], "python": [sys.executable]}[language]
             process = subprocess.Popen(
                 [*command, name],
                 cwd=self.folder,
@@ -91,6 +90,8 @@ class Place:
                 stdout=output,
                 stderr=subprocess.STDOUT,
             )
+        self.callback(process.wait)
+        self.callback(process.kill)
         end = time.monotonic() + seconds
         while process.poll() is None and time.monotonic() < end:
             time.sleep(0.05)
@@ -102,10 +103,3 @@ class Place:
             process.wait()
         with open(out, errors="replace") as output:
             return status, output.read()
-
-    def end(self):
-        if self.node:
-            self.node.kill()
-        if self.postgres:
-            self.postgres.__exit__()
-        shutil.rmtree(self.folder, ignore_errors=True)

@@ -7,12 +7,13 @@ import signal
 import subprocess
 
 from documentation.place import ADDRESS, ADMIN, Place
+from harness import TOP
 
 #: What can't be asked by itself.
 ELSEWHERE = {
     "/admin/connections/{address}": "it needs the address of another client",
     "/admin/hooks/{id}": "it needs the id of a hook",
-    "/admin/restore": "its body is a part of a backup; Tests/System/storage/backups.py sends real ones",
+    "/admin/restore": "its body is a part of a backup; Tests/System/storage/test_backups.py sends real ones",
     "DELETE /{table}/entries/{key}": "it needs the offset of an entry",
     "/apikeys/{id}": "it needs the id of a key",
     "/cluster/file": "members say it to each other",
@@ -126,12 +127,12 @@ def in_order(paths):
     return sorted(operations, key=lambda each: (each[0] == "/logout", each[1] == "delete"))
 
 
-def run(top, name):
-    with open(os.path.join(top, name)) as file:
+def run(name, home):
+    with open(os.path.join(TOP, name)) as file:
         paths = json.load(file)["paths"]
     for language in SETUP:
-        place = Place(top, {**ADMIN, "NEEDLETAIL_PUSH_CONTACT": "mailto:ops@example.org"})
-        try:
+        with Place(home) as place:
+            place.start_node({**ADMIN, "NEEDLETAIL_PUSH_CONTACT": "mailto:ops@example.org"})
             # The admin's samples are about him.
             subprocess.run(
                 ["curl", "-s", "--json", '{"secret":"open sesame"}', f"{ADDRESS}/auth/bob"],
@@ -161,8 +162,6 @@ def run(top, name):
                         place, language, sample[0]["source"], kind == "text/event-stream", is_text, not kind
                     )
                     wrong = list(differences(found, wanted)) if wanted is not None else []
-                    yield not wrong, f"{said}: {'; '.join(wrong)}" if wrong else said
+                    yield not wrong, "\n".join([said, *wrong])
                 except Exception as error:
-                    yield False, f"{said}: {error}"
-        finally:
-            place.end()
+                    yield False, f"{said}\n{error}"

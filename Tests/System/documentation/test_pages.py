@@ -1,4 +1,6 @@
-"""Runs what the documentation says, as its reader would. Words name the pages.
+"""Runs what the documentation says, as its reader would.
+
+    ./dev pytest -s 'Tests/System/documentation/test_pages.py::test_page[README.md]'
 
 Each page gets a folder and a node of its own on 127.0.0.1:6660, in a network of its own where root runs
 this. Blocks are run in their order, in one shell:
@@ -10,50 +12,36 @@ this. Blocks are run in their order, in one shell:
 
 `<!-- not run: WHY -->` before a block leaves it out. After `<!-- from: FILE -->`, it must be a quote from that file,
 which another test runs. `<!-- node: SETTINGS -->` anywhere in a page starts its node
-with them, `<!-- node: none -->` leaves that to the page. What was not run is listed. The samples of docs/reference/openapi.json are run three times, once in each
+with them, `<!-- node: none -->` leaves that to the page. `-s` lists what was not run. The samples of docs/reference/openapi.json are run three times, once in each
 language, and their answers compared.
 """
 
-import os
-import shutil
-import subprocess
-import sys
-from functools import partial
+from contextlib import closing
 
-from harness.packages import installing
+import pytest
 
 from documentation import pages, reference
-from harness import TOP
+
+pytestmark = [pytest.mark.all, pytest.mark.usefixtures("default_port")]
 
 
-def play(name):
-    for passed, text in (reference if name.endswith(".json") else pages).run(TOP, name):
-        if passed is None:
-            print("not run", text, flush=True)
-        elif passed == pages.LACKING:
-            place, _, why = text.partition(": ")
-            yield place, Skipped(why)
-        else:
-            yield text, None if passed else AssertionError()
-
-
-# The samples and Chromium's driver need the packages that any run of the clients' tests installs.
-PYTHON = TOP + "/.build/clients/bin/python"
-with installing(TOP + "/.build/clients"):
-    is_installed = os.path.exists(PYTHON)
-if not is_installed:
-    print("installing the clients' packages into .build/clients", flush=True)
-    subprocess.run([TOP + "/Tests/System/clients/run.py", "token_client"], stdout=subprocess.DEVNULL, check=False)
-if os.path.exists(PYTHON) and sys.prefix == sys.base_prefix:
-    os.execv(PYTHON, [PYTHON, *sys.argv])
-if os.geteuid() == 0 and "IN_OWN_NETWORK" not in os.environ and shutil.which("unshare"):
-    os.environ["IN_OWN_NETWORK"] = "1"
-    os.execvp(
-        "unshare", ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$0" "$@"', sys.executable, *sys.argv]
-    )
-main(
-    cases=lambda: [
-        Case(partial(play, name), name)
-        for name in options.words or ["docs/reference/openapi.json", *pages.all_pages(TOP)]
-    ]
-)
+@pytest.mark.parametrize("name", ["docs/reference/openapi.json", *pages.all_pages()])
+def test_page(name, home, subtests):
+    # Samples import these packages of the group `clients`.
+    pytest.importorskip("jwt")
+    pytest.importorskip("standardwebhooks")
+    not_run = []
+    with closing((reference if name.endswith(".json") else pages).run(name, home)) as results:
+        for passed, text in results:
+            if passed is None:
+                not_run.append(text)
+            elif passed == pages.LACKING:
+                block, _, why = text.partition(": ")
+                with subtests.test(block):
+                    pytest.skip(f"it {why}")
+            else:
+                with subtests.test(text.partition("\n")[0]):
+                    if not passed:
+                        pytest.fail(text, pytrace=False)
+    for text in not_run:
+        print(f"\nnot run {text}", end=" ")

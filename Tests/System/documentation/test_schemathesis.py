@@ -1,62 +1,44 @@
 """Sends what docs/reference/openapi.json allows, and what it does not, to a node.
 
-Schemathesis makes the requests and holds every answer to the description. It is installed into .build/clients
-if it can be had. Streams are left out: they never end, so nothing can be said of the whole answer. What ends the
+Schemathesis makes the requests and holds every answer to the description. pyproject.toml pins it in the group
+`schemathesis`. Streams are left out: they never end, so nothing can be said of the whole answer. What ends the
 login of all the other requests has a short run of its own at the end.
+
+    ./dev pytest Tests/System/documentation/test_schemathesis.py -m manual -s --seconds=60
 """
 
-import os
-import shlex
+import shutil
 import subprocess
-import sys
+import sysconfig
+
+import pytest
 
 from documentation.place import ADDRESS, ADMIN, Place
 from harness import TOP
+from harness.machine import need
 
-PROGRAM = TOP + "/.build/clients/bin/schemathesis"
+ENDS_LOGIN = "^/logout$|^/password$"
 
 
-def test_every_answer_is_as_described():
-    place = Place(TOP, {**ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000"})
-    try:
+@pytest.mark.manual
+@pytest.mark.usefixtures("default_port")
+def test_every_answer_is_as_described(home, pytestconfig):
+    program = need(shutil.which("schemathesis", path=sysconfig.get_path("scripts")), "the group schemathesis")
+    seconds = pytestconfig.getoption("seconds") or 60
+    with Place(home) as place:
+        place.start_node({**ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000"})
         token = place.node.ask("POST", "/auth/admin", {"secret": ADMIN["ADMIN_PASSWORD"]}).json["token"]
-        paths = "^/logout$|^/password$"
-        runs = [
-            [options.seconds, "--exclude-path-regex", f"subscribe$|subscribe/|^/ws$|{paths}"],
-            ["15", "--include-path-regex", paths],
+        command = [
+            program,
+            f"--config-file={TOP}/Tests/System/documentation/schemathesis.toml",
+            "run",
+            TOP + "/docs/reference/openapi.json",
+            f"--url=http://{ADDRESS}",
+            "--checks=all",
+            f"--header=Authorization: Bearer {token}",
         ]
-        assert [
-            subprocess.call(
-                [
-                    PROGRAM,
-                    "--config-file",
-                    TOP + "/Tests/System/documentation/schemathesis.toml",
-                    "run",
-                    TOP + "/docs/reference/openapi.json",
-                    "--url",
-                    f"http://{ADDRESS}",
-                    "--checks",
-                    "all",
-                    "--header",
-                    f"Authorization: Bearer {token}",
-                    "--max-time",
-                    *words,
-                    *shlex.split(options.more),
-                ],
-                cwd=place.folder,
-            )
-            for words in runs
-        ] == [0, 0]
-    finally:
-        place.end()
-
-
-if os.geteuid() == 0 and "IN_OWN_NETWORK" not in os.environ and "--list" not in sys.argv:
-    if not os.path.exists(PROGRAM):
-        subprocess.run([TOP + "/.build/clients/bin/python", "-m", "pip", "install", "-q", "schemathesis"], check=True)
-    os.environ["IN_OWN_NETWORK"] = "1"
-    os.execvp(
-        "unshare", ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$0" "$@"', sys.executable, *sys.argv]
-    )
-option("--seconds", default="60")
-option("--more", default="", help="options of Schemathesis")
+        runs = [
+            [f"--max-time={seconds}", f"--exclude-path-regex=subscribe$|subscribe/|^/ws$|{ENDS_LOGIN}"],
+            ["--max-time=15", f"--include-path-regex={ENDS_LOGIN}"],
+        ]
+        assert [subprocess.call([*command, *words], cwd=place.folder) for words in runs] == [0, 0]
