@@ -12,8 +12,7 @@ import socket
 import subprocess
 from contextlib import contextmanager
 
-from pages import blocks, is_alike, steps
-
+from documentation.pages import blocks, is_alike, steps
 from harness import TOP, until
 from harness.ports import free_port
 

@@ -1,6 +1,6 @@
 """Plays the guides on an emulated 1 GB VPS, under the real systemd and in the real Docker engine. `./dev vps` installs what it needs.
 
-Each case starts from a snapshot of the guest, so each can run alone. The three programs come from the folder of NEEDLETAIL_BINARY.
+Each test starts from a snapshot of the guest, so each can run alone. The three programs come from the folder of NEEDLETAIL_BINARY.
 """
 
 import json
@@ -9,14 +9,21 @@ import pathlib
 import platform
 import re
 import shlex
-import shutil
 import textwrap
-from contextlib import contextmanager, suppress
+from contextlib import suppress
+
+import pytest
 
 from harness import TOP
 from harness.machine import need
 from harness.node import binary
 from vps.guest import HERE, KEPT, booted, run, section
+
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.root,
+    pytest.mark.needs("qemu-system-x86_64", "qemu-img", "mmdebstrap", "ssh"),
+]
 
 PRODUCTION = "docs/guides/production.md"
 INSTALL = "docs/guides/install.md"
@@ -27,11 +34,6 @@ GREETING = "/default/key/greeting"
 
 def printed(page, pattern):
     return re.search(pattern, pathlib.Path(TOP, page).read_text(), re.M)[1]
-
-
-def has(text, part):
-    if part not in text:
-        raise AssertionError(f"{part!r} is not in:\n{text}")
 
 
 def add_settings(guest, lines):
@@ -65,7 +67,7 @@ def store_greeting(guest):
 
 
 def is_served(guest, port=6660):
-    has(guest.do(f"curl -sSf -m 120 127.0.0.1:{port}{GREETING}"), "hello")
+    assert "hello" in guest.do(f"curl -sSf -m 120 127.0.0.1:{port}{GREETING}")
 
 
 def is_served_during(guest, command):
@@ -99,21 +101,31 @@ def backups(guest):
     return guest.do(f"sudo ls {BACKUPS}").split()
 
 
-def rented(home, *qemu_options):
-    need(os.geteuid() == 0 and platform.machine() == "x86_64", "root on x86-64")
-    need(
-        all(map(shutil.which, ["qemu-system-x86_64", "qemu-img", "mmdebstrap", "ssh"])),
-        "the programs that ./dev vps installs",
-    )
-    return booted(home, *qemu_options)
+@pytest.fixture(scope="module")
+def machine(request, tmp_path_factory):
+    """Its parameter has more options for qemu. pytest ends one machine before it boots the other."""
+    need(platform.machine() == "x86_64", "x86-64")
+    with booted(str(tmp_path_factory.mktemp("vps")), *getattr(request, "param", ())) as started:
+        yield started
 
 
-def with_a_slow_clock(home):
-    """In real time, three emulated nodes miss their deadlines. This guest's clock counts 2 ns for each instruction instead."""
-    return rented(home, "-icount", "shift=1")
+#: In real time, three emulated nodes miss their deadlines. This guest's clock counts 2 ns for each instruction instead.
+with_a_slow_clock = pytest.mark.parametrize("machine", [("-icount", "shift=1")], ids=["slow_clock"], indirect=True)
 
 
-# --- The states that cases start from ---------------------------------------------------------
+@pytest.fixture
+def guest(machine, request):
+    """After a failure, it prints the ends of the console and of the journal."""
+    failures_before = request.session.testsfailed
+    yield machine
+    if request.session.testsfailed > failures_before:
+        console = pathlib.Path(machine.home, "console.log").read_text(errors="replace")
+        print(*console.splitlines()[-15:], sep="\n")
+        with suppress(AssertionError):
+            print(machine.do("sudo journalctl -u 'needletail*' -u docker -n 40 -o cat"))
+
+
+# --- The states that tests start from ---------------------------------------------------------
 
 
 def empty(guest):
@@ -233,10 +245,11 @@ def test_guide_leads_to_https_without_a_warning(guest):
     guest.play(PRODUCTION, "Back up")
     metrics = guest.do(f"curl -sSf -H 'Accept: text/plain' {SITE}/metrics")
     for name in "needletail_last_backup_time_seconds", "needletail_certificate_expiry_time_seconds":
-        assert (name in rules, bool(re.search(rf"^{name} [1-9]", metrics, re.M))) == (True, True)
-    has(guest.do(printed("docs/guides/alerts.md", r"`([^`]*journalctl[^`]*)`")), "Finished")
+        assert name in rules
+        assert re.search(rf"^{name} [1-9]", metrics, re.M)
+    assert "Finished" in guest.do(printed("docs/guides/alerts.md", r"`([^`]*journalctl[^`]*)`"))
     log = journal(guest)
-    has(log, "Z info listening")
+    assert "Z info listening" in log
     assert warnings(log) == []
 
 
@@ -251,7 +264,8 @@ def test_guide_leads_to_a_benchmark_report(guest):
     (KEPT / "report.html").write_text(guest.do("cat report.html"))
     print(textwrap.indent(f"{said}\nthe report is in {KEPT}/report.html", "   "), flush=True)
     verdict, *lines = filter(None, said.splitlines())
-    assert (verdict[:4] in ("PASS", "FAIL"), "refused" in verdict) == (True, False)
+    assert verdict[:4] in ("PASS", "FAIL")
+    assert "refused" not in verdict
     assert [line.split()[0] for line in lines[:5]] == ["machine", "node", "push", "GET", "memory"]
     assert len(re.findall(r"^(?:push|GET) p99 +[\d,.]+ m?s", said, re.M)) == 2
     assert guest.do(keys) == before
@@ -344,7 +358,8 @@ def test_idle_node_with_io_uring_causes_no_iowait(guest):
         percent = dict(zip(names.split(), map(int, values.split())))
         print(f"   vmstat over 10 s with {setting}: {percent['wa']} % iowait, {percent['id']} % idle", flush=True)
         # A busy processor would hide iowait.
-        assert (percent["wa"] < 2, percent["id"] > 50) == (True, True)
+        assert percent["id"] > 50
+        assert percent["wa"] < 2
 
 
 def test_restart_refuses_no_connection_and_stop_refuses_all(guest):
@@ -388,7 +403,7 @@ def test_bad_setting_fails_the_restart(guest):
     add_settings(guest, "NEEDLETAIL_FSYNC=allways")
     guest.fails("sudo systemctl restart needletail")
     assert unit(guest, "ActiveState") == "failed"
-    has(journal(guest), "allways")
+    assert "allways" in journal(guest)
     is_refused(guest, 6660)
     drop_last_setting(guest)
     guest.do("sudo systemctl restart needletail")
@@ -414,8 +429,8 @@ def test_full_disk_lets_the_node_restart_and_boot(guest):
 
     def only_reads():
         is_served(guest)
-        has(guest.do("needletail-cli SET late refused || true"), "MISCONF")
-        has(guest.fails("sudo needletail status"), "disk")
+        assert "MISCONF" in guest.do("needletail-cli SET late refused || true")
+        assert "disk" in guest.fails("sudo needletail status")
 
     guest.do("sudo systemctl restart needletail")
     only_reads()
@@ -453,8 +468,8 @@ def test_upgrade_says_that_the_node_did_not_start_and_leaves_dpkg_in_order(guest
     guest.become(serving)
     add_settings(guest, "NEEDLETAIL_FSYNC=allways")
     said = guest.do(printed(PRODUCTION, r"^(.*--reinstall.*deb)$"))
-    has(said, "THE NODE DID NOT START")
-    has(said, "allways")
+    assert "THE NODE DID NOT START" in said
+    assert "allways" in said
     assert guest.do("sudo dpkg --audit") == ""
 
 
@@ -473,7 +488,7 @@ def test_unit_of_the_tarball_runs_with_a_dynamic_user(guest):
 # --- A cluster --------------------------------------------------------------------------------
 
 
-@case(shared=with_a_slow_clock)
+@with_a_slow_clock
 def test_cluster_forms_from_the_package_alone(guest):
     guest.become(in_a_cluster)
     admin = "redis-cli -p 6660 --no-auth-warning --user admin --pass ADMIN_PASSWORD-of-this-test-and-of-no-other"
@@ -483,7 +498,7 @@ def test_cluster_forms_from_the_package_alone(guest):
     guest.play(PRODUCTION, "Back up")
 
 
-@case(shared=with_a_slow_clock)
+@with_a_slow_clock
 def test_cluster_node_keeps_its_nats_until_it_has_stopped(guest):
     guest.become(in_a_cluster)
     for verb in "restart", "stop":
@@ -494,7 +509,7 @@ def test_cluster_node_keeps_its_nats_until_it_has_stopped(guest):
         assert "Killing" not in drain
 
 
-@case(shared=with_a_slow_clock)
+@with_a_slow_clock
 def test_cluster_node_survives_an_oom_kill_of_nats(guest):
     guest.become(in_a_cluster)
     node = unit(guest, "MainPID")
@@ -513,14 +528,14 @@ def commands_in_comments(name):
     return re.findall(r"^#   (.*)", pathlib.Path(TOP, name).read_text(), re.M)
 
 
-@case(shared=with_a_slow_clock)
+@with_a_slow_clock
 def test_docker_builds_and_runs_as_the_guides_say(guest):
     guest.become(in_a_container)
     guest.play(INSTALL, "Get the package")
     guest.do("ls dist/*.deb")
     assert [("sh", printed("README.md", r"`([^`]*docker build[^`]*)`"))] == section(INSTALL, "Get the package")
 
-    has(guest.do("docker logs needletail"), "driver=uring")
+    assert "driver=uring" in guest.do("docker logs needletail")
     guest.eventually("docker inspect -f '{{.State.Health.Status}}' needletail", "healthy")
     assert guest.do("docker stop needletail >/dev/null; docker wait needletail") == "0"
     guest.do("docker rm needletail")
@@ -529,7 +544,7 @@ def test_docker_builds_and_runs_as_the_guides_say(guest):
     guest.eventually('redis-cli -p 6660 --no-auth-warning --user admin --pass "$ADMIN_PASSWORD" GET greeting', "hello")
 
 
-@case(shared=with_a_slow_clock)
+@with_a_slow_clock
 def test_docker_compose_forms_a_cluster_and_forms_it_again(guest):
     guest.become(in_a_container)
     guest.do("docker rm -f needletail")
@@ -543,16 +558,3 @@ def test_docker_compose_forms_a_cluster_and_forms_it_again(guest):
         guest.eventually(f"{admin} -p 6660 SADD starts {count} | grep -x '[01]'")
         guest.eventually(f"{admin} -p 6662 SCARD starts", count)
         guest.do("docker-compose down")
-
-
-@contextmanager
-def with_journal(guest):
-    try:
-        yield guest
-    except AssertionError:
-        with suppress(AssertionError):
-            print(guest.do("sudo journalctl -u 'needletail*' -u docker -n 40 -o cat"), flush=True)
-        raise
-
-
-main(with_journal, rented)
