@@ -258,7 +258,7 @@ def test_guide_leads_to_a_benchmark_report(guest):
     assert guest.do("sudo needletail-cli ping") == "PONG"
     keys = f"""curl -sSf {SITE}/stats | grep -oE '"total_keys": ?[0-9]+'"""
     before = guest.do(keys)
-    _, command = section("docs/guides/vps.md", "Measure your node")[0]
+    _, command = section("docs/guides/vps.md", "Measure this machine")[0]
     # Under emulation, the promises of latency fail.
     said = guest.do(f"{command} 2>progress || [ $? = 1 ]; [ -O report.html ] || {{ cat progress; false; }}")
     (KEPT / "report.html").write_text(guest.do("cat report.html"))
@@ -266,7 +266,7 @@ def test_guide_leads_to_a_benchmark_report(guest):
     verdict, *lines = filter(None, said.splitlines())
     assert verdict[:4] in ("PASS", "FAIL")
     assert "refused" not in verdict
-    assert [line.split()[0] for line in lines[:5]] == ["machine", "node", "push", "GET", "memory"]
+    assert [line.split()[0] for line in lines[:6]] == ["machine", "node", "delays", "push", "GET", "memory"]
     assert len(re.findall(r"^(?:push|GET) p99 +[\d,.]+ m?s", said, re.M)) == 2
     assert guest.do(keys) == before
 
