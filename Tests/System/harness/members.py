@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
@@ -30,6 +31,11 @@ ENVIRONMENT = {
 
 def run(command):
     subprocess.run(command, shell=True, check=True)
+
+
+def end_process(process):
+    with process:
+        process.kill()
 
 
 def together(work, things):
@@ -70,6 +76,7 @@ class Member(Server):
             self.network = subprocess.Popen(
                 ["unshare", "-n", "sh", "-c", "echo; exec cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
             )
+            weakref.finalize(self, end_process, self.network)
             self.network.stdout.readline()
             self.host, self.inside = f"10.66.0.{number}", f"nsenter -n -t {self.network.pid}"
             run(
