@@ -41,18 +41,17 @@ from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
 
-top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-from cluster.pauses import FAULTS, StrongCluster, Writers
-from cluster.promises import log_in, settle
-from cluster.strong import Strong, await_majority, make_strong
+from harness import TOP
 from harness.http1 import Connection, request
 from harness.limits import limited
-from harness.members import ADMIN, ENVIRONMENT, Member, Redis, eventually, together
+from harness.members import ADMIN, ENVIRONMENT, Member, Redis, eventually, log_in, settle, together
 from harness.node import Node, Server
+from harness.pauses import FAULTS, StrongCluster, Writers
 from harness.ports import ENGINE_OFFSET, free_port
+from harness.strong import Strong, await_majority, make_strong
 
-BINARY = os.environ.get("NEEDLETAIL", os.path.join(top, ".build/release/needletail"))
-ENGINE = os.path.join(top, ".build/engine/nats-server")
+BINARY = os.environ.get("NEEDLETAIL", os.path.join(TOP, ".build/release/needletail"))
+ENGINE = os.path.join(TOP, ".build/engine/nats-server")
 IS_SMOKE = "--smoke" in sys.argv
 SECONDS, SHARE, DRAIN_SECONDS = (1, 50, 4) if IS_SMOKE else (3, 1, 40)
 IS_REALTIME = os.environ.get("REALTIME") == "1"

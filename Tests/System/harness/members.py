@@ -256,3 +256,16 @@ class Redis(resp.Redis):
     def __init__(self, node):
         super().__init__(node, PATIENCE_S)
         self("AUTH", ADMIN)
+
+
+def log_in(node, name, secret="a secret"):
+    return node.expect(200, "POST", f"/auth/{name}", {"secret": secret}).json["token"]
+
+
+def settle(nodes):
+    """Waits until every node hears all others and has applied their changes."""
+    for node in nodes:
+        eventually(
+            lambda: node.hears() == len(nodes) == node.redis("WAIT", len(nodes) - 1, 1000) + 1,
+            f"the changes of {node.name} do not reach all others",
+        )

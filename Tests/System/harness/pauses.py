@@ -1,4 +1,4 @@
-"""Harms the leader of the strong log, and times how long writes pause. failover.py and bench-scripts/cluster.py use it."""
+"""Harms the leader of the strong log, and times how long writes pause."""
 
 import itertools
 import signal
@@ -8,13 +8,12 @@ from collections import namedtuple
 from contextlib import closing, suppress
 from functools import partial
 
-from cluster.promises import settle
-from cluster.strong import await_majority, make_strong
-from harness.http1 import Connection
-from harness.members import PATIENCE_S, Member, eventually
-from harness.producers import Log, Producer
-from harness.raft import RaftGroup
-from harness.resp import Refusal
+from .http1 import Connection
+from .members import PATIENCE_S, Member, eventually, settle
+from .producers import Log, Producer
+from .raft import RaftGroup
+from .resp import Refusal
+from .strong import await_majority, make_strong
 
 Pauses = namedtuple("Pauses", "strong_s append_s")
 
