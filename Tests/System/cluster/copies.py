@@ -59,6 +59,7 @@ class Copies:
         # What was acknowledged, and when.
         self.records, self.files, self.deleted = {}, {}, []
         self.failure, self.well_count = None, 0
+        self.ends = threading.Event()
 
     # The load
 
@@ -152,6 +153,9 @@ class Copies:
 
         self.watcher = threading.Thread(target=watch, daemon=True)
         self.watcher.start()
+
+    def close(self):
+        self.ends.set()
 
     def check(self, awaits_status):
         self.ends.set()

@@ -1,27 +1,17 @@
-"""The application of notifications.py: a backend numbers the entries of each inbox from 0, and a device follows each inbox."""
+"""The application of test_notifications.py: a backend numbers the entries of each inbox from 0, and a device follows each inbox."""
 
 import asyncio
-import functools
-import importlib.util
 import ssl
-import sys
 import threading
 import time
 from collections import Counter, namedtuple
-from contextlib import closing
-
-from harness.packages import find_httpx
+from contextlib import closing, contextmanager
 
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY
 from harness.members import PATIENCE_S
 from harness.producers import START
-
-find_httpx()
-# If sniffio is missing, httpx would search for it again in each request.
-if not importlib.util.find_spec("sniffio"):
-    sys.modules["sniffio"] = None
-from needletail import AsyncClient, sign_token  # noqa: E402
+from needletail import AsyncClient, sign_token
 
 TOKEN_S = 86400
 BACKEND = sign_token(SIGNING_KEY, "backend", role="backend", read=["inbox/*"], write=["inbox/*"], seconds=TOKEN_S)
@@ -34,16 +24,33 @@ Sent = namedtuple("Sent", "offset began acknowledged")
 Got = namedtuple("Got", "number offset at")
 
 
-@functools.cache
-def application_loop():
-    """One thread runs all devices and senders. Hundreds of threads would starve the one that causes the faults."""
-    loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, daemon=True).start()
-    return loop
+async def cancel_other_tasks():
+    # httpx can swallow a cancellation.
+    while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks, timeout=1)
 
 
-def spawn(coroutine):
-    return asyncio.run_coroutine_threadsafe(coroutine, application_loop())
+@contextmanager
+def application_thread():
+    """Yields a function that starts a coroutine, and returns its future.
+
+    One thread runs all devices and senders. Hundreds of threads would starve the one that causes the faults.
+    """
+
+    def spawn(coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, loop)
+
+    with closing(asyncio.new_event_loop()) as loop:
+        thread = threading.Thread(target=loop.run_forever, daemon=True)
+        thread.start()
+        try:
+            yield spawn
+        finally:
+            spawn(cancel_other_tasks()).result()
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
 
 
 def connect(url, token=BACKEND):
@@ -51,10 +58,10 @@ def connect(url, token=BACKEND):
 
 
 class Inbox:
-    """`report` gets a sentence for each thing that must not happen."""
+    """`spawn` comes from `application_thread`. `report` gets a sentence for each thing that must not happen."""
 
-    def __init__(self, name, report):
-        self.name, self.report = name, report
+    def __init__(self, name, spawn, report):
+        self.name, self.spawn, self.report = name, spawn, report
         self.sent, self.got = [], []
         #: It also counts an append that is in flight.
         self.begun_count = 0
@@ -143,7 +150,7 @@ class Inbox:
             except Exception as error:
                 self.report(f"{who} of inbox {self.name} gave up after {len(self.sent)} appends: {error!r}")
 
-        return spawn(run())
+        return self.spawn(run())
 
 
 def read_log(node, name):

@@ -5,8 +5,7 @@ import time
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 
-from cluster.promises import settle
-from harness.members import Redis, eventually
+from harness.members import Redis, eventually, settle
 from harness.resp import Refusal
 
 CONFIRMED_MIN = 100

@@ -1,10 +1,8 @@
-"""Redis' streams across nodes."""
+"""Consumers of a Redis stream on three nodes."""
 
 from contextlib import closing
 
-from cluster.promises import BRIEF, settle
-from cluster.strong import make_strong
-from harness.members import Redis, eventually
+from harness.members import Redis, eventually, settle
 
 
 def connect(node, database):
@@ -41,22 +39,3 @@ def share_entries(nodes, database):
         new = third("XADD", "orders", "*", "n", 60)
         assert second.reply() == [["orders", [[new, ["n", "60"]]]]]
         first("DEL", "orders")
-
-
-@BRIEF.append
-def consumers_of_all_nodes_share_a_stream(nodes, spare):
-    share_entries(nodes, 0)
-    with connect(nodes[0], 0) as consumer:
-        consumer("XGROUP", "CREATE", "orders", "g", "$", "MKSTREAM")
-        consumer.post(["XREADGROUP", "GROUP", "g", "ann", "BLOCK", 0, "STREAMS", "orders", ">"])
-        eventually(lambda: "blocked_clients:1" in nodes[0].redis("INFO", "clients"), "the consumer waits")
-        new = nodes[1].redis("XADD", "orders", "*", "n", 1)
-        assert consumer.reply() == [["orders", [[new, ["n", "1"]]]]]
-        assert nodes[2].redis("XACK", "orders", "g", new) == 1
-        consumer("DEL", "orders")
-
-
-@BRIEF.append
-def consumers_of_all_nodes_share_a_stream_of_a_strong_table(nodes, spare):
-    make_strong(nodes[0])
-    share_entries(nodes, 9)

@@ -1,6 +1,6 @@
 """A replaced node, a damaged file or a full disk loses no acknowledged write, and the status hides none of them.
 
---long adds the cases that wait for NATS' timers, or watch for a while. FORMER_BINARY names a build to upgrade from.
+The tests with the marker `all` wait for NATS' timers, or watch for a while. FORMER_BINARY names a build to upgrade from.
 """
 
 import itertools
@@ -13,18 +13,17 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from cluster.pauses import Writers
-from cluster.procedures import done
-from cluster.promises import await_minority, log_in, refused, settle
-from cluster.strong import EVENTUAL
+from cluster.probes import await_minority, done, refused
 from harness import MEASURING, until
 from harness.file_damage import Backup, cut, files_of, flip, used_bytes
 from harness.machine import engine, need
-from harness.members import ADMIN, PATIENCE_S, Member, eventually, together
+from harness.members import ADMIN, PATIENCE_S, Member, eventually, log_in, settle, together
 from harness.network import has_network
 from harness.node import Node, binary
+from harness.pauses import Writers
 from harness.producers import read_entries
 from harness.raft import RaftGroup
+from harness.strong import EVENTUAL
 
 pytestmark = pytest.mark.usefixtures("network")
 
@@ -41,7 +40,7 @@ LONG_LOG = [f"{number:0200}" for number in range(300)]
 class Cluster(ExitStack):
     """Members with the strong table `safe`. The table `inbox` has the default rules, and so strong logs."""
 
-    #: A number gives a member its address, and all cases share one network. 100 is this program's.
+    #: A number gives a member its address, and all tests share one network. 100 is the test's own.
     numbers = filter(lambda number: number != 100, itertools.count(1))
     serials = itertools.count(1)
 
@@ -169,6 +168,13 @@ def three_nodes(home):
     return cluster_of(3, home)
 
 
+@pytest.fixture(scope="class")
+def cluster(tmp_path_factory):
+    """Three nodes for the tests of a class. Each test leaves them whole."""
+    with three_nodes(str(tmp_path_factory.mktemp("damage"))) as cluster:
+        yield cluster
+
+
 def watch(is_well, what, seconds=WATCH_S):
     """Fails unless this stays true. A busy machine can only make it miss a defect."""
     is_over = threading.Event()
@@ -218,68 +224,68 @@ def apart(one, two):
 
 
 def test_two_members_that_were_three_refuse_appends_while_their_link_is_cut(home):
-    with three_nodes(home) as c:
-        one, two, three = c.nodes
-        c.lose(three)
-        c.forget(three)
+    with three_nodes(home) as cluster:
+        one, two, three = cluster.nodes
+        cluster.lose(three)
+        cluster.forget(three)
         for _ in "before a restart", "after it":
-            c.settle()
-            c.write(one, 1)
-            c.await_written()
+            cluster.settle()
+            cluster.write(one, 1)
+            cluster.await_written()
             with apart(one, two):
-                assert [c.try_append(node, "inbox/all") for node in c.nodes] == [503, 503]
-                together(Member.kill, c.nodes)
-            together(Member.start, c.nodes)
-        c.settle()
-        for node in c.nodes:
+                assert [cluster.try_append(node, "inbox/all") for node in cluster.nodes] == [503, 503]
+                together(Member.kill, cluster.nodes)
+            together(Member.start, cluster.nodes)
+        cluster.settle()
+        for node in cluster.nodes:
             await_problem(node, "two_members")
-        c.add()
-        c.await_whole()
+        cluster.add()
+        cluster.await_whole()
 
 
-def check_is_an_ordinary_pair(c):
-    c.await_whole()
-    with apart(*c.nodes):
-        for node in c.nodes:
-            c.append(node, f"inbox/{node.name}", 1)
+def check_is_an_ordinary_pair(cluster):
+    cluster.await_whole()
+    with apart(*cluster.nodes):
+        for node in cluster.nodes:
+            cluster.append(node, f"inbox/{node.name}", 1)
             assert "two_members" not in problems(node)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_a_cluster_that_shrinks_to_one_node_and_grows_to_two_has_eventual_logs(home):
-    with three_nodes(home) as c:
-        one, two, three = c.nodes
-        c.lose(three)
-        c.forget(three)
+    with three_nodes(home) as cluster:
+        one, two, three = cluster.nodes
+        cluster.lose(three)
+        cluster.forget(three)
         await_problem(one, "two_members")
-        c.lose(two)
+        cluster.lose(two)
         since = len(one.log())
         done(one, "CLUSTER", "FORGET", two.name, "FORCE")
         eventually(
             lambda: "single node" in one.log()[since:] and "All is well." in one.status(),
             "the last member does not go on alone",
         )
-        c.add()
-        check_is_an_ordinary_pair(c)
+        cluster.add()
+        check_is_an_ordinary_pair(cluster)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_two_members_that_forget_a_majority_with_force_have_eventual_logs(home):
-    with cluster_of(4, home) as c:
-        lost = c.nodes[2:]
-        c.lose(*lost)
-        c.forget(lost[0], "FORCE")
-        check_is_an_ordinary_pair(c)
+    with cluster_of(4, home) as cluster:
+        lost = cluster.nodes[2:]
+        cluster.lose(*lost)
+        cluster.forget(lost[0], "FORCE")
+        check_is_an_ordinary_pair(cluster)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_force_beside_a_majority_also_makes_logs_eventual_and_says_so(home):
-    with three_nodes(home) as c:
-        one, _, three = c.nodes
-        c.lose(three)
-        c.forget(three, "FORCE")
+    with three_nodes(home) as cluster:
+        one, _, three = cluster.nodes
+        cluster.lose(three)
+        cluster.forget(three, "FORCE")
         assert "logs are eventual now" in one.log()
-        check_is_an_ordinary_pair(c)
+        check_is_an_ordinary_pair(cluster)
 
 
 # NATS loses the tail of the strong log
@@ -388,8 +394,8 @@ class LostTail:
 
 
 def check_recovers(home, damage=None, stop=Member.kill, kills_intact=False):
-    with three_nodes(home) as c:
-        tail = LostTail(c, damage, stop)
+    with three_nodes(home) as cluster:
+        tail = LostTail(cluster, damage, stop)
         tail.meet(kills_intact)
         tail.await_refusals()
         tail.bring_back_intact()
@@ -400,105 +406,110 @@ def test_an_older_copy_of_nats_files_stops_strong_requests_until_all_members_ans
     check_recovers(home)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_a_cut_stream_block_stops_strong_requests_until_all_members_answer(home):
     check_recovers(home, cut_stream_and_index, stop=Member.drain, kills_intact=True)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_a_lagging_member_does_not_skip_the_messages_that_a_cut_stream_block_lacks(home):
-    with three_nodes(home) as c:
-        tail = LostTail(c, cut_stream, stop=Member.drain)
+    with three_nodes(home) as cluster:
+        tail = LostTail(cluster, cut_stream, stop=Member.drain)
         tail.meet(kills_intact=True)
         repeat(lambda: together(tail.check_read, tail.pair))
         tail.bring_back_intact()
-        c.await_whole()
+        cluster.await_whole()
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_deleted_nats_files_stop_strong_requests_until_all_members_answer(home):
     check_recovers(home, delete_engine)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_a_flipped_raft_log_stops_strong_requests_until_all_members_answer(home):
     check_recovers(home, flip_raft_log)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_a_member_that_is_killed_during_the_recovery_is_not_removed(home):
-    with three_nodes(home) as c:
-        tail = LostTail(c)
+    with three_nodes(home) as cluster:
+        tail = LostTail(cluster)
         tail.meet(kills_intact=False)
         tail.await_refusals()
         tail.bring_back_intact()
         victim = tail.damaged
         until(lambda: "recovery begins" in victim.log(), "the recovery does not begin", seconds=PATIENCE_S)
         victim.kill()
-        watch(lambda: c.has_all_members(tail.intact) and c.has_all_members(tail.lagging), "a member is removed")
+        watch(
+            lambda: cluster.has_all_members(tail.intact) and cluster.has_all_members(tail.lagging),
+            "a member is removed",
+        )
         victim.start()
         tail.await_recovery()
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_a_recovery_keeps_logs_that_a_lagging_member_overwrites_and_revives_no_deleted_one(home):
-    with three_nodes(home) as c:
+    with three_nodes(home) as cluster:
         logs = {"inbox/put": LONG_LOG, "inbox/deleted": [1, 2, 3]}
-        c.put(c.nodes[0], "inbox/deleted", "plain")
-        c.append(c.nodes[0], "inbox/erased", 1)
-        c.await_entries("inbox/erased", [1])
-        eventually(lambda: c.value(c.nodes[2], "inbox/deleted") == "plain", "the plain value does not arrive")
+        cluster.put(cluster.nodes[0], "inbox/deleted", "plain")
+        cluster.append(cluster.nodes[0], "inbox/erased", 1)
+        cluster.await_entries("inbox/erased", [1])
+        eventually(
+            lambda: cluster.value(cluster.nodes[2], "inbox/deleted") == "plain", "the plain value does not arrive"
+        )
 
         def missed(node):
-            c.delete(node, "inbox/erased")
-            c.delete(node, "inbox/deleted")
+            cluster.delete(node, "inbox/erased")
+            cluster.delete(node, "inbox/deleted")
             for topic, entries in logs.items():
                 for entry in entries:
-                    c.append(node, topic, entry)
+                    cluster.append(node, topic, entry)
 
-        tail = LostTail(c, missed=missed)
+        tail = LostTail(cluster, missed=missed)
         tail.meet(kills_intact=False)
         tail.await_refusals()
-        c.put(tail.lagging, "inbox/put", "late")
-        c.delete(tail.lagging, "inbox/deleted")
+        cluster.put(tail.lagging, "inbox/put", "late")
+        cluster.delete(tail.lagging, "inbox/deleted")
         tail.bring_back_intact()
         tail.await_recovery()
-        check_logs_go_on(c, logs)
-        assert [c.entries(node, "inbox/erased") for node in c.nodes] == [None] * 3
+        check_logs_go_on(cluster, logs)
+        assert [cluster.entries(node, "inbox/erased") for node in cluster.nodes] == [None] * 3
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_only_force_forgets_the_member_that_a_recovery_waits_for(home):
-    with three_nodes(home) as c:
+    with three_nodes(home) as cluster:
         # After a kill, the last write might be in no journal but that of the member that never returns.
-        tail = LostTail(c, stop=Member.drain)
+        tail = LostTail(cluster, stop=Member.drain)
         tail.meet(kills_intact=True)
         tail.await_refusals()
-        c.lose(tail.intact)
-        for node in c.nodes:
+        cluster.lose(tail.intact)
+        for node in cluster.nodes:
             if "FORCE" not in (error := refused(node, "CLUSTER", "FORGET", tail.intact.name)):
                 raise AssertionError(f"FORGET was refused with: {error}")
-        c.forget(tail.intact, "FORCE")
-        c.settle()
-        for node in c.nodes:
-            c.write(node, 1)
+        cluster.forget(tail.intact, "FORCE")
+        cluster.settle()
+        for node in cluster.nodes:
+            cluster.write(node, 1)
             eventually(lambda: "engine_damaged" not in problems(node), f"{node.name} still lists engine_damaged")
-        c.await_written()
+        cluster.await_written()
 
 
 # A NATS that stores nothing
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_nats_gets_new_files_if_they_are_deleted_while_it_runs(home):
-    with three_nodes(home) as c:
-        one, two, three = c.nodes
+    with three_nodes(home) as cluster:
+        one, two, three = cluster.nodes
         delete_engine(two)
         eventually(lambda: "its files were deleted" in two.log(), "the node does not notice")
-        c.await_whole()
+        cluster.await_whole()
         three.kill()
-        c.write(one, 1)
-        c.await_written([one, two])
+        cluster.write(one, 1)
+        cluster.await_written([one, two])
 
 
 def has_left(group, node):
@@ -509,17 +520,17 @@ def has_left(group, node):
 
 
 @contextmanager
-def full_disks(c, group, nodes):
+def full_disks(cluster, group, nodes):
     """Their NATS servers have given up when the body begins."""
 
     def append(node, _):
         # It needs new pages of the disk.
-        return c.try_append(node, "inbox/filler?keep=1", "x" * 10_000) == 201
+        return cluster.try_append(node, "inbox/filler?keep=1", "x" * 10_000) == 201
 
     with ExitStack() as stack:
         for node in nodes:
             stack.enter_context(node.full_disk())
-        writers = Writers(c.nodes[:1], append).__enter__()
+        writers = Writers(cluster.nodes[:1], append).__enter__()
         try:
             eventually(lambda: all(has_left(group, node) for node in nodes), "NATS does not notice the full disk")
         finally:
@@ -552,59 +563,59 @@ def check_nobody_is_well(nodes, stalled):
     )
 
 
-def check_can_lose(c, node):
+def check_can_lose(cluster, node):
     """The guide lets a node stop when the status is well."""
-    c.await_whole()
-    for member in c.nodes:
+    cluster.await_whole()
+    for member in cluster.nodes:
         eventually(lambda: "copies   complete" in member.status(), f"{member.name} lacks copies")
-    c.lose(node)
-    c.write(c.nodes[0], 1)
-    c.await_written()
+    cluster.lose(node)
+    cluster.write(cluster.nodes[0], 1)
+    cluster.await_written()
 
 
 @pytest.mark.gate
 @pytest.mark.measure
 def test_appends_resume_after_two_disks_were_full_one_after_the_other(home):
-    with three_nodes_with_small_disks(home) as (c, group):
-        for node in c.nodes[1:]:
-            with full_disks(c, group, [node]):
+    with three_nodes_with_small_disks(home) as (cluster, group):
+        for node in cluster.nodes[1:]:
+            with full_disks(cluster, group, [node]):
                 pass
-        with Writers(c.nodes, lambda node, _: c.try_append(node) == 201) as writers:
+        with Writers(cluster.nodes, lambda node, _: cluster.try_append(node) == 201) as writers:
             writers.await_more(1)
         if MEASURING and writers.longest_pause_s() > RESUME_S:
             raise AssertionError(f"appends resumed after {writers.longest_pause_s():.1f} s")
-        c.await_whole()
+        cluster.await_whole()
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_no_status_is_well_while_a_full_disk_stalls_one_nats(home):
-    with three_nodes_with_small_disks(home) as (c, group):
-        _, full, other = c.nodes
-        with full_disks(c, group, [full]):
-            check_nobody_is_well(c.nodes, full)
-        check_can_lose(c, other)
+    with three_nodes_with_small_disks(home) as (cluster, group):
+        _, full, other = cluster.nodes
+        with full_disks(cluster, group, [full]):
+            check_nobody_is_well(cluster.nodes, full)
+        check_can_lose(cluster, other)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_no_status_is_well_without_a_majority_of_nats_servers(home):
-    with three_nodes_with_small_disks(home) as (c, group):
-        remaining, *full = c.nodes
-        with full_disks(c, group, full):
-            check_nobody_is_well(c.nodes, remaining)
-        check_can_lose(c, remaining)
+    with three_nodes_with_small_disks(home) as (cluster, group):
+        remaining, *full = cluster.nodes
+        with full_disks(cluster, group, full):
+            check_nobody_is_well(cluster.nodes, remaining)
+        check_can_lose(cluster, remaining)
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_no_status_is_well_while_flipped_raft_snapshots_stall_one_nats(home):
-    with three_nodes(home) as c:
-        _, damaged, other = c.nodes
+    with three_nodes(home) as cluster:
+        _, damaged, other = cluster.nodes
         damaged.drain()
         snapshots = [path for path in files_of(damaged.directory, "raft-snapshot") if "/S-" in path]
         assert snapshots
         for path in snapshots:
             flip(path, 0.5)
-        check_nobody_is_well(c.nodes, damaged.start())
-        check_can_lose(c, other)
+        check_nobody_is_well(cluster.nodes, damaged.start())
+        check_can_lose(cluster, other)
 
 
 # The node's own files
@@ -634,10 +645,10 @@ def check_advises_replacement(text):
 
 
 @contextmanager
-def needs_replacement(c, file=""):
+def needs_replacement(cluster, file=""):
     """The body stops the last member and damages it. `check` then names this file."""
-    node = c.nodes[-1]
-    c.write(node, 20)
+    node = cluster.nodes[-1]
+    cluster.write(node, 20)
     try:
         yield node
         report = check_directory(node.directory)
@@ -647,70 +658,63 @@ def needs_replacement(c, file=""):
         node.start().ends_with("empty --dir")
         check_advises_replacement(node.log().splitlines()[-1])
     finally:
-        # The next case needs three members too.
+        # The next test needs three members too.
         node.wipe()
-        node.start(c.nodes[0])
-        c.await_whole()
+        node.start(cluster.nodes[0])
+        cluster.await_whole()
 
 
-@case(shared=three_nodes)
-def test_a_member_with_a_flipped_bit_in_the_file_cluster_asks_to_be_replaced(c):
-    with needs_replacement(c, "cluster") as node:
-        node.drain()
-        flip(node.directory + "/cluster", 0.5)
+class TestOwnFiles:
+    def test_a_member_with_a_flipped_bit_in_the_file_cluster_asks_to_be_replaced(self, cluster):
+        with needs_replacement(cluster, "cluster") as node:
+            node.drain()
+            flip(node.directory + "/cluster", 0.5)
 
+    def test_a_member_with_a_flipped_bit_in_its_journal_asks_to_be_replaced(self, cluster):
+        with needs_replacement(cluster, "journal") as node:
+            # Damage to what was not synced yet counts as a torn write.
+            node.drain()
+            node.start(None, "--fsync", "always").wait_ready()
+            for key in range(50):
+                cluster.put(node, f"notes/note{key}", 1)
+            node.kill()
+            flip_record(node, "note10")
 
-@case(shared=three_nodes)
-def test_a_member_with_a_flipped_bit_in_its_journal_asks_to_be_replaced(c):
-    with needs_replacement(c, "journal") as node:
-        # Damage to what was not synced yet counts as a torn write.
-        node.drain()
-        node.start(None, "--fsync", "always").wait_ready()
-        for key in range(50):
-            c.put(node, f"notes/note{key}", 1)
-        node.kill()
-        flip_record(node, "note10")
+    @pytest.mark.all
+    def test_a_member_with_a_flipped_bit_in_its_snapshot_asks_to_be_replaced(self, cluster):
+        with needs_replacement(cluster, "storage.db") as node:
+            # It takes a snapshot before it ends.
+            node.drain()
+            flip(node.directory + "/storage.db", 0.5)
 
+    @pytest.mark.all
+    def test_a_member_without_its_journal_asks_to_be_replaced(self, cluster):
+        with needs_replacement(cluster, "journal") as node:
+            node.kill()
+            for path in files_of(node.directory, "journal"):
+                os.remove(path)
 
-@case(shared=three_nodes, added_by="long")
-def test_a_member_with_a_flipped_bit_in_its_snapshot_asks_to_be_replaced(c):
-    with needs_replacement(c, "storage.db") as node:
-        # It takes a snapshot before it ends.
-        node.drain()
-        flip(node.directory + "/storage.db", 0.5)
+    @pytest.mark.all
+    def test_a_member_with_an_older_copy_of_its_journal_asks_to_be_replaced(self, cluster):
+        with needs_replacement(cluster) as node:
+            older = Backup(files_of(node.directory, "journal")[0], node.directory + ".journal")
+            cluster.write(node, 20)
+            repeat(lambda: cluster.try_append(node), seconds=JOURNAL_AGE_S)
+            settle(cluster.nodes)
+            node.kill()
+            older.restore()
 
-
-@case(shared=three_nodes, added_by="long")
-def test_a_member_without_its_journal_asks_to_be_replaced(c):
-    with needs_replacement(c, "journal") as node:
-        node.kill()
-        for path in files_of(node.directory, "journal"):
-            os.remove(path)
-
-
-@case(shared=three_nodes, added_by="long")
-def test_a_member_with_an_older_copy_of_its_journal_asks_to_be_replaced(c):
-    with needs_replacement(c) as node:
-        older = Backup(files_of(node.directory, "journal")[0], node.directory + ".journal")
-        c.write(node, 20)
-        repeat(lambda: c.try_append(node), seconds=JOURNAL_AGE_S)
-        settle(c.nodes)
-        node.kill()
-        older.restore()
-
-
-@case(shared=three_nodes)
-def test_damage_to_the_file_strong_position_loses_nothing(c):
-    node = c.nodes[-1]
-    for damage in lambda path: flip(path, 0.5), lambda path: cut(path, 0.5), os.remove:
-        c.write(node, 3)
-        (path,) = eventually(lambda: files_of(node.directory, "position"), "there is no file strong-position")
-        node.kill()
-        damage(path)
-        c.write(c.nodes[0], 3)
-        node.start().wait_ready()
-        c.await_written()
-    c.await_whole()
+    def test_damage_to_the_file_strong_position_loses_nothing(self, cluster):
+        node = cluster.nodes[-1]
+        for damage in lambda path: flip(path, 0.5), lambda path: cut(path, 0.5), os.remove:
+            cluster.write(node, 3)
+            (path,) = eventually(lambda: files_of(node.directory, "position"), "there is no file strong-position")
+            node.kill()
+            damage(path)
+            cluster.write(cluster.nodes[0], 3)
+            node.start().wait_ready()
+            cluster.await_written()
+        cluster.await_whole()
 
 
 def test_a_single_node_with_a_damaged_journal_is_told_to_restore_or_repair(home):
@@ -731,76 +735,64 @@ def test_a_single_node_with_a_damaged_journal_is_told_to_restore_or_repair(home)
 # Eventual writes and agreed logs
 
 
-def overwrite_logs_on_a_cut_off_node(c):
+def overwrite_logs_on_a_cut_off_node(cluster):
     """Returns the entries of each log, after all members have them again."""
-    one, two, alone = c.nodes
+    one, two, alone = cluster.nodes
     replaced = {"inbox/short-put": [1, 2, 3], "inbox/long-put": LONG_LOG}
     deleted = {"inbox/short-delete": [1, 2, 3], "inbox/long-delete": LONG_LOG}
     logs = replaced | deleted
     for topic in deleted:
-        c.put(one, topic, "plain")
-        eventually(lambda: c.value(alone, topic) == "plain", "the plain value does not arrive")
+        cluster.put(one, topic, "plain")
+        eventually(lambda: cluster.value(alone, topic) == "plain", "the plain value does not arrive")
     cut_links(alone, [one, two])
     await_minority(alone)
 
     def fill(topic):
-        c.delete(one, topic)
+        cluster.delete(one, topic)
         for entry in logs[topic]:
-            c.append(one, topic, entry)
+            cluster.append(one, topic, entry)
 
     together(fill, logs)
     for topic in replaced:
-        c.put(alone, topic, "plain")
+        cluster.put(alone, topic, "plain")
     for topic in deleted:
-        c.delete(alone, topic)
+        cluster.delete(alone, topic)
     alone.cut([one, two], "del")
-    c.settle()
+    cluster.settle()
     for topic, entries in logs.items():
-        c.await_entries(topic, entries)
+        cluster.await_entries(topic, entries)
     return logs
 
 
-def check_logs_go_on(c, logs):
+def check_logs_go_on(cluster, logs):
     for topic, entries in logs.items():
-        for node in c.nodes:
-            c.append(node, topic, node.name)
-        c.await_entries(topic, entries + [node.name for node in c.nodes])
+        for node in cluster.nodes:
+            cluster.append(node, topic, node.name)
+        cluster.await_entries(topic, entries + [node.name for node in cluster.nodes])
 
 
 def test_a_put_or_a_delete_on_a_cut_off_node_replaces_no_agreed_log(home):
-    with three_nodes(home) as c:
-        check_logs_go_on(c, overwrite_logs_on_a_cut_off_node(c))
+    with three_nodes(home) as cluster:
+        check_logs_go_on(cluster, overwrite_logs_on_a_cut_off_node(cluster))
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_a_log_that_a_cut_off_node_has_overwritten_keeps_its_pages(home):
-    with three_nodes(home) as c:
-        logs = overwrite_logs_on_a_cut_off_node(c)
+    with three_nodes(home) as cluster:
+        logs = overwrite_logs_on_a_cut_off_node(cluster)
         watch(
-            lambda: all(c.entries(node, topic) == entries for node in c.nodes for topic, entries in logs.items()),
+            lambda: all(
+                cluster.entries(node, topic) == entries for node in cluster.nodes for topic, entries in logs.items()
+            ),
             "a log has lost entries",
         )
-        check_logs_go_on(c, logs)
+        check_logs_go_on(cluster, logs)
 
 
-@case(shared=three_nodes)
-def test_a_plain_value_follows_a_deleted_log_also_on_a_node_that_was_down(c):
-    one, _, late = c.nodes
-    c.append(one, "inbox/reused", 1)
-    c.await_entries("inbox/reused", [1])
-    late.drain()
-    c.delete(one, "inbox/reused")
-    c.put(one, "inbox/reused", "plain")
-    late.start()
-    c.await_whole()
-    for node in c.nodes:
-        eventually(lambda: c.value(node, "inbox/reused") == "plain", f"{node.name} lacks the plain value")
+# A member that was down, and the audit
 
 
-# The audit
-
-
-def check_audit_keeps_the_last_copy(c, has_it):
+def check_audit_keeps_the_last_copy(cluster, has_it):
     """The route that drops a record knows only the table `audited`."""
 
     def is_mended():
@@ -809,8 +801,8 @@ def check_audit_keeps_the_last_copy(c, has_it):
             raise AssertionError("the audit has deleted the only copy")
         return all(map(has_it, others))
 
-    holder, *others = c.nodes
-    for node in c.nodes:
+    holder, *others = cluster.nodes
+    for node in cluster.nodes:
         eventually(lambda: has_it(node), "the write does not arrive")
     for node in others:
         node.expect(200, "GET", "/_test/damage?n=1&drop=1")
@@ -818,46 +810,57 @@ def check_audit_keeps_the_last_copy(c, has_it):
     # An audit compares only what all members have confirmed, which takes some seconds.
     until(is_mended, "the others do not get the record back", seconds=PATIENCE_S, pause=1)
     eventually(
-        lambda: any("agreed record kept" in node.log() for node in c.nodes), "no log says that the record was kept"
+        lambda: any("agreed record kept" in node.log() for node in cluster.nodes),
+        "no log says that the record was kept",
     )
 
 
-@case(shared=three_nodes)
-def test_the_audit_keeps_a_strong_log_that_only_one_member_has(c):
-    for entry in 1, 2:
-        c.append(c.nodes[0], "audited/1", entry)
-    check_audit_keeps_the_last_copy(c, lambda node: c.entries(node, "audited/1") == [1, 2])
-    check_logs_go_on(c, {"audited/1": [1, 2]})
+class TestOneMemberDiffers:
+    def test_a_plain_value_follows_a_deleted_log_also_on_a_node_that_was_down(self, cluster):
+        one, _, late = cluster.nodes
+        cluster.append(one, "inbox/reused", 1)
+        cluster.await_entries("inbox/reused", [1])
+        late.drain()
+        cluster.delete(one, "inbox/reused")
+        cluster.put(one, "inbox/reused", "plain")
+        late.start()
+        cluster.await_whole()
+        for node in cluster.nodes:
+            eventually(lambda: cluster.value(node, "inbox/reused") == "plain", f"{node.name} lacks the plain value")
+
+    def test_the_audit_keeps_a_strong_log_that_only_one_member_has(self, cluster):
+        for entry in 1, 2:
+            cluster.append(cluster.nodes[0], "audited/1", entry)
+        check_audit_keeps_the_last_copy(cluster, lambda node: cluster.entries(node, "audited/1") == [1, 2])
+        check_logs_go_on(cluster, {"audited/1": [1, 2]})
 
 
 def test_the_audit_keeps_a_strong_record_that_only_one_member_has(home):
-    with three_nodes(home) as c:
+    with three_nodes(home) as cluster:
         rules = {"consistency": "strong"}
         eventually(
-            lambda: c.nodes[0].ask("PUT", "/audited", rules, c.admin).status == 200, "the table does not become strong"
+            lambda: cluster.nodes[0].ask("PUT", "/audited", rules, cluster.admin).status == 200,
+            "the table does not become strong",
         )
-        c.put(c.nodes[0], "audited/1", "agreed")
-        check_audit_keeps_the_last_copy(c, lambda node: c.value(node, "audited/1") == "agreed")
+        cluster.put(cluster.nodes[0], "audited/1", "agreed")
+        check_audit_keeps_the_last_copy(cluster, lambda node: cluster.value(node, "audited/1") == "agreed")
 
 
 # An upgrade
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_members_start_together_on_the_files_of_a_former_build(home):
-    with cluster_of(3, home, program=os.environ.get("FORMER_BINARY")) as c:
-        c.nodes[0].drain()
+    with cluster_of(3, home, program=os.environ.get("FORMER_BINARY")) as cluster:
+        cluster.nodes[0].drain()
         # The first member has to fetch these from the log that the former build has written.
-        c.write(c.nodes[1], 20)
-        c.nodes[1].drain()
-        c.nodes[2].kill()
-        for node in c.nodes:
+        cluster.write(cluster.nodes[1], 20)
+        cluster.nodes[1].drain()
+        cluster.nodes[2].kill()
+        for node in cluster.nodes:
             node.command[0] = binary()
             node.start()
-        c.await_whole()
-        together(Member.drain, c.nodes)
-        together(Member.start, c.nodes)
-        c.await_whole()
-
-
-main(at_once=2, keeps_files=True)
+        cluster.await_whole()
+        together(Member.drain, cluster.nodes)
+        together(Member.start, cluster.nodes)
+        cluster.await_whole()

@@ -1,8 +1,8 @@
 """Strong writes go on soon after their leader dies, a living leader is left alone, and a stalled node is not ready.
 
-Each case has three new nodes. --long adds the cases that take minutes or need root:
+Each test has three new nodes. Those with the marker `soak` take minutes or need root:
 
-    Tests/System/cluster/failover.py --long quarter --seconds 600
+    ./dev pytest Tests/System/cluster/test_failover.py -m soak -k quarter --seconds=60
 
 `bench-scripts/cluster.py failover` measures the pauses.
 """
@@ -19,9 +19,8 @@ from statistics import median
 
 import pytest
 
-from cluster.pauses import FAULTS, StrongCluster, Writers
-from cluster.promises import await_minority
-from cluster.strong import Histories, Strong
+from cluster.histories import Histories
+from cluster.probes import await_minority
 from harness import MEASURING, SEED
 from harness.faults import HANG, Faults
 from harness.limits import limited
@@ -29,7 +28,9 @@ from harness.machine import engine, need
 from harness.members import Member, eventually
 from harness.network import has_network
 from harness.node import binary
+from harness.pauses import FAULTS, StrongCluster, Writers
 from harness.small_disk import StallingDisk
+from harness.strong import Strong
 from harness.threads import stopped_thread
 
 pytestmark = pytest.mark.usefixtures("network")
@@ -38,20 +39,22 @@ pytestmark = pytest.mark.usefixtures("network")
 EARLY_ELECTION_S_MAX = 3
 LATE_ELECTION_S_MAX = 9
 BEHIND_MS = 30_000
+#: So many faults strike among vote requests. A slow disk stalls three times as often.
+ROUNDS = 8
+#: The nodes in a quarter of a processor take writes for this long.
+QUARTER_S = 600
 
 
 class Scene(ExitStack):
-    """Three members. A case can change them before `start`."""
+    """Three members. A test can change them before `start`."""
 
-    #: A number gives a member its address, and all cases share one network.
+    #: A number gives a member its address, and all tests share one network.
     numbers = itertools.count(1)
 
     def __init__(self, home):
         super().__init__()
         self.home = home
         command = [binary(), "--engine", engine()]
-        if options.hf:
-            command += ["--hf", options.hf]
         self.nodes = [Member(next(self.numbers), command, home, has_network(), shards=1) for _ in range(3)]
 
     def start(self):
@@ -68,6 +71,12 @@ class Scene(ExitStack):
             return self.enter_context(context)
         except (OSError, subprocess.CalledProcessError) as error:
             pytest.skip(f"it needs {what}: {error}")
+
+
+@pytest.fixture
+def scene(home):
+    with Scene(home) as scene:
+        yield scene
 
 
 def early_elections(nodes):
@@ -97,6 +106,12 @@ def seconds_of(work):
     return time.monotonic() - began
 
 
+def seconds_to_refuse(cluster, node, key):
+    began = time.monotonic()
+    assert cluster.put(node, key) == 503
+    return time.monotonic() - began
+
+
 def check_at_most(seconds, bound, what):
     if seconds > bound:
         raise AssertionError(f"{what} took {seconds:.2f} s, more than {bound} s")
@@ -107,18 +122,18 @@ def check_at_most(seconds, bound, what):
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_strong_writes_go_on_after_an_early_election(s):
-    cluster = s.start()
+def test_strong_writes_go_on_after_an_early_election(scene):
+    cluster = scene.start()
 
     def logged():
-        return sum(node.log().count("info early election term=") for node in s.nodes)
+        return sum(node.log().count("info early election term=") for node in scene.nodes)
 
     before = logged()
     pause_s = median(cluster.fail_over(Member.kill).strong_s for _ in range(7 if MEASURING else 1))
     print(f"strong writes paused for {pause_s:.2f} s")
     if logged() == before:
         raise AssertionError("no early election was logged")
-    if not early_elections(s.nodes):
+    if not early_elections(scene.nodes):
         raise AssertionError("no early election was counted")
     if MEASURING:
         check_at_most(pause_s, 1.3, "the median failover")
@@ -144,13 +159,13 @@ def elect_by_hand(raft, leader, followers):
     leader.signal_engine(signal.SIGCONT)
 
 
-def test_the_pinned_engine_refuses_the_vote_and_campaigns_early(s):
-    """The vote request is a private message of NATS, so this case guards each upgrade."""
-    cluster = s.start()
-    with cluster.writers(s.nodes) as writers:
+def test_the_pinned_engine_refuses_the_vote_and_campaigns_early(scene):
+    """The vote request is a private message of NATS, so this test guards each upgrade."""
+    cluster = scene.start()
+    with cluster.writers(scene.nodes) as writers:
         writers.await_more(1)
     # Only the engines go on, so that no node sends a vote request of its own.
-    for node in s.nodes:
+    for node in scene.nodes:
         node.process.send_signal(signal.SIGSTOP)
     # A split vote or a busy machine can spoil a try. An engine that does not campaign early fails all of them.
     for _ in range(5):
@@ -161,12 +176,12 @@ def test_the_pinned_engine_refuses_the_vote_and_campaigns_early(s):
     check_at_most(seconds, EARLY_ELECTION_S_MAX, "the last of five elections")
 
 
-@case(added_by="long")
-def test_random_vote_requests_among_kills_and_freezes_lose_nothing(s):
-    cluster = s.start()
-    histories = Histories(s.nodes, options.seed)
-    dice = random.Random(options.seed)
-    vote_dice = {node: random.Random(dice.random()) for node in s.nodes}
+@pytest.mark.soak
+def test_random_vote_requests_among_kills_and_freezes_lose_nothing(scene, pytestconfig):
+    cluster = scene.start()
+    histories = Histories(scene.nodes, SEED)
+    dice = random.Random(SEED)
+    vote_dice = {node: random.Random(dice.random()) for node in scene.nodes}
 
     def use_table(node, _):
         with closing(Strong(node)) as redis:
@@ -181,13 +196,16 @@ def test_random_vote_requests_among_kills_and_freezes_lose_nothing(s):
         candidate = chance.choice(sorted([state["id"], *state["peers"]]))
         return bool(cluster.raft.request_votes(node, term, candidate, count=1))
 
-    for name, fault in itertools.islice(itertools.cycle(FAULTS.items()), options.rounds):
+    for name, fault in itertools.islice(itertools.cycle(FAULTS.items()), pytestconfig.getoption("rounds") or ROUNDS):
         leader, follower, _ = cluster.settle()
         victim = dice.choice([leader, leader, follower])
         histories.begin()
-        with Writers(s.nodes, use_table, rest_s=0.02) as clients, cluster.writers(s.nodes, rest_s=0.05) as writers:
+        with (
+            Writers(scene.nodes, use_table, rest_s=0.02) as clients,
+            cluster.writers(scene.nodes, rest_s=0.05) as writers,
+        ):
             clients.await_more()
-            with Writers(s.nodes, request_votes) as requests:
+            with Writers(scene.nodes, request_votes) as requests:
                 fault(victim)
                 time.sleep(dice.choice([0.1, 1, 3, 6]))
                 cluster.repair(victim, fault)
@@ -208,15 +226,15 @@ def test_random_vote_requests_among_kills_and_freezes_lose_nothing(s):
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(s):
+def test_a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(scene):
     need(has_network(), "network namespaces")
-    cluster = s.start()
+    cluster = scene.start()
     leader, follower, alone = cluster.settle()
     alone.cut([leader, follower])
     before = early_elections([alone])
-    pending_s = seconds_of(lambda: same(cluster.put(alone, "pending"), 503))
+    pending_s = seconds_to_refuse(cluster, alone, "pending")
     await_minority(alone)
-    write_s = seconds_of(lambda: same(cluster.put(alone, "refused"), 503))
+    write_s = seconds_to_refuse(cluster, alone, "refused")
     read_s = seconds_of(lambda: alone.expect(503, "GET", "/db9/key/refused"))
     # A request that only runs out of time gets 503 too, after 10 s.
     check_at_most(pending_s, 2 if MEASURING else 8, "the refusal of a pending write")
@@ -231,9 +249,9 @@ def test_a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(s):
     eventually(lambda: alone.ask("GET", "/db9/key/refused").status == 404, "a refused write took effect")
 
 
-def check_no_write_without_the_leader(s, wipe):
+def check_no_write_without_the_leader(scene, wipe):
     need(has_network(), "network namespaces")
-    cluster = s.start()
+    cluster = scene.start()
     leader, stale, wiped = cluster.settle()
     candidate = cluster.raft.state(leader)["id"]
     # It keeps running: an engine that restarts without a majority may not run the group at all.
@@ -260,14 +278,14 @@ def check_no_write_without_the_leader(s, wipe):
     cluster.check_nothing_lost(writers)
 
 
-@case(added_by="long")
-def test_a_stale_and_a_wiped_follower_take_no_write_until_the_leader_returns(s):
-    check_no_write_without_the_leader(s, Member.wipe)
+@pytest.mark.soak
+def test_a_stale_and_a_wiped_follower_take_no_write_until_the_leader_returns(scene):
+    check_no_write_without_the_leader(scene, Member.wipe)
 
 
-@case(added_by="long")
-def test_a_stale_and_a_wiped_engine_take_no_write_until_the_leader_returns(s):
-    check_no_write_without_the_leader(s, lambda node: shutil.rmtree(node.directory + "/engine/streams"))
+@pytest.mark.soak
+def test_a_stale_and_a_wiped_engine_take_no_write_until_the_leader_returns(scene):
+    check_no_write_without_the_leader(scene, lambda node: shutil.rmtree(node.directory + "/engine/streams"))
 
 
 # A slow leader
@@ -288,24 +306,24 @@ def writes_without_election(cluster, rest_s):
     cluster.check_nothing_lost(writers)
 
 
-@case(added_by="long")
-def test_a_leader_with_some_syncs_of_400_ms_keeps_its_term(s):
-    slow = s.nodes[0]
-    disk = s.enter_or_skip(StallingDisk(s.home), "root and loop devices")
+@pytest.mark.soak
+def test_a_leader_with_some_syncs_of_400_ms_keeps_its_term(scene, pytestconfig):
+    slow = scene.nodes[0]
+    disk = scene.enter_or_skip(StallingDisk(scene.home), "root and loop devices")
     slow.directory = disk.path + "/data"
-    cluster = s.start()
+    cluster = scene.start()
     cluster.raft.make_leader(slow)
     with writes_without_election(cluster, rest_s=0.02) as writers:
-        for _ in range(3 * options.rounds):
+        for _ in range(3 * (pytestconfig.getoption("rounds") or ROUNDS)):
             writers.await_more()
             disk.stall(0.4)
     if writers.longest_pause_s() < 0.3:
         raise AssertionError("the stalls did not reach the leader's engine")
 
 
-@case(added_by="long")
-def test_a_leader_that_is_silent_for_a_moment_after_a_large_value_keeps_its_term(s):
-    cluster = s.start()
+@pytest.mark.soak
+def test_a_leader_that_is_silent_for_a_moment_after_a_large_value_keeps_its_term(scene):
+    cluster = scene.start()
     leader, *followers = cluster.settle()
     leader.redis("SET", "large", "x" * 8_000_000)
     for node in followers:
@@ -317,31 +335,31 @@ def test_a_leader_that_is_silent_for_a_moment_after_a_large_value_keeps_its_term
         leader.signal_engine(signal.SIGCONT)
 
 
-@case(added_by="long")
-def test_light_writes_in_a_quarter_of_a_processor_cause_no_election(s):
-    for node in s.nodes:
-        launcher, _ = s.enter_or_skip(limited(node.name, 0.25), "control groups")
+@pytest.mark.soak
+def test_light_writes_in_a_quarter_of_a_processor_cause_no_election(scene, pytestconfig):
+    for node in scene.nodes:
+        launcher, _ = scene.enter_or_skip(limited(node.name, 0.25), "control groups")
         node.command = [*launcher, *node.command]
-    with writes_without_election(s.start(), rest_s=0.1):
-        time.sleep(options.seconds)
+    with writes_without_election(scene.start(), rest_s=0.1):
+        time.sleep(pytestconfig.getoption("seconds") or QUARTER_S)
 
 
 # A stalled node
 
 
 @contextmanager
-def hanging_sync(s, call):
+def hanging_sync(scene, call):
     """This call hangs on the first node, while the second takes eventual writes. Afterwards the first must recover."""
-    stalled, healthy, _ = s.nodes
-    faults = Faults(s.home)
+    stalled, healthy, _ = scene.nodes
+    faults = Faults(scene.home)
     stalled.environment = faults.environment
-    cluster = s.start()
+    cluster = scene.start()
     # A node has no lag until the others have heard of its first sync.
     eventually(lambda: lag_ms(healthy, stalled), "the node reports no sync")
     with Writers([healthy], lambda node, key: node.redis("SET", key, 1), rest_s=0.1):
         faults.arm(call, HANG)
         eventually(lambda: faults.hits(call), "the node does not sync")
-        yield s.nodes
+        yield scene.nodes
         faults.disarm(call)
     cluster.settle()
     eventually(lambda: "sync_stalled" not in problems(stalled), "the problem stays")
@@ -357,22 +375,22 @@ def check_not_ready_but_alive(stalled, *others):
     stalled.expect(503, "GET", "/ready")
 
 
-def test_a_node_whose_journal_does_not_sync_is_alive_but_not_ready(s):
-    with hanging_sync(s, "sync") as nodes:
+def test_a_node_whose_journal_does_not_sync_is_alive_but_not_ready(scene):
+    with hanging_sync(scene, "sync") as nodes:
         check_not_ready_but_alive(*nodes)
 
 
-def test_a_node_whose_cluster_file_does_not_sync_is_alive_but_not_ready(s):
-    with hanging_sync(s, "cluster_sync") as nodes:
+def test_a_node_whose_cluster_file_does_not_sync_is_alive_but_not_ready(scene):
+    with hanging_sync(scene, "cluster_sync") as nodes:
         check_not_ready_but_alive(*nodes)
 
 
-@case(added_by="long")
-def test_a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox(s):
-    stalled, *others = s.nodes
-    faults = Faults(s.home)
+@pytest.mark.soak
+def test_a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox(scene):
+    stalled, *others = scene.nodes
+    faults = Faults(scene.home)
     stalled.environment = faults.environment
-    cluster = s.start()
+    cluster = scene.start()
     faults.arm("cluster_sync", HANG)
     await_not_ready(stalled, "disk")
     # The records of a member's new epoch wait for the cluster file.
@@ -380,7 +398,7 @@ def test_a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox
     others[0].wait_ready()
     for node in others:
         node.kill()
-    check_at_most(seconds_of(lambda: same(cluster.put(stalled, "refused"), 503)), 8, "the refusal")
+    check_at_most(seconds_to_refuse(cluster, stalled, "refused"), 8, "the refusal")
     stalled.peak_mib()
     with closing(stalled.connect()) as redis:
         for number in range(100_000):
@@ -397,35 +415,23 @@ def test_a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox
         eventually(lambda: node.redis("GET", "key49") == last, "a write from the stall is not replicated")
 
 
-@case(added_by="long")
-def test_only_the_stalled_node_is_blamed_as_behind(s):
+@pytest.mark.soak
+def test_only_the_stalled_node_is_blamed_as_behind(scene):
     def blamed_by(witness):
         message = problems(witness).get("member_behind", "")
-        return [node.name for node in s.nodes if node.address in message]
+        return [node.name for node in scene.nodes if node.address in message]
 
-    with hanging_sync(s, "sync") as (stalled, *others):
+    with hanging_sync(scene, "sync") as (stalled, *others):
         for witness, healthy in itertools.permutations(others):
             # A healthy node that the stall holds back would reach the limit a few syncs later.
             eventually(lambda: lag_ms(witness, stalled) > BEHIND_MS + 5000, "the stalled node does not lag")
             assert eventually(lambda: blamed_by(witness), "nobody is behind") == [stalled.name]
             assert lag_ms(witness, healthy) < BEHIND_MS
-    eventually(lambda: not any(map(blamed_by, s.nodes)), "a node stays behind")
+    eventually(lambda: not any(map(blamed_by, scene.nodes)), "a node stays behind")
 
 
-def test_a_node_whose_cluster_thread_is_stopped_is_not_ready(s):
-    cluster = s.start()
-    with stopped_thread(s.nodes[0], "cluster"):
-        await_not_ready(s.nodes[0], "cluster thread")
+def test_a_node_whose_cluster_thread_is_stopped_is_not_ready(scene):
+    cluster = scene.start()
+    with stopped_thread(scene.nodes[0], "cluster"):
+        await_not_ready(scene.nodes[0], "cluster thread")
     cluster.settle()
-
-
-option("--hf", help="the nodes' --hf, in place of its default")
-option(
-    "--rounds",
-    type=int,
-    default=8,
-    help="how many faults strike among vote requests; a slow disk stalls three times as often",
-)
-option("--seconds", type=int, default=60, help="how long the nodes in a quarter of a processor take writes")
-option("--seed", type=int, default=SEED)
-main(Scene, keeps_files=True)

@@ -1,504 +1,689 @@
-"""Three real nodes with their engines: tries what a cluster promises, then harms the nodes under load.
+"""The promises of docs/reference/cluster-guarantees.md that take a while, most of them about nodes that fail.
 
-In a round clients write, delete and count on all nodes while one fault strikes. Afterwards every node must have
-the same records, every acknowledged write, and no key whose deletion was acknowledged. A counter that all nodes
-increment must then give no number twice. Other clients use a strong table on all nodes, over RESP and HTTP, and the
-history of each key must be linearizable. A subscriber on each node must get no event twice, and end with the
-true records. Long collections that all nodes change must end equal. Idempotent producers append to a strong and an
-eventual log: no confirmed entry may be lost or doubled, and no offset may name two entries. Clients of all nodes also push jobs, pop them and
-count, with WAIT 1. If the fault hits a minority, no confirmed job may be lost, and no confirmed count may come twice or go back:
+The tests share three nodes and run in their order. Each one leaves all nodes running. The last one harms them under load,
+as rounds.py describes:
 
-    Tests/System/cluster/faults.py in_rounds --faults partition,kill --rounds 10
-
-With `--spread` there are six nodes with `--replicas 3`, the tables are spread, and groups move during each fault. Clients
-also upload files. Whenever all nodes say "All is well.", their disks must have three copies of each file and counted record.
-With more than two rounds, each one ends with a wait for that status, so that the next fault strikes a cluster that is well:
-
-    Tests/System/cluster/faults.py --spread --rounds 10
-    Tests/System/cluster/faults.py --spread in_rounds --faults full-disk
-
-`half-cut` parts just two nodes. `cut-link` parts the two oldest, and the map must come to rest meanwhile. With `full-disk`
-the other nodes must read what they write. Partitions need network namespaces, a full disk needs root, and power cuts need
-loop devices too. A fault that this machine does not allow is left out.
-
-With `--overlap`, which needs root, a seed chooses bursts of up to three faults at once. They include a wiped node, FORGET, a
-full disk, and a flipped bit, a cut file or an older copy among the files of one member. No acknowledged strong write or
-append may be lost or repeated, and the members must end equal. The cluster must heal by itself, or with the step that a
-node names. No node may say "All is well." for 10 s in which it acknowledges nothing. `--spread` has five nodes here:
-
-    Tests/System/cluster/faults.py --overlap --seed 7 --seconds 120
-    Tests/System/cluster/faults.py --overlap --faults flip,cut,partition --files journal,raft-log
+    ./dev pytest Tests/System/cluster/test_faults.py -m soak -k in_rounds --faults=partition,kill --rounds=10
 """
 
-import json
-import random
+import glob
+import os
+import pty
+import shutil
 import signal
-import sys
-import threading
+import subprocess
 import time
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 
-# The promises run in the order of these imports.
-import cluster.administration  # noqa: F401
-import cluster.bounds  # noqa: F401
-import cluster.operation  # noqa: F401
-import cluster.procedures  # noqa: F401
-import cluster.streams  # noqa: F401
-from cluster import overlap
-from cluster.copies import Copies
-from cluster.jobs import Jobs
-from cluster.logs import Appender, Appends
-from cluster.promises import BRIEF, LONG, MEASURED, settle
-from cluster.redis_collections import Collections
-from cluster.spread import SPREAD, Mover, map_of, spread_databases
-from cluster.strong import Histories, Strong
-from harness import SEED
-from harness.listeners import Stream
-from harness.machine import engine
-from harness.members import PATIENCE_S, Member, Redis, eventually, together
+from cluster.clusters import running
+from cluster.logs import fill, numbers
+from cluster.probes import await_minority, await_warning, done, gauge, is_down, make_key, option, refused
+from cluster.redis_collections import NAMES, Collections, sent_bytes
+from cluster.rounds import FAULTS, chosen_faults, disk_kind_for, strike_in_rounds
+from harness import until
+from harness.http1 import Connection, request
+from harness.machine import need
+from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, log_in, settle, together
 from harness.network import has_network
-from harness.node import binary
 from harness.resp import Refusal
+from harness.strong import EVENTUAL, STRONG, Strong, await_majority, make_strong
 
-pytestmark = pytest.mark.usefixtures("network")
-
-FAULTS = ["kill", "freeze", "partition", "half-cut", "wipe", "restart", "kill-all", "power", "power-all"]
-SPREAD_FAULTS = [
-    "kill",
-    "partition",
-    "full-disk",
-    "cut-link",
-    "kill-two",
-    "freeze",
-    "half-cut",
-    "restart",
-    "wipe",
-    "kill-all",
-]
-# What WAIT has confirmed survives these.
-MINORITY_FAULTS = ["kill", "partition", "half-cut", "wipe", "restart", "power"]
-SHARED = [f"shared{number}" for number in range(20)]
+pytestmark = [pytest.mark.soak, pytest.mark.in_order]
 
 
-class Writer:
-    """A client of one node. `allowed` has what each of its own keys may hold: more than one value after a
-    write without a reply, or just before a power cut."""
-
-    def __init__(self, node, seed, histories, collections, jobs, appends, copies, pause_s):
-        self.pause_s, self.copies = pause_s, copies
-        self.collections, self.jobs, self.appends = collections, jobs, appends
-        self.node, self.random, self.histories = node, random.Random(seed), histories
-        self.allowed, self.count, self.may_lose = {}, 0, False
-
-    def start(self):
-        self.is_running = True
-        self.threads = [
-            threading.Thread(target=self.repeat, args=task, daemon=True)
-            for task in [
-                (self.write, Redis),
-                (self.contend, Redis),
-                (self.collections.change, Redis),
-                (self.jobs.step, Redis),
-                *[(self.agree, Strong)] * 2,
-                (self.appends.append_strong, Appender),
-                (self.appends.append_eventual, Appender),
-                *([(self.copies.step, Appender)] if self.copies else []),
-            ]
-        ]
-        for thread in self.threads:
-            thread.start()
-
-    def stop(self):
-        self.is_running = False
-        for thread in self.threads:
-            thread.join()
-
-    def repeat(self, step, client):
-        while self.is_running:
-            try:
-                with closing(client(self.node)) as redis:
-                    while self.is_running:
-                        step(redis)
-                        time.sleep(self.pause_s)
-            except (OSError, Refusal):
-                time.sleep(0.1)
-
-    def write(self, redis):
-        # The range moves on, so a lost write is not hidden by a later one.
-        key = f"{self.node.name}-{self.count // 3 + self.random.randrange(30)}"
-        value = self.random.choices([None, f"{self.count}", f"{self.count:5000}"], [6, 13, 1])[0]
-        before = self.allowed.get(key, {None})
-        self.allowed[key] = before | {value}
-        try:
-            has_changed = redis("SET", key, value) if value else redis("DEL", key)
-        except Refusal as refusal:
-            if not str(refusal).startswith("CLUSTERDOWN"):
-                raise
-            # A minority refuses DEL, and that must change nothing.
-            self.allowed[key] = before
-            return
-        if not has_changed:
-            # After a power cut a node can lack its own write until the others return it. DEL answers 0 then.
-            self.allowed[key] = before
-        elif not self.may_lose:
-            self.allowed[key] = {value}
-        self.count += 1
-
-    def agree(self, redis):
-        self.histories.step(self.node, redis)
-
-    def contend(self, redis):
-        key, other = self.random.sample(SHARED, 2)
-        redis(
-            *self.random.choice(
-                [
-                    ("SET", key, self.count),
-                    ("DEL", key),
-                    ("INCR", key),
-                    ("MGET", key, other),
-                    ("MSET", key, 1, other, 2),
-                    ("SET", key, 7, "PX", 50),
-                    ("COPY", key, other, "REPLACE"),
-                ]
-            )
-        )
+@pytest.fixture(scope="module")
+def shared_cluster(pytestconfig, tmp_path_factory):
+    disk_kind = disk_kind_for(chosen_faults(pytestconfig, FAULTS))
+    with running(str(tmp_path_factory.mktemp("faults")), 3, [], disk_kind) as started:
+        yield started
 
 
-class Subscriber:
-    """Keeps a copy of the eventual table from the events of one node, and resumes as a browser does."""
-
-    def __init__(self, node, token):
-        self.node, self.token, self.id = node, token, None
-        self.values, self.last, self.repeated, self.count = {}, {}, [], 0
-        threading.Thread(target=self.run, daemon=True).start()
-
-    def run(self):
-        while True:
-            with (
-                suppress(OSError, AssertionError),
-                closing(
-                    Stream(
-                        self.node,
-                        "/default/subscribe?prefix=node&prefix=shared",
-                        self.token,
-                        last_id=self.id,
-                        timeout=PATIENCE_S,
-                    )
-                ) as stream,
-            ):
-                for fields in stream.blocks:
-                    self.take(fields)
-            time.sleep(0.2)
-
-    def take(self, fields):
-        self.id = fields.get("id", self.id)
-        if fields.get("event") == "reset":
-            self.values = {}
-        if "event" in fields:
-            self.last = {}
-        elif "data" in fields:
-            event = json.loads(fields["data"])
-            key, record = event["key"], event.get("value")
-            # Only its own node writes such a key, so no two records of it are equal.
-            if record and key not in SHARED and self.last.get(key) == record:
-                self.repeated.append(event)
-            self.last[key], self.values[key] = record, record and int(record["value"])
-            self.count += 1
-
-    def check(self, keys):
-        def wrong():
-            return [
-                (key, self.values.get(key), value)
-                for key, value in zip(keys, self.node.redis("MGET", *keys))
-                if self.values.get(key) != (value and int(value))
-            ]
-
-        with suppress(AssertionError):
-            eventually(lambda: not wrong(), "")
-        assert (self.node.name, wrong(), self.repeated) == (self.node.name, [], [])
+# Eventual tables and accounts
 
 
-def cut_power(writers, nodes, seconds):
-    """An eventual write must survive once a node with power has it, or once its second is synced."""
-    for writer in writers:
-        writer.may_lose = True
+def test_a_value_too_long_to_travel_is_refused(nodes):
+    nodes[0].redis("RPUSH", "huge", "x" * 6_000_000)
     settle(nodes)
-    if len(writers) == len(nodes):
-        time.sleep(2)
-    together(Member.cut_power, [writer.node for writer in writers])
-    time.sleep(seconds)
-    for writer in writers:
-        writer.stop()
-        writer.may_lose = False
-        writer.node.start()
-        writer.start()
+    assert "in a cluster" in refused(nodes[1], "RPUSH", "huge", "x" * 6_000_000)
+    assert nodes[2].redis("LPOP", "huge") == "x" * 6_000_000
 
 
-def cut_link(nodes, seconds):
-    """Each of the two oldest nodes is then the oldest that it hears, and both hear a majority."""
-    first, second, witness = sorted(nodes, key=lambda node: node.joined_at)[:3]
-
-    def rests():
-        number = map_of(witness)["number"]
-        time.sleep(max(seconds, 4))
-        # Maps are strong writes too. On a slow machine, these give each planner its turn.
-        with closing(Redis(witness)) as redis:
-            redis("SELECT", 9)
-            for turn in range(10):
-                with suppress(Refusal):
-                    redis("SET", f"turn{turn}", 1)
-        return map_of(witness)["number"] == number
-
-    first.cut([second])
-    eventually(lambda: first.hears() < len(nodes) > second.hears(), "a node that is cut off counts as alive")
-    eventually(rests, "the map keeps changing while one link is cut")
-    first.cut([second], "del")
+def test_a_write_of_another_node_waits_for_a_running_script(nodes):
+    script = (
+        "local first = redis.call('GET', KEYS[1]) for i = 1, 3000 do"
+        " if redis.call('GET', KEYS[1]) ~= first then return 'changed' end end return 'same'"
+    )
+    reader, writer = Redis(nodes[0]), Redis(nodes[1])
+    reader.post(*[("EVAL", script, 1, "steady")] * 5)
+    for value in range(1000):
+        writer("SET", "steady", value)
+    assert [reader.reply() for _ in range(5)] == ["same"] * 5
+    settle(nodes)
+    assert reader("GET", "steady") == "999"
 
 
-def fill_disk(victim, others, seconds, copies):
-    def is_full():
-        # This uses up the room that the journals have reserved. Every node has the table.
-        with closing(Redis(others[0])) as redis, suppress(Refusal):
-            redis.pipeline(("SELECT", 1), *[("SET", f"pad{number}", "x" * 100_000) for number in range(10)])
-        return victim.ask("GET", "/ready").status == 503 or time.sleep(0.2)
-
-    with victim.full_disk():
-        eventually(is_full, f"{victim.name} stays ready with a full disk")
-        keys = [eventually(lambda: copies.put(others[0]), "the other nodes take no writes") for _ in range(60)]
-        for node in others:
-            eventually(
-                lambda: all(node.ask("GET", f"/counted/key/{key}").status == 200 for key in keys),
-                f"{node.name} does not find new records while the disk of {victim.name} is full",
-            )
-        time.sleep(seconds)
+def test_a_frozen_home_does_not_count_on_from_its_old_value(nodes):
+    frozen = Redis(nodes[0])
+    assert frozen.pipeline(("INCR", "frozen"), ("WAIT", 2, 0)) == [1, 2]
+    nodes[0].signal(signal.SIGSTOP)
+    assert nodes[1].redis("INCR", "frozen") == 2
+    frozen.post(("INCR", "frozen"))
+    nodes[0].signal(signal.SIGCONT)
+    assert frozen.reply() == 3
 
 
-def strike(fault, writer, writers, nodes, seconds, copies):
-    victim = writer.node
-    others = [node for node in nodes if node is not victim]
-    if fault == "freeze":
-        victim.signal(signal.SIGSTOP)
-        time.sleep(seconds)
-        victim.signal(signal.SIGCONT)
-    elif fault in ["partition", "half-cut"]:
-        parted = others if fault == "partition" else others[:1]
-        victim.cut(parted)
-        time.sleep(seconds)
-        with writer.jobs.healing(victim):
-            victim.cut(parted, "del")
-    elif fault == "cut-link":
-        cut_link(nodes, seconds)
-    elif fault == "full-disk":
-        fill_disk(victim, others, seconds, copies)
-    elif fault in ["power", "power-all"]:
-        cut_power([writer] if fault == "power" else writers, nodes, seconds)
-    elif fault == "wipe":
-        # A write that has not left its node is lost with the disk. Under a map, any node's clients write there.
-        resting = writers if copies else [writer]
-        together(Writer.stop, resting)
-        settle(nodes)
-        if copies:
-            copies.await_all()
-        victim.wipe()
-        time.sleep(seconds)
-        victim.start(others[0])
-        victim.joined_at = time.monotonic()
-        together(Writer.start, resting)
-    else:
-        victims = nodes if fault == "kill-all" else [victim, others[-1]] if fault == "kill-two" else [victim]
-        together(Member.drain if fault == "restart" else Member.kill, victims)
-        time.sleep(seconds)
-        for node in victims:
-            node.start()
+def test_a_rolling_restart_loses_no_increment(nodes):
+    for turn, node in enumerate(nodes):
+        assert node.redis("INCR", "rolling") == 3 * turn + 1
+        node.drain()
+        assert nodes[turn - 1].redis("INCR", "rolling") == 3 * turn + 2
+        node.start().wait_ready()
+        assert node.redis("INCR", "rolling") == 3 * turn + 3
 
 
-def compare(nodes, writers, subscribers):
-    allowed = {key: values for writer in writers for key, values in writer.allowed.items()}
-    keys, wrong = [*allowed, *SHARED], []
-
-    def agree():
-        wrong.clear()
-        for key, *values in zip(keys, *[node.redis("MGET", *keys) for node in nodes]):
-            if len(set(values)) > 1 or values[0] not in allowed.get(key, values):
-                wrong.append(" ".join(f"{key} is {values}, allowed {allowed.get(key)}".split()))
-        return not wrong or time.sleep(0.3)
-
-    try:
-        eventually(agree, "")
-    except AssertionError:
-        raise AssertionError(f"{len(wrong)} keys are wrong: {wrong[:5]}") from None
-    for subscriber in subscribers:
-        subscriber.check(keys)
+def test_a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes):
+    alone, *others = nodes
+    need(has_network(), "network namespaces")
+    admin = log_in(alone, "admin", ADMIN)
+    place, key = make_key(alone, admin)
+    alone.cut(others)
+    eventually(
+        lambda: others[0].ask("POST", "/auth/grace", {"secret": "a secret"}).status == 200,
+        "the majority makes no account",
+    )
+    others[0].expect(204, "DELETE", place, None, admin)
+    alone.expect(200, "GET", "/v1/kv", headers=key)
+    alone.expect(503, "POST", "/auth/grace", {"secret": "of a thief"})
+    alone.expect(503, "PUT", "/notes", {"read": "public"}, admin)
+    await_minority(alone)
+    assert [is_down(alone, "INCR", "alone"), is_down(alone, "DEL", "alone")] == [True, True]
+    assert Redis(alone).pipeline(("SET", "alone", 1), ("WAIT", 1, 1500)) == ["OK", 0]
+    assert refused(alone, "CLUSTER", "FORGET", others[0].name).split()[0] == "CLUSTERDOWN"
+    token = others[0].expect(201, "PUT", "/t/key/far", {"value": 1}, admin).headers["x-needletail-token"]
+    alone.expect(503, "GET", "/t/key/far", headers=[f"X-Needletail-Token: {token}"])
+    alone.cut(others, "del")
+    settle(nodes)
     for node in nodes:
-        eventually(
-            lambda: node.ask("GET", "/metrics").json["queue_size"] == 0,
-            f"the engine does not store the changes of {node.name}",
-        )
-    counts = sorted(together(lambda node: node.redis("INCR", "rounds"), nodes * 3))
-    assert counts == list(range(counts[0], counts[0] + 3 * len(nodes)))
+        log_in(node, "grace")
+        node.expect(401, "GET", "/v1/kv", headers=key)
 
 
-def faults_strike_in_rounds(nodes):
-    has_disks = all(node.disk for node in nodes)
-    allows = {
-        "partition": has_network(),
-        "half-cut": has_network(),
-        "cut-link": has_network(),
-        "power": has_disks,
-        "power-all": has_disks,
-        "full-disk": has_disks,
-    }
-    faults = [fault for fault in options.faults if allows.get(fault, True)]
-    rounds = options.rounds if options.rounds is not None else 1 if options.brief else len(faults)
-    print("faults:", *faults[:rounds])
-    if not rounds:
-        return
-    seed, dice, mover = options.seed, random.Random(options.seed), Mover(nodes) if options.spread else None
-    # The longest fault outlasts an election, and the patience of a strong request.
-    lengths = [0.1, 1, 3, 6] + [12] * (rounds > 1)
-    histories = Histories(nodes, seed)
-    collections, jobs = Collections(nodes, seed), Jobs(nodes, seed)
-    appends = Appends(nodes, histories.admin)
-    # Six nodes have twice the clients, and pass half of their requests on.
-    pause_s = 0.1 if mover else 0.02
-    copies = mover and Copies(nodes, histories.admin, seed, nodes[0].command[0])
-    writers = [Writer(node, dice.random(), histories, collections, jobs, appends, copies, pause_s) for node in nodes]
-    subscribers = [Subscriber(node, histories.admin) for node in nodes]
-
-    def write_some():
-        before = dict(histories.answered)
-        for writer, count in [(writer, writer.count) for writer in writers]:
-            eventually(lambda: writer.count > count + 20, f"{writer.node.name} takes no writes")
-        for node, count in before.items():
-            eventually(lambda: histories.answered[node] > count + 20, f"{node.name} answers no strong requests")
-        jobs.confirm_some()
-
-    for number in range(rounds):
-        fault = faults[number] if number < len(faults) else dice.choice(faults)
-        victim, seconds, began = dice.choice(writers), dice.choice(lengths), time.monotonic()
-        name, notes = f"round {number + 1}: {fault} {victim.node.name} for {seconds} s", []
-        print(name, flush=True)
-        histories.begin()
-        jobs.begin()
-        appends.begin()
-        together(Writer.start, writers)
-        write_some()
-        if mover:
-            copies.begin()
-            mover.begin(dice)
-            time.sleep(dice.random() * 2)
-        strike(fault, victim, writers, nodes, seconds, copies)
-        together(Member.wait_ready, nodes)
-        if mover:
-            mover.finish()
-            notes.append(f"{mover.moved} copies of groups have moved")
-        write_some()
-        together(Writer.stop, writers)
+def test_a_node_that_is_ready_has_the_writes_that_it_missed(nodes):
+    writer, late = nodes[0], nodes[2]
+    for stop in [late.drain, late.wipe]:
+        stop()
+        keys = [f"missed:{stop.__name__}:{number}" for number in range(5000)]
+        writer.redis("MSET", *(word for key in keys for word in [key, 1]))
+        late.start(writer)
+        with closing(eventually(lambda: Connection(late, PATIENCE_S), "the node does not listen")) as http:
+            until(lambda: http.ask("GET", "/ready").status == 200, "the node is not ready", seconds=PATIENCE_S, pause=0)
+        assert late.redis("EXISTS", *keys) == len(keys)
         settle(nodes)
-        compare(nodes, writers, subscribers)
-        collections.check()
-        histories.check()
-        # WAIT does not cover an append that its node has passed on for another connection.
-        appends.check(keeps_confirmed=fault in MINORITY_FAULTS and not mover)
-        if copies:
-            copies.check(awaits_status=rounds > 2)
-            notes.append(copies)
-        if fault in MINORITY_FAULTS:
-            jobs.check()
-            notes += [jobs, appends]
-        print(
-            *notes,
-            f"so far {sum(w.count for w in writers)} writes, {sum(histories.answered.values())} strong requests"
-            f" and {histories.unanswered} with an open outcome, {sum(one.count for one in subscribers)} events",
-            sep="; ",
+        writer.redis("DEL", *keys)
+
+
+def test_a_node_that_is_killed_right_after_a_join_hears_the_new_member(nodes):
+    first, second, new = nodes
+    for _ in range(3):
+        new.wipe()
+        new.start(first).wait_ready()
+        settle([*reversed(nodes)])
+        second.kill()
+        second.start().wait_ready()
+        new.redis("INCR", "greetings")
+        settle(nodes)
+
+
+def test_a_node_gets_the_writes_of_one_that_died_while_it_was_away(nodes):
+    writer, other, late = nodes
+    late.kill()
+    assert Redis(writer).pipeline(("SET", "last", "words"), ("WAIT", 1, 0)) == ["OK", 1]
+
+    # The figures of the cluster are renewed together with this time, so the next ones include the write.
+    def renewed():
+        return writer.ask("GET", "/membership?detail=1").json[f"{writer.host}:{writer.port}"]["last_heartbeat"]
+
+    before = renewed()
+    eventually(lambda: renewed() > before, "the figures stand still")
+    eventually(lambda: writer.ask("GET", "/metrics").json["queue_size"] == 0, "the engine stores nothing")
+    writer.drain()
+    late.start().wait_ready()
+    eventually(lambda: late.redis("GET", "last") == "words", "the write does not arrive")
+    writer.start().wait_ready()
+
+
+def test_two_of_four_are_ready_but_no_majority_and_a_dead_member_is_forgotten(nodes, spare):
+    spare.start(nodes[1]).wait_ready()
+    assert spare.redis("INCR", "half") == 1
+    settle([*nodes, spare])
+    spare.wipe()
+    together(lambda node: node.kill(), nodes[1:])
+    await_minority(nodes[0])
+    assert is_down(nodes[0], "INCR", "half") is True
+    nodes[1].start().wait_ready()
+    nodes[0].wait_ready()
+    assert [is_down(nodes[1], "INCR", "half"), nodes[1].redis("SET", "plain", 1)] == [True, "OK"]
+    nodes[2].start().wait_ready()
+    eventually(lambda: nodes[0].hears() == 3, "it is not declared dead")
+    assert nodes[0].redis("INCR", "half") == 2
+    assert nodes[0].redis("CLUSTER", "FORGET", spare.name) == "OK"
+    for node in nodes:
+        eventually(lambda: len(node.ask("GET", "/membership").json) == 3, "it is still a member")
+
+
+# Strong tables
+
+
+def test_a_minority_refuses_strong_requests_and_shows_no_write_of_its_own(nodes):
+    alone, *others = nodes
+    admin, redis = make_strong(alone), Strong(alone)
+    redis("SET", "few", 1)
+    together(lambda node: node.kill(), others)
+    error = redis.error(("SET", "unsure", 1))
+    assert error in ["UNCONFIRMED", "CLUSTERDOWN"]
+    assert (
+        together(
+            lambda ask: ask(),
+            [
+                lambda: Strong(alone).error(("INCR", "few")),
+                lambda: Strong(alone).error(["DBSIZE"]),
+                lambda: alone.ask("GET", "/db9/key/few").status,
+                lambda: alone.ask("GET", "/db9/keys").status,
+                lambda: alone.ask("PUT", "/db9/key/few", {"value": 5}, admin, EVENTUAL).status,
+                lambda: alone.ask("POST", "/db9/store", {"few": 5}, admin).status,
+                lambda: alone.ask("PUT", "/v1/kv/few", b"5", admin, STRONG).status,
+            ],
         )
-        yield f"{name} ({time.monotonic() - began:.0f} s)", None
+        == ["CLUSTERDOWN"] * 2 + [503] * 5
+    )
+    assert redis.pipeline(["READONLY"], ("MGET", "few", "unsure"), ["READWRITE"])[1] == ["1", None]
+    alone.expect(200, "GET", "/db9/key/few", headers=EVENTUAL)
+    together(lambda node: node.start().wait_ready(), others)
+    await_majority(nodes)
+    assert redis("GET", "few") == "1"
+
+
+def test_a_node_that_missed_more_than_the_strong_log_keeps_takes_a_copy(nodes):
+    make_strong(nodes[0])
+    redis, late = Strong(nodes[0]), nodes[2]
+    assert (
+        redis.error(["MULTI"], *[("SETRANGE", f"{{big}}{key}", 8_000_000, "x") for key in "ab"], ["EXEC"])
+        == "EXECABORT"
+    )
+    redis("SET", "deleted", 1)
+    assert Strong(late).pipeline(("GET", "deleted"), ("EXISTS", "{big}a")) == ["1", 0]
+    late.drain()
+    await_majority(nodes[:2])
+    redis.pipeline(("DEL", "deleted"), ("SET", "missed", 1))
+    for _ in range(35):
+        redis("SETRANGE", "filler", 1_000_000, "x")
+    redis("DEL", "filler")
+    eventually(lambda: "strong log trimmed" in nodes[0].log(), "the log is not trimmed")
+    late.start().wait_ready()
+    await_majority(nodes)
+    assert Strong(late).pipeline(("GET", "deleted"), ("INCR", "missed")) == [None, 2]
+
+
+def test_clients_hear_of_each_new_map_and_the_prompt_goes_to_another_member(nodes):
+    program = nodes[0].command[0] + "-cli"
+    need(os.path.exists(program), "needletail-cli: ./dev build")
+    first, second, third = nodes
+    redis = Redis(first)
+    redis("SUBSCRIBE", "__cluster__:topology")
+
+    def await_map(state):
+        eventually(lambda: f"@{third.port} {state} " in redis.reply()[2], f"no map says {state}")
+
+    third.drain()
+    await_map("slave,fail")
+    terminal, inner = pty.openpty()
+    prompt = subprocess.Popen(
+        [program, "-h", first.host, "-p", str(first.port), "-a", ADMIN],
+        stdin=inner,
+        stdout=inner,
+        stderr=inner,
+        env={"TERM": "xterm", "NEEDLETAILCLI_HISTFILE": os.devnull},
+    )
+    try:
+        eventually(
+            lambda: first.redis("PUBSUB", "NUMSUB", "__cluster__:topology")[1] == 2, "the prompt does not subscribe"
+        )
+        third.start().wait_ready()
+        await_map("slave")
+        together(lambda node: node.drain(), [first, second])
+        os.write(terminal, b"SET moved yes\r")
+        eventually(lambda: third.redis("GET", "moved") == "yes", "the prompt stays with its server")
+    finally:
+        prompt.kill()
+        prompt.wait()
+    together(lambda node: node.start().wait_ready(), [first, second])
+
+
+def test_two_of_four_take_strong_writes_after_forget_with_force(nodes, spare):
+    one, two, three = nodes
+    make_strong(one)
+    spare.start(one).wait_ready()
+    await_majority([*nodes, spare])
+    assert Strong(spare).pipeline(("INCR", "forced"), ("SET", "undone", 1)) == [1, "OK"]
+    # One survivor misses the last writes.
+    two.drain()
+    await_majority([one, three, spare])
+    assert Strong(one).pipeline(("INCR", "forced"), ("DEL", "undone")) == [2, 1]
+    three.kill()
+    spare.wipe()
+    two.start().wait_ready()
+    assert two.redis("SET", "meanwhile", 1) == "OK"
+    assert Strong(one).pipeline(["READONLY"], ("GET", "forced"))[1] == "2"
+    eventually(lambda: one.hears() == two.hears() == 2, "they are not declared dead")
+    assert refused(two, "CLUSTER", "FORGET", three.name).split()[0] == "CLUSTERDOWN"
+    assert two.redis("CLUSTER", "FORGET", three.name, "FORCE") == "OK"
+    await_majority([two, one])
+    assert Strong(two).pipeline(("INCR", "forced"), ("GET", "undone")) == [3, None]
+    assert one.redis("GET", "meanwhile") == "1"
+    three.start().ends_with("empty --dir")
+    assert len(one.ask("GET", "/membership").json) == 2
+    three.wipe()
+    three.start(one).wait_ready()
+    await_majority(nodes)
+    assert Strong(three)("INCR", "forced") == 4
+
+
+# Options, engines and joins
+
+
+def test_config_set_needs_a_majority_and_reaches_a_node_that_was_away(nodes):
+    rules = dict(zip(nodes, ["admin", "granted", "authenticated"]))
+    together(lambda node: node.redis("CONFIG", "SET", "table-write", rules[node]), nodes * 3)
+    assert len({option(node, "table-write") for node in nodes}) == 1
+    nodes[2].kill()
+    assert nodes[0].redis("CONFIG", "SET", "table-write", "owner") == "OK"
+    nodes[1].kill()
+    assert refused(nodes[0], "CONFIG", "SET", "table-write", "admin").split()[0] == "CLUSTERDOWN"
+    together(Member.wait_ready, [node.start() for node in nodes[1:]])
+    settle(nodes)
+    assert {option(node, "table-write") for node in nodes} == {"owner"}
+
+
+def test_a_flush_that_its_node_does_not_finish_reaches_the_others(nodes):
+    def ask(node, *words):
+        return Redis(node).pipeline(("SELECT", 5), words)[1]
+
+    first, second, _ = nodes
+    for stop in [first.kill, first.drain]:
+        for part in range(30):
+            ask(first, "MSET", *[word for key in range(1000) for word in [f"{part}-{key}", 1]])
+        settle(nodes)
+        ask(first, "FLUSHDB")
+        stop()
+        ask(second, "SET", "9-999", "later")
+        first.start().wait_ready()
+        for node in nodes:
+            eventually(
+                lambda: ask(node, "DBSIZE") == 1 and ask(node, "GET", "9-999") == "later",
+                f"{node.name} keeps flushed keys, or has lost a later write",
+            )
+
+
+def test_a_node_that_stalls_again_and_again_becomes_ready_beside_a_dead_member(nodes):
+    slow, _, dead = nodes
+    dead.kill()
+    slow.drain()
+    slow.start()
+
+    def is_ready():
+        slow.process.send_signal(signal.SIGSTOP)
+        time.sleep(1)
+        slow.process.send_signal(signal.SIGCONT)
+        time.sleep(0.5)
+        return slow.ask("GET", "/ready").status == 200
+
+    eventually(is_ready, "it waits for the dead member for ever")
+    dead.start().wait_ready()
+
+
+def test_an_engine_with_damaged_files_is_replaced(nodes):
+    first, second, sick = nodes
+    make_strong(first)
+    assert Strong(first)("INCR", "healed") == 1
+    sick.drain()
+    shutil.rmtree(sick.directory + "/engine/streams")
+    with open(sick.directory + "/engine/streams", "w") as file:
+        file.write("no folder")
+    sick.start()
+    eventually(lambda: "gets its data from the other nodes" in sick.log(), "the engine is not replaced")
+    eventually(lambda: len(open(sick.directory + "/engine/names").readlines()) == 1, "its former name still counts")
+    eventually(
+        lambda: (
+            len(glob.glob(sick.directory + "/engine/streams/*/*/streams/*/msgs/*.blk")) >= 2
+            and gauge(sick, "engine_healthy")
+        ),
+        "it gets no streams",
+    )
+    # Now a majority needs the new engine.
+    first.drain()
+    await_majority([second, sick])
+    assert Strong(sick)("INCR", "healed") == 2
+    first.start().wait_ready()
+
+
+def test_each_member_can_be_replaced_as_soon_as_the_last_one_is_ready(nodes):
+    make_strong(nodes[0])
+    await_majority(nodes)
+    assert Strong(nodes[0])("SET", "kept", "through all") == "OK"
+    settle(nodes)
+    for node, member in zip(nodes, nodes[1:] + nodes):
+        node.wipe()
+        node.start(member).wait_ready()
+    await_majority(nodes)
+    assert Strong(nodes[0])("GET", "kept") == "through all"
+
+
+# What one client must not do to the data, to the memory and to other clients
+
+
+def test_reads_that_wait_for_a_majority_leave_room_for_other_clients(nodes):
+    make_strong(nodes[0])
+    *others, node = nodes
+    for other in others:
+        other.kill()
+    with ExitStack() as stack:
+        for _ in range(17):
+            stack.enter_context(closing(Connection(node))).send(request("GET", "/db9/key/k") * 1000)
+        # Each of the reads waits for 10 seconds.
+        for _ in range(200):
+            assert Connection(node, 5).ask("GET", "/health").status == 200
+    for other in others:
+        other.start()
+    for other in others:
+        other.wait_ready()
+    # Until the waiting reads have ended, WAIT is refused as busy.
+    await_majority(nodes)
+    settle(nodes)
+
+
+def test_made_up_tokens_leave_room_for_a_real_one(nodes):
+    node, admin = nodes[2], make_strong(nodes[0])
+    for _ in range(4400):
+        with closing(Connection(node, PATIENCE_S)) as http:
+            http.send(request("GET", "/db9/key/k", headers=[f"X-Needletail-Token: {1 << 63}"]))
+    token = nodes[0].ask("PUT", "/default/key/real", {"value": 1}, admin).headers["x-needletail-token"]
+    node.expect(200, "GET", "/default/key/real", None, admin, headers=[f"X-Needletail-Token: {token}"])
+
+
+# Accidents
 
 
 @contextmanager
-def running(folder):
-    """Yields the running nodes, and one more that does not run."""
-    command = [binary(), "--engine", engine()]
-    if options.brief:
-        # On a busy machine a slow node must not count as dead.
-        command += ["--ttl", "10s"]
-    if options.spread:
-        command += ["--replicas", "3"]
-    has_power_cuts = any("power" in fault for fault in options.faults)
-    disk_kind = (
-        None if options.brief else "ext4" if has_power_cuts else "tmpfs" if "full-disk" in options.faults else None
+def cut_off(nodes):
+    """The first node hears nobody, and knows it."""
+    alone, *others = nodes
+    alone.cut(others)
+    await_minority(alone)
+    eventually(lambda: [node.hears() for node in others] == [2, 2], "it is not declared dead")
+    yield nodes
+    alone.cut(others, "del")
+    settle(nodes)
+
+
+def test_a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes):
+    need(has_network(), "network namespaces")
+    admin = log_in(nodes[0], "admin", ADMIN)
+    assert Redis(nodes[0]).pipeline(("RPUSH", "orders", "old"), ("WAIT", 2, 0)) == [1, 2]
+    since = [len(node.log()) for node in nodes]
+    lost = sum(gauge(node, "lost_writes_total") for node in nodes)
+    with cut_off(nodes) as (alone, other, _):
+        assert Redis(other).pipeline(("RPUSH", "orders", "new"), ("WAIT", 1, 0)) == [2, 1]
+        for words in [
+            ("LPOP", "orders"),
+            ("DEL", "orders"),
+            ("UNLINK", "orders"),
+            ("INCR", "few"),
+            ("SET", "few", 1, "NX"),
+            ("EVAL", "return redis.call('DEL', 'orders')", 0),
+        ]:
+            assert (words, is_down(alone, *words)) == (words, True)
+        alone.expect(503, "PUT", "/sides/key/k", {"value": 1}, admin, ["If-None-Match: *"])
+        alone.expect(201, "PUT", "/sides/key/k", {"value": 1}, admin)
+        assert [
+            alone.redis("LLEN", "orders"),
+            alone.redis("SET", "side", "few"),
+            other.redis("SET", "side", "many"),
+        ] == [1, "OK", "OK"]
+        await_warning(alone, "no majority", since[0])
+        await_warning(other, "member dead", since[1])
+        assert [gauge(node, "has_majority") for node in nodes] == [0, 1, 1]
+    for node in nodes:
+        assert (node.redis("LRANGE", "orders", 0, -1), node.redis("GET", "side")) == (["old", "new"], "many")
+    eventually(lambda: sum(gauge(node, "lost_writes_total") for node in nodes) > lost, "no lost write is counted")
+    eventually(
+        lambda: any(" warn writes lost to later writes" in node.log()[at:] for node, at in zip(nodes, since)),
+        "no lost write is logged",
     )
-    size = 6 if options.spread else 3
-    *nodes, spare = [
-        Member(number, command, folder, has_network(), number <= size and disk_kind) for number in range(1, size + 2)
-    ]
-    try:
+
+
+def test_with_minority_writes_each_side_counts_for_itself(nodes):
+    need(has_network(), "network namespaces")
+    alone, *others = nodes
+    assert others[0].redis("CONFIG", "SET", "minority-writes", "yes") == "OK"
+    alone.cut(others)
+    eventually(lambda: alone.hears() == 1, "they are not declared dead")
+    alone.expect(200, "GET", "/ready")
+    assert [others[0].redis("INCRBY", "both", 5), alone.redis("INCR", "both")] == [5, 1]
+    alone.cut(others, "del")
+    settle(nodes)
+    assert [node.redis("GET", "both") for node in nodes] == ["1"] * 3
+    done(alone, "CONFIG", "SET", "minority-writes", "no")
+
+
+def test_a_member_that_starts_alone_with_old_data_changes_no_collection(nodes):
+    first, second, stale = nodes
+    assert Redis(first).pipeline(("HSET", "users", "ann", 1), ("WAIT", 2, 0)) == [1, 2]
+    stale.drain()
+    assert Redis(first).pipeline(("HSET", "users", "bob", 1), ("WAIT", 1, 0)) == [1, 1]
+    together(Member.drain, [first, second])
+    await_warning(stale.start(), "no majority", stale.run_start)
+    assert (is_down(stale, "HSET", "users", "eve", 1), stale.ask("GET", "/ready").status) == (True, 503)
+    first.start(), second.start()
+    together(Member.wait_ready, nodes)
+    assert (done(stale, "HSET", "users", "eve", 1), stale.redis("HLEN", "users")) == (1, 3)
+
+
+def test_a_login_with_a_former_password_on_a_cut_off_node_ends_with_the_partition(nodes):
+    need(has_network(), "network namespaces")
+    stolen = {"username": "rita", "password": "the stolen one"}
+    rita = log_in(nodes[1], "rita", stolen["password"])
+    with cut_off(nodes) as (alone, other, _):
+        change = {"secret": stolen["password"], "new_secret": "a better one"}
+        other.expect(200, "POST", "/password", change, rita)
+        # The thief's tokens must be younger than the change, by whole seconds.
+        time.sleep(2)
+        thief = alone.expect(200, "POST", "/login", stolen).json
+    for node in nodes:
+        node.expect(401, "GET", "/apikeys", None, thief["access_token"])
+        node.expect(401, "POST", "/token/refresh", {"refresh_token": thief["refresh_token"]})
+
+
+def test_a_flush_also_deletes_the_older_keys_of_a_member_that_is_cut_off(nodes):
+    need(has_network(), "network namespaces")
+
+    def ask(node, *words):
+        return Redis(node).pipeline(("SELECT", 6), words)[1]
+
+    with cut_off(nodes) as (alone, other, _):
+        ask(alone, "MSET", *range(100))
+        ask(other, "FLUSHDB")
+        ask(alone, "SET", "later", 1)
+    for node in nodes:
+        eventually(lambda: ask(node, "KEYS", "*") == ["later"], f"{node.name} keeps flushed keys, or lacks a later one")
+
+
+def test_a_home_that_is_stuck_in_a_script_is_passed_over(nodes):
+    stuck, other, third = nodes
+    since, redis = len(other.log()), Redis(stuck)
+    redis("INCR", "stuck")
+    redis.post(("EVAL", "while redis.call('TIME')[1] + 0 < ARGV[1] + 0 do end", 1, "stuck", int(time.time()) + 22))
+    time.sleep(1)
+    assert [node.redis("INCR", "free") for node in [other, third, other]] == [1, 2, 3]
+    await_warning(other, "member falls behind", since)
+    assert (redis.reply(), redis("WAIT", 1, 1000)) == (None, 0)
+
+
+# Long values travel as changes
+
+
+def test_a_member_that_lacks_the_base_of_a_change_gets_the_whole_collection(nodes):
+    collections = Collections(nodes, 3)
+    nodes[2].kill()
+    # It will read the two chains one after the other, though their changes alternate.
+    for number, node in enumerate(nodes[:2] * 10):
+        node.redis("ZADD", "ranks", number, f"late {number}")
+    time.sleep(0.2)
+    nodes[1].kill()
+    for node in nodes[1:]:
+        node.start()
+    for node in nodes[1:]:
+        node.wait_ready()
+    collections.check()
+    assert nodes[2].redis("ZCARD", "ranks") == len(NAMES) + 20
+
+
+def test_a_collection_that_two_nodes_fill_stays_within_one_message(nodes):
+    fields = iter(range(1000))
+    for node, count in [(nodes[0], 300), *[(node, 200) for node in nodes[:2] * 3]]:
+        with closing(Redis(node)) as redis, suppress(Refusal):
+            for _ in range(count):
+                redis("HSET", "full", next(fields), "v" * 30_000)
+            # The hash travels whole, so its copies have different spare room.
+            redis.pipeline(("HEXPIRE", "full", 999, "FIELDS", 1, 1), ("HPERSIST", "full", "FIELDS", 1, 1))
+    settle(nodes)
+    assert len({node.redis("HLEN", "full") for node in nodes}) == 1
+    assert nodes[0].redis("HLEN", "full") * 30_000 < 14 << 20
+    nodes[0].redis("DEL", "full")
+
+
+def test_a_change_that_is_longer_than_its_collection_travels_whole(nodes):
+    nodes[0].redis("HSET", "again", "field", "v" * 5000)
+    settle(nodes)
+    before = sent_bytes(nodes)
+    nodes[0].redis("HSET", "again", *["field", "w" * 5000] * 100)
+    settle(nodes)
+    assert (nodes[1].redis("HGET", "again", "field")[0], sent_bytes(nodes) - before < 200_000) == ("w", True)
+
+
+# Logs
+
+
+def bytes_on_the_wire(node):
+    """What the node and its engine have sent to the other nodes."""
+    with open(f"/proc/{node.network.pid}/net/dev") as file:
+        return next(int(line.split(":")[1].split()[8]) for line in file if "eth0" in line)
+
+
+def test_all_nodes_drop_entries_that_are_too_old(nodes):
+    admin = make_strong(nodes[0])
+    for table, database in [("default", 0), ("db9", 9)]:
+        for _ in range(30):
+            nodes[0].expect(201, "POST", f"/{table}/append/aging?keep_for=3s", {"value": "x" * 2000}, admin)
         for node in nodes:
-            node.start(None if node is nodes[0] else nodes[0]).wait_ready()
-            node.joined_at = time.monotonic()
-        if options.spread:
-            spread_databases(nodes)
-        yield nodes, spare
-    finally:
-        for node in [*nodes, spare]:
-            node.kill()
-        for node in nodes:
-            if node.disk:
-                node.disk.unmount()
+            with closing(Redis(node)) as redis:
+                redis("SELECT", database)
+                eventually(
+                    lambda: redis("EXISTS", "aging") and not redis("XLEN", "aging"), f"{node.name} keeps old entries"
+                )
 
 
-def settled(members):
-    if not options.overlap:
-        settle(members[0])
-    return nullcontext(members)
+def test_a_new_member_gets_the_pages_of_a_log(nodes):
+    with closing(Redis(nodes[0])) as redis:
+        fill(redis, "copied", 500, 1000)
+    settle(nodes)
+    nodes[2].wipe()
+    nodes[2].start(nodes[0]).wait_ready()
+    with closing(Redis(nodes[2])) as redis:
+        assert numbers(redis, "copied") == list(range(500))
+        redis("DEL", "copied")
 
 
-def chosen(given, known, what):
-    names = given.split(",") if given else known
-    if unknown := set(names) - set(known):
-        sys.exit(f"no such {what}: {', '.join(unknown)}")
-    return names
+def test_the_pages_of_a_deleted_log_go_on_all_nodes(nodes):
+    def memory():
+        return [node.ask("GET", "/metrics").json["keyspace_bytes"] for node in nodes]
+
+    make_strong(nodes[0])
+    for database in [0, 9]:
+        with closing(Redis(nodes[1])) as redis:
+            redis("SELECT", database)
+            for _ in range(100):
+                redis("XADD", "freed", "*", "n", "x" * 200_000)
+            settle(nodes)
+            eventually(lambda: min(memory()) > 20_000_000, "a node lacks pages")
+            before = memory()
+            redis("DEL", "freed")
+        eventually(lambda: all(now < old - 15_000_000 for now, old in zip(memory(), before)), "a node keeps pages")
 
 
-def overlapping_faults_lose_nothing(home):
-    with overlap.running(home, has_network()) as nodes:
-        overlap.strike_and_check(nodes)
+def test_a_node_that_deletes_a_log_while_it_is_cut_off_takes_no_entry_from_the_others(nodes):
+    need(has_network(), "network namespaces")
+    admin = log_in(nodes[0], "admin", ADMIN)
+    with closing(Redis(nodes[0])) as redis:
+        fill(redis, "contested", 100, 1000)
+        settle(nodes)
+        nodes[2].cut(nodes[:2])
+        await_minority(nodes[2])
+        nodes[2].expect(200, "DELETE", "/default/key/contested", None, admin)
+        # Its sweep gets its turn.
+        time.sleep(3)
+        redis("XADD", "contested", "*", "n", 100)
+    nodes[2].cut(nodes[:2], "del")
+    settle(nodes)
+    time.sleep(3)
+    for node in nodes:
+        with closing(Redis(node)) as redis:
+            assert numbers(redis, "contested") == list(range(101))
 
 
-def overlapping_faults():
-    if options.brief and options.spread:
-        sys.exit("--overlap --brief has a fixed schedule for three nodes, so it can't have --spread")
-    options.faults = chosen(options.faults, overlap.FAULTS, "fault with --overlap")
-    options.files = chosen(options.files, overlap.FILES, "kind of file")
-    return [Case(overlapping_faults_lose_nothing, shared=nullcontext)]
+def test_an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes):
+    need(has_network(), "network namespaces")
+    count = 50_000
+    with closing(Redis(nodes[0])) as redis:
+        for _ in range(10):
+            fill(redis, "long-log", count // 10, 4000)
+            settle(nodes)
+        nodes[2].kill()
+        eventually(lambda: nodes[0].hears() == 2 == nodes[1].hears(), "a dead node still counts as alive")
+        eventually(lambda: redis("SET", "warm", 1) and redis("WAIT", 1, 1000), "two nodes confirm no write")
+        eventually(
+            lambda: nodes[0].ask("GET", "/metrics").json["queue_size"] == 0, "the engine does not store the changes"
+        )
+
+        def is_quiet():
+            before = bytes_on_the_wire(nodes[0])
+            time.sleep(2)
+            return bytes_on_the_wire(nodes[0]) - before < 50_000
+
+        eventually(is_quiet, "the node keeps sending although nobody writes")
+        costs = []
+        for _ in range(5):
+            before = bytes_on_the_wire(nodes[0])
+            redis("XADD", "long-log", "*", "n", f"{0:256}")
+            assert redis("WAIT", 1, 10_000) == 1
+            # A value that a member has not confirmed is sent whole within a second.
+            time.sleep(2)
+            costs.append(bytes_on_the_wire(nodes[0]) - before)
+        print(f"sent for an append, with two seconds of heartbeats: {costs} bytes")
+        if max(costs) >= 100_000:
+            raise AssertionError("an append costs more than what it appends")
+        nodes[2].start().wait_ready()
+        settle(nodes)
+        assert nodes[2].redis("XLEN", "long-log") == count + 5
+        assert nodes[2].redis("XRANGE", "long-log", "-", "+", "COUNT", 9) == redis(
+            "XRANGE", "long-log", "-", "+", "COUNT", 9
+        )
+        redis("DEL", "long-log")
 
 
-def promises_and_rounds():
-    known = SPREAD_FAULTS if options.spread else FAULTS
-    options.faults = chosen(options.faults, known, f"fault {'with' if options.spread else 'without'} --spread")
-    promises = SPREAD if options.spread else BRIEF + ([] if options.brief else LONG)
-    return [
-        Case(function, measures="too" if function in MEASURED else None)
-        for function in [*promises, faults_strike_in_rounds]
-    ]
+# Faults under load
 
 
-def cases():
-    return overlapping_faults() if options.overlap else promises_and_rounds()
-
-
-option("--brief", action="store_true", help="the quick promises, and one round; with --overlap, one fixed burst")
-option("--spread", action="store_true", help="six nodes with three copies, and moves")
-option("--rounds", type=int)
-option(
-    "--faults",
-    help=f"some of {','.join(FAULTS)}, or with --spread of {','.join(SPREAD_FAULTS)},"
-    f" or with --overlap of {','.join(overlap.FAULTS)}",
-)
-option("--overlap", action="store_true", help="bursts of up to three faults at once, also damaged files")
-option("--seconds", type=int, default=120, help="with --overlap: the length of the schedule; slow recoveries add to it")
-option("--files", help=f"with --overlap: damage only some of {','.join(overlap.FILES)}")
-option("--seed", type=int, default=SEED)
-main(settled, shared=running, cases=cases, stops=True, keeps_files=True)
+def test_faults_strike_in_rounds(nodes, subtests, pytestconfig):
+    strike_in_rounds(subtests, nodes, chosen_faults(pytestconfig, FAULTS), pytestconfig.getoption("rounds") or 200)

@@ -3,12 +3,12 @@
 The devices and the backend use our Python client, a default table, and a load balancer that checks /ready.
 The backend appends 100 entries a second. Each fault strikes once, and the seed chooses their order and their victims.
 
-    Tests/System/cluster/notifications.py --seed 7
+    NEEDLETAIL_SEED=7 ./dev pytest Tests/System/cluster/test_notifications.py -m soak -k full
 
 A device's "wait" after the kill ends with its first notification whose append began after the kill. An inbox gets one
 every 2 s, so the median is 1 s even without a fault. With NEEDLETAIL_MEASURE=1 it must be at most 3 s.
 
-Each run has a network of its own, so several can run side by side. Without --brief, the disk needs root.
+Each run has a network of its own, so several can run side by side. Outside the gate, the disk needs root.
 """
 
 import asyncio
@@ -26,15 +26,15 @@ from statistics import median
 
 import pytest
 
-from cluster.inboxes import BACKEND, Inbox, connect, now, read_log, spawn
-from cluster.promises import await_minority, log_in
+from cluster.inboxes import BACKEND, Inbox, application_thread, connect, now, read_log
+from cluster.probes import await_minority
 from harness import MEASURING, SEED
 from harness.balancer import balancer
 from harness.faults import HANG, Faults
 from harness.listeners import SIGNING_KEY
 from harness.machine import engine, need
-from harness.members import ADMIN, Member, eventually, together
-from harness.network import has_network
+from harness.members import ADMIN, Member, eventually, log_in, together
+from harness.network import has_network, private_network
 from harness.node import binary
 from harness.ports import free_port
 from harness.postgres import Postgres, Session
@@ -42,13 +42,13 @@ from harness.raft import RaftGroup
 from harness.small_disk import StallingDisk
 from harness.spread import group_of, settled_map
 
-pytestmark = pytest.mark.usefixtures("network")
-
 DEVICES = 200
 #: The gate shares its processors with other tests.
 BRIEF_DEVICES = 40
 #: The time between two appends to one inbox.
 APPEND_EVERY_S = 2
+#: Outside the gate, the backend appends for at least this long.
+SENDING_S = 180
 MEDIAN_WAIT_S_MAX = 3
 #: It outlasts the 5 s after which a node lets its clients go, and the 10 s for which a strong write waits.
 FAULT_S = 12
@@ -67,19 +67,24 @@ def sleep_until(moment):
 
 
 class Scene(ExitStack):
-    def __init__(self, home):
+    def __init__(self, home, variant, spawn):
         super().__init__()
-        need(has_network(), "network namespaces")
+        self.is_brief, self.is_spread, self.has_postgres = (
+            variant == "brief",
+            variant == "spread",
+            variant == "postgres",
+        )
+        self.spawn = spawn
         self.home, self.zero = home, now()
-        self.fault_s = BRIEF_FAULT_S if options.brief else FAULT_S
-        self.dice = random.Random(options.seed)
+        self.fault_s = BRIEF_FAULT_S if self.is_brief else FAULT_S
+        self.dice = random.Random(SEED)
         command = [binary(), "--engine", engine()]
         self.nodes = [
             Member(number + 1, command, home, True, shards=2 if number == 0 else 1)
-            for number in range(5 if options.spread else 3)
+            for number in range(5 if self.is_spread else 3)
         ]
         self.inboxes = [
-            Inbox(str(number), self.report) for number in range(BRIEF_DEVICES if options.brief else DEVICES)
+            Inbox(str(number), spawn, self.report) for number in range(BRIEF_DEVICES if self.is_brief else DEVICES)
         ]
         self.failures, self.ends = [], threading.Event()
         self.plan = []
@@ -101,12 +106,12 @@ class Scene(ExitStack):
 
     def start_cluster(self):
         environment = {"JWT_SECRET": SIGNING_KEY}
-        if options.postgres:
+        if self.has_postgres:
             postgres = self.enter_context(Postgres())
             self.database = environment["OUTBOX_URL"] = postgres.url(postgres.new_database())
             subprocess.run([binary(), "migrate"], env=environment, check=True, stdout=subprocess.DEVNULL)
         stalled = next(strike.victim for strike in self.plan if strike.fault is stalled_disk)
-        self.stall = self.hanging_syncs(stalled) if options.brief else self.freezing_disk(stalled)
+        self.stall = self.hanging_syncs(stalled) if self.is_brief else self.freezing_disk(stalled)
         first = self.nodes[0]
         for node in self.nodes:
             node.environment.update(environment)
@@ -115,7 +120,7 @@ class Scene(ExitStack):
         self.raft = RaftGroup(self.nodes)
         admin, rules = log_in(first, "admin", ADMIN), {"read": "granted", "write": "granted"}
         eventually(lambda: first.ask("PUT", "/inbox", rules, admin).status == 200, "the table's rules are refused")
-        if options.spread:
+        if self.is_spread:
             eventually(lambda: first.map()["number"] and settled_map(self.nodes), "the tables do not spread")
 
     def hanging_syncs(self, node):
@@ -146,8 +151,8 @@ class Scene(ExitStack):
         url = f"http://127.0.0.1:{port}"
         self.balancer = self.enter_context(balancer(port, self.nodes, lambda text: self.note("  " + text)))
         self.client = connect(url)
-        spawn(self.client.append("inbox", SPARE, {"number": 0})).result()
-        outbox = self.outbox() if options.postgres else None
+        self.spawn(self.client.append("inbox", SPARE, {"number": 0})).result()
+        outbox = self.outbox() if self.has_postgres else None
         self.callback(self.stop_sending)
         self.sends_from = now()
         for number, inbox in enumerate(self.inboxes):
@@ -228,7 +233,7 @@ class Scene(ExitStack):
 
         def close(inboxes):
             for inbox in inboxes:
-                spawn(self.client.close_log("inbox", inbox.name)).result()
+                self.spawn(self.client.close_log("inbox", inbox.name)).result()
 
         self.client.retry_for = 60
         together(close, [self.inboxes[first::8] for first in range(8)])
@@ -238,114 +243,113 @@ class Scene(ExitStack):
 # The faults. Each returns when it is repaired.
 
 
-def rolling_restart(s, victim, others):
+def rolling_restart(scene, victim, others):
     for node in [victim, *others]:
         node.drain()
         node.start()
-        s.await_cluster()
+        scene.await_cluster()
 
 
-def kill(s, victim, _):
-    own = s.followed_at([victim])
+def kill(scene, victim, _):
+    own = scene.followed_at([victim])
     killed_at = now()
     victim.kill()
     # The survivors alone must serve every device.
-    s.await_inboxes(lambda inbox: inbox.wait_s(killed_at) or inbox.sender.done(), "nothing after the kill")
-    waits = {inbox.name: inbox.wait_s(killed_at) or float("inf") for inbox in s.inboxes}
-    s.waits_s = {"all devices": list(waits.values()), "the killed node's devices": [waits[name] for name in own]}
-    sleep_until(killed_at + s.fault_s)
+    scene.await_inboxes(lambda inbox: inbox.wait_s(killed_at) or inbox.sender.done(), "nothing after the kill")
+    waits = {inbox.name: inbox.wait_s(killed_at) or float("inf") for inbox in scene.inboxes}
+    scene.waits_s = {"all devices": list(waits.values()), "the killed node's devices": [waits[name] for name in own]}
+    sleep_until(killed_at + scene.fault_s)
     victim.start()
 
 
-def freeze(s, victim, _):
+def freeze(scene, victim, _):
     victim.signal(signal.SIGSTOP)
-    sleep_until(now() + s.fault_s)
+    sleep_until(now() + scene.fault_s)
     victim.signal(signal.SIGCONT)
 
 
-def partition(s, victim, others):
+def partition(scene, victim, others):
     def delete(name):
         answer = victim.ask("DELETE", f"/inbox/key/{name}", None, BACKEND)
-        s.note(f"  DELETE of inbox {name}: {answer}")
+        scene.note(f"  DELETE of inbox {name}: {answer}")
         if answer.status != 503:
-            s.report(f"{victim.name} was cut off, and answered a DELETE with {answer}")
+            scene.report(f"{victim.name} was cut off, and answered a DELETE with {answer}")
         return answer
 
-    held = s.inboxes
-    if options.spread:
+    held = scene.inboxes
+    if scene.is_spread:
         groups = victim.map()["groups"]
         held = [inbox for inbox in held if victim.address in groups[group_of(inbox.name, "inbox")]]
     victim.cut(others)
     cut_at = now()
     # The node does not know of the cut yet, so it may leave the outcome open. Later it must refuse for good.
-    s.spare_may_go = b"may still take effect" in delete(SPARE).body
+    scene.spare_may_go = b"may still take effect" in delete(SPARE).body
     await_minority(victim)
-    delete(s.dice.choice(held).name)
-    sleep_until(cut_at + s.fault_s)
+    delete(scene.dice.choice(held).name)
+    sleep_until(cut_at + scene.fault_s)
     victim.cut(others, "del")
 
 
-def stalled_disk(s, *_):
-    s.stall(s.fault_s)
+def stalled_disk(scene, *_):
+    scene.stall(scene.fault_s)
 
 
-def cut_link(s, victim, others):
-    s.note(f"  its other end is {others[0].name}")
+def cut_link(scene, victim, others):
+    scene.note(f"  its other end is {others[0].name}")
     victim.cut(others[:1])
-    sleep_until(now() + s.fault_s)
+    sleep_until(now() + scene.fault_s)
     victim.cut(others[:1], "del")
 
 
 FAULTS = [rolling_restart, kill, freeze, partition, stalled_disk, cut_link]
 
 
-def run_faults(s):
+def run_faults(scene, seconds):
     """Returns the name of each fault, its start, and the end of the recovery."""
-    seconds = 0 if options.brief else options.seconds
     periods = []
-    for index, strike in enumerate(s.plan):
-        s.prepare(strike)
-        sleep_until(s.sends_from + seconds * (index + 0.1) / len(s.plan))
+    for index, strike in enumerate(scene.plan):
+        scene.prepare(strike)
+        sleep_until(scene.sends_from + seconds * (index + 0.1) / len(scene.plan))
         name = strike.fault.__name__.replace("_", " ")
-        role = "the leader" if s.raft.settle()[0] is strike.victim else "a follower"
-        s.note(f"{name}: {strike.victim.name}, {role}, with {len(s.followed_at([strike.victim]))} devices")
+        role = "the leader" if scene.raft.settle()[0] is strike.victim else "a follower"
+        scene.note(f"{name}: {strike.victim.name}, {role}, with {len(scene.followed_at([strike.victim]))} devices")
         began = now()
-        strike.fault(s, strike.victim, strike.others)
-        s.note("  repaired")
-        s.await_cluster()
-        s.await_delivery()
+        strike.fault(scene, strike.victim, strike.others)
+        scene.note("  repaired")
+        scene.await_cluster()
+        scene.await_delivery()
         periods.append((name, began, now()))
-    sleep_until(s.sends_from + seconds)
+    sleep_until(scene.sends_from + seconds)
     return periods
 
 
 # The verdict
 
 
-def count_flaws(s, where, flaws_of):
+def count_flaws(scene, where, flaws_of):
     counts, examples = Counter(), defaultdict(list)
-    for inbox in s.inboxes:
+    for inbox in scene.inboxes:
         for flaw, numbers in flaws_of(inbox).items():
             counts[flaw] += len(numbers)
             if numbers and len(examples[flaw]) < EXAMPLES_MAX:
                 examples[flaw].append(
-                    f"  inbox {inbox.name}, {flaw} {numbers[:EXAMPLES_MAX]}: {inbox.story(numbers[0], s.zero)}"
+                    f"  inbox {inbox.name}, {flaw} {numbers[:EXAMPLES_MAX]}: {inbox.story(numbers[0], scene.zero)}"
                 )
     summary = f"{where}: " + ", ".join(f"{count} {flaw}" for flaw, count in counts.items())
     print(summary, *chain(*examples.values()), sep="\n", flush=True)
     if examples:
-        s.failures.append(summary)
+        scene.failures.append(summary)
 
 
-def check_devices(s):
+def check_devices(scene):
     def flaws_of(inbox):
         return {**inbox.flaws(got.number for got in inbox.got), "under another offset": inbox.moved()}
 
-    print(f"{sum(len(inbox.sent) for inbox in s.inboxes)} appends acknowledged in {now() - s.sends_from:.0f} s")
-    count_flaws(s, "at the devices", flaws_of)
+    print(f"{sum(len(inbox.sent) for inbox in scene.inboxes)} appends acknowledged in {now() - scene.sends_from:.0f} s")
+    count_flaws(scene, "at the devices", flaws_of)
 
 
-def check_logs(s):
+def check_logs(scene):
     def log_flaws(node, inbox):
         def flaws():
             numbers, is_whole = read_log(node, inbox.name)
@@ -353,51 +357,63 @@ def check_logs(s):
 
         return eventually(flaws, f"{node.name} lacks the end of inbox {inbox.name}")
 
-    found = together(lambda node: {inbox: log_flaws(node, inbox) for inbox in s.inboxes}, s.nodes)
-    for node, flaws in zip(s.nodes, found):
-        count_flaws(s, f"on {node.name}", flaws.get)
-    spares = {tuple(eventually(lambda: read_log(node, SPARE), f"{node.name} does not answer")[0]) for node in s.nodes}
-    if spares != {(0,)} and not (s.spare_may_go and spares == {()}):
-        s.report(f"after the DELETE on the cut-off node, the nodes have {spares} in inbox {SPARE}")
+    found = together(lambda node: {inbox: log_flaws(node, inbox) for inbox in scene.inboxes}, scene.nodes)
+    for node, flaws in zip(scene.nodes, found):
+        count_flaws(scene, f"on {node.name}", flaws.get)
+    spares = {
+        tuple(eventually(lambda: read_log(node, SPARE), f"{node.name} does not answer")[0]) for node in scene.nodes
+    }
+    if spares != {(0,)} and not (scene.spare_may_go and spares == {()}):
+        scene.report(f"after the DELETE on the cut-off node, the nodes have {spares} in inbox {SPARE}")
 
 
-def check_waits(s, periods):
+def check_waits(scene, periods):
     for name, *period in periods:
-        delays = [delay for inbox in s.inboxes for delay in inbox.delays_s(*period)] or [0]
+        delays = [delay for inbox in scene.inboxes for delay in inbox.delays_s(*period)] or [0]
         print(f"{name}: from an append to its device, median {median(delays):.2f} s, at most {max(delays):.2f} s")
-    for who, waits in s.waits_s.items():
+    for who, waits in scene.waits_s.items():
         if waits:
             print(
                 f"after the kill, the wait of {who} ({len(waits)}): median {median(waits):.2f} s, at most {max(waits):.2f} s"
             )
-    if MEASURING and median(s.waits_s["all devices"]) > MEDIAN_WAIT_S_MAX:
-        s.report(f"after the kill, the median device waited for more than {MEDIAN_WAIT_S_MAX} s")
+    if MEASURING and median(scene.waits_s["all devices"]) > MEDIAN_WAIT_S_MAX:
+        scene.report(f"after the kill, the median device waited for more than {MEDIAN_WAIT_S_MAX} s")
 
 
-@pytest.mark.gate
-@pytest.mark.measure
-def test_each_device_gets_each_notification_once_and_in_order(s):
-    s.start_cluster()
-    s.start_application()
+@pytest.fixture(
+    params=[
+        # Fewer devices, short faults, and no rest between them.
+        pytest.param("brief", marks=pytest.mark.early),
+        pytest.param("full", marks=[pytest.mark.soak, pytest.mark.measure]),
+        # Five nodes, of which three hold each inbox.
+        pytest.param("spread", marks=pytest.mark.soak),
+        # The backend appends through the outbox.
+        pytest.param("postgres", marks=pytest.mark.soak),
+    ]
+)
+def scene(request, home):
+    # A thread stays in the network in which it began.
+    with private_network(), application_thread() as spawn:
+        need(has_network(), "network namespaces")
+        with Scene(home, request.param, spawn) as scene:
+            yield scene
+
+
+def test_each_device_gets_each_notification_once_and_in_order(scene, pytestconfig):
+    seconds = 0 if scene.is_brief else pytestconfig.getoption("seconds") or SENDING_S
+    scene.start_cluster()
+    scene.start_application()
     try:
-        periods = run_faults(s)
-        s.stop_sending()
-        s.await_delivery()
-        s.close_logs()
+        periods = run_faults(scene, seconds)
+        scene.stop_sending()
+        scene.await_delivery()
+        scene.close_logs()
     except Exception:
-        s.note("the run ends early, so entries that are still on their way count as lost")
+        scene.note("the run ends early, so entries that are still on their way count as lost")
         raise
     finally:
-        check_devices(s)
-    check_logs(s)
-    check_waits(s, periods)
-    if s.failures:
-        raise AssertionError(f"{len(s.failures)} checks failed. The first: {s.failures[0]}")
-
-
-option("--brief", action="store_true", help=f"{BRIEF_DEVICES} devices, short faults, and no rest between them")
-option("--spread", action="store_true", help="five nodes, of which three hold each inbox")
-option("--postgres", action="store_true", help="the backend appends through the outbox")
-option("--seconds", type=int, default=180, help="how long the backend appends at least")
-option("--seed", type=int, default=SEED)
-main(Scene, keeps_files=True)
+        check_devices(scene)
+    check_logs(scene)
+    check_waits(scene, periods)
+    if scene.failures:
+        raise AssertionError(f"{len(scene.failures)} checks failed. The first: {scene.failures[0]}")

@@ -1,6 +1,6 @@
 """Nodes with one list in JOIN form one cluster, and any of them gives its backup and its status.
 
---long has the settings of compose.yaml (as root), a restore, a move, and the backups of a spread cluster.
+The suite `all` adds the settings of compose.yaml (as root), a restore, a move, and the backups of a spread cluster.
 """
 
 import itertools
@@ -15,15 +15,14 @@ from pathlib import Path
 
 import pytest
 
-from cluster.promises import log_in
 from cluster.spread import spread_databases
-from cluster.strong import make_strong
 from harness import TOP
 from harness.machine import engine, need
-from harness.members import ADMIN, PATIENCE_S, Member, eventually, run, together
+from harness.members import ADMIN, PATIENCE_S, Member, eventually, log_in, run, together
 from harness.network import has_network
 from harness.node import binary
 from harness.resp import Refusal
+from harness.strong import make_strong
 
 pytestmark = pytest.mark.usefixtures("network")
 
@@ -33,7 +32,7 @@ LONG_BYTES = 5000
 
 
 class Scene(ExitStack):
-    #: A number gives a member its address, and all cases share one network.
+    #: A number gives a member its address, and all tests share one network.
     numbers = itertools.count(1)
 
     def __init__(self, home):
@@ -62,6 +61,12 @@ class Scene(ExitStack):
         source.refuse_lines("a transaction has not ended", "the backup found no cut")
         assert command(target, "restore", path, target.directory).returncode == 0
         return target
+
+
+@pytest.fixture
+def scene(home):
+    with Scene(home) as scene:
+        yield scene
 
 
 def command(node, *words):
@@ -93,10 +98,10 @@ def await_cluster(nodes, addresses=None):
     together(Member.wait_ready, nodes)
 
 
-def move(s, nodes):
+def move(scene, nodes):
     """Stops the nodes, and gives their directories to nodes with other hosts and ports."""
     together(Member.drain, nodes)
-    moved = s.listed()
+    moved = scene.listed()
     for old, new in zip(nodes, moved):
         os.rename(old.directory, new.directory)
         new.command = old.command
@@ -141,9 +146,9 @@ def transactions(writers):
             one.result()
 
 
-def check_backups(s, sources, writers):
+def check_backups(scene, sources, writers):
     with transactions(writers):
-        restored = [s.restore(source, s.member(has_network=False)) for source in sources]
+        restored = [scene.restore(source, scene.member(has_network=False)) for source in sources]
     for node in restored:
         with closing(node.start().wait_ready().connect()) as redis:
             for _, database, prefix in writers:
@@ -153,11 +158,11 @@ def check_backups(s, sources, writers):
         node.kill()
 
 
-def test_the_first_node_waits_for_all_and_never_founds_a_second_cluster(s):
-    first, second, third = nodes = s.listed()
+def test_the_first_node_waits_for_all_and_never_founds_a_second_cluster(scene):
+    first, second, third = nodes = scene.listed()
     third.start()
     await_waiting(first.start(), second)
-    s.enter_context(socket.create_connection((third.host, third.port)))
+    scene.enter_context(socket.create_connection((third.host, third.port)))
     second.environment["CLUSTER_SECRET"] = "the secret of another cluster"
     second.start()
     await_line(first, "CLUSTER_SECRET is different")
@@ -176,16 +181,16 @@ def test_the_first_node_waits_for_all_and_never_founds_a_second_cluster(s):
     assert first.log().count("founding a cluster") == 1
 
 
-def test_any_member_gives_whole_transactions_and_the_problems_of_all(s):
-    first, second, third = nodes = together(Member.start, s.listed())
+def test_any_member_gives_whole_transactions_and_the_problems_of_all(scene):
+    first, second, third = nodes = together(Member.start, scene.listed())
     await_cluster(nodes)
     make_strong(first)
     if has_network():
         second.expect(403, "GET", "/admin/backup", None, log_in(second, "admin", ADMIN))
     writers = [(first, EVENTUAL, "eventual"), (first, STRONG, "{strong}")]
-    check_backups(s, [second, third], [*writers, (third, EVENTUAL, "other")])
+    check_backups(scene, [second, third], [*writers, (third, EVENTUAL, "other")])
     third.drain()
-    check_backups(s, [second], writers)
+    check_backups(scene, [second], writers)
 
     Path(third.directory, "last-backup").touch()
     os.utime(third.directory + "/last-backup", (1, 1))
@@ -194,15 +199,15 @@ def test_any_member_gives_whole_transactions_and_the_problems_of_all(s):
         lambda: re.search(rf"On {third.address}: .*\(backup_overdue", first.status()), "the status lacks the problem"
     )
     assert command(first, "status").returncode == 1
-    eventually(lambda: command(third, "backup", s.home + "/new.backup").returncode == 0, "no backup")
+    eventually(lambda: command(third, "backup", scene.home + "/new.backup").returncode == 0, "no backup")
     eventually(lambda: "backup_overdue" not in first.status(), "the problem stays")
 
 
-def test_a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_nodes(s):
+def test_a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_nodes(scene):
     def statuses(token):
         return [node.ask("GET", "/admin/users", None, token).status for node in nodes]
 
-    nodes = together(Member.start, s.listed(2))
+    nodes = together(Member.start, scene.listed(2))
     await_cluster(nodes)
     for node in nodes:
         stolen = log_in(nodes[-1].wait_ready(), "admin", ADMIN)
@@ -218,67 +223,70 @@ def test_a_rolling_change_of_the_admins_password_ends_the_old_logins_on_all_node
         )
 
 
-@case(mode="long")
-def test_the_others_join_a_restored_node_wherever_the_list_names_it(s):
-    old = s.member(has_network=False).start().wait_ready()
+@pytest.mark.all
+@pytest.mark.alone
+def test_the_others_join_a_restored_node_wherever_the_list_names_it(scene):
+    old = scene.member(has_network=False).start().wait_ready()
     old.redis("SET", "gate", "B44")
-    first, second, third = nodes = s.listed()
-    s.restore(old, third)
+    first, second, third = nodes = scene.listed()
+    scene.restore(old, third)
     together(Member.start, nodes)
     await_cluster(nodes)
     assert first.redis("GET", "gate") == "B44"
     second.wipe()
-    s.restore(old, second).start().ends_with("already has records")
+    scene.restore(old, second).start().ends_with("already has records")
 
 
-@case(mode="long")
-def test_a_single_node_that_is_still_in_the_list_goes_on_serving(s):
-    one, two = s.listed(2)
+@pytest.mark.all
+@pytest.mark.alone
+def test_a_single_node_that_is_still_in_the_list_goes_on_serving(scene):
+    one, two = scene.listed(2)
     await_cluster([one.start(), two.start()])
-    single = s.member(has_network()).start().wait_ready()
+    single = scene.member(has_network()).start().wait_ready()
     together(Member.drain, [one, two])
     one.environment["NEEDLETAIL_JOIN"] += "," + single.address
     await_line(one.start(), "cluster id=")
     single.refuse_lines("expects a member", "the single node was taken for a member")
 
 
-@case(mode="long")
-def test_a_single_node_grows_by_the_list_and_all_nodes_move(s):
-    first, *others = nodes = s.listed()
+@pytest.mark.all
+@pytest.mark.alone
+def test_a_single_node_grows_by_the_list_and_all_nodes_move(scene):
+    first, *others = nodes = scene.listed()
     del first.environment["NEEDLETAIL_JOIN"]
     first.start().wait_ready().redis("SET", "gate", "B44")
     together(Member.start, others)
     await_cluster(nodes)
-    moved = move(s, nodes)
+    moved = move(scene, nodes)
     together(Member.start, moved)
     await_cluster(moved)
     assert [node.redis("GET", "gate") for node in moved] == ["B44"] * 3
 
 
-@case(mode="long")
-def test_the_first_of_the_moved_nodes_learns_the_new_hosts_of_the_others(s):
+@pytest.mark.all
+@pytest.mark.alone
+def test_the_first_of_the_moved_nodes_learns_the_new_hosts_of_the_others(scene):
     """Its own calls find nobody, and the first calls of the others still name their former hosts."""
-    nodes = s.listed()
+    nodes = scene.listed()
     together(Member.start, nodes)
     await_cluster(nodes)
-    first, *others = moved = move(s, nodes)
+    first, *others = moved = move(scene, nodes)
     await_line(first.start(), "cluster id=")
     together(Member.start, others)
     await_cluster(moved)
 
 
-@case(mode="long")
-def test_the_settings_of_compose_form_a_cluster_while_names_appear(s):
-    need(
-        has_network() and os.readlink("/proc/self/ns/mnt") != os.readlink(f"/proc/{os.getppid()}/ns/mnt"),
-        "root's namespaces",
-    )
+@pytest.mark.all
+@pytest.mark.alone
+def test_the_settings_of_compose_form_a_cluster_while_names_appear(scene):
+    # The private network comes with private mounts, so no other process sees this /etc/hosts.
+    need(has_network(), "root's namespaces")
     join = re.search(r"NEEDLETAIL_JOIN: (\S+)", Path(TOP, "compose.yaml").read_text())[1]
-    hosts = Path(s.home, "hosts")
+    hosts = Path(scene.home, "hosts")
     hosts.touch()
     run(f"mount --bind {hosts} /etc/hosts")
-    s.callback(run, "umount /etc/hosts")
-    nodes = s.listed()
+    scene.callback(run, "umount /etc/hosts")
+    nodes = scene.listed()
     for node, address in zip(nodes, join.split(",")):
         name, port = address.split(":")
         node.port = int(port)
@@ -292,18 +300,16 @@ def test_the_settings_of_compose_form_a_cluster_while_names_appear(s):
     await_cluster(nodes, join.split(","))
 
 
-@case(mode="long")
-def test_the_backup_of_a_spread_cluster_holds_whole_transactions(s):
-    nodes = together(Member.start, s.listed(4))
+@pytest.mark.all
+@pytest.mark.alone
+def test_the_backup_of_a_spread_cluster_holds_whole_transactions(scene):
+    nodes = together(Member.start, scene.listed(4))
     await_cluster(nodes)
     spread_databases(nodes)
     *living, last = nodes
     writers = [(living[number % 3], EVENTUAL, f"{{{number}}}") for number in range(6)]
     writers += [(nodes[0], STRONG, "{strong}"), (nodes[1], 1, "unspread")]
-    check_backups(s, nodes, writers)
+    check_backups(scene, nodes, writers)
     last.kill()
     eventually(lambda: all(node.hears() == len(living) for node in living), "a dead node counts as alive")
-    check_backups(s, living, writers)
-
-
-main(Scene, keeps_files=True)
+    check_backups(scene, living, writers)

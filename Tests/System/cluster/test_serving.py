@@ -1,6 +1,6 @@
 """A node that is not fit to serve lets its clients go, and no message between nodes vanishes in silence.
 
-Each case has new nodes. --long adds the cases that watch for a while, or need more nodes.
+Each test has new nodes. Those with the marker `soak` watch for a while, or need more nodes.
 """
 
 import itertools
@@ -10,8 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from cluster.pauses import StrongCluster, Writers
-from cluster.promises import is_down
+from cluster.probes import is_down
 from harness import ftp
 from harness.channels import APP, PATH, Client, call, trigger
 from harness.faults import HANG, Faults
@@ -22,6 +21,7 @@ from harness.machine import engine, need
 from harness.members import PATIENCE_S, Member, eventually
 from harness.network import has_network
 from harness.node import binary
+from harness.pauses import StrongCluster, Writers
 
 pytestmark = pytest.mark.usefixtures("network")
 
@@ -31,7 +31,7 @@ WATCH_S = 15
 
 
 class Scene(ExitStack):
-    #: A number gives a member its address, and all cases share one network.
+    #: A number gives a member its address, and all tests share one network.
     numbers = itertools.count(1)
 
     def __init__(self, home):
@@ -50,6 +50,12 @@ class Scene(ExitStack):
         nodes = [first, *(self.add(first, flags) for _ in range(count - 1))]
         await_all(nodes)
         return nodes
+
+
+@pytest.fixture
+def scene(home):
+    with Scene(home) as scene:
+        yield scene
 
 
 def await_all(nodes):
@@ -148,9 +154,9 @@ def check_turns_clients_away(node, reason):
     node.expect(503, "GET", "/chat/log/log?offset=now&live=long-poll", None, ADMIN)
 
 
-def test_a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(s):
+def test_a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(scene):
     need(has_network(), "network namespaces")
-    alone, *others = nodes = s.start()
+    alone, *others = nodes = scene.start()
     alice = granted("alice")
     listeners = Listeners(alone)
     alone.cut(others)
@@ -175,9 +181,9 @@ def await_choice(*ends):
     return chosen, next(node for node in ends if node is not chosen)
 
 
-def test_one_end_of_a_broken_link_lets_its_clients_go(s):
+def test_one_end_of_a_broken_link_lets_its_clients_go(scene):
     need(has_network(), "network namespaces")
-    one, two, witness = s.start()
+    one, two, witness = scene.start()
     listeners = {node: Listeners(node) for node in (one, two)}
     one.cut([two])
     for node in one, two:
@@ -191,10 +197,10 @@ def test_one_end_of_a_broken_link_lets_its_clients_go(s):
     chosen.wait_ready()
 
 
-@case(added_by="long")
-def test_the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_nodes(s):
+@pytest.mark.soak
+def test_the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_nodes(scene):
     need(has_network(), "network namespaces")
-    nodes = s.start()
+    nodes = scene.start()
     leader, follower, witness = StrongCluster(nodes).settle()
     clients = [Client(node).join("presence-room", node.name) for node in (leader, follower, witness)]
     watcher = clients[-1]
@@ -208,10 +214,10 @@ def test_the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_node
     await_all(nodes)
 
 
-@case(added_by="long")
-def test_the_fit_nodes_of_a_spread_cluster_publish_to_every_key_despite_a_broken_link(s):
+@pytest.mark.soak
+def test_the_fit_nodes_of_a_spread_cluster_publish_to_every_key_despite_a_broken_link(scene):
     need(has_network(), "network namespaces")
-    nodes = s.start(5)
+    nodes = scene.start(5)
     await_spread(nodes)
     nodes[0].cut([nodes[1]])
     chosen, _ = await_choice(*nodes[:2])
@@ -227,10 +233,10 @@ def await_spread(nodes):
     eventually(lambda: {len(group) for group in nodes[0].map().get("groups", [])} == {3}, "the tables are not spread")
 
 
-@case(added_by="long")
-def test_a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(s):
-    faults = Faults(s.home)
-    stalled, other, _ = nodes = s.start(first_environment=faults.environment)
+@pytest.mark.soak
+def test_a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(scene):
+    faults = Faults(scene.home)
+    stalled, other, _ = nodes = scene.start(first_environment=faults.environment)
     listeners = Listeners(stalled)
     for name in "sync", "cluster_sync":
         faults.arm(name, HANG)
@@ -244,8 +250,8 @@ def test_a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(
     Listeners(stalled).check_served_by(other)
 
 
-def test_a_wiped_node_serves_only_its_operator(s):
-    wiped, other = s.start(2)
+def test_a_wiped_node_serves_only_its_operator(scene):
+    wiped, other = scene.start(2)
     wiped.wipe()
     other.signal(signal.SIGSTOP)
     wiped.start(None, "--ftp", f"{wiped.host}:0").wait_ready()
@@ -277,9 +283,9 @@ def test_a_wiped_node_serves_only_its_operator(s):
     assert "a cluster lists its address" in wiped.status()
 
 
-@case(added_by="long")
-def test_a_single_node_serves_again_when_no_cluster_expects_a_member_there(s):
-    wiped, other = s.start(2)
+@pytest.mark.soak
+def test_a_single_node_serves_again_when_no_cluster_expects_a_member_there(scene):
+    wiped, other = scene.start(2)
     wiped.wipe()
     check_turns_clients_away(wiped.start(), "runs alone")
     other.kill()
@@ -294,23 +300,23 @@ def check_keeps_its_listeners(node, victims):
     listeners.check_served_by(node)
 
 
-@case(added_by="long")
-def test_exactly_half_of_the_nodes_keep_their_listeners(s):
-    nodes = s.start(4, ["--replicas", "all"])
+@pytest.mark.soak
+def test_exactly_half_of_the_nodes_keep_their_listeners(scene):
+    nodes = scene.start(4, ["--replicas", "all"])
     check_keeps_its_listeners(nodes[0], nodes[2:])
 
 
-@case(added_by="long")
-def test_a_node_with_minority_writes_keeps_its_listeners(s):
-    nodes = s.start(3, ["--minority-writes"])
+@pytest.mark.soak
+def test_a_node_with_minority_writes_keeps_its_listeners(scene):
+    nodes = scene.start(3, ["--minority-writes"])
     check_keeps_its_listeners(nodes[0], nodes[1:])
 
 
 # Gaps
 
 
-def test_listeners_hear_of_a_lost_last_message(s):
-    sender, receiver = s.start(2)
+def test_listeners_hear_of_a_lost_last_message(scene):
+    sender, receiver = scene.start(2)
     listeners = Listeners(receiver)
     listeners.check_served_by(sender)
     # It takes the message with it, and no later one reveals the gap.
@@ -324,9 +330,9 @@ def test_listeners_hear_of_a_lost_last_message(s):
     assert listeners.log.event()["event"] == "Appended"
 
 
-@case(added_by="long")
-def test_listeners_of_a_spread_cluster_hear_of_a_lost_last_message(s):
-    nodes = s.start(5)
+@pytest.mark.soak
+def test_listeners_of_a_spread_cluster_hear_of_a_lost_last_message(scene):
+    nodes = scene.start(5)
     await_spread(nodes)
     receiver, *others = nodes
     listeners = Listeners(receiver)
@@ -338,9 +344,9 @@ def test_listeners_of_a_spread_cluster_hear_of_a_lost_last_message(s):
     listeners.check_told_of_gap()
 
 
-@case(added_by="long")
-def test_joins_and_clean_restarts_alarm_no_listener(s):
-    first, *others = nodes = s.start(3, ["--replicas", "all"])
+@pytest.mark.soak
+def test_joins_and_clean_restarts_alarm_no_listener(scene):
+    first, *others = nodes = scene.start(3, ["--replicas", "all"])
     listeners = Listeners(first)
     with Writers([first], lambda node, key: publish(node, key=key) == 202):
         for node in others * 2:
@@ -348,10 +354,7 @@ def test_joins_and_clean_restarts_alarm_no_listener(s):
             node.drain()
             Listeners(node.start().wait_ready()).check_served_by(first)
             listeners.check_served()
-        new = s.add(first)
+        new = scene.add(first)
         Listeners(new).check_served_by(new)
         listeners.check_served()
     assert [node.name for node in [*nodes, new] if "published messages missed" in node.log()] == []
-
-
-main(Scene, keeps_files=True)

@@ -5,15 +5,15 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from cluster.pauses import Writers
-from cluster.promises import await_minority, log_in, settle
+from cluster.probes import await_minority
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream
 from harness.machine import engine, need
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, together
+from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, log_in, settle, together
 from harness.network import has_network
 from harness.node import binary
+from harness.pauses import Writers
 from harness.producers import read_entries
 from harness.resp import Refusal
 
@@ -25,8 +25,9 @@ RULE = '"logs":"strong"'
 
 
 class Cluster(ExitStack):
-    #: A number gives a member its address, and all cases share one network.
+    #: A number gives a member its address, and all tests share one network.
     numbers = itertools.count(1)
+    serials = itertools.count(1)
 
     def __init__(self, home, *options):
         super().__init__()
@@ -53,9 +54,9 @@ class Cluster(ExitStack):
         headers = [f"Idempotency-Key: {key}"] if key else []
         return node.ask("POST", "/" + topic.replace("/", "/append/"), {"value": value}, self.admin, headers)
 
-    def append(self, node, topic, value, keys=itertools.count(1)):
+    def append(self, node, topic, value):
         """Retries as a backend does, and returns the offset."""
-        key = f"retry{next(keys)}"
+        key = f"retry{next(self.serials)}"
         return eventually(
             lambda: self.try_append(node, topic, value, key).json.get("offset"), f"{node.name} takes no append"
         )
@@ -115,6 +116,12 @@ def three_nodes(home):
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def cluster(network, tmp_path_factory):
+    with three_nodes(str(tmp_path_factory.mktemp("strong-logs"))) as cluster:
+        yield cluster
+
+
 def refusal(redis, *words):
     try:
         reply = redis(*words)
@@ -128,28 +135,25 @@ def names_the_rule(redis, *words):
         raise AssertionError(f"{words} was refused with: {error}")
 
 
-@case(shared=three_nodes)
-def test_only_the_databases_of_redis_begin_with_eventual_logs(c):
-    node = c.nodes[0]
+def test_only_the_databases_of_redis_begin_with_eventual_logs(cluster):
+    node = cluster.nodes[0]
     for table, rule in [("default", "eventual"), ("db15", "eventual"), ("db16", "strong"), ("inbox", "strong")]:
-        assert node.expect(200, "PUT", "/" + table, {}, c.admin).json["logs"] == rule
-    node.expect(400, "PUT", "/inbox", {"logs": "fast"}, c.admin)
+        assert node.expect(200, "PUT", "/" + table, {}, cluster.admin).json["logs"] == rule
+    node.expect(400, "PUT", "/inbox", {"logs": "fast"}, cluster.admin)
 
 
-@case(shared=three_nodes)
-def test_a_retry_on_another_node_gets_the_first_answer(c):
+def test_a_retry_on_another_node_gets_the_first_answer(cluster):
     for topic in ["inbox/retried", "default/retried"]:
-        answers = [c.try_append(node, topic, 1, "k") for node in c.nodes]
+        answers = [cluster.try_append(node, topic, 1, "k") for node in cluster.nodes]
         assert [answer.headers.get("idempotent-replayed") for answer in answers] == [None, "true", "true"]
         assert {(answer.status, answer.body) for answer in answers} == {(201, answers[0].body)}
-        assert c.try_append(c.nodes[1], topic, 2, "k").status == 409
-        c.await_entries(topic, [1])
+        assert cluster.try_append(cluster.nodes[1], topic, 2, "k").status == 409
+        cluster.await_entries(topic, [1])
 
 
-@case(shared=three_nodes)
-def test_pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
-    node = c.nodes[2]
-    redis = c.redis(node, "ordered")
+def test_pipelines_that_mix_logs_and_plain_writes_keep_their_order(cluster):
+    node = cluster.nodes[2]
+    redis = cluster.redis(node, "ordered")
     steps = [
         ("POST", "append", 201),
         ("POST", "append", 201),
@@ -162,11 +166,13 @@ def test_pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
         ("DELETE", "key", 200),
         ("GET", "key", 404),
     ]
-    with closing(Connection(node, PATIENCE_S)) as http, closing(Socket(node, c.admin)) as socket:
+    with closing(Connection(node, PATIENCE_S)) as http, closing(Socket(node, cluster.admin)) as socket:
         for key in KEYS:
             http.send(
                 b"".join(
-                    request(method, f"/ordered/{route}/{key}", {"value": 1} if method[0] == "P" else None, c.admin)
+                    request(
+                        method, f"/ordered/{route}/{key}", {"value": 1} if method[0] == "P" else None, cluster.admin
+                    )
                     for method, route, _ in steps
                 )
             )
@@ -189,21 +195,19 @@ def test_pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
             assert replies == ["1-1", "1-2", 2, 1, 4_000_000_000, 1, 0, "1-1", "OK", "plain"]
 
 
-@case(shared=three_nodes)
-def test_refused_appends_to_a_counter_lose_none_of_its_increments(c):
+def test_refused_appends_to_a_counter_lose_none_of_its_increments(cluster):
     def count(node):
-        redis = c.redis(node, "counters")
+        redis = cluster.redis(node, "counters")
         return [redis("INCR", "n") for _ in range(100)]
 
-    c.redis(c.nodes[0], "counters")("SET", "n", 0)
-    settle(c.nodes)
-    with Writers(c.nodes, lambda node, _: c.try_append(node, "counters/n", 1).status == 409, rest_s=0):
-        assert sorted(sum(together(count, c.nodes), [])) == list(range(1, 301))
+    cluster.redis(cluster.nodes[0], "counters")("SET", "n", 0)
+    settle(cluster.nodes)
+    with Writers(cluster.nodes, lambda node, _: cluster.try_append(node, "counters/n", 1).status == 409, rest_s=0):
+        assert sorted(sum(together(count, cluster.nodes), [])) == list(range(1, 301))
 
 
-@case(shared=three_nodes)
-def test_what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
-    redis = c.redis(c.nodes[0], "streams")
+def test_what_a_strong_log_does_not_support_is_refused_with_the_rule(cluster):
+    redis = cluster.redis(cluster.nodes[0], "streams")
     assert redis.pipeline(("SET", "plain", 1), ("FLUSHDB",), ("EXISTS", "plain")) == ["OK", "OK", 0]
     assert redis.pipeline(("MULTI",), ("XADD", "s", "1-1", "n", 1), ("EXPIRE", "s", 1000), ("EXEC",))[-1] == ["1-1", 1]
     redis("XGROUP", "CREATE", "s", "group", 0)
@@ -226,49 +230,45 @@ def test_what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
     redis.pipeline(("MULTI",), ("XADD", "s", "*", "n", 1), ("INCR", "{s}count"))
     names_the_rule(redis, "EXEC")
     assert redis.pipeline(("XLEN", "s"), ("SCARD", "set"), ("EXISTS", *KEYS)) == [1, 1, 0]
-    c.set_rule("streams", "eventual")
+    cluster.set_rule("streams", "eventual")
     assert redis("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">") is None
 
 
-@case(shared=three_nodes)
-def test_logs_are_deleted_by_prefix_and_trimmed_by_age(c):
-    node = c.nodes[0]
+def test_logs_are_deleted_by_prefix_and_trimmed_by_age(cluster):
+    node = cluster.nodes[0]
     for key in KEYS:
-        c.append(node, f"old/gone-{key}", 1)
-    node.expect(201, "PUT", "/old/key/gone-plain", {"value": 1}, c.admin)
-    c.append(node, "old/aging?keep_for=100ms", 1)
-    assert node.expect(200, "DELETE", "/old/keys?prefix=gone", None, c.admin).json == {"deleted": len(KEYS) + 1}
+        cluster.append(node, f"old/gone-{key}", 1)
+    node.expect(201, "PUT", "/old/key/gone-plain", {"value": 1}, cluster.admin)
+    cluster.append(node, "old/aging?keep_for=100ms", 1)
+    assert node.expect(200, "DELETE", "/old/keys?prefix=gone", None, cluster.admin).json == {"deleted": len(KEYS) + 1}
     for key in KEYS:
-        c.await_entries(f"old/gone-{key}", None)
-    c.await_entries("old/aging", [])
+        cluster.await_entries(f"old/gone-{key}", None)
+    cluster.await_entries("old/aging", [])
 
 
-@case(shared=three_nodes)
-def test_an_append_to_a_fork_that_is_being_copied_is_not_lost(c):
-    node = c.nodes[0]
+def test_an_append_to_a_fork_that_is_being_copied_is_not_lost(cluster):
+    node = cluster.nodes[0]
     source = ["x" * 100_000] * 30
     for value in source:
-        c.append(node, "forks/source", value)
-    redis = c.redis(node, "forks")
+        cluster.append(node, "forks/source", value)
+    redis = cluster.redis(node, "forks")
     with closing(Connection(node, PATIENCE_S)) as http:
-        http.send(request("PUT", "/forks/log/fork", None, c.admin, ["Stream-Forked-From: /forks/log/source"]))
+        http.send(request("PUT", "/forks/log/fork", None, cluster.admin, ["Stream-Forked-From: /forks/log/source"]))
         until(lambda: redis("EXISTS", "fork"), "the fork does not begin", pause=0)
-        c.append(node, "forks/fork", "mine")
+        cluster.append(node, "forks/fork", "mine")
         assert http.read().status == 201
-    c.await_entries("forks/fork", [*source, "mine"])
+    cluster.await_entries("forks/fork", [*source, "mine"])
 
 
-@case(shared=three_nodes)
-def test_entries_that_keep_has_dropped_do_not_fill_the_quota(c):
-    alice = log_in(c.nodes[0], "alice")
+def test_entries_that_keep_has_dropped_do_not_fill_the_quota(cluster):
+    alice = log_in(cluster.nodes[0], "alice")
     sizes = range(100_000, 100_060)
-    with closing(Connection(c.nodes[0], PATIENCE_S)) as http:
+    with closing(Connection(cluster.nodes[0], PATIENCE_S)) as http:
         http.send(b"".join(request("POST", "/kept/append/k?keep=1", {"value": "x" * size}, alice) for size in sizes))
         assert {http.read().status for _ in sizes} == {201}
 
 
-@case(shared=three_nodes)
-def test_an_append_passes_the_backlog_of_another_user(c):
+def test_an_append_passes_the_backlog_of_another_user(cluster):
     def is_passed():
         for number in range(count):
             socket.post("append", table="flood", key="k", value="x" * 50_000, keep=1, id=number)
@@ -277,26 +277,29 @@ def test_an_append_passes_the_backlog_of_another_user(c):
         replies = []
         while (reply := socket.receive())["id"] != "ping":
             replies.append(reply)
-        mine = c.append(node, "inbox/bystander", 1)
+        mine = cluster.append(node, "inbox/bystander", 1)
         replies += [socket.receive() for _ in range(count - len(replies))]
         return any(reply.get("offset", "") > mine for reply in replies)
 
-    node, count = c.nodes[1], 200
+    node, count = cluster.nodes[1], 200
     with closing(Socket(node, log_in(node, "mallory"), timeout=PATIENCE_S)) as socket:
         eventually(is_passed, "the append waits for the whole backlog")
 
 
-@case(shared=three_nodes)
-def test_an_append_sends_its_entry_and_not_the_head(c):
+def test_an_append_sends_its_entry_and_not_the_head(cluster):
     def append_to_each(value):
-        with closing(Connection(c.nodes[0], PATIENCE_S)) as http:
+        with closing(Connection(cluster.nodes[0], PATIENCE_S)) as http:
             http.send(
-                b"".join(request("POST", f"/sent/append/{log}", {"value": value}, c.admin) for log in range(count))
+                b"".join(
+                    request("POST", f"/sent/append/{log}", {"value": value}, cluster.admin) for log in range(count)
+                )
             )
             assert {http.read().status for _ in range(count)} == {201}
-        last = c.append(c.nodes[0], "sent/last", 0)
-        eventually(lambda: last in c.nodes[1].ask("GET", "/sent/key/last").body.decode(), "the appends do not arrive")
-        return c.nodes[1].received()
+        last = cluster.append(cluster.nodes[0], "sent/last", 0)
+        eventually(
+            lambda: last in cluster.nodes[1].ask("GET", "/sent/key/last").body.decode(), "the appends do not arrive"
+        )
+        return cluster.nodes[1].received()
 
     count = 300
     with_heads = append_to_each("x" * 3000)
@@ -307,34 +310,31 @@ def test_an_append_sends_its_entry_and_not_the_head(c):
         )
 
 
-@case(shared=three_nodes)
-def test_a_node_that_lacks_the_head_of_a_log_gets_it_with_the_next_append(c):
-    one, two, _ = c.nodes
-    c.append(one, "audited/1", 1)
-    c.await_entries("audited/1", [1])
+def test_a_node_that_lacks_the_head_of_a_log_gets_it_with_the_next_append(cluster):
+    one, two, _ = cluster.nodes
+    cluster.append(one, "audited/1", 1)
+    cluster.await_entries("audited/1", [1])
     two.expect(200, "GET", "/_test/damage?n=1&drop=1")
-    eventually(lambda: c.entries(two, "audited/1") is None, "the head is not dropped")
-    c.append(one, "audited/1", 2)
-    c.append(two, "audited/1", 3)
-    c.await_entries("audited/1", [1, 2, 3])
+    eventually(lambda: cluster.entries(two, "audited/1") is None, "the head is not dropped")
+    cluster.append(one, "audited/1", 2)
+    cluster.append(two, "audited/1", 3)
+    cluster.await_entries("audited/1", [1, 2, 3])
 
 
-@case(shared=three_nodes)
-def test_the_rule_changes_under_appends_to_all_nodes(c):
-    with c.appending("changing/log", c.nodes) as writers:
+def test_the_rule_changes_under_appends_to_all_nodes(cluster):
+    with cluster.appending("changing/log", cluster.nodes) as writers:
         for rule in ["eventual", "strong"] * 3:
-            c.set_rule("changing", rule)
+            cluster.set_rule("changing", rule)
             writers.await_more()
 
 
-@case(shared=three_nodes)
-def test_a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
-    one, _, alone = c.nodes
-    redis = c.redis(alone, "inbox")
+def test_a_cut_off_node_changes_no_log_and_calls_no_offset_gone(cluster):
+    one, _, alone = cluster.nodes
+    redis = cluster.redis(alone, "inbox")
     for key in KEYS:
-        c.append(alone, f"inbox/{key}", 1)
-    c.append(alone, "inbox/renewed?ttl=1h", 1)
-    with c.cut_off(alone):
+        cluster.append(alone, f"inbox/{key}", 1)
+    cluster.append(alone, "inbox/renewed?ttl=1h", 1)
+    with cluster.cut_off(alone):
         for key in KEYS:
             for method, route in [
                 ("POST", "append"),
@@ -344,80 +344,84 @@ def test_a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
                 ("DELETE", "log"),
             ]:
                 alone.expect(
-                    503, method, f"/inbox/{route}/{key}", None if method == "DELETE" else {"value": 2}, c.admin
+                    503, method, f"/inbox/{route}/{key}", None if method == "DELETE" else {"value": 2}, cluster.admin
                 )
-            alone.expect(503, "POST", "/inbox/store", {key: 2}, c.admin)
+            alone.expect(503, "POST", "/inbox/store", {key: 2}, cluster.admin)
             for words in [("XADD", key, "*", "n", 2), ("XTRIM", key, "MAXLEN", 0), ("SET", key, 2), ("DEL", key)]:
                 assert refusal(redis, *words).split()[0] == "CLUSTERDOWN"
-            assert c.entries(alone, f"inbox/{key}") == [1]
-        alone.expect(503, "DELETE", "/inbox/keys?prefix=", None, c.admin)
+            assert cluster.entries(alone, f"inbox/{key}") == [1]
+        alone.expect(503, "DELETE", "/inbox/keys?prefix=", None, cluster.admin)
         names_the_rule(redis, "FLUSHDB")
-        alone.expect(201, "PUT", "/inbox/key/plain", {"value": 2}, c.admin)
+        alone.expect(201, "PUT", "/inbox/key/plain", {"value": 2}, cluster.admin)
         eventually(lambda: one.hears() == 2, "the node still counts as alive")
-        one.expect(503, "PUT", "/inbox", {"logs": "eventual"}, c.admin)
+        one.expect(503, "PUT", "/inbox", {"logs": "eventual"}, cluster.admin)
 
-        offset = c.append(one, "inbox/renewed?ttl=2h", 2)
-        alone.expect(503, "GET", f"/inbox/log/renewed?offset={offset}", None, c.admin)
-        with closing(Stream(alone, f"/inbox/subscribe/renewed?from={offset}", c.admin)) as stream:
+        offset = cluster.append(one, "inbox/renewed?ttl=2h", 2)
+        alone.expect(503, "GET", f"/inbox/log/renewed?offset={offset}", None, cluster.admin)
+        with closing(Stream(alone, f"/inbox/subscribe/renewed?from={offset}", cluster.admin)) as stream:
             assert [name for name, _ in iter(stream.message, None) if name != "bye"] == []
 
         # The node can't know that this key holds a log. Its write is lost.
-        c.append(one, "inbox/contested", 1)
-        alone.expect(201, "PUT", "/inbox/key/contested", {"value": 2}, c.admin)
-        c.append(one, "warm/up", 0)
-        c.append(one, "inbox/contested", 3)
+        cluster.append(one, "inbox/contested", 1)
+        alone.expect(201, "PUT", "/inbox/key/contested", {"value": 2}, cluster.admin)
+        cluster.append(one, "warm/up", 0)
+        cluster.append(one, "inbox/contested", 3)
     for key in KEYS:
-        c.await_entries(f"inbox/{key}", [1])
-    c.await_entries("inbox/renewed", [1, 2])
-    c.await_entries("inbox/contested", [1, 3])
+        cluster.await_entries(f"inbox/{key}", [1])
+    cluster.await_entries("inbox/renewed", [1, 2])
+    cluster.await_entries("inbox/contested", [1, 3])
 
 
 def test_a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
-    with Cluster(home, "--eviction", "lru", "--max-memory", "32MiB") as c:
-        nodes = [c.add(), c.add()]
-        c.settle()
-        with c.appending("inbox/joined", nodes):
-            c.append(c.add(), "inbox/joined", "third")
-        entries = c.entries(nodes[0], "inbox/joined")
-        c.append(nodes[0], "default/cached", 1)
-        redis = c.redis(nodes[0], 0)
+    with Cluster(home, "--eviction", "lru", "--max-memory", "32MiB") as cluster:
+        nodes = [cluster.add(), cluster.add()]
+        cluster.settle()
+        with cluster.appending("inbox/joined", nodes):
+            cluster.append(cluster.add(), "inbox/joined", "third")
+        entries = cluster.entries(nodes[0], "inbox/joined")
+        cluster.append(nodes[0], "default/cached", 1)
+        redis = cluster.redis(nodes[0], 0)
         for number in range(600):
             redis("SET", number, "x" * 100_000)
         assert redis("EXISTS", "cached") == 0
-        c.await_entries("inbox/joined", entries)
+        cluster.await_entries("inbox/joined", entries)
         stored = (
-            next(n for n in itertools.count(1) if c.try_append(nodes[0], "inbox/full", "x" * 200_000, n).status == 507)
+            next(
+                n
+                for n in itertools.count(1)
+                if cluster.try_append(nodes[0], "inbox/full", "x" * 200_000, n).status == 507
+            )
             - 1
         )
-        assert c.try_append(nodes[0], "inbox/full", "x" * 200_000, stored).headers.get("idempotent-replayed") == "true"
+        assert (
+            cluster.try_append(nodes[0], "inbox/full", "x" * 200_000, stored).headers.get("idempotent-replayed")
+            == "true"
+        )
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_a_node_is_replaced_under_appends(home):
-    with three_nodes(home) as c, c.appending("inbox/replaced", c.nodes[:2]):
-        c.nodes[2].wipe()
-        c.nodes[2].start(c.nodes[0]).wait_ready()
+    with three_nodes(home) as cluster, cluster.appending("inbox/replaced", cluster.nodes[:2]):
+        cluster.nodes[2].wipe()
+        cluster.nodes[2].start(cluster.nodes[0]).wait_ready()
 
 
-@case(added_by="long")
+@pytest.mark.all
 def test_logs_and_their_idempotency_keys_move_with_their_groups(home):
-    with three_nodes(home) as c, ExitStack() as stack:
-        first = [c.try_append(c.nodes[0], f"inbox/{log}", 1, "k").json for log in range(40)]
+    with three_nodes(home) as cluster, ExitStack() as stack:
+        first = [cluster.try_append(cluster.nodes[0], f"inbox/{log}", 1, "k").json for log in range(40)]
         for key in KEYS:
-            stack.enter_context(c.appending(f"inbox/{key}", c.nodes[:2]))
-        c.add()
-        c.add()
+            stack.enter_context(cluster.appending(f"inbox/{key}", cluster.nodes[:2]))
+        cluster.add()
+        cluster.add()
         eventually(
             lambda: all(
-                "All is well" in node.status() and not node.metric("cluster_groups_moving") for node in c.nodes
+                "All is well" in node.status() and not node.metric("cluster_groups_moving") for node in cluster.nodes
             ),
             "the groups do not come to rest",
         )
-        for node in c.nodes:
-            answers = [c.try_append(node, f"inbox/{log}", 1, "k") for log in range(40)]
+        for node in cluster.nodes:
+            answers = [cluster.try_append(node, f"inbox/{log}", 1, "k") for log in range(40)]
             assert [(answer.json, answer.headers.get("idempotent-replayed")) for answer in answers] == [
                 (one, "true") for one in first
             ]
-
-
-main(keeps_files=True)

@@ -1,4 +1,14 @@
-"""Faults that overlap: the schedule that a seed gives, the faults, the clients, and the checks of `faults.py --overlap`."""
+"""A seed chooses bursts of up to three faults at once. It needs root.
+
+The faults include a wiped node, FORGET, a full disk, and a flipped bit, a cut file or an older copy among the files of one
+member. No acknowledged strong write or append may be lost or repeated, and the members must end equal. The cluster must
+heal by itself, or with the step that a node names. No node may say "All is well." for 10 s in which it acknowledges nothing.
+
+The gate has one fixed burst. --seconds is the length of the schedule, and slow recoveries add to it:
+
+    NEEDLETAIL_SEED=7 ./dev pytest Tests/System/cluster/test_overlap.py -m soak -k three --seconds=120
+    ./dev pytest Tests/System/cluster/test_overlap.py -m soak -k spread --faults=flip,cut,partition
+"""
 
 import itertools
 import os
@@ -12,16 +22,22 @@ import time
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
+import pytest
+
+from cluster.histories import Histories
+from cluster.rounds import chosen_faults
 from cluster.spread import spread_databases
-from cluster.strong import EVENTUAL, Histories, Strong, make_strong
-from harness import file_damage, until
+from harness import SEED, file_damage, until
 from harness.http1 import Connection
 from harness.machine import engine, need
 from harness.members import PATIENCE_S, Member, eventually, together
+from harness.network import has_network, private_network
 from harness.node import binary
 from harness.producers import Log
 from harness.resp import Refusal
+from harness.strong import EVENTUAL, Strong, make_strong
 
 DAMAGES = ["flip", "cut", "older"]
 #: Only one member at a time gets one of these, until its copy is whole again.
@@ -211,10 +227,10 @@ def status_of(node):
     return ""
 
 
-def has_whole_copies(status):
+def has_whole_copies(status, is_spread):
     verdict = status.partition("\nnode     ")[0].splitlines()
     is_well = all(line == "All is well." or PAST_PROBLEM.search(line) for line in verdict)
-    return is_well and "copies   complete" in status and (not options.spread or "none moving" in status)
+    return is_well and "copies   complete" in status and (not is_spread or "none moving" in status)
 
 
 # The machines and their operator
@@ -752,7 +768,10 @@ class Cluster:
 
 
 def are_whole(nodes):
-    return all(has_whole_copies(status_of(node)) and node.ask("GET", "/ready").status == 200 for node in nodes)
+    is_spread = len(nodes) == SPREAD_SIZE
+    return all(
+        has_whole_copies(status_of(node), is_spread) and node.ask("GET", "/ready").status == 200 for node in nodes
+    )
 
 
 # The run
@@ -762,13 +781,13 @@ def start(nodes):
     for node in nodes:
         node.start(None if node is nodes[0] else nodes[0]).wait_ready()
         node.seeds = [other for other in nodes if other is not node]
-    if options.spread:
+    if len(nodes) == SPREAD_SIZE:
         spread_databases(nodes)
     eventually(lambda: are_whole(nodes), "the new cluster does not become well")
 
 
 def keep_evidence(nodes, home):
-    """The disks end with this program. The runner prints the end of each log that lies in `home`."""
+    """The disks end with the test, and `home` stays."""
     for node in nodes:
         print(f"--- status of {node.name}", status_of(node).strip() or "no answer", sep="\n", flush=True)
     for node in nodes:
@@ -777,25 +796,24 @@ def keep_evidence(nodes, home):
         with suppress(OSError):
             shutil.copytree(node.directory, os.path.join(home, node.name))
         with suppress(OSError):
-            shutil.copy(
-                os.path.join(node.directory, "engine/engine.log"), os.path.join(home, f"{node.name}-engine.log")
-            )
+            lines = Path(node.directory, "engine/engine.log").read_text(errors="replace").splitlines()
+            print(f"--- engine of {node.name}", *lines[-15:], sep="\n")
 
 
 @contextmanager
-def running(home, has_network):
-    need(has_network, "network namespaces")
-    command = [binary(), "--engine", engine(), *(["--replicas", "3"] if options.spread else [])]
-    size = SPREAD_SIZE if options.spread else 3
-    nodes = [Member(number, command, home, has_network, "tmpfs") for number in range(1, size + 1)]
-    with ExitStack() as cleanup:
+def running(home, size):
+    command = [binary(), "--engine", engine(), *(["--replicas", "3"] if size == SPREAD_SIZE else [])]
+    # The members' numbers begin at 1, so each cluster needs a new network.
+    with private_network(), ExitStack() as cleanup:
+        need(has_network(), "network namespaces")
+        nodes = [Member(number, command, home, True, "tmpfs") for number in range(1, size + 1)]
         for node in nodes:
             cleanup.callback(need(node.disk, "root, to mount disks").unmount)
             cleanup.callback(node.kill)
         try:
             start(nodes)
             yield nodes
-        except Exception:
+        except (Exception, pytest.fail.Exception):
             keep_evidence(nodes, home)
             raise
 
@@ -804,7 +822,7 @@ def counted(counts):
     return ", ".join(f"{count} {name}" for name, count in sorted(counts.items())) or "none"
 
 
-def strike_and_heal(cluster, bursts):
+def strike_and_heal(cluster, bursts, healing_s):
     """Returns how long the nodes took after the last fault: to serve, and to have whole copies."""
     cluster.await_appends(PATIENCE_S)
     for number, burst in enumerate(bursts, 1):
@@ -816,25 +834,37 @@ def strike_and_heal(cluster, bursts):
         # A cluster that still recovers is a good target, but some writes must succeed between the bursts.
         with suppress(AssertionError):
             cluster.await_appends(RECOVERY_S if number < len(bursts) else 0)
-    cluster.await_service(PATIENCE_S if options.brief else HEALING_S)
+    cluster.await_service(healing_s)
     serving_s = now() - ended
     cluster.await_whole()
     return serving_s, now() - ended
 
 
-def strike_and_check(nodes):
-    schedule = Schedule(options.seed, len(nodes), options.faults, options.files)
-    bursts = BRIEF_SCHEDULE if options.brief else list(schedule.bursts(options.seconds))
-    run, load = Run(), Load(nodes, options.seed)
+def strike_and_check(nodes, bursts, healing_s):
+    run, load = Run(), Load(nodes, SEED)
     cluster = Cluster(nodes, load, run)
     with cluster.supervised():
         with run.repeating(list(load.tasks())):
-            serving_s, whole_s = strike_and_heal(cluster, bursts)
+            serving_s, whole_s = strike_and_heal(cluster, bursts, healing_s)
         run.pause(0)
         load.check()
     run.pause(0)
     steps = sum((machine.steps for machine in cluster.machines.values()), Counter())
     print(
-        f"seed {options.seed}; faults: {counted(Counter(cluster.struck))}; acknowledged: {load}; operator steps: {counted(steps)};"
+        f"seed {SEED}; faults: {counted(Counter(cluster.struck))}; acknowledged: {load}; operator steps: {counted(steps)};"
         f" all nodes served {serving_s:.1f} s after the last fault, and had whole copies after {whole_s:.1f} s"
     )
+
+
+def test_a_damaged_member_beside_a_lagging_one_loses_nothing(home):
+    with running(home, 3) as nodes:
+        strike_and_check(nodes, BRIEF_SCHEDULE, PATIENCE_S)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("size", "seconds"), [(3, 1200), (SPREAD_SIZE, 300)], ids=["three", "spread"])
+def test_overlapping_faults_lose_nothing(home, pytestconfig, size, seconds):
+    schedule = Schedule(SEED, size, chosen_faults(pytestconfig, FAULTS), FILES)
+    bursts = list(schedule.bursts(pytestconfig.getoption("seconds") or seconds))
+    with running(home, size) as nodes:
+        strike_and_check(nodes, bursts, HEALING_S)

@@ -1,6 +1,8 @@
-"""What docs/guides/cluster.md promises to operators: options, engines, and starts after an accident."""
+"""What docs/guides/cluster.md promises to operators: options, engines, and starts after an accident.
 
-import glob
+Each test starts its own nodes.
+"""
+
 import os
 import shutil
 import signal
@@ -10,57 +12,43 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 
-from cluster.promises import BRIEF, LONG, log_in, refused, settle
-from cluster.strong import EVENTUAL, Strong, await_majority, make_strong
+import pytest
+
+from cluster.clusters import members, three_running
+from cluster.probes import gauge, option, refused
 from harness.http1 import Connection, request
 from harness.listeners import Socket
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, together
+from harness.machine import engine
+from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, log_in, settle, together
+from harness.node import binary
 from harness.ports import free_port
+from harness.strong import EVENTUAL, Strong, await_majority, make_strong
+
+pytestmark = pytest.mark.usefixtures("network")
 
 
 @contextmanager
-def members(count, command):
-    """Members of another cluster, on loopback. They do not run yet."""
-    with tempfile.TemporaryDirectory(prefix="cluster-faults-") as folder, ExitStack() as stack:
-        nodes = [Member(number, command, folder) for number in range(1, count + 1)]
-        for node in nodes:
-            stack.callback(node.kill)
-        try:
-            yield nodes
-        except Exception:
-            for node in nodes:
-                node.print_log()
-            raise
-
-
-@contextmanager
-def shared_engine(program, payload):
+def shared_engine(home, program, payload):
     """A server that an operator runs, and its address."""
     port = free_port()
-    with tempfile.TemporaryDirectory(prefix="cluster-faults-") as folder:
-        with open(folder + "/conf", "w") as file:
-            file.write(
-                f'listen: "127.0.0.1:{port}"\nmax_payload: {payload}\njetstream {{ store_dir: "{folder}" }}\n'
-                "accounts { OURS { jetstream: enabled, users: [{user: ann, password: unspoken}] } }\n"
-            )
-        with subprocess.Popen([program, "-c", file.name], stderr=subprocess.PIPE, text=True) as engine:
-            try:
-                next(line for line in engine.stderr if "Server is ready" in line)
-                yield f"nats://ann:unspoken@127.0.0.1:{port}"
-            finally:
-                engine.kill()
+    folder = tempfile.mkdtemp(dir=home)
+    with open(folder + "/conf", "w") as file:
+        file.write(
+            f'listen: "127.0.0.1:{port}"\nmax_payload: {payload}\njetstream {{ store_dir: "{folder}" }}\n'
+            "accounts { OURS { jetstream: enabled, users: [{user: ann, password: unspoken}] } }\n"
+        )
+    with subprocess.Popen([program, "-c", file.name], stderr=subprocess.PIPE, text=True) as engine:
+        try:
+            next(line for line in engine.stderr if "Server is ready" in line)
+            yield f"nats://ann:unspoken@127.0.0.1:{port}"
+        finally:
+            engine.kill()
 
 
-def gauge(node, name):
-    lines = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode().splitlines()
-    return next((int(line.split()[1]) for line in lines if line.startswith(f"needletail_cluster_{name} ")), None)
-
-
-@BRIEF.append
-def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
-    binary, _, program = spare.command[:3]
-    with members(2, [binary, "--consistency", "strong", "--ttl", "10s"]) as (one, two), ExitStack() as engines:
-        small, fit = [engines.enter_context(shared_engine(program, payload)) for payload in ["1MB", "16MB"]]
+def test_nodes_share_an_engine_and_make_all_tables_strong(home):
+    program = engine()
+    with members(home, 2, [binary(), "--consistency", "strong", "--ttl", "10s"]) as (one, two), ExitStack() as engines:
+        small, fit = [engines.enter_context(shared_engine(home, program, payload)) for payload in ["1MB", "16MB"]]
         one.start(None, "--engine", fit).ends_with("NEEDLETAIL_ENGINE")
         one.environment["NEEDLETAIL_ENGINE"], two.environment["NEEDLETAIL_ENGINE"] = fit, small
         one.start().wait_ready()
@@ -105,15 +93,10 @@ def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
         one.expect(201, "PUT", "/loose/key/k", {"value": 1}, admin)
 
 
-def option(node, name):
-    return node.redis("CONFIG", "GET", name)[1]
-
-
-@BRIEF.append
-def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spare):
-    binary, _, program = spare.command[:3]
-    with members(2, [binary, "--ttl", "10s"]) as (one, two), shared_engine(program, "16MB") as engine:
-        one.environment = two.environment = {"NEEDLETAIL_ENGINE": engine, "NEEDLETAIL_SIGNUP": ""}
+def test_a_node_takes_over_the_options_and_config_set_changes_them_on_all(home):
+    program = engine()
+    with members(home, 2, [binary(), "--ttl", "10s"]) as (one, two), shared_engine(home, program, "16MB") as address:
+        one.environment = two.environment = {"NEEDLETAIL_ENGINE": address, "NEEDLETAIL_SIGNUP": ""}
         keys = one.directory + ".pem"
         subprocess.run(f"openssl genpkey -algorithm ed25519 | openssl pkey -pubout -out {keys}", shell=True, check=True)
         one.start(None, "--table-write", "admin", "--token-keys", keys, "--token-issuer", "us").wait_ready()
@@ -172,23 +155,8 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
         two.start().wait_ready()
 
 
-@LONG.append
-def config_set_needs_a_majority_and_reaches_a_node_that_was_away(nodes, spare):
-    rules = dict(zip(nodes, ["admin", "granted", "authenticated"]))
-    together(lambda node: node.redis("CONFIG", "SET", "table-write", rules[node]), nodes * 3)
-    assert len({option(node, "table-write") for node in nodes}) == 1
-    nodes[2].kill()
-    assert nodes[0].redis("CONFIG", "SET", "table-write", "owner") == "OK"
-    nodes[1].kill()
-    assert refused(nodes[0], "CONFIG", "SET", "table-write", "admin").split()[0] == "CLUSTERDOWN"
-    together(Member.wait_ready, [node.start() for node in nodes[1:]])
-    settle(nodes)
-    assert {option(node, "table-write") for node in nodes} == {"owner"}
-
-
-@BRIEF.append
-def a_start_with_less_memory_evicts_nothing_of_a_strong_table(nodes, spare):
-    with members(1, [spare.command[0], "--eviction", "lru", "--quota-keys", "51"]) as (node,):
+def test_a_start_with_less_memory_evicts_nothing_of_a_strong_table(home):
+    with members(home, 1, [binary(), "--eviction", "lru", "--quota-keys", "51"]) as (node,):
         node.start().wait_ready()
         make_strong(node)
         ada = log_in(node, "ada")
@@ -201,13 +169,13 @@ def a_start_with_less_memory_evicts_nothing_of_a_strong_table(nodes, spare):
         assert [node.ask("PUT", f"/db9/key/{key}", {"value": 1}, ada).status for key in "ab"] == [201, 507]
 
 
-@LONG.append
-def config_set_turns_eviction_on_and_off_for_running_nodes(nodes, spare):
+@pytest.mark.soak
+def test_config_set_turns_eviction_on_and_off_for_running_nodes(home):
     def fill(node, prefix):
         for key in range(800):
             node.redis("SETRANGE", f"{prefix}{key}", 50_000, "x")
 
-    with members(2, spare.command[:3]) as (large, small):
+    with members(home, 2) as (large, small):
         large.start(None, "--eviction", "lru").wait_ready()
         small.start(large, "--max-memory", "32MiB").wait_ready()
         fill(small, "a")
@@ -225,53 +193,14 @@ def config_set_turns_eviction_on_and_off_for_running_nodes(nodes, spare):
         assert large.redis("CONFIG", "SET", "eviction", "lru") == "OK"
         eventually(lambda: small.redis("DBSIZE") < count, "the node does not evict")
         fill(small, "b")
-    with members(1, [spare.command[0], "--consistency", "strong"]) as (node,):
+    with members(home, 1, [binary(), "--consistency", "strong"]) as (node,):
         node.start().wait_ready()
         assert "never evicted" in refused(node, "CONFIG", "SET", "eviction", "lru")
 
 
-@LONG.append
-def a_flush_that_its_node_does_not_finish_reaches_the_others(nodes, spare):
-    def ask(node, *words):
-        return Redis(node).pipeline(("SELECT", 5), words)[1]
-
-    first, second, _ = nodes
-    for stop in [first.kill, first.drain]:
-        for part in range(30):
-            ask(first, "MSET", *[word for key in range(1000) for word in [f"{part}-{key}", 1]])
-        settle(nodes)
-        ask(first, "FLUSHDB")
-        stop()
-        ask(second, "SET", "9-999", "later")
-        first.start().wait_ready()
-        for node in nodes:
-            eventually(
-                lambda: ask(node, "DBSIZE") == 1 and ask(node, "GET", "9-999") == "later",
-                f"{node.name} keeps flushed keys, or has lost a later write",
-            )
-
-
-@LONG.append
-def a_node_that_stalls_again_and_again_becomes_ready_beside_a_dead_member(nodes, spare):
-    slow, _, dead = nodes
-    dead.kill()
-    slow.drain()
-    slow.start()
-
-    def is_ready():
-        slow.process.send_signal(signal.SIGSTOP)
-        time.sleep(1)
-        slow.process.send_signal(signal.SIGCONT)
-        time.sleep(0.5)
-        return slow.ask("GET", "/ready").status == 200
-
-    eventually(is_ready, "it waits for the dead member for ever")
-    dead.start().wait_ready()
-
-
-@LONG.append
-def a_node_catches_up_although_no_engine_has_what_it_missed(nodes, spare):
-    with members(3, spare.command[:3]) as three:
+@pytest.mark.soak
+def test_a_node_catches_up_although_no_engine_has_what_it_missed(home):
+    with members(home, 3) as three:
         writer, _, late = three
         for node in three:
             node.start(None if node is writer else writer).wait_ready()
@@ -289,35 +218,9 @@ def a_node_catches_up_although_no_engine_has_what_it_missed(nodes, spare):
         eventually(lambda: late.redis("GET", "missed") == "1", "the write does not arrive")
 
 
-@LONG.append
-def an_engine_with_damaged_files_is_replaced(nodes, spare):
-    first, second, sick = nodes
-    make_strong(first)
-    assert Strong(first)("INCR", "healed") == 1
-    sick.drain()
-    shutil.rmtree(sick.directory + "/engine/streams")
-    with open(sick.directory + "/engine/streams", "w") as file:
-        file.write("no folder")
-    sick.start()
-    eventually(lambda: "gets its data from the other nodes" in sick.log(), "the engine is not replaced")
-    eventually(lambda: len(open(sick.directory + "/engine/names").readlines()) == 1, "its former name still counts")
-    eventually(
-        lambda: (
-            len(glob.glob(sick.directory + "/engine/streams/*/*/streams/*/msgs/*.blk")) >= 2
-            and gauge(sick, "engine_healthy")
-        ),
-        "it gets no streams",
-    )
-    # Now a majority needs the new engine.
-    first.drain()
-    await_majority([second, sick])
-    assert Strong(sick)("INCR", "healed") == 2
-    first.start().wait_ready()
-
-
-@LONG.append
-def a_join_without_a_majority_names_the_dead_member_and_can_be_stopped(nodes, spare):
-    with members(3, spare.command[:3]) as (one, two, three):
+@pytest.mark.soak
+def test_a_join_without_a_majority_names_the_dead_member_and_can_be_stopped(home):
+    with members(home, 3) as (one, two, three):
         one.start().wait_ready()
         two.start(one).wait_ready()
         settle([one, two])
@@ -329,15 +232,9 @@ def a_join_without_a_majority_names_the_dead_member_and_can_be_stopped(nodes, sp
         assert three.process.wait(20) == 1
 
 
-@BRIEF.append
-def every_member_prints_a_token_for_the_admin(nodes, spare):
-    token = subprocess.check_output([spare.command[0], "token", "--admin", "--dir", nodes[2].directory], text=True)
-    nodes[0].expect(200, "PUT", "/printed", {"read": "admin"}, token.strip())
-
-
-@LONG.append
-def a_member_does_not_start_with_another_secret_unless_all_change_it(nodes, spare):
-    with members(2, spare.command[:3]) as (one, two):
+@pytest.mark.soak
+def test_a_member_does_not_start_with_another_secret_unless_all_change_it(home):
+    with members(home, 2) as (one, two):
         one.start().wait_ready()
         two.start(one).wait_ready()
         two.drain()
@@ -353,24 +250,15 @@ def a_member_does_not_start_with_another_secret_unless_all_change_it(nodes, spar
         eventually(lambda: two.redis("GET", "changed") == "1", "the write does not arrive")
 
 
-@contextmanager
-def three_running(spare):
-    """Another cluster of three members, all ready."""
-    with members(3, spare.command[:3]) as nodes:
-        for node in nodes:
-            node.start(None if node is nodes[0] else nodes[0]).wait_ready()
-        yield nodes
-
-
 def engine_count(node):
     """How many engines count for a majority, as the node's engine has saved it."""
     with open(node.directory + "/engine/streams/jetstream/SYSTEM/_js_/_meta_/peers.idx", "rb") as file:
         return int.from_bytes(file.read(4), "little")
 
 
-@LONG.append
-def a_replaced_member_stops_counting_even_if_all_others_have_restarted(nodes, spare):
-    with three_running(spare) as (one, two, three):
+@pytest.mark.soak
+def test_a_replaced_member_stops_counting_even_if_all_others_have_restarted(home):
+    with three_running(home) as (one, two, three):
         eventually(lambda: engine_count(one) == 3, "the third engine does not join")
         for _ in range(2):
             three.wipe()
@@ -381,22 +269,9 @@ def a_replaced_member_stops_counting_even_if_all_others_have_restarted(nodes, sp
             eventually(lambda: engine_count(one) == 3, "the dead engine still counts")
 
 
-@LONG.append
-def each_member_can_be_replaced_as_soon_as_the_last_one_is_ready(nodes, spare):
-    make_strong(nodes[0])
-    await_majority(nodes)
-    assert Strong(nodes[0])("SET", "kept", "through all") == "OK"
-    settle(nodes)
-    for node, member in zip(nodes, nodes[1:] + nodes):
-        node.wipe()
-        node.start(member).wait_ready()
-    await_majority(nodes)
-    assert Strong(nodes[0])("GET", "kept") == "through all"
-
-
-@LONG.append
-def a_forgotten_member_that_returns_stops(nodes, spare):
-    with three_running(spare) as (one, two, three):
+@pytest.mark.soak
+def test_a_forgotten_member_that_returns_stops(home):
+    with three_running(home) as (one, two, three):
         three.drain()
         eventually(lambda: one.hears() == 2, "it is not declared dead")
         assert one.redis("CLUSTER", "FORGET", three.name) == "OK"
@@ -404,9 +279,9 @@ def a_forgotten_member_that_returns_stops(nodes, spare):
         three.start().ends_with("removed from the cluster")
 
 
-@LONG.append
-def a_forgotten_member_does_not_serve_through_a_long_drain(nodes, spare):
-    with three_running(spare) as (one, two, three):
+@pytest.mark.soak
+def test_a_forgotten_member_does_not_serve_through_a_long_drain(home):
+    with three_running(home) as (one, two, three):
         three.drain()
         three.start(None, "--drain-timeout", "10m").wait_ready()
         with closing(Connection(three, PATIENCE_S)) as stream:
@@ -418,11 +293,3 @@ def a_forgotten_member_does_not_serve_through_a_long_drain(nodes, spare):
             eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
             three.signal(signal.SIGCONT)
             three.ends_with("removed from the cluster")
-
-
-@BRIEF.append
-def a_join_does_not_replace_a_living_member(nodes, spare):
-    spare.start(nodes[0], "--advertise", f"{nodes[1].host}:{nodes[1].port}")
-    eventually(lambda: "a live node has the address" in spare.log(), "the join does not wait")
-    spare.wipe()
-    assert [node.hears() for node in nodes] == [3, 3, 3]
