@@ -11,7 +11,7 @@ import subprocess
 from contextlib import suppress
 
 from . import until
-from .node import Node
+from .node import Node, launched
 
 
 class Service(Node):
@@ -47,6 +47,8 @@ class Service(Node):
                 env=env,
                 pass_fds=fds,
             )
+        if self not in launched:
+            launched.append(self)
 
     def drop_hung_up(self):
         for inode, (_, fd) in list(self.store.items()):
