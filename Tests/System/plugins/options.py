@@ -7,6 +7,10 @@ OPTIONS = {
     "--faults": (str, "the only faults that strike a cluster, with commas between them"),
     "--sources": (str, "your checkout of the project whose test suite is to run"),
     "--fuzz-seconds": (int, "how long each fuzz target runs"),
+    "--with": (str, "the server that Redis' test suite tests in place of a node, such as redis-server"),
+    "--keep": (str, "the folder that keeps the output of Redis' test suite"),
+    "--beside": (str, "such a folder of a run with redis-server: only the tests that passed there count"),
+    "--transcripts": (str, "the stems or paths of the only transcripts to play, with commas between them"),
     "--swift-filter": (str, "a regular expression for the Swift tests to run"),
     "--swift-build": (str, "the folder with the built Swift tests, in place of .build/release"),
 }
