@@ -54,7 +54,7 @@ def test_each_error_counts_once_for_its_own_command(home):
                 redis("CONFIG", "RESETSTAT")
                 redis.post(*commands, ("ECHO", "done"))
                 until(lambda: redis.reply() == "done", "the replies do not end", pause=0)
-                assert (redis.errors(), shards, commands) == (expected, shards, commands)
+                assert redis.errors() == expected, (shards, fsync, commands)
 
 
 def test_a_channel_counts_once_however_many_listen(home):
@@ -82,10 +82,10 @@ def test_the_peak_of_memory_outlasts_a_value_that_no_monitor_saw(home):
         redis("DEL", "long")
         until(lambda: int(redis.info()["used_memory"]) < 4_000_000, "the memory stays in use")
         info = redis.info()
-        assert (int(info["used_memory_peak"]) >= 4_000_000, info["used_memory_peak_human"][-1]) == (True, "M")
+        assert int(info["used_memory_peak"]) >= 4_000_000
+        assert info["used_memory_peak_human"].endswith("M")
 
 
-def test_a_generated_password_has_a_digit_for_every_four_bits(home):
-    with Node(binary(), home + "/data").wait_ready() as node:
-        redis = Redis(node)
-        assert [len(redis("ACL", "GENPASS", bits)) for bits in (1, 28, 256, 555, 4096)] == [1, 7, 64, 139, 1024]
+def test_a_generated_password_has_a_digit_for_every_four_bits(node):
+    redis = Redis(node)
+    assert [len(redis("ACL", "GENPASS", bits)) for bits in (1, 28, 256, 555, 4096)] == [1, 7, 64, 139, 1024]

@@ -1,15 +1,15 @@
 """Redis' own tests against a node.
 
-    Tests/System/resp/redis-suite.py SOURCES [--with redis-server|BINARY] [--keep DIR] [--beside DIR] [UNIT…]
+    ./dev pytest Tests/System/resp/test_redis_suite.py -m manual --sources=DIR [-k unit/sort]
 
-SOURCES is a directory with Redis' source text, of which `tests` is used: it is fetched for the run and never
-part of this repository. Each unit gets a fresh server. Without --with the release build is tested; the same run
-with `--with redis-server` says how many tests pass there. Units about what an outside server can't show are skipped
-by the suite itself.
+DIR has Redis' source text, of which `tests` is used: it is fetched for the run and never part of this repository.
+Each unit gets a fresh server. `--with=redis-server` tests that server in place of a node, and so says how many tests
+pass there. Units about what an outside server can't show are skipped by the suite itself.
 
---keep DIR writes each unit's output there; a unit whose output is there already is not run again. --beside DIR
+--keep=DIR writes each unit's output there; a unit whose output is there already is not run again. --beside=DIR
 takes such a directory of a run with redis-server: only tests that passed there count, and each of them that does not
-pass here is named, also if its unit ended before it. A `?` marks those that docs/reference/differences-from-redis.md does not name.
+pass here is named, also if its unit ended before it. A `?` marks those that docs/reference/differences-from-redis.md
+does not name.
 
 OBJECT ENCODING answers as in Redis 7.0, so the suites of later versions run with their option --ignore-encoding.
 """
@@ -22,13 +22,16 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
-import tempfile
-from functools import partial
+
+import pytest
 
 from harness import TOP
+from harness.machine import need
 from harness.node import Node, RedisServer, binary
 from harness.ports import free_port
+from plugins.suites import LEFT_OUT
+
+pytestmark = [pytest.mark.manual, pytest.mark.needs("tclsh")]
 
 UNIT_S_MAX = 600
 # A test that waits for what never comes ends its unit after this time.
@@ -79,9 +82,7 @@ def start(binary, place, unit):
     ).wait_ready(), port
 
 
-def run(unit, tests, binary):
-    place = tempfile.mkdtemp()
-    server, port = start(binary, place, unit)
+def run_suite(unit, tests, binary, port):
     skipped = [] if os.path.basename(binary) == "redis-server" else DERAILING
     suite = subprocess.Popen(
         [
@@ -111,9 +112,17 @@ def run(unit, tests, binary):
     except subprocess.TimeoutExpired:
         os.killpg(suite.pid, signal.SIGKILL)
         text = suite.communicate()[0]
-    server.kill()
-    shutil.rmtree(place, ignore_errors=True)
+    finally:
+        if suite.poll() is None:
+            os.killpg(suite.pid, signal.SIGKILL)
+            suite.wait()
     return re.sub(r"\x1b\[[0-9;]*m", "", text.decode("utf8", "replace"))
+
+
+def run(unit, tests, binary, home):
+    server, port = start(binary, home, unit)
+    with server:
+        return run_suite(unit, tests, binary, port)
 
 
 def passed_in(text):
@@ -140,46 +149,54 @@ def units_of(tests):
     ]
 
 
-def output_of(unit, tests, binary, directory):
+def output_of(unit, tests, binary, home, directory):
     if not directory:
-        return run(unit, tests, binary)
+        return run(unit, tests, binary, home)
     if not os.path.exists(kept(directory, unit)):
-        text = run(unit, tests, binary)
+        text = run(unit, tests, binary, home)
         os.makedirs(directory, exist_ok=True)
         with open(kept(directory, unit), "w") as file:
             file.write(text)
     return open(kept(directory, unit)).read()
 
 
-def play(unit, tests):
-    theirs = passed_in(open(kept(options.beside, unit)).read()) if options.beside else None
-    if options.beside and not theirs:
-        return
-    server = (
-        (shutil.which(options.server) or sys.exit(f"{options.server} is not there")) if options.server else binary()
-    )
-    text, explained = output_of(unit, tests, server, options.keep), html.unescape(open(DIFFERENCES).read())
+def sources_of(config):
+    """None if --sources does not name Redis' sources."""
+    folder = config.getoption("sources")
+    return os.path.realpath(folder) if folder and os.path.exists(folder + "/tests/test_helper.tcl") else None
+
+
+def pytest_generate_tests(metafunc):
+    sources = sources_of(metafunc.config)
+    metafunc.parametrize("unit", units_of(sources) if sources else ["no-sources"])
+
+
+@pytest.fixture
+def sources(pytestconfig):
+    need(pytestconfig.getoption("sources"), "--sources with a checkout of Redis")
+    folder = sources_of(pytestconfig)
+    assert folder, "--sources names a folder without tests/test_helper.tcl"
+    # Tests of the command line look for the programs in `src`.
+    os.makedirs(folder + "/src", exist_ok=True)
+    for tool in "redis-cli", "redis-benchmark":
+        if shutil.which(tool) and not os.path.exists(f"{folder}/src/{tool}"):
+            os.symlink(shutil.which(tool), f"{folder}/src/{tool}")
+    return folder
+
+
+def test_a_unit_of_redis_tests_passes(unit, sources, home, pytestconfig, subtests):
+    other_server, keep, beside = map(pytestconfig.getoption, ["with", "keep", "beside"])
+    theirs = passed_in(open(kept(beside, unit)).read()) if beside else None
+    if beside and not theirs:
+        pytest.skip(f"{LEFT_OUT}none of its tests passes on redis-server")
+    server = shutil.which(other_server) if other_server else binary()
+    assert server, f"{other_server} is not there"
+    text, explained = output_of(unit, sources, server, home, keep), html.unescape(open(DIFFERENCES).read())
     ours = passed_in(text)
     for name in (ours & theirs if theirs else ours).elements():
-        yield f"{unit}: {name}", None
+        with subtests.test(name):
+            pass
     for name in (theirs - ours).elements() if theirs else re.findall(r"^\[err\]: (.*)$", text, re.M):
-        yield f"{'' if name in explained or f'`{unit}`' in explained else '? '}{unit}: {name}", AssertionError()
-
-
-def units():
-    tests = os.path.realpath(options.sources)
-    if not os.path.exists(tests + "/tests/test_helper.tcl"):
-        sys.exit(__doc__)
-    # Tests of the command line look for the programs in `src`.
-    os.makedirs(tests + "/src", exist_ok=True)
-    for tool in "redis-cli", "redis-benchmark":
-        if shutil.which(tool) and not os.path.exists(f"{tests}/src/{tool}"):
-            os.symlink(shutil.which(tool), f"{tests}/src/{tool}")
-    return [Case(partial(play, unit, tests), unit) for unit in options.words or units_of(tests)]
-
-
-option("sources")
-option("--with", dest="server")
-option("--keep")
-option("--beside")
-main(cases=units)
+        is_explained = name in explained or f"`{unit}`" in explained
+        with subtests.test(name if is_explained else f"? {name}"):
+            pytest.fail("it does not pass", pytrace=False)

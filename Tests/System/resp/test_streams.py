@@ -222,9 +222,8 @@ def test_entries_and_groups_survive_a_kill(home):
         assert contents(Redis(node)) == before
 
 
+@pytest.mark.needs("redis-server")
 def test_streams_come_from_redis_server_and_go_back_in_a_dump(home):
-    if not shutil.which("redis-server"):
-        pytest.skip("needs redis-server")
     for folder in "data", "back":
         os.mkdir(f"{home}/{folder}", 0o700)
     with RedisServer(home) as server:

@@ -58,7 +58,7 @@ def test_commands_across_shards_on_hidden_records_change_nothing_and_end_no_node
                     mallory("SET", keys["B"], 2)
                     with suppress(Refusal):
                         mallory(*(keys.get(word, word) for word in command.split()))
-                    assert (command, owner("GET", keys["A"])) == (command, "1")
+                    assert owner("GET", keys["A"]) == "1", command
         node.drain()
 
 
@@ -95,7 +95,7 @@ def test_save_has_the_writes_that_came_before_it_in_a_pipeline(home):
             key = f"key{number}."
             assert redis.pipeline(["SET", key, 1], ["SAVE"]) == ["OK", "OK"]
             with open(home + "/data/dump.rdb", "rb") as dump:
-                assert (key, key.encode() in dump.read()) == (key, True)
+                assert key.encode() in dump.read()
         node.drain()
 
 
@@ -148,7 +148,7 @@ def test_a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
                 ],
             ):
                 redis.post([name, key, *bounds])
-                assert (name, key, redis.line()[:10]) == (name, key, b"-WRONGTYPE")
+                assert redis.line()[:10] == b"-WRONGTYPE", (name, key)
 
 
 def test_a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home):
