@@ -715,6 +715,7 @@ def compare(servers, count, seed):
     """`servers` are redis-server and the node."""
     redis, ours = (Connection(server) for server in servers)
     r = random.Random(seed)
+    streams.reset_clock()
     for one in (redis, ours):
         one("FLUSHALL")
     different, shown, multi, is_queueing = 0, 0, [], False

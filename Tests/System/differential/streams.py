@@ -8,6 +8,12 @@ clock = itertools.count(20)
 now = 20
 
 
+def reset_clock():
+    """The commands of a run must depend only on its seed, and not on the runs before it."""
+    global clock, now
+    clock, now = itertools.count(20), 20
+
+
 def command(r):
     global now
     key = lambda: r.choice(KEYS[:2]) if r.random() < 0.7 else r.choice(KEYS + [b"list", b"none"])

@@ -3,20 +3,20 @@
 With a redis-server 7.4 first in PATH it compares HEXPIRE and its like.
 """
 
-import os
-import shutil
 from contextlib import contextmanager
+
+import pytest
 
 from differential import large
 from differential.differential import compare
 from harness import SEED
-from harness.machine import need
 from harness.node import Node, RedisServer, binary
+
+pytestmark = pytest.mark.needs("redis-server")
 
 
 @contextmanager
 def both_servers(home, shards):
-    need(shutil.which("redis-server"), "redis-server")
     with (
         RedisServer(home, "--hz", "500", "--enable-debug-command", "local") as redis,
         Node(binary(), home + "/data", shards=shards) as node,
@@ -24,27 +24,21 @@ def both_servers(home, shards):
         yield [redis.wait_ready(), node.wait_ready()]
 
 
-def test_every_reply_is_that_of_redis_server(home):
-    with both_servers(home, options.shards) as servers:
-        compare(servers, options.commands, options.seed)
+def sizes(brief, long):
+    return [
+        pytest.param(brief, id="brief", marks=pytest.mark.seeded),
+        pytest.param(long, id="long", marks=pytest.mark.soak),
+    ]
 
 
-def test_transactions_on_large_collections_keep_their_order_on_one_shard(home):
-    with both_servers(home, 1) as servers:
-        large.compare(servers, options.rounds, options.seed)
+@pytest.mark.parametrize("commands", sizes(5000, 100_000))
+def test_every_reply_is_that_of_redis_server(home, commands):
+    with both_servers(home, 2) as servers:
+        compare(servers, commands, SEED)
 
 
-def test_transactions_on_large_collections_keep_their_order_on_three_shards(home):
-    with both_servers(home, 3) as servers:
-        large.compare(servers, options.rounds, options.seed)
-
-
-option("--commands", type=int, default=100_000 if os.environ.get("NEEDLETAIL_SOAK") else 5000)
-option(
-    "--rounds",
-    type=int,
-    default=90 if os.environ.get("NEEDLETAIL_SOAK") else 9,
-    help="of transactions on large collections",
-)
-option("--shards", type=int, default=2)
-option("--seed", type=int, default=SEED)
+@pytest.mark.parametrize("rounds", sizes(9, 90))
+@pytest.mark.parametrize("shards", [1, 3], ids=["one-shard", "three-shards"])
+def test_transactions_on_large_collections_keep_their_order(home, shards, rounds, pytestconfig):
+    with both_servers(home, shards) as servers:
+        large.compare(servers, pytestconfig.getoption("rounds") or rounds, SEED)
