@@ -1,8 +1,7 @@
-"""The nodes that a case asks, and the ways to mark a case."""
+"""A test's own table, and the requests that the tests of inboxes make."""
 
 import itertools
-from contextlib import ExitStack, closing, contextmanager
-from functools import partial
+from contextlib import ExitStack, closing
 from urllib.parse import quote
 
 from harness import until
@@ -11,14 +10,11 @@ from harness.listeners import SIGNING_KEY, Stream, granted
 from harness.members import ADMIN, PATIENCE_S, Redis
 from harness.node import Node, binary
 from harness.ports import free_port
-from harness.spread import Spread
 
 QUOTA_BYTES = 1 << 20
 OPTIONS = ["--table-read", "granted", "--table-write", "granted", "--quota-bytes", str(QUOTA_BYTES)]
 SECRETS = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
-#: The nodes of a busy machine must not pass for dead.
-CLUSTER_OPTIONS = [*OPTIONS, "--ttl", "10s"]
-#: A case may move its node's clock by weeks.
+#: A test may move its node's clock by weeks.
 TOKEN_S = 365 * 86400
 BACKEND = granted("backend", TOKEN_S, needletail="backend", read=["*"], write=["*"])
 ROOT = granted("admin", TOKEN_S, needletail="admin")
@@ -32,7 +28,7 @@ def user(name, read=(), write=()):
 
 
 class Site(ExitStack):
-    """A table that belongs to one case, and the node that the case asks."""
+    """A table that belongs to one test, and the node that the test asks."""
 
     table_numbers = itertools.count(1)
 
@@ -138,75 +134,3 @@ class Site(ExitStack):
 
 def start_node(directory, *options):
     return Node(binary(), directory, "--test-routes", *OPTIONS, *options, env=SECRETS, shards=3, port=free_port())
-
-
-@contextmanager
-def one_node(home):
-    with start_node(home + "/data") as node:
-        yield partial(Site, node.wait_ready())
-
-
-@contextmanager
-def three_nodes(home):
-    with Spread(binary(), home, 3, *CLUSTER_OPTIONS, replicas=None, env=SECRETS) as cluster:
-        yield partial(Site, cluster.nodes[1])
-
-
-@contextmanager
-def four_nodes_with_two_replicas(home):
-    with Spread(binary(), home, 4, *CLUSTER_OPTIONS, replicas=2, env=SECRETS) as cluster:
-        yield partial(Site, cluster.nodes[1], cluster)
-
-
-#: Each setup has the end of its cases' names, its nodes, and its table's rules.
-SETUPS = [
-    ("in a spread table", four_nodes_with_two_replicas, {}),
-    ("in a spread table with eventual logs", four_nodes_with_two_replicas, {"logs": "eventual"}),
-    ("with strong logs", three_nodes, {}),
-    ("with eventual logs", three_nodes, {"logs": "eventual"}),
-    ("in a strong table", three_nodes, {"consistency": "strong"}),
-    ("on one node", one_node, {}),
-]
-portable_functions = []
-lone_cases = []
-
-
-def everywhere(function):
-    """The case runs in each of the setups."""
-    portable_functions.append(function)
-
-
-def alone(*options):
-    """The case gets its own node with these options, so it may restart the node or move its clock."""
-
-    def register(function):
-        def run(home):
-            with start_node(home + "/data", *options) as node, Site(node.wait_ready()) as site:
-                function(site)
-
-        lone_cases.append(Case(run, name_of(function)))
-
-    return register
-
-
-def without_node(function):
-    """The case gets a folder, and starts its node by itself."""
-    lone_cases.append(Case(function, name_of(function)))
-
-
-def name_of(function):
-    return function.__name__.replace("_", " ")
-
-
-def run_with_rules(function, rules, make_site):
-    with make_site(**rules) as site:
-        function(site)
-
-
-def all_cases():
-    portable_cases = [
-        Case(partial(run_with_rules, function, rules), f"{name_of(function)}, {where}", shared=nodes)
-        for where, nodes, rules in SETUPS
-        for function in portable_functions
-    ]
-    return portable_cases + lone_cases

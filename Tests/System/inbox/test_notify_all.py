@@ -2,7 +2,7 @@
 
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
@@ -13,11 +13,12 @@ from harness.node import Node, binary
 from harness.ports import free_port
 from harness.quiet import QuietClient
 from harness.spread import Spread
-from inbox.python_client import Client
-from inbox.sites import BACKEND, OPTIONS, SECRETS
+from needletail import Client
+
+from .sites import BACKEND, OPTIONS, SECRETS
 
 NOTICE = {"title": "x" * 188}
-#: A busy machine may delay the kill until the batch is over. The case then sends another.
+#: A busy machine may delay the kill until the batch is over. The test then sends another.
 TRIES = 5
 #: Several notices give the quiet client enough samples for a p99.
 MEASURED_NOTICES = 5
@@ -37,8 +38,9 @@ def inboxes(node, table, keys):
     return {key: (record["value"]["count"], record["value"]["last"]) for key, record in records.items()}
 
 
-@contextmanager
-def three_nodes(home):
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    home = str(tmp_path_factory.mktemp("nodes"))
     with Spread(binary(), home, 3, *OPTIONS, replicas=None, env=SECRETS) as cluster:
         yield cluster.nodes
 
@@ -78,12 +80,10 @@ def check_kill(nodes, victim):
         )
 
 
-@case(shared=three_nodes)
 def test_each_of_10000_inboxes_gets_one_entry_although_the_node_with_the_request_is_killed(nodes):
     check_kill(nodes, nodes[0])
 
 
-@case(shared=three_nodes)
 def test_each_of_10000_inboxes_gets_one_entry_although_another_node_is_killed(nodes):
     check_kill(nodes, nodes[1])
 
@@ -103,5 +103,6 @@ def test_a_notice_reaches_50000_inboxes_within_3_s_and_delays_no_quiet_topic(hom
         print(f"  50,000 inboxes in {seconds:.2f} s, with {processor_seconds:.2f} s of the client's processor time")
     print(f"  p99 of a quiet topic {p99.topic_ms:.1f} ms, of a GET {p99.get_ms:.1f} ms")
     for seconds, processor_seconds in times:
-        assert seconds < SECONDS_MAX and processor_seconds < PROCESSOR_SECONDS_MAX
+        assert seconds < SECONDS_MAX
+        assert processor_seconds < PROCESSOR_SECONDS_MAX
     assert p99.topic_ms < QUIET_TOPIC_MS_MAX

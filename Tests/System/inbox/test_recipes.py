@@ -7,9 +7,9 @@ from harness.listeners import granted
 from harness.node import binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.stored_bytes import stored_bytes
+from needletail import Client
 
-from .python_client import Client
-from .sites import ROOT, TOKEN_S, alone, user
+from .sites import ROOT, TOKEN_S, user
 
 PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
 #: It has only the rights that the guide gives to the backend.
@@ -35,31 +35,30 @@ def erase(backend, user_id):
         backend.delete(table, user_id)
 
 
-def connect(s, token=GUIDES_BACKEND):
-    return s.enter_context(Client(f"http://127.0.0.1:{s.node.port}", token))
+def connect(site, token=GUIDES_BACKEND):
+    return site.enter_context(Client(f"http://127.0.0.1:{site.node.port}", token))
 
 
 def page_token(user_id):
     return user(user_id, read=[f"inbox/{user_id}", f"read/{user_id}"], write=[f"read/{user_id}"])
 
 
-@alone()
-def an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(s):
-    backend, receiver = connect(s), s.enter_context(Receiver())
+def test_an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(site):
+    backend, receiver = connect(site), site.enter_context(Receiver())
     # The guide's ten seconds could pass on a busy machine before the test has read anything.
     hook = {"topics": ["inbox/*"], "url": receiver.url + "/unseen", "wait": "1h", "parallel": 32}
-    s.ask(201, "PUT", "/hooks/unseen", hook, ROOT)
+    site.ask(201, "PUT", "/hooks/unseen", hook, ROOT)
     seen = backend.append("inbox", ALICE, {"title": "seen"})
     dismissed = backend.append("inbox", ALICE, {"title": "dismissed"})
     backend.append_many("inbox", [ALICE, BOB], {"title": "new terms", "silent": True})
     backend.append("inbox", ALICE, {"title": "unseen"})
     backend.append("inbox", BOB, {"title": "his first"})
-    page = connect(s, page_token(ALICE))
+    page = connect(site, page_token(ALICE))
     page.put("read", ALICE, seen)
-    connect(s, page_token(BOB)).put("read", BOB, 0)
+    connect(site, page_token(BOB)).put("read", BOB, 0)
     backend.delete_entry("inbox", ALICE, dismissed)
     assert receiver.posts == []
-    s.node.advance_clock(3601)
+    site.node.advance_clock(3601)
     until(
         lambda: {"unseen", "his first"} <= {post.json["value"]["title"] for post in receiver.at("/unseen")},
         "the webhook misses an entry",
@@ -70,16 +69,16 @@ def an_email_goes_only_for_an_entry_that_is_unread_after_the_wait(s):
     assert sorted(emails, key=str) == [(ALICE, {"title": "unseen"}), (BOB, {"title": "his first"})]
 
 
-def use_inbox(s, backend, receiver, user_id):
+def use_inbox(site, backend, receiver, user_id):
     """Leaves a text of the user in each place that holds one. Returns these texts."""
     texts = {
         place: f"{place} of {user_id[::-1]}"
         for place in ["oldest", "dismissed", "paged", "newest", "batched", "pending"]
     }
-    page = connect(s, page_token(user_id))
+    page = connect(site, page_token(user_id))
     backend.append("inbox", user_id, texts["oldest"])
     dismissed = backend.append("inbox", user_id, texts["dismissed"])
-    s.ask(
+    site.ask(
         204, "POST", f"/inbox/log/{user_id}", [{"title": texts["paged"], "body": "Your order has shipped. " * 8}] * 2000
     )
     backend.append_many("inbox", [user_id], texts["batched"])
@@ -101,22 +100,22 @@ def found_in(directory, texts):
     return {place for place, text in texts.items() if text.encode() in data}
 
 
-def restore_new_backup(s, name):
+def restore_new_backup(site, name):
     """A restore moves the backup's files into place as they are."""
-    directory = f"{s.node.directory}-{name}"
-    backup = s.ask(200, "GET", "/admin/backup", token=ROOT).body
+    directory = f"{site.node.directory}-{name}"
+    backup = site.ask(200, "GET", "/admin/backup", token=ROOT).body
     subprocess.run([binary(), "restore", "-", directory], input=backup, check=True, capture_output=True)
     return directory
 
 
-def prepare_erasure(s):
+def prepare_erasure(site):
     """The search must find all her texts before the recipe, or their absence would prove nothing."""
-    backend, receiver = connect(s), s.enter_context(Receiver())
-    hers, his = (use_inbox(s, backend, receiver, user_id) for user_id in (ALICE, BOB))
-    assert found_in(restore_new_backup(s, "before"), hers) == set(hers)
+    backend, receiver = connect(site), site.enter_context(Receiver())
+    hers, his = (use_inbox(site, backend, receiver, user_id) for user_id in (ALICE, BOB))
+    assert found_in(restore_new_backup(site, "before"), hers) == set(hers)
     hers["in the journal"] = "written after the snapshot"
     backend.append("inbox", ALICE, hers["in the journal"])
-    assert found_in(s.node.directory, hers) == set(hers)
+    assert found_in(site.node.directory, hers) == set(hers)
     return backend, hers, his
 
 
@@ -127,18 +126,18 @@ def check_erased(directory, hers, his):
     assert found_in(directory, {"id": ALICE}) == {"id"}
 
 
-@alone(*PUSH)
-def after_the_recipe_and_a_snapshot_her_text_is_neither_in_the_data_folder_nor_in_a_new_backup(s):
-    backend, hers, his = prepare_erasure(s)
+def test_after_the_recipe_and_a_snapshot_her_text_is_neither_in_the_data_folder_nor_in_a_new_backup(start_site):
+    site = start_site(*PUSH)
+    backend, hers, his = prepare_erasure(site)
     erase(backend, ALICE)
-    s.ask(200, "POST", "/admin/snapshot", token=ROOT)
-    check_erased(s.node.directory, hers, his)
-    check_erased(restore_new_backup(s, "after"), hers, his)
+    site.ask(200, "POST", "/admin/snapshot", token=ROOT)
+    check_erased(site.node.directory, hers, his)
+    check_erased(restore_new_backup(site, "after"), hers, his)
 
 
-@alone(*PUSH)
-def a_backup_right_after_the_recipe_lacks_her_text_and_also_cleans_the_data_folder(s):
-    backend, hers, his = prepare_erasure(s)
+def test_a_backup_right_after_the_recipe_lacks_her_text_and_also_cleans_the_data_folder(start_site):
+    site = start_site(*PUSH)
+    backend, hers, his = prepare_erasure(site)
     erase(backend, ALICE)
-    check_erased(restore_new_backup(s, "after"), hers, his)
-    check_erased(s.node.directory, hers, his)
+    check_erased(restore_new_backup(site, "after"), hers, his)
+    check_erased(site.node.directory, hers, his)

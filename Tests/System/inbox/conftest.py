@@ -1,0 +1,22 @@
+from contextlib import ExitStack
+
+import pytest
+
+from .sites import Site, start_node
+
+
+@pytest.fixture
+def start_site(home):
+    """Starts a node with the given options. The test has it for itself, so it may restart it or move its clock."""
+
+    def start(*options):
+        node = stack.enter_context(start_node(home + "/data", *options))
+        return stack.enter_context(Site(node.wait_ready()))
+
+    with ExitStack() as stack:
+        yield start
+
+
+@pytest.fixture
+def site(start_site):
+    return start_site()
