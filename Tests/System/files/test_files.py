@@ -1,7 +1,7 @@
 """Files over HTTP, their limits, crashes, backups, and three nodes.
 
---cluster runs the tests of three nodes instead.
---measure MIB prints the rates and the memory of one upload and download, and the delay of an event on another node.
+The tests of three nodes run with `-m all`. `-m manual [--size=MIB]` prints the rates and the memory of one upload and
+download, and the delay of an event on another node.
 """
 
 import hashlib
@@ -62,14 +62,14 @@ class User:
             if not asks or answer.status == 100:
                 http.send(body)
                 answer = http.read()
-        assert (answer.status, answer.body if answer.status != status else path) == (status, path)
+        assert answer.status == status, (path, answer.body)
         return answer
 
     def ask(self, status, method, path, *fields, body=None):
         with closing(Connection(self.node)) as http:
             http.send(request(method, self.target(path), body, self.token, fields))
             answer = http.head() if method == "HEAD" else http.read()
-        assert (answer.status, answer.body if answer.status != status else path) == (status, path)
+        assert answer.status == status, (path, answer.body)
         return answer
 
     def get(self, path):
@@ -98,6 +98,16 @@ def start(home, *options, name="data", shards=2):
         binary(), f"{home}/{name}", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN}, shards=shards
     ).wait_ready() as node:
         yield node, User(node, "alice")
+
+
+@pytest.fixture
+def disk(home):
+    try:
+        disk = Mount(home, "tmpfs", 256)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("it needs the right to mount")
+    yield disk
+    disk.unmount()
 
 
 def restart(node):
@@ -155,6 +165,7 @@ def test_a_file_comes_back_as_it_was_sent_and_listeners_hear_its_record(home):
             assert alice.get("pics/k%C3%A4t%22.JPG") == BYTES
 
 
+@pytest.mark.needs("curl")
 def test_curl_uploads_and_downloads_over_every_protocol(home):
     subprocess.run([binary(), "cert"], cwd=home, check=True, capture_output=True)
     with open(f"{home}/big.bin", "wb") as file:
@@ -170,7 +181,7 @@ def test_curl_uploads_and_downloads_over_every_protocol(home):
             words = [version, "--cacert", f"{home}/tls/ca.pem", "-H", f"Authorization: Bearer {alice.token}"]
             url = f"{scheme}://127.0.0.1:{node.port}/file/alice/"
             curl(*words, "-T", f"{home}/big.bin", url)
-            assert (version, curl(*words, url + "big.bin") == BYTES) == (version, True)
+            assert curl(*words, url + "big.bin") == BYTES, version
             if version != "--http1.0":
                 subprocess.run(
                     ["curl", "-sS", "--fail", *words, "-T", "-", url + "piped"],
@@ -178,7 +189,7 @@ def test_curl_uploads_and_downloads_over_every_protocol(home):
                     check=True,
                     stdout=subprocess.DEVNULL,
                 )
-                assert (version, alice.get("piped") == BYTES[: 9 * MIB]) == (version, True)
+                assert alice.get("piped") == BYTES[: 9 * MIB], version
 
 
 def test_requests_on_one_connection_are_answered_in_order(home):
@@ -466,32 +477,21 @@ def test_after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(h
         )
 
 
-def test_a_full_disk_stops_uploads_before_the_journal(home):
-    try:
-        disk = Mount(home, "tmpfs", 256)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("it needs the right to mount")
-    try:
-        with start(disk.path, shards=1) as (node, alice):
-            alice.put(201, "film", b"old")
-            with open(disk.path + "/ballast", "wb") as ballast:
-                os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk.path).free - 32 * MIB - MIB // 2)
-            alice.put(507, "film", BYTES)
-            assert put_in_chunks(alice, "film", BYTES[:MIB]) == 507
-            assert alice.get("film") == b"old"
-            alice.ask(201, "PUT", "/t/key/k", body={"value": 1})
-            assert node.ask("GET", "/ready").status == 200
-            disk.free()
-            alice.resume("film", BYTES)
-    finally:
-        disk.unmount()
+def test_a_full_disk_stops_uploads_before_the_journal(disk):
+    with start(disk.path, shards=1) as (node, alice):
+        alice.put(201, "film", b"old")
+        with open(disk.path + "/ballast", "wb") as ballast:
+            os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk.path).free - 32 * MIB - MIB // 2)
+        alice.put(507, "film", BYTES)
+        assert put_in_chunks(alice, "film", BYTES[:MIB]) == 507
+        assert alice.get("film") == b"old"
+        alice.ask(201, "PUT", "/t/key/k", body={"value": 1})
+        assert node.ask("GET", "/ready").status == 200
+        disk.free()
+        alice.resume("film", BYTES)
 
 
-def test_a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(home):
-    try:
-        disk = Mount(home, "tmpfs", 256)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("it needs the right to mount")
+def test_a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(disk):
 
     def fill(user):
         return next(count for count in range(99) if put_in_chunks(user, str(count), BYTES[:MIB]) == 507)
@@ -499,23 +499,20 @@ def test_a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(
     def problems():
         return [problem["name"] for problem in admin.ask(200, "GET", "/admin/problems").json["problems"]]
 
-    try:
-        with start(disk.path, shards=1) as (node, alice):
-            bob, admin = User(node, "bob"), User(node, "admin")
-            with open(disk.path + "/ballast", "wb") as ballast:
-                os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk.path).free - (32 + 16) * MIB)
-            assert fill(alice) in range(4, 9)
-            restart(node)
-            alice.put(507, "more", BYTES[: 2 * MIB])
-            bob.put(201, "one", BYTES[:MIB])
-            assert problems() == []
-            admin.put(201, "most", BYTES[: shutil.disk_usage(disk.path).free - 32 * MIB - 450_000])
-            bob.put(507, "two", BYTES[:20_000])
-            admin.put(201, "two", BYTES[:20_000])
-            until(lambda: problems() == ["pool_full"], "an unfair refusal is no problem")
-            assert alice.get("0") == BYTES[:MIB]
-    finally:
-        disk.unmount()
+    with start(disk.path, shards=1) as (node, alice):
+        bob, admin = User(node, "bob"), User(node, "admin")
+        with open(disk.path + "/ballast", "wb") as ballast:
+            os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk.path).free - (32 + 16) * MIB)
+        assert fill(alice) in range(4, 9)
+        restart(node)
+        alice.put(507, "more", BYTES[: 2 * MIB])
+        bob.put(201, "one", BYTES[:MIB])
+        assert problems() == []
+        admin.put(201, "most", BYTES[: shutil.disk_usage(disk.path).free - 32 * MIB - 450_000])
+        bob.put(507, "two", BYTES[:20_000])
+        admin.put(201, "two", BYTES[:20_000])
+        until(lambda: problems() == ["pool_full"], "an unfair refusal is no problem")
+        assert alice.get("0") == BYTES[:MIB]
 
 
 def test_a_user_who_replaces_a_file_again_and_again_waits_for_the_old_ones_to_go(home):
@@ -525,7 +522,7 @@ def test_a_user_who_replaces_a_file_again_and_again_waits_for_the_old_ones_to_go
             assert len(os.listdir(node.directory + "/files")) <= 4
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_uploads_that_began_together_do_not_fill_the_disk_with_replaced_files(home):
     with members(home, "--file-quota", "64KiB") as (nodes, alice), ExitStack() as stack:
         links = [stack.enter_context(closing(alice.begin("film", 60_000, "Expect: 100-continue"))) for _ in range(9)]
@@ -537,18 +534,11 @@ def test_uploads_that_began_together_do_not_fill_the_disk_with_replaced_files(ho
         User(nodes[0], "bob").put(201, "film", BYTES[:60_000])
 
 
-def test_empty_files_do_not_take_the_last_inodes_of_my_disk(home):
-    try:
-        disk = Mount(home, "tmpfs", 256)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("it needs the right to mount")
-    try:
-        subprocess.run(["mount", "-o", "remount,nr_inodes=100", disk.path], check=True)
-        with start(disk.path, shards=1) as (node, alice):
-            statuses = {node.ask("PUT", f"/file/alice/{number}", token=alice.token).status for number in range(100)}
-            assert [statuses, os.statvfs(disk.path).f_favail >= 5] == [{201, 507}, True]
-    finally:
-        disk.unmount()
+def test_empty_files_do_not_take_the_last_inodes_of_my_disk(disk):
+    subprocess.run(["mount", "-o", "remount,nr_inodes=100", disk.path], check=True)
+    with start(disk.path, shards=1) as (node, alice):
+        statuses = {node.ask("PUT", f"/file/alice/{number}", token=alice.token).status for number in range(100)}
+        assert [statuses, os.statvfs(disk.path).f_favail >= 5] == [{201, 507}, True]
 
 
 def test_slow_clients_hold_little_memory_and_a_reader_keeps_its_version(home):
@@ -704,10 +694,8 @@ def test_a_backup_has_the_bytes(home):
     for name, names in [("live", ["empty", "film"]), ("stopped", ["film"])]:
         run("restore", f"{home}/{name}.bak", f"{home}/{name}")
         with start(home, name=name) as (node, alice):
-            assert [alice.names(""), [alice.get(each) for each in names] == [b"", BYTES[: 3 * MIB]][-len(names) :]] == [
-                names,
-                True,
-            ]
+            assert alice.names("") == names
+            assert [alice.get(each) for each in names] == [b"", BYTES[: 3 * MIB]][-len(names) :]
 
 
 # Three nodes
@@ -744,9 +732,8 @@ def delays_ms(alice, other, count):
         assert alice.at(other).get(f"pics/{number}") == body
 
 
-@pytest.mark.gate
+@pytest.mark.all
 @pytest.mark.measure
-@case(mode="cluster")
 def test_a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
     with members(home) as ((first, second, third), alice):
         alice.put(201, "before-the-join", BYTES[: 3 * MIB])
@@ -763,15 +750,13 @@ def test_a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
         wait_for_bytes(third, 8 * MIB + 9 * 200_000)
         first.kill()
         for node in [second, third]:
-            assert [
-                alice.at(node).get("before-the-join") == BYTES[: 3 * MIB],
-                alice.at(node).get("while-away") == BYTES[: 5 * MIB],
-            ] == [True, True]
+            assert alice.at(node).get("before-the-join") == BYTES[: 3 * MIB]
+            assert alice.at(node).get("while-away") == BYTES[: 5 * MIB]
         assert alice.at(second).ask(200, "DELETE", "/files/keys?prefix=alice/").json == {"deleted": 11}
         eventually(lambda: stored(second) == [], "deleted files stay on the disk")
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
     with members(home) as ((first, second, third), alice):
         name = alice.put(201, "film", BYTES[:MIB]).json["id"]
@@ -789,7 +774,7 @@ def test_damaged_bytes_are_not_copied_and_a_file_that_nobody_has_is_503(home):
         assert alice.at(second).get("film") == BYTES[:MIB]
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_a_strong_table_of_files_and_preconditions_work_on_any_node(home):
     with members(home) as ((first, second, third), alice):
         third.start(first).wait_ready()
@@ -806,10 +791,11 @@ def test_a_strong_table_of_files_and_preconditions_work_on_any_node(home):
             alice.at(third).ask(200, "DELETE", "lock", f"If-Match: {tag}")
 
 
-@case(mode="measure")
-def test_measure(home):
+@pytest.mark.manual
+@pytest.mark.needs("curl")
+def test_rates_memory_and_the_delay_of_an_event(home, pytestconfig):
     with open(f"{home}/big", "wb") as file:
-        for _ in range(options.measure):
+        for _ in range(pytestconfig.getoption("size") or 256):
             file.write(BYTES[:MIB])
         os.fsync(file.fileno())
     for fsync in ["everysec", "no"]:
@@ -836,6 +822,3 @@ def test_measure(home):
         third.start(first).wait_ready()
         delays = list(delays_ms(alice, third, 100))
         print(f"heard on another node after {statistics.median(delays):.1f} ms (median), {max(delays):.1f} ms (most)")
-
-
-option("--measure", type=int, metavar="MIB")

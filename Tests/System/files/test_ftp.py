@@ -26,6 +26,7 @@ SECRET = "open sesame"
 #: Longer than every buffer on the way, and no multiple of their sizes.
 CONTENT = random.Random(SEED).randbytes(3_000_017)
 STRANGER = ("127.0.0.2", 0)
+LARGE_FOLDER_NAMES = 100_000 if MEASURING else 20_000
 
 
 def code(call, *arguments, **more):
@@ -38,7 +39,7 @@ def code(call, *arguments, **more):
 
 def says(client, *pairs):
     for command, expected in pairs:
-        assert (command, code(client.sendcmd, command)) == (command, expected)
+        assert code(client.sendcmd, command) == expected, command
 
 
 def rest_of(link):
@@ -165,6 +166,7 @@ def test_ftplib_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls_pas
         )
 
 
+@pytest.mark.needs("curl")
 def test_curl_uploads_lists_resumes_renames_and_deletes_plain_and_with_tls(home):
     with Site(home) as node:
         # In active mode, curl 7.88 forgets the TLS of its data connection. ftplib tests that way.
@@ -219,8 +221,9 @@ def test_commands_that_are_sent_at_once_are_answered_in_order(home):
 
 @pytest.mark.gate
 @pytest.mark.measure
+@pytest.mark.needs("curl")
 def test_a_large_folder_is_listed_while_other_requests_are_answered(home):
-    names = [f"folder-{number:06}" for number in range(options.names)]
+    names = [f"folder-{number:06}" for number in range(LARGE_FOLDER_NAMES)]
     with Site(home, "--idle-timeout", "10m") as node, node.client() as client, closing(Connection(node)) as http:
 
         def make(some):
@@ -681,7 +684,3 @@ def test_ipv6_works_in_both_modes_and_ipv4_on_the_same_listener(home):
                 store(client, "a", host.encode())
                 client.set_pasv(False)
                 assert fetch(client, "a") == host.encode()
-
-
-option("--names", type=int, default=100_000 if MEASURING else 20_000, help="the size of the large folder")
-main(at_once=3)
