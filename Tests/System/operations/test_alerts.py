@@ -6,42 +6,45 @@ That their metrics exist needs a cluster: cluster/promises.py tests it.
 import json
 import pathlib
 import re
-import shutil
 import subprocess
-import tempfile
+
+import pytest
 
 from harness import TOP
-from harness.machine import need
+
+pytestmark = pytest.mark.all
 
 
 def promtool(*words):
-    subprocess.run([need(shutil.which("promtool"), "promtool"), *words], cwd=TOP, check=True)
+    subprocess.run(["promtool", *words], cwd=TOP, check=True)
 
 
 def alerts_in(path):
     return set(re.findall(r"Needletail[A-Z]\w+", pathlib.Path(TOP, path).read_text()))
 
 
+@pytest.mark.needs("promtool")
 def test_the_rules_are_valid():
     promtool("check", "rules", "deploy/alerts.yaml")
 
 
+@pytest.mark.needs("promtool")
 def test_alerts_fire_when_they_should_and_only_then():
     promtool("test", "rules", "Tests/System/operations/alerts.test.yaml")
 
 
-def test_the_queries_of_the_dashboard_are_valid():
+@pytest.mark.needs("promtool")
+def test_the_queries_of_the_dashboard_are_valid(tmp_path):
     panels = json.loads(pathlib.Path(TOP, "deploy/grafana.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     rules = [
         {"record": f"query{place}", "expr": query.replace("$__rate_interval", "1m")}
         for place, query in enumerate(queries)
     ]
-    with tempfile.NamedTemporaryFile("w") as file:
-        json.dump({"groups": [{"name": "dashboard", "rules": rules}]}, file)
-        file.flush()
-        assert rules
-        promtool("check", "rules", file.name)
+    assert rules
+    file = tmp_path / "rules.json"
+    file.write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
+    promtool("check", "rules", file)
 
 
 def test_the_guide_says_what_to_do_for_each_alert():

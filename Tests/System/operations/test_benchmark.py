@@ -11,7 +11,6 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from urllib.request import urlopen
 from xml.etree import ElementTree
@@ -55,11 +54,9 @@ NEAR = Distance(25, jitter=0)
 FAR = Distance(150, jitter=0.1)
 
 
-def at_both_distances(function):
-    """Makes a case for each. The function gets the distance before the directory."""
-    for distance in (NEAR, FAR):
-        name = f"{function.__name__.replace('_', ' ')} at {distance.round_trip_ms} ms"
-        case(partial(function, distance), name=name, measures="too")
+@pytest.fixture(params=[NEAR, FAR], ids=lambda distance: f"{distance.round_trip_ms}ms")
+def distance(request):
+    return request.param
 
 
 @contextmanager
@@ -75,8 +72,7 @@ def link_to(node, distance, *faults):
 
 @contextmanager
 def quota(name, cores):
-    """Yields a command that starts another within so many cores."""
-    need(os.geteuid() == 0, "root, for a control group")
+    """Yields a command that starts another within so many cores. It needs root."""
     with ExitStack() as stack:
         try:
             launcher, _ = stack.enter_context(limited(name, cores))
@@ -174,8 +170,9 @@ def measure(server, *more, launcher=()):
 # Verdicts over a network.
 
 
-@at_both_distances
-def a_healthy_node_passes(distance, home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_healthy_node_passes(distance, home):
     with started_node(home) as node, link_to(node, distance) as link:
         result = measure(link)
     result.expect(not result.blames("--connections"), "requests waited for a connection")
@@ -203,8 +200,9 @@ def a_healthy_node_passes(distance, home):
         )
 
 
-@at_both_distances
-def a_server_that_delays_its_events_fails(distance, home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_server_that_delays_its_events_fails(distance, home):
     with started_node(home) as node, link_to(node, distance, "--delay-events", EVENT_DELAY_MS) as link:
         result = measure(link)
     result.expect_push_to_fail()
@@ -213,8 +211,9 @@ def a_server_that_delays_its_events_fails(distance, home):
         result.expect_verdict("get", "PASS")
 
 
-@at_both_distances
-def a_server_that_pauses_for_75_ms_in_every_100_fails(distance, home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_a_server_that_pauses_for_75_ms_in_every_100_fails(distance, home):
     with started_node(home) as node, link_to(node, distance, "--pause", node.process.pid) as link:
         result = measure(link)
     result.expect(result.lines["push"]["measured"] >= distance.shortest_ms + 60, "the pauses do not show")
@@ -229,8 +228,9 @@ def a_server_that_pauses_for_75_ms_in_every_100_fails(distance, home):
 # The generator is the limit.
 
 
-@at_both_distances
-def with_one_connection_the_generator_gives_no_verdict(distance, home):
+@pytest.mark.gate
+@pytest.mark.measure
+def test_with_one_connection_the_generator_gives_no_verdict(distance, home):
     # One connection carries at most 40 requests a second, so a backlog takes long to drain.
     short_drain = [] if MEASURING else ["--drain", "1s"]
     with started_node(home) as node, link_to(node, distance) as link:
@@ -266,6 +266,7 @@ def test_a_rate_gets_the_connections_that_it_needs(home):
 
 @pytest.mark.gate
 @pytest.mark.measure
+@pytest.mark.root
 def test_a_generator_without_processor_time_blames_itself(home):
     # The generator must never wait for the node, even on a busy machine. So the node has priority, and many requests are in flight.
     priority = ["nice", "-n", "-20"]
@@ -318,6 +319,7 @@ def test_a_link_on_which_the_metrics_take_seconds_is_still_blamed(home):
 
 @pytest.mark.gate
 @pytest.mark.measure
+@pytest.mark.root
 def test_a_node_in_a_tiny_quota_fails_and_the_quota_is_the_cause(home):
     # Without thousands of listeners, it takes more writes to use up the quota.
     more_writes = [] if MEASURING else ["--rate", "2000"]
@@ -351,8 +353,7 @@ def test_three_results_give_one_table_and_one_chart(home):
     ran = bench("--compare", *files, "--html", home + "/page.html")
     assert (ran.returncode, ran.stderr) == (0, "")
     for pattern in [".*".join(names), r"^push p99(.*\d){3}", r"^GET p99(.*\d){3}"]:
-        if not re.search(pattern, ran.stdout, re.M):
-            raise AssertionError(f"no line matches {pattern}:\n{ran.stdout}")
+        assert re.search(pattern, ran.stdout, re.M), f"no line matches {pattern}:\n{ran.stdout}"
     page = Path(home, "page.html").read_text()
     assert "<VPS>" not in page
     chart_text = "".join(read_chart(page).itertext())
@@ -380,6 +381,3 @@ def test_a_mistake_gets_one_line_and_no_crash(home):
         ran = bench(*words, "--quiet")
         if ran.returncode not in (1, 64) or ran.stdout or ran.stderr.count("\n") != 1:
             raise AssertionError(f"{words} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}")
-
-
-main(at_once=3)

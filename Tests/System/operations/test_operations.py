@@ -10,6 +10,8 @@ import subprocess
 import types
 from contextlib import suppress
 
+import pytest
+
 from harness import TOP, until
 from harness.http1 import Connection, request
 from harness.listeners import Socket
@@ -179,7 +181,8 @@ def test_a_flood_of_refusals_is_a_hundred_lines_a_second(home):
         until(has_skipped, "no line was left out", pause=0.05)
         seconds = collections.Counter(event["time"][:19] for event in refusals(node))
         # A line may be counted in one second and stamped in the next, on each shard.
-        assert max(seconds.values()) <= 102 and sum(seconds.values()) <= 100 * (len(seconds) + 1) < sent + 300
+        assert max(seconds.values()) <= 102
+        assert sum(seconds.values()) <= 100 * (len(seconds) + 1) < sent + 300
 
 
 def test_refusals_are_not_logged_at_info(home):
@@ -188,6 +191,7 @@ def test_refusals_are_not_logged_at_info(home):
         assert " refused " not in node.log()
 
 
+@pytest.mark.needs("curl")
 def test_only_the_operations_listener_serves_metrics_and_the_admin(home):
     port = free_port()
     with start(home, "--operations", str(port)).wait_listening() as node:

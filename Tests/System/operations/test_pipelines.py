@@ -128,7 +128,7 @@ def mix_reads_and_writes(node):
     with ThreadPoolExecutor() as pool:
         pool.submit(http.send, b"".join(requests))
         for number, value in enumerate(expected):
-            assert (number, read(http)) == (number, value)
+            assert read(http) == value, number
     http.close()
 
 

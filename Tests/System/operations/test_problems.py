@@ -1,6 +1,6 @@
 """Causes each kind of problem, and sees it end.
 
-A single node's clock is moved. A cluster has the real clock, and its cases mostly wait, so two cases run side by side.
+A single node's clock is moved. A cluster has the real clock, so its tests mostly wait.
 """
 
 import errno
@@ -69,7 +69,7 @@ def logged(node):
     """The problems that have begun and not ended. It reads only the log, so the node stays idle."""
     names = []
     for verb, name in re.findall(r" problem (began|ended) name=(\w+)", node.log()):
-        assert (name, name in names) == (name, verb == "ended")
+        assert (name in names) == (verb == "ended"), name
         names.append(name) if verb == "began" else names.remove(name)
     return set(names)
 
@@ -89,11 +89,8 @@ def begins(node, *names):
     code, text = status(node)
     assert code == 1
     for name in names:
-        assert (name, f"({name}, for " in text, f'needletail_problem{{name="{name}"}} 1\n' in metrics(node)) == (
-            name,
-            True,
-            True,
-        )
+        assert f"({name}, for " in text
+        assert f'needletail_problem{{name="{name}"}} 1\n' in metrics(node)
     return text
 
 
@@ -118,7 +115,7 @@ def listed(node, token):
     return node.ask("GET", "/admin/problems", token=token).json["problems"]
 
 
-def test_the_reference_has_a_row_for_each_problem(_):
+def test_the_reference_has_a_row_for_each_problem():
     with (
         open(TOP + "/Sources/Platform/Machine/Problem.swift") as code,
         open(TOP + "/docs/reference/operations.md") as page,
@@ -139,10 +136,8 @@ def test_writes_refused_for_memory_are_a_problem_for_a_minute(home):
         begins(node, "memory_full")
         [problem] = listed(node, token)
         assert list(problem) == ["name", "since", "message", "remedy", "node"]
-        assert (problem["node"], before_ms - 1 <= problem["since"] <= time.time() * 1000) == (
-            f"{node.host}:{node.port}",
-            True,
-        )
+        assert problem["node"] == f"{node.host}:{node.port}"
+        assert before_ms - 1 <= problem["since"] <= time.time() * 1000
         assert (node.ask("GET", "/ready").status, node.ask("GET", "/admin/problems").status) == (200, 401)
         redis("FLUSHALL")
         ends_a_minute_after(refused, node, "memory_full")
@@ -311,6 +306,7 @@ def make_certificate(home, days_past, days_left):
     os.replace(home + "/new.pem", home + "/cert.pem")
 
 
+@pytest.mark.needs("openssl")
 def test_a_certificate_is_a_problem_in_the_last_fifth_of_its_life(home):
     make_certificate(home, 73, 17.5)
     with start(home, "--tls-cert", home + "/cert.pem", "--tls-key", home + "/key.pem").wait_ready() as node:
@@ -401,7 +397,7 @@ def test_client_memory_is_a_problem_only_when_the_admin_is_refused(home):
             pause=0.05,
         )
         assert (refuses(alice), node.ask("GET", "/metrics").json["problems"]) == (True, [])
-        assert refuses(admin) is True
+        assert refuses(admin)
         begins(node, "client_memory_full")
         for connection in slow:
             connection.close()
@@ -502,6 +498,7 @@ def test_an_idle_node_does_not_wake_to_look_for_problems(home):
         wait(sleeps, "the main thread wakes again and again", node)
 
 
+@pytest.mark.early
 def test_a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
     def refuses_a_write():
         for key in KEYS:
@@ -604,6 +601,3 @@ def test_a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home
         with suppress(ProcessLookupError):
             os.kill(engine, signal.SIGCONT)
         ends(first, "engine_away")
-
-
-main(at_once=2)

@@ -10,6 +10,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
+import pytest
+
 from harness import until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection, Link, Origin, request
@@ -46,9 +48,15 @@ class Scene(ExitStack):
         node.start()
         until(lambda: self.faults.hits("sync"), "the node does not load", node)
         yield
-        assert node.has_started() is False
+        assert not node.has_started()
         self.faults.disarm("sync")
         node.wait_started()
+
+
+@pytest.fixture
+def scene(home):
+    with Scene(home) as scene:
+        yield scene
 
 
 def trusting():
@@ -83,42 +91,43 @@ def queued_clients(node):
 # Starts.
 
 
-def test_a_single_node_on_all_addresses_starts_without_a_warning(s):
-    node = s.service(*s.tls_options(), NEEDLETAIL_SIGNUP="closed").wait_started()
+def test_a_single_node_on_all_addresses_starts_without_a_warning(scene):
+    node = scene.service(*scene.tls_options(), NEEDLETAIL_SIGNUP="closed").wait_started()
     node.words[1] = f"0.0.0.0:{node.port}"
     node.restart()
     node.refuse_lines(" warn ", "the start has a warning")
     assert node.ask("GET", "/ready").status == 200
 
 
-def test_a_node_has_started_while_it_waits_for_its_cluster(s):
+def test_a_node_has_started_while_it_waits_for_its_cluster(scene):
     port = free_port()
     for name, own, join in [("listed", port, f"127.0.0.1:{port},127.0.0.1:1"), ("joining", None, "127.0.0.1:1")]:
-        node = s.service("--engine", engine(), name=name, port=own, NEEDLETAIL_JOIN=join, **ENVIRONMENT)
+        node = scene.service("--engine", engine(), name=name, port=own, NEEDLETAIL_JOIN=join, **ENVIRONMENT)
         assert "Waiting" in node.wait_started().notices[-1]["STATUS"], node.notices
 
 
-def test_a_join_without_nats_names_the_true_cause(s):
-    node = s.service("--engine", s.work + "/none", NEEDLETAIL_JOIN="127.0.0.1:1", **ENVIRONMENT)
+def test_a_join_without_nats_names_the_true_cause(scene):
+    node = scene.service("--engine", scene.work + "/none", NEEDLETAIL_JOIN="127.0.0.1:1", **ENVIRONMENT)
     assert node.process.wait(node.timeout_s) == 1
     assert "join 127.0.0.1:1: there is no program at" in node.log(), node.log()
 
 
-def test_clients_are_refused_after_a_start_that_failed(s):
-    node = s.service().wait_started()
+def test_clients_are_refused_after_a_start_that_failed(scene):
+    node = scene.service().wait_started()
     node.drain()
     assert not is_refused(node.port)
     node.words += ["--tls-cert", "/none", "--tls-key", "/none"]
     node.start()
     assert node.process.wait(node.timeout_s) == 1
-    assert is_refused(node.port) and not node.has_started()
+    assert is_refused(node.port)
+    assert not node.has_started()
     del node.words[-4:]
     node.start()
     assert node.wait_started().ask("GET", "/ready").status == 200
 
 
-def test_a_new_port_closes_the_old_one(s):
-    node = s.service().wait_started()
+def test_a_new_port_closes_the_old_one(scene):
+    node = scene.service().wait_started()
     old, node.port = node.port, free_port()
     node.words[1] = f"127.0.0.1:{node.port}"
     node.restart()
@@ -129,8 +138,8 @@ def test_a_new_port_closes_the_old_one(s):
 # Restarts.
 
 
-def test_every_new_connection_is_served_through_restarts(s):
-    node = s.service(*s.tls_options()).wait_started()
+def test_every_new_connection_is_served_through_restarts(scene):
+    node = scene.service(*scene.tls_options()).wait_started()
     token, ends, written = admin_token(node), threading.Event(), []
 
     def write(origin):
@@ -152,8 +161,8 @@ def test_every_new_connection_is_served_through_restarts(s):
     assert set(written) == {201}
 
 
-def test_a_client_that_connects_just_before_the_stop_is_answered(s):
-    node = s.service().wait_started()
+def test_a_client_that_connects_just_before_the_stop_is_answered(scene):
+    node = scene.service().wait_started()
     with closing(Connection(node)) as client:
         until(lambda: queued_clients(node) == 0, "the client is not accepted", node)
         node.process.terminate()
@@ -161,11 +170,11 @@ def test_a_client_that_connects_just_before_the_stop_is_answered(s):
         client.expect(200, "GET", "/health")
 
 
-def test_clients_wait_while_the_node_loads_and_get_no_error(s):
-    node = s.service().wait_started()
+def test_clients_wait_while_the_node_loads_and_get_no_error(scene):
+    node = scene.service().wait_started()
     token = admin_token(node)
     put(node, token, "k", "kept")
-    with s.loading(node):
+    with scene.loading(node):
         http, redis = Connection(node), Link(node)
         http.send(request("GET", "/t/key/k", token=token))
         redis.send(encoded("AUTH", ADMIN) + encoded("SET", "k", "v"))
@@ -174,19 +183,19 @@ def test_clients_wait_while_the_node_loads_and_get_no_error(s):
     assert [redis.line(), redis.line()] == [b"+OK", b"+OK"]
 
 
-def test_a_flood_of_connections_drops_no_waiting_client(s):
-    node = s.service("--max-connections", "100").wait_started()
-    with s.loading(node):
+def test_a_flood_of_connections_drops_no_waiting_client(scene):
+    node = scene.service("--max-connections", "100").wait_started()
+    with scene.loading(node):
         client = Connection(node)
         client.send(request("GET", "/health"))
         for _ in range(200):
-            s.enter_context(Origin(node, "127.0.0.2").connect(node.timeout_s))
+            scene.enter_context(Origin(node, "127.0.0.2").connect(node.timeout_s))
         until(lambda: queued_clients(node) == 0, "the flood is not accepted", node)
     assert client.read().status == 200
 
 
-def test_a_backends_handshake_passes_those_of_returning_listeners(s):
-    node = s.service(*s.tls_options(), shards=1).wait_started()
+def test_a_backends_handshake_passes_those_of_returning_listeners(scene):
+    node = scene.service(*scene.tls_options(), shards=1).wait_started()
     backend = "127.0.0.9"
     assert put(Origin(node, backend, trusting()), admin_token(node), "k").status == 201
     hello = ssl.MemoryBIO()
@@ -194,10 +203,10 @@ def test_a_backends_handshake_passes_those_of_returning_listeners(s):
         trusting().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
     hello = hello.read()
     # It reports sockets in the order in which they became readable.
-    replies = s.enter_context(select.epoll())
-    with s.loading(node):
+    replies = scene.enter_context(select.epoll())
+    with scene.loading(node):
         addresses = [f"127.0.{1 + number // 200}.{1 + number % 200}" for number in range(600)] + [backend]
-        clients = [s.enter_context(Origin(node, address).connect(node.timeout_s)) for address in addresses]
+        clients = [scene.enter_context(Origin(node, address).connect(node.timeout_s)) for address in addresses]
         for client in clients:
             client.sendall(hello)
             replies.register(client, select.EPOLLIN | select.EPOLLONESHOT)
@@ -212,14 +221,14 @@ def test_a_backends_handshake_passes_those_of_returning_listeners(s):
         raise AssertionError(f"the backend waited for {place} other handshakes")
 
 
-# A full disk. `storage/disk-faults.py` has real ones.
+# A full disk. `storage/test_disk_faults.py` has real ones.
 
 
-def test_a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
-    node = s.service().wait_started()
+def test_a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(scene):
+    node = scene.service().wait_started()
     token = admin_token(node)
     put(node, token, "old")
-    s.faults.arm("allocate", errno.ENOSPC)
+    scene.faults.arm("allocate", errno.ENOSPC)
     for _ in range(2):
         node.drain()
         node.refuse_lines("cut short", "the stop waited for space")
@@ -227,7 +236,7 @@ def test_a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
         assert node.wait_started().ask("GET", "/t/key/old", token=admin_token(node)).status == 200
         assert b"The disk is full" in put(node, token, "refused").body
         assert node.ask("GET", "/ready").status == 503
-    s.faults.disarm("allocate")
+    scene.faults.disarm("allocate")
     node.wait_ready()
     keys = ["old", *"abcdefgh"]
     assert {put(node, token, key).status for key in keys[1:]} == {201}
@@ -236,43 +245,40 @@ def test_a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
     assert set(node.wait_started().ask("GET", "/t/store", token=token).json) == set(keys)
 
 
-def test_a_backup_on_a_full_disk_fails_instead_of_waiting(s):
-    node = s.service().wait_started()
+def test_a_backup_on_a_full_disk_fails_instead_of_waiting(scene):
+    node = scene.service().wait_started()
     token = admin_token(node)
     put(node, token, "k")
-    s.faults.arm("allocate", errno.ENOSPC)
+    scene.faults.arm("allocate", errno.ENOSPC)
     assert node.ask("POST", "/admin/snapshot", b"", token).status == 503
     for _ in range(2):
         assert b"no room for a snapshot" in node.ask("GET", "/admin/backup", token=token).body
         node.restart()
-    s.faults.disarm("allocate")
+    scene.faults.disarm("allocate")
     assert node.wait_ready().ask("GET", "/admin/backup", token=token).status == 200
 
 
-def test_a_member_starts_on_a_full_disk_and_joins_when_there_is_room(s):
+def test_a_member_starts_on_a_full_disk_and_joins_when_there_is_room(scene):
     def is_ready(node):
         return node.ask("GET", "/ready").status == 200
 
-    first = s.service("--engine", engine(), name="first", shards=1, **ENVIRONMENT).wait_started()
-    node = s.service("--engine", engine(), NEEDLETAIL_JOIN=f"127.0.0.1:{first.port}", **ENVIRONMENT)
+    first = scene.service("--engine", engine(), name="first", shards=1, **ENVIRONMENT).wait_started()
+    node = scene.service("--engine", engine(), NEEDLETAIL_JOIN=f"127.0.0.1:{first.port}", **ENVIRONMENT)
     eventually(lambda: is_ready(node) and is_ready(first), "no cluster forms")
     token = admin_token(node.wait_started())
     assert put(node, token, "old").status == 201
     node.drain()
-    s.faults.arm("allocate", errno.ENOSPC)
-    s.faults.arm("cluster_sync", errno.ENOSPC)
+    scene.faults.arm("allocate", errno.ENOSPC)
+    scene.faults.arm("cluster_sync", errno.ENOSPC)
     node.start()
     assert node.wait_started().ask("GET", "/t/key/old", token=token).status == 200
     assert put(node, token, "refused").status == 503
     assert put(first, token, "meanwhile").status == 201
-    s.faults.disarm("cluster_sync")
-    s.faults.disarm("allocate")
+    scene.faults.disarm("cluster_sync")
+    scene.faults.disarm("allocate")
     eventually(
         lambda: is_ready(node) and node.ask("GET", "/t/key/meanwhile", token=token).status == 200,
         "it does not catch up",
     )
     assert put(node, token, "new").status == 201
     eventually(lambda: first.ask("GET", "/t/key/new", token=token).status == 200, "its write does not spread")
-
-
-main(Scene)

@@ -3,16 +3,15 @@
 import os
 import subprocess
 import threading
-from contextlib import closing, contextmanager, nullcontext, suppress
-from functools import partial
+from contextlib import closing, suppress
+
+import pytest
 
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Stream
 from harness.node import Node, binary
 from harness.resp import Redis
-
-TESTS = []
 
 
 def ask_for_admin(node, *fields, host=None, body=b"{}"):
@@ -58,8 +57,24 @@ class Scene:
         self.http = Connection(self.node.wait_ready())
 
 
-@TESTS.append
-def a_slash_is_part_of_the_key_on_every_route(scene):
+@pytest.fixture(scope="module", params=[(1, "everysec"), (3, "always")], ids=["one-shard", "three-shards"])
+def shared_scene(request, tmp_path_factory):
+    shards, fsync = request.param
+    directory = str(tmp_path_factory.mktemp("routes") / "data")
+    # On a busy machine these tests are slow subscribers.
+    with Node(binary(), directory, "--fsync", fsync, "--stream-buffer", "8MiB", shards=shards) as node:
+        yield Scene(node.wait_ready())
+
+
+@pytest.fixture
+def scene(shared_scene):
+    """Each test has a new connection, because one that fails may leave replies unread."""
+    shared_scene.http.close()
+    shared_scene.http = Connection(shared_scene.node)
+    return shared_scene
+
+
+def test_a_slash_is_part_of_the_key_on_every_route(scene):
     events = Stream(scene.node, "/inbox/subscribe/zoe/1").events()
     until(lambda: scene.ok("GET", "/inbox/subscribers/zoe/1") == {"count": 1}, "the subscriber is not counted")
     keys = ["zoe/1", "zoe", "zoe/", "/", "a/key/that/is/longer/than/sixteen/bytes"]
@@ -75,8 +90,7 @@ def a_slash_is_part_of_the_key_on_every_route(scene):
     assert scene.ok("GET", "/default/keys?prefix=key") == ["key/a b/c"]
 
 
-@TESTS.append
-def every_key_of_a_batch_gets_its_ttl(scene):
+def test_every_key_of_a_batch_gets_its_ttl(scene):
     for path, table in [("/brief/store", "brief"), ("/", "default")]:
         scene.ok("POST", path + "?ttl=1h", {f"b{n}": n for n in range(20)}, scene.alice)
         records = scene.ok("GET", f"/{table}/store?prefix=b").values()
@@ -86,8 +100,7 @@ def every_key_of_a_batch_gets_its_ttl(scene):
     until(lambda: scene.count("brief") == 20, "an expired key is counted")
 
 
-@TESTS.append
-def i_count_what_i_may_read_and_delete_what_i_may_change(scene):
+def test_i_count_what_i_may_read_and_delete_what_i_may_change(scene):
     scene.store("shared", ["a/1", "a/2", "b/1"], scene.alice)
     scene.store("shared", ["a/3", "a"], scene.bob)
     assert [scene.count("shared"), scene.count("shared", "a/"), scene.count("absent")] == [5, 3, 0]
@@ -107,18 +120,16 @@ def i_count_what_i_may_read_and_delete_what_i_may_change(scene):
     assert scene.delete("shared", "", scene.admin) == 2
 
 
-@TESTS.append
-def a_delete_by_prefix_leaves_what_i_may_not_read(scene):
+def test_a_delete_by_prefix_leaves_what_i_may_not_read(scene):
     scene.store("blind", ["hers"], scene.alice)
     for read, deleted in [("admin", 0), ("owner", 1)]:
         scene.ok("PUT", "/blind", {"read": read, "write": "authenticated"}, scene.admin)
         scene.store("blind", ["his"], scene.bob)
-        assert [read, scene.delete("blind", "", scene.bob)] == [read, deleted]
+        assert scene.delete("blind", "", scene.bob) == deleted, read
     assert scene.ok("GET", "/blind/keys", token=scene.admin) == ["hers"]
 
 
-@TESTS.append
-def a_crowd_of_counts_does_not_keep_me_from_deleting(scene):
+def test_a_crowd_of_counts_does_not_keep_me_from_deleting(scene):
     scene.store("crowd", [f"k{n}" for n in range(30_000)], scene.alice)
     crowd = [Connection(scene.node) for _ in range(300)]
     for http in crowd:
@@ -131,8 +142,7 @@ def a_crowd_of_counts_does_not_keep_me_from_deleting(scene):
                 assert answer.json == {"count": 30_000}
 
 
-@TESTS.append
-def a_stranger_who_asks_for_counts_and_leaves_does_not_keep_me_from_counting(scene):
+def test_a_stranger_who_asks_for_counts_and_leaves_does_not_keep_me_from_counting(scene):
     for batch in range(3):
         scene.store("left", [f"{batch}/{n}" for n in range(30_000)], scene.alice)
     scene.store("small", ["a"], scene.alice)
@@ -147,8 +157,7 @@ def a_stranger_who_asks_for_counts_and_leaves_does_not_keep_me_from_counting(sce
     until(lambda: scene.http.ask("GET", "/small/count").status == 200, "the stranger's counts do not end")
 
 
-@TESTS.append
-def a_delete_by_prefix_stops_when_its_api_key_is_revoked(scene):
+def test_a_delete_by_prefix_stops_when_its_api_key_is_revoked(scene):
     for batch in range(10):
         scene.store("revoked", [f"{batch}/{n}" for n in range(30_000)], scene.admin)
     made = scene.http.expect(
@@ -167,15 +176,13 @@ def a_delete_by_prefix_stops_when_its_api_key_is_revoked(scene):
     scene.delete("revoked", "", scene.admin)
 
 
-@TESTS.append
-def the_records_of_redis_clients_are_neither_counted_nor_deleted_by_strangers(scene):
+def test_the_records_of_redis_clients_are_neither_counted_nor_deleted_by_strangers(scene):
     Redis(scene.node)("SET", "session:1", "secret")
     assert [scene.count("default", "session"), scene.delete("default", "session", scene.alice)] == [0, 0]
     assert scene.count("default", "session", scene.admin) == 1
 
 
-@TESTS.append
-def a_large_delete_gives_each_key_its_event_keeps_the_order_of_a_pipeline_and_survives_a_kill(scene):
+def test_a_large_delete_gives_each_key_its_event_keeps_the_order_of_a_pipeline_and_survives_a_kill(scene):
     keys = {f"old/{n}" for n in range(30_000)}
     scene.store("large", [*keys, "other"], scene.alice)
     events = Stream(scene.node, "/large/subscribe?prefix=old/&initial=false").events()
@@ -201,8 +208,7 @@ def a_large_delete_gives_each_key_its_event_keeps_the_order_of_a_pipeline_and_su
     assert scene.ok("GET", "/large/keys") == ["other"]
 
 
-@TESTS.append
-def a_delete_by_prefix_does_not_break_into_a_transaction(scene):
+def test_a_delete_by_prefix_does_not_break_into_a_transaction(scene):
     keys, results, stop = [f"tx{n}" for n in range(12)], [], threading.Event()
 
     def transact():
@@ -223,8 +229,7 @@ def a_delete_by_prefix_does_not_break_into_a_transaction(scene):
     assert set(results) == {len(keys)}
 
 
-@TESTS.append
-def the_admin_lists_the_tables_and_who_listens_to_what(scene):
+def test_the_admin_lists_the_tables_and_who_listens_to_what(scene):
     scene.store("list-b", ["k1", "k2"], scene.alice)
     scene.store("list-c", [f"{n:05}" for n in range(4000)], scene.alice)
     scene.ok("PUT", "/list-a", {"read": "owner", "consistency": "strong"}, scene.admin)
@@ -268,8 +273,7 @@ def the_admin_lists_the_tables_and_who_listens_to_what(scene):
         scene.http.expect(403, "GET", path, token=scene.alice)
 
 
-@TESTS.append
-def only_i_and_the_pages_of_my_node_get_the_admins_token_without_a_secret(scene):
+def test_only_i_and_the_pages_of_my_node_get_the_admins_token_without_a_secret(scene):
     node, port = scene.node, scene.node.port
     for host in [f"127.0.0.1:{port}", f"localhost:{port}"]:
         assert ask_for_admin(node, f"Origin: http://{host}", host=host).status == 200
@@ -285,10 +289,10 @@ def only_i_and_the_pages_of_my_node_get_the_admins_token_without_a_secret(scene)
         "X-Forwarded-For: 192.0.2.1",
         "Via: 1.1 proxy",
     ]:
-        assert [field, ask_for_admin(node, field).status] == [field, 403]
+        assert ask_for_admin(node, field).status == 403, field
     # DNS rebinding, and the proxy of another program's development server.
     for host in [f"evil.example:{port}", f"localhost.evil.example:{port}", "localhost:3000"]:
-        assert [host, ask_for_admin(node, f"Origin: http://{host}", host=host).status] == [host, 403]
+        assert ask_for_admin(node, f"Origin: http://{host}", host=host).status == 403, host
     assert ask_for_admin(node, host=f"evil.example:{port}").status == 403
     assert ask_for_admin(node, body={"secret": "a guess"}).status == 401
     if os.getuid() == 0:
@@ -298,8 +302,7 @@ def only_i_and_the_pages_of_my_node_get_the_admins_token_without_a_secret(scene)
         assert status == "403"
 
 
-@TESTS.append
-def what_the_admin_got_in_local_mode_is_valid_only_there_and_nothing_else_is(scene):
+def test_what_the_admin_got_in_local_mode_is_valid_only_there_and_nothing_else_is(scene):
     def with_key(token):
         made = scene.http.expect(201, "POST", "/apikeys", {"name": "k", "scopes": ["read", "admin"]}, token)
         return [token, made.json["key"]]
@@ -315,21 +318,3 @@ def what_the_admin_got_in_local_mode_is_valid_only_there_and_nothing_else_is(sce
     assert statuses(local + remote) == [401, 401, 200, 200]
     scene.restart()
     assert statuses(local + remote) == [200, 200, 401, 401]
-
-
-@contextmanager
-def start(shards, fsync, home):
-    # On a busy machine this program is a slow subscriber.
-    with Node(binary(), home + "/data", "--fsync", fsync, "--stream-buffer", "8MiB", shards=shards) as node:
-        yield Scene(node.wait_ready())
-
-
-def with_new_connection(scene):
-    scene.http = Connection(scene.node)
-    return nullcontext(scene)
-
-
-for where, shared in ("one shard", partial(start, 1, "everysec")), ("three shards", partial(start, 3, "always")):
-    for test in TESTS:
-        case(test, name=f"{test.__name__.replace('_', ' ')}, on {where}", shared=shared)
-main(with_new_connection)

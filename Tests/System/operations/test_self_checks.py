@@ -283,7 +283,8 @@ def test_the_shards_and_the_default_limits_fit_a_small_machine(home):
             return [int(re.search(rf" {name}=(\d+)", log)[1]) for name in ["shards", "memory", "client_memory"]]
 
     with start_in(512, "--shards", "64") as node:
-        assert [node.process.wait(TIMEOUT_S) != 0, "use --shards 25 or fewer" in node.log()] == [True, True]
+        assert node.process.wait(TIMEOUT_S) != 0
+        assert "use --shards 25 or fewer" in node.log()
     assert chosen(512, "--shards", "8") == [8, 349, 58]
     assert chosen(96) == [1, 69, 32]
     assert chosen(96, "--shards", "2", "--max-memory", "56MiB", "--client-memory", "19MiB") == [2, 56, 19]
@@ -293,8 +294,5 @@ def test_the_shards_and_the_default_limits_fit_a_small_machine(home):
 def test_memory_that_is_not_given_back_fails_a_clean_stop(home):
     with start(home) as node:
         node.ask("GET", "/_test/unbalance")
-        try:
+        with pytest.raises(AssertionError, match="left=client_memory_bytes:1 "):
             node.drain()
-        except AssertionError as failure:
-            return same("left=client_memory_bytes:1 " in str(failure), True)
-        raise AssertionError("the stop was taken for clean")

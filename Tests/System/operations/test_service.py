@@ -6,6 +6,8 @@ import subprocess
 import time
 import urllib.request
 
+import pytest
+
 from harness import until
 from harness.node import Node, binary
 
@@ -41,12 +43,13 @@ def run(home, *words, **variables):
 
 def succeeds(home, *words):
     ran = run(home, *words)
-    assert (ran.returncode and ran.stderr) == 0
+    assert ran.returncode == 0, ran.stderr
     return ran.stdout.strip()
 
 
 def fails(ran, words):
-    assert (ran.returncode != 0, words in ran.stderr or ran.stderr) == (True, True)
+    assert ran.returncode != 0, ran.stderr
+    assert words in ran.stderr
 
 
 def get(node, path, **headers):
@@ -61,6 +64,7 @@ def metric(node, name):
     return int(re.search(rf"^needletail_{name} (\d+)$", get(node, "/metrics", Accept="text/plain"), re.M)[1])
 
 
+@pytest.mark.needs("openssl")
 def test_commands_need_no_arguments_for_a_service_that_speaks_only_tls(home):
     succeeds(home, "cert", "live.example.com")
     tls = {
@@ -115,4 +119,5 @@ def test_migrate_takes_the_database_of_the_service_unless_one_is_named(home):
     assert run(home, "migrate").returncode == 1
     fails(run(home, "migrate"), "OUTBOX_URL")
     named = run(home, "migrate", DATABASE_URL="postgres://127.0.0.1:1/d")
-    assert ("DATABASE_URL" in named.stderr, "OUTBOX_URL" in named.stderr) == (True, False)
+    assert "DATABASE_URL" in named.stderr
+    assert "OUTBOX_URL" not in named.stderr

@@ -9,9 +9,12 @@ import urllib.request
 from contextlib import contextmanager
 from xml.etree import ElementTree
 
+import pytest
+
 from harness import until
-from harness.machine import need
 from harness.node import Node, binary
+
+pytestmark = pytest.mark.needs("openssl")
 
 PASSWORD = "the-password-of-the-admin"
 PRODUCTION = {
@@ -73,13 +76,15 @@ def run(home, program, *words, text="", **variables):
 
 
 def begins(ran, code, pattern):
-    assert (ran[0], bool(re.match(pattern, ran[1])) or ran[1]) == (code, True)
+    found_code, output = ran
+    assert found_code == code, output
+    assert re.match(pattern, output), output
 
 
 def ask_table(home, command):
     """The lines of the reply to a Redis command on the table of the benchmark."""
     code, output = run(home, "-cli", text=f"select bench\n{command}\n")
-    assert (code and output) == 0
+    assert code == 0, output
     return output.split()[1:]
 
 
@@ -96,7 +101,8 @@ def test_one_command_measures_the_service_and_leaves_no_key(home):
             r"delays +steal time .*, CPU quota .*, sync .*, wake-up .*\n"
             r"push p99 +[\d.]+ ms.*10 listeners.*\nGET p99 +[\d.]+ ms.*\nmemory +[\d.]+ MB +PASS",
         )
-        assert ("step 2 of 2" in output, "\x1b" in output) == (True, False)
+        assert "step 2 of 2" in output
+        assert "\x1b" not in output
         begins(
             run(home, "-bench", "push", "--log", "--table", "bench", "--rate", "300", "--header", "X-A: b", *BRIEF),
             0,
@@ -184,8 +190,8 @@ def test_errors_name_the_remedy(home):
     begins(run(home, "-bench"), 1, ".*nobody answers at 127.0.0.1:1: try sudo systemctl start")
 
 
+@pytest.mark.root
 def test_another_user_on_the_port_of_the_service_gets_no_secret(home):
-    need(os.geteuid() == 0, "root")
     with service(home) as node:
         node.drain()
     os.seteuid(65534)
@@ -202,8 +208,8 @@ def test_another_user_on_the_port_of_the_service_gets_no_secret(home):
             begins(run(home, *command), 1, ".*a program of user 65534 has the service's port")
 
 
+@pytest.mark.root
 def test_root_writes_no_report_through_a_link(home):
-    need(os.geteuid() == 0, "root")
     os.symlink("victim", home + "/report.html")
     with service(home):
         begins(
