@@ -2,6 +2,7 @@
 
 import glob
 import os
+import re
 import shutil
 
 import pytest
@@ -23,11 +24,18 @@ def suites_of(item):
     return [suite for suite in TIMEOUT_S_BY_SUITE if item.get_closest_marker(suite)]
 
 
+def parameter_of(item, fixture):
+    """A word for the fixture's parameter. Equal words in a table of cases share the fixture, but not their index."""
+    if not hasattr(item, "callspec") or fixture not in item.callspec.params:
+        return ""
+    value = item.callspec.params[fixture]
+    return f"={value}" if isinstance(value, str) and re.fullmatch(r"[\w-]+", value) else item.callspec.indices[fixture]
+
+
 def shared_fixtures(item):
     """The fixtures that this test shares with others of its file, with their parameters."""
-    indices = item.callspec.indices if hasattr(item, "callspec") else {}
     return sorted(
-        f"{name}{indices.get(name, '')}"
+        f"{name}{parameter_of(item, name)}"
         for name, definitions in item._fixtureinfo.name2fixturedefs.items()
         # A private network costs so little that each worker can make its own.
         if definitions[-1].scope in ("module", "class") and name != "network"
