@@ -2,6 +2,9 @@
 
 OPTIONS = {
     "--rounds": (int, "how many rounds a loop of kills, faults or attacks has"),
+    "--first-round": (int, "the round with which the fuzzing with several users begins"),
+    "--battle": (int, "the only battle of an attack"),
+    "--places": (str, "the only steps, talks or commands of that battle, as in 12,40.0.3"),
     "--seconds": (int, "how long an attack, a flood or a schedule of faults lasts"),
     "--size": (int, "the number of clients, keys or MiB in a test that prints a figure"),
     "--faults": (str, "the only faults that strike a cluster, with commas between them"),
