@@ -417,6 +417,8 @@ class Battle:
         self.close()
         if self.node:
             self.node.kill()
+        # Later tests of this process use `Peer` too.
+        Peer.tls = None
 
 
 class ScarceBattle(Battle):

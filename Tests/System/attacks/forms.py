@@ -6,6 +6,10 @@ The rows come from the node's own tables, COMMAND DOCS and /openapi.json. So a n
 import itertools
 import re
 import tempfile
+from contextlib import closing
+from functools import cache
+
+import pytest
 
 from harness.node import Node, binary
 from harness.resp import Redis
@@ -83,7 +87,9 @@ def encoded(*words):
     return (f"*{len(words)}\r\n" + "".join(map(bulks.get, words))).encode()
 
 
-ENTRIES = b"".join(encoded("XADD", KEY, number + 1, "f", "v" * 60) for number in range(MEMBERS))
+@cache
+def stream_entries():
+    return b"".join(encoded("XADD", KEY, number + 1, "f", "v" * 60) for number in range(MEMBERS))
 
 
 def collections_filling():
@@ -95,14 +101,16 @@ def collections_filling():
         yield encoded("GEOADD", "kept:zset", *(word for number in numbers for word in (number / 1e4, 1, number)))
 
 
-FILLING = list(collections_filling())
+@cache
+def filling():
+    return list(collections_filling())
 
 
 def keep_large_values(redis, http, token):
     """Stores a value of each type but the stream as `kept:TYPE`, from where a test copies it."""
     redis("SETRANGE", "kept:string", VALUE_BYTES - 1, "x")
     http.expect(201, "PUT", "/key/kept:json", {"value": {"a": "x" * VALUE_BYTES}}, token)
-    for command in FILLING:
+    for command in filling():
         redis.send(command)
         redis.reply()
 
@@ -119,7 +127,7 @@ def renamed(text, old, new):
 def fill_stream(redis, key):
     """A stream with pages cannot be copied. Half of its entries are pending."""
     redis("XGROUP", "CREATE", key, "g", 0, "MKSTREAM")
-    redis.send(encoded("CLIENT", "REPLY", "OFF") + renamed(ENTRIES, KEY, key))
+    redis.send(encoded("CLIENT", "REPLY", "OFF") + renamed(stream_entries(), KEY, key))
     for _ in range(MEMBERS // 10_000):
         redis.send(encoded("XREADGROUP", "GROUP", "g", "c", "COUNT", 5000, "STREAMS", key, ">"))
     redis("CLIENT", "REPLY", "ON")
@@ -193,13 +201,22 @@ def names_records(path):
     return bool(re.search(r"\{table\}|\{key\}|^/subscribe$", path))
 
 
+@cache
 def read_tables():
-    """Returns the commands as (group, name, docs), and the routes as (method, path, operation)."""
-    with tempfile.TemporaryDirectory() as home, Node(binary(), home + "/data", shards=1).wait_ready() as node:
-        redis = Redis(node)
-        redis.kinds = Redis.RESP3
-        redis("HELLO", 3)
-        documented = redis("COMMAND", "DOCS")
+    """Returns the commands as (group, name, docs), and the routes as (method, path, operation).
+
+    Each row is a test, so pytest calls this while it collects. The node lives only for these two requests.
+    """
+    try:
+        program = binary()
+    except SystemExit as missing:
+        # It would end pytest before it has collected the other files.
+        pytest.fail(str(missing), pytrace=False)
+    with tempfile.TemporaryDirectory() as home, Node(program, home + "/data", shards=1) as node:
+        with closing(Redis(node.wait_ready())) as redis:
+            redis.kinds = Redis.RESP3
+            redis("HELLO", 3)
+            documented = redis("COMMAND", "DOCS")
         paths = node.ask("GET", "/openapi.json").json["paths"]
     commands = []
     for name, docs in documented.items():

@@ -1,7 +1,9 @@
 """Attacks a node over every protocol at once, and looks whether it holds.
 
-    Tests/System/attacks/attack.py [--rounds N] [--seconds N] [--seed N] [--scarce] [--sanitize]
-    Tests/System/attacks/attack.py --seed N --battle M [--only PLACES]      the same battle again, or the parts of it that matter
+    ./dev pytest Tests/System/attacks/test_attack.py [-m soak] [-k scarce] [--rounds=N] [--seconds=N]
+
+There are at least --rounds battles, and more follow until --seconds are over. --battle=M fights only that one, and
+--places only the parts of it that matter.
 
 A battle is a node with small limits. Strangers send it every Redis command with odd arguments, requests about
 anything, streams, WebSockets, HTTP/2, halves of everything, and ask for more than they read, while an honest user writes.
@@ -9,19 +11,16 @@ The node has to live, to give each command one answer, to show nobody what is cl
 memory, to pass its own checks of memory, time and rest, and to have every acknowledged write after a kill. It also has
 to serve the bystander (harness/bystander.py), until trusted local clients turn greedy too.
 
-With --scarce every pool is tiny (harness/scarcity.py), on one shard and on four in turn, and crowds of Redis subscribers and
+In a scarce battle every pool is tiny (harness/scarcity.py), on one shard and on four in turn, and crowds of Redis subscribers and
 long polls fill them (attacks/crowds.py). The node may then refuse requests and disconnect strangers. It must serve the
 bystander when they have left, and keep nothing of them.
 
 What a client does follows from the seed. A failure is brought down to the steps it takes, and the line that repeats
-them is printed. --sanitize builds the node with AddressSanitizer and attacks that, unless NEEDLETAIL_BINARY names such a build.
+them is printed. The sanitized tests attack a build with AddressSanitizer (attacks/sanitizer.py).
 """
 
 import itertools
-import os
 import re
-import subprocess
-import sys
 import tempfile
 import time
 import traceback
@@ -29,30 +28,17 @@ import traceback
 import pytest
 
 from attacks.battle import Battle, Cast, ScarceBattle, fight
-from harness import SEED, TOP
+from attacks.sanitizer import sanitized_binary
+from harness import SEED
 from harness.node import binary
+from plugins.reports import repeat_test
 
+# The least number of battles.
+ROUNDS = 4
 # How long a failure may be made smaller.
 SHRINK_S = 60
 # The accounts' tokens expire after an hour, so a long attack makes new ones.
 CAST_S = 1800
-
-
-def sanitized():
-    """A node built with AddressSanitizer."""
-    if os.environ.get("NEEDLETAIL_BINARY"):
-        return binary()
-    build = [
-        "swift",
-        "build",
-        "--sanitize=address",
-        "--scratch-path",
-        ".build/sanitize-address",
-        "--product",
-        "needletail",
-    ]
-    subprocess.run(build, cwd=TOP, check=True, stdout=sys.stderr)
-    return os.path.join(TOP, ".build/sanitize-address/debug/needletail")
 
 
 def kind(failure):
@@ -61,8 +47,9 @@ def kind(failure):
 
 
 class Attack:
-    def __init__(self, home):
-        self.home, self.binary = home, sanitized() if options.sanitize else binary()
+    def __init__(self, home, battle_class, has_sanitizer):
+        self.home, self.battle_class, self.has_sanitizer = home, battle_class, has_sanitizer
+        self.binary = sanitized_binary() if has_sanitizer else binary()
         self.make_cast()
 
     def make_cast(self):
@@ -74,9 +61,7 @@ class Attack:
         if time.monotonic() > self.cast_ends:
             self.make_cast()
         with tempfile.TemporaryDirectory(dir=self.home, ignore_cleanup_errors=True) as place:
-            battle = (ScarceBattle if options.scarce else Battle)(
-                self.binary, place + "/data", self.cast, options.seed, number, options.sanitize
-            )
+            battle = self.battle_class(self.binary, place + "/data", self.cast, SEED, number, self.has_sanitizer)
             failure = fight(battle, places, verifies)
             if failure and battle.node:
                 # The frames of a crash would push out its message. Its last line has their addresses.
@@ -112,46 +97,56 @@ def parts(place, done):
     return sorted(inner) or [place]
 
 
-@pytest.mark.gate
-@pytest.mark.measure
-def test_battles(home):
-    attack = Attack(home)
-    if options.battle is not None:
-        places = [tuple(map(int, place.split("."))) for place in options.only.split(",")] if options.only else None
-        yield result(*attack.fight(options.battle, places))
+def summary(battle):
+    text = f"battle {battle.number}: {len(battle.done)} talks and commands, at most {battle.bytes_most >> 20} MiB"
+    if battle.refusals is not None:
+        text += f", {battle.refusals} refusals by full pools"
+    return text
+
+
+def explained(test, battle, failure, places):
+    """An error with the battle's last steps, and the command that repeats those that matter."""
+    lines = [str(failure), " ".join(["node", *map(str, battle.options)]), *(line[:2000] for line in battle.log[-40:])]
+    if not isinstance(failure, AssertionError):
+        lines.insert(1, "in " + ", ".join(frame.name for frame in traceback.extract_tb(failure.__traceback__)))
+    options = [f"--battle={battle.number}"]
+    if places:
+        options.append("--places=" + ",".join(".".join(map(str, place)) for place in places))
+    error = AssertionError("\n  ".join(lines))
+    error.repeat = repeat_test(test, *options)
+    return error
+
+
+@pytest.mark.parametrize(
+    ("battle_class", "seconds", "has_sanitizer"),
+    [
+        pytest.param(Battle, 0, False, id="brief", marks=[pytest.mark.gate, pytest.mark.measure, pytest.mark.seeded]),
+        pytest.param(ScarceBattle, 0, False, id="scarce-brief", marks=pytest.mark.seeded),
+        pytest.param(Battle, 3600, False, id="long", marks=pytest.mark.soak),
+        pytest.param(Battle, 600, True, id="sanitized", marks=pytest.mark.soak),
+        pytest.param(ScarceBattle, 600, False, id="scarce-long", marks=pytest.mark.soak),
+        pytest.param(ScarceBattle, 0, True, id="scarce-sanitized", marks=pytest.mark.manual),
+    ],
+)
+def test_battles(battle_class, seconds, has_sanitizer, home, request, subtests):
+    def report(battle, failure, places=None):
+        with subtests.test(summary(battle)):
+            if failure:
+                raise explained(request.node, battle, failure, places)
+
+    option = request.config.getoption
+    attack = Attack(home, battle_class, has_sanitizer)
+    if option("battle") is not None:
+        places = option("places") and [tuple(map(int, place.split("."))) for place in option("places").split(",")]
+        report(*attack.fight(option("battle"), places))
         return
-    end = time.monotonic() + options.seconds
+    end = time.monotonic() + (option("seconds") or seconds)
     for number in itertools.count():
         battle, failure = attack.fight(number)
         places = None
         if failure:
             print(f"battle {number} has failed, and is made smaller: {failure}", flush=True)
             places, battle, failure = attack.shrink(battle, failure)
-        yield result(battle, failure, places)
-        if number + 1 >= options.rounds and time.monotonic() > end:
+        report(battle, failure, places)
+        if number + 1 >= (option("rounds") or ROUNDS) and time.monotonic() > end:
             return
-
-
-def result(battle, failure, places=None):
-    name = f"battle {battle.number}: {len(battle.done)} talks and commands, at most {battle.bytes_most >> 20} MiB"
-    if battle.refusals is not None:
-        name += f", {battle.refusals} refusals by full pools"
-    if not failure:
-        return name, None
-    lines = [str(failure), " ".join(["node", *map(str, battle.options)]), *(line[:2000] for line in battle.log[-40:])]
-    if not isinstance(failure, AssertionError):
-        lines.insert(1, "in " + ", ".join(frame.name for frame in traceback.extract_tb(failure.__traceback__)))
-    error = AssertionError("\n  ".join(lines))
-    error.repeat_with = ["--battle", str(battle.number)]
-    if places:
-        error.repeat_with += ["--only", ",".join(".".join(map(str, place)) for place in places)]
-    return name, error
-
-
-option("--rounds", type=int, default=4, help="the number of battles")
-option("--seconds", type=float, default=0, help="more battles follow until this time is over")
-option("--seed", type=int, default=SEED)
-option("--scarce", action="store_true")
-option("--sanitize", action="store_true")
-option("--battle", type=int)
-option("--only")

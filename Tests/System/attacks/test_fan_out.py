@@ -5,8 +5,9 @@ Most cases use a scarce node (harness/scarcity.py), so that a few hundred client
 
 import os
 import resource
-from contextlib import ExitStack, closing, contextmanager
-from functools import partial
+from contextlib import ExitStack, closing
+
+import pytest
 
 from attacks.crowds import CHANNEL, DATABASE, ENDINGS, TABLE, TOPIC, Crowds, LongPolls, exchange
 from attacks.peer import carry_out
@@ -22,28 +23,15 @@ SETTINGS = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": SIGNING_KEY}
 SUBSCRIBERS = 200
 
 
-@contextmanager
-def scarce_node(home, shards):
+@pytest.fixture(params=scarcity.SHARD_COUNTS, ids="shards={}".format)
+def crowds(home, request):
+    """The clients of a scarce node, which must come to rest after the test."""
     options = [*scarcity.options(bandwidth=None), "--notify-keyspace-events", "KEA"]
-    with Node(binary(), home + "/data", *options, env=SETTINGS, shards=shards) as node:
+    with Node(binary(), home + "/data", *options, env=SETTINGS, shards=request.param) as node:
         crowds = Crowds(node.wait_ready(), PASSWORD)
-        try:
-            yield crowds
-        finally:
-            crowds.leave()
+        yield crowds
+        crowds.leave()
         node.drain()
-
-
-def scarce_case(function, name=None):
-    """The case runs once for each number of shards."""
-
-    def run(home, shards):
-        with scarce_node(home, shards) as crowds:
-            function(crowds)
-
-    name = name or function.__name__.replace("_", " ")
-    for shards in scarcity.SHARD_COUNTS:
-        case(partial(run, shards=shards), name=f"{name}, with --shards {shards}")
 
 
 def subscribe(crowds, channel):
@@ -53,9 +41,9 @@ def subscribe(crowds, channel):
 def receive(redis, channel, messages):
     """Gets exactly these messages, and is still connected afterwards."""
     for message in messages:
-        assert (yield from redis.reply() == [b"message", channel.encode(), message])
+        assert (yield from redis.reply()) == [b"message", channel.encode(), message]
     redis.peer.say(encoded("PING"))
-    assert (yield from redis.reply() == [b"pong", b""])
+    assert (yield from redis.reply()) == [b"pong", b""]
 
 
 def check_publish(crowds, messages):
@@ -67,8 +55,7 @@ def check_publish(crowds, messages):
     carry_out(crowds.node, [*readers, publish(crowds.redis("writer", "publisher"))])
 
 
-@scarce_case
-def publishes_over_http_and_websocket_reach_all_redis_subscribers(crowds):
+def test_publishes_over_http_and_websocket_reach_all_redis_subscribers(crowds):
     subscribers, token = subscribe(crowds, TOPIC), crowds.tokens["writer"]
     assert crowds.node.ask("POST", f"/{TABLE}/publish/a", {"value": 1}, token).status == 202
     carry_out(crowds.node, [receive(redis, TOPIC, [b"1"]) for redis in subscribers])
@@ -77,8 +64,7 @@ def publishes_over_http_and_websocket_reach_all_redis_subscribers(crowds):
     carry_out(crowds.node, [receive(redis, TOPIC, [b"2"]) for redis in subscribers])
 
 
-@scarce_case
-def a_put_reaches_all_subscribers_of_keyspace_notifications(crowds):
+def test_a_put_reaches_all_subscribers_of_keyspace_notifications(crowds):
     channel = f"__keyevent@{DATABASE}__:set"
     subscribers = subscribe(crowds, channel)
     for key in "abcd":
@@ -86,23 +72,19 @@ def a_put_reaches_all_subscribers_of_keyspace_notifications(crowds):
         carry_out(crowds.node, [receive(redis, channel, [key.encode()]) for redis in subscribers])
 
 
-@scarce_case
-def a_short_publish_reaches_all_subscribers(crowds):
+def test_a_short_publish_reaches_all_subscribers(crowds):
     check_publish(crowds, [b"hello"])
 
 
-@scarce_case
-def a_publish_of_100_kb_reaches_all_subscribers(crowds):
+def test_a_publish_of_100_kb_reaches_all_subscribers(crowds):
     check_publish(crowds, [b"0123456789" * 10_000])
 
 
-@scarce_case
-def pipelined_publishes_reach_all_subscribers_in_order(crowds):
+def test_pipelined_publishes_reach_all_subscribers_in_order(crowds):
     check_publish(crowds, [b"%d," % number * (1000 if number % 10 == 5 else 1) for number in range(100)])
 
 
-@scarce_case
-def blocked_subscribers_get_all_messages_after_their_reply(crowds):
+def test_blocked_subscribers_get_all_messages_after_their_reply(crowds):
     """A copy for each would not fit client memory, and a part for each message not the long parts."""
     subscribers = [crowds.redis("reader", "blocked", [("HELLO", 3)]) for _ in range(16)]
     for redis in subscribers:
@@ -116,15 +98,16 @@ def blocked_subscribers_get_all_messages_after_their_reply(crowds):
         assert {admin("PUBLISH", CHANNEL, message) for message in messages} == {16}
 
     def read(redis):
-        assert (yield from redis.reply() == [b"queue", b"go"])
+        assert (yield from redis.reply()) == [b"queue", b"go"]
         for message in messages:
-            assert (yield from redis.reply() == [b"message", CHANNEL.encode(), message])
+            assert (yield from redis.reply()) == [b"message", CHANNEL.encode(), message]
 
     push = exchange(crowds.redis("reader", "pusher"), [("RPUSH", "queue", *["go"] * 16)])
     carry_out(crowds.node, [*map(read, subscribers), push])
 
 
-def check_long_polls(crowds, ending):
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_long_polls_that_end_together_all_get_an_answer(crowds, ending):
     polls = LongPolls(crowds, ending)
     polls.open_streams(100)
     polls.open_sockets(100)
@@ -133,10 +116,6 @@ def check_long_polls(crowds, ending):
     assert polls.resets == 0
     expected = {"append": {200}, "timeout": {204}}.get(ending, {401})
     assert set(polls.statuses) - expected - {503} == set()
-
-
-for ending in ENDINGS:
-    scarce_case(partial(check_long_polls, ending=ending), f"long polls that end together by {ending} all get an answer")
 
 
 def test_in_512_mib_one_publish_reaches_10000_subscribers(home):

@@ -1,7 +1,8 @@
 """Several users send every command, route and FTP verb of a node at each other's records.
 
-    Tests/System/attacks/fuzz-users.py [--seconds N] [--seed N] [--scarce] [--sanitized] [--without NAME,…]
-    Tests/System/attacks/fuzz-users.py --seed N --rounds FIRST-LAST        the same rounds again
+    ./dev pytest Tests/System/attacks/test_fuzz_users.py [-m soak] [-k scarce] [--seconds=N]
+
+More rounds follow until --seconds are over. --rounds=N runs exactly so many, from --first-round.
 
 A round gives three tables random rules, and fills them with records of every type. Then up to three users work at once.
 What they send comes from the node's own tables (attacks/tables.py), so a new command or route needs no line here.
@@ -11,16 +12,18 @@ secret. If nobody may write it, it must not change. Besides, the node must live,
 At the end a snapshot must finish, and the node's checks of its memory, its time and its rest must have found nothing.
 The bystander (harness/bystander.py) must be served in every round without the admin, who may flush its records.
 
---scarce makes every pool tiny (harness/scarcity.py), and crowds fill them in each round (attacks/crowds.py). The node may
-then refuse and disconnect the users. After every few rounds it must serve the bystander and come to rest, and a new
+On a scarce node every pool is tiny (harness/scarcity.py), and crowds fill them in each round (attacks/crowds.py). The node
+may then refuse and disconnect the users. After every few rounds it must serve the bystander and come to rest, and a new
 node follows, with one shard or four.
---sanitized is for a binary under AddressSanitizer: only crashes, hangs and rest count.
---without takes commands and routes, as in 'MOVE,CLIENT LIST,GET /ws', to look past a known defect.
+
+`-m manual` fuzzes a build with AddressSanitizer (attacks/sanitizer.py): only crashes, hangs and rest count.
+To look past a known defect, add its command or route to LEFT_OUT.
 """
 
 import collections
 import json
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -36,6 +39,7 @@ from attacks import http_talk, socket_talk
 from attacks.crowds import Crowds
 from attacks.peer import SILENCE_S_MAX, Closed, Peer, carry_out
 from attacks.redis_talk import Error, RedisPeer, shown
+from attacks.sanitizer import sanitized_binary
 from attacks.tables import FIELDS, SCRIPTS, STRINGS, command_forms, route_forms
 from harness import SEED, channels, ftp, scarcity, until, websocket
 from harness.bystander import Bystander
@@ -45,11 +49,12 @@ from harness.machine import need
 from harness.node import Node, binary
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, encoded
+from plugins.reports import repeat_test
 
 #: What nobody sends, and why. All else in the node's tables must get an answer in every run.
 LEFT_OUT = {
     "PFSELFTEST": "it takes no arguments, touches no record, and computes for long",
-    "CLIENT REPLY": "it switches replies off, so a missing one would not show; Tests/System/attacks/attack.py sends it",
+    "CLIENT REPLY": "it switches replies off, so a missing one would not show; test_attack.py sends it",
 }
 #: What only others send. They must be refused, while the admin would disturb the round.
 NOT_BY_ADMIN = {"MONITOR", "DEBUG", "CLIENT PAUSE", "CLIENT KILL"}
@@ -113,6 +118,13 @@ ROUNDS = 100
 SCARCE_ROUNDS = 16
 
 
+@dataclass(frozen=True)
+class Mode:
+    #: More rounds follow until this time is over.
+    seconds: int = 0
+    has_sanitizer: bool = False
+
+
 @dataclass
 class User:
     name: str
@@ -136,6 +148,12 @@ class User:
 def timer(seconds):
     end = time.monotonic() + seconds
     return lambda: time.monotonic() > end
+
+
+def chosen_rounds(config):
+    """Without --rounds they have no end."""
+    first, count = config.getoption("first_round") or 0, config.getoption("rounds")
+    return range(first, first + count if count else sys.maxsize)
 
 
 def database(table):
@@ -172,8 +190,8 @@ class Bytes(Redis):
 class Fuzzer:
     """The node, its users, and what lasts from round to round."""
 
-    def __init__(self, node, receiver):
-        self.node, self.receiver = node, receiver
+    def __init__(self, node, receiver, mode):
+        self.node, self.receiver, self.mode = node, receiver, mode
         #: The last requests of each connection of the round.
         self.recent = collections.defaultdict(lambda: collections.deque(maxlen=3))
         self.answered, self.accepted = collections.Counter(), set()
@@ -210,9 +228,9 @@ class Fuzzer:
         commands = command_forms(admin("COMMAND", "DOCS"), admin("COMMAND"))
         routes = route_forms(self.http.expect(200, "GET", "/openapi.json").json)
         self.names = {form.name for form in commands + routes}
-        if unknown := ({*LEFT_OUT, *options.without} | NOT_BY_ADMIN | OPEN_TO_ALL | ENDS_LOGIN) - self.names:
+        if unknown := (set(LEFT_OUT) | NOT_BY_ADMIN | OPEN_TO_ALL | ENDS_LOGIN) - self.names:
             raise AssertionError(f"the node has no {sorted(unknown)}")
-        self.names -= {*LEFT_OUT, *options.without}
+        self.names -= set(LEFT_OUT)
         self.commands, self.routes = (
             [form for form in forms if form.name in self.names] for forms in (commands, routes)
         )
@@ -226,7 +244,7 @@ class Fuzzer:
 
     def object_to(self, what):
         """Fails for what is neither a crash nor a hang."""
-        if not options.sanitized:
+        if not self.mode.has_sanitizer:
             raise AssertionError(what)
 
     def note(self, user, form, is_accepted):
@@ -236,37 +254,15 @@ class Fuzzer:
             if form.is_for_admin and user.name != "admin" and form.name not in OPEN_TO_ALL:
                 self.object_to(f"{user.name} may use {form.name}")
 
-    def run(self):
-        with Bystander(self.node) as self.bystander:
-            self.run_rounds()
-
-    def run_rounds(self):
-        first, last = options.rounds or (0, sys.maxsize)
-        is_time_over = timer(options.seconds)
-        for self.number in range(first, last + 1):
-            try:
-                round = Round(self)
-                with self.bystander.away() if round.has_admin else nullcontext():
-                    round.run()
-                self.bystander.raise_failure()
-            except Exception as error:
-                error.repeat_with = ["--rounds", f"{first}-{self.number}"]
-                raise
-            is_long_enough = self.number + 1 >= ROUNDS and is_time_over()
-            # Some seeds need more rounds to send everything.
-            has_sent_all = self.names <= set(self.answered) or self.number > 1000
-            if not options.rounds and is_long_enough and has_sent_all:
-                break
-        print(f"{self.number + 1 - first} rounds, {sum(self.answered.values())} requests")
+    def run_round(self, number):
+        self.number = number
+        round = Round(self)
+        with self.bystander.away() if round.has_admin else nullcontext():
+            round.run()
+        self.bystander.raise_failure()
 
     def drive(self, round, talks):
         carry_out(self.node, talks)
-
-    def check_coverage(self):
-        need(not options.rounds, "a whole run")
-        print(f"{len(self.names)} commands and routes; always refused: {', '.join(sorted(self.names - self.accepted))}")
-        if missing := self.names - set(self.answered):
-            raise AssertionError(f"neither sent nor in LEFT_OUT: {sorted(missing)}")
 
     def check_snapshot(self):
         def ends():
@@ -283,8 +279,8 @@ class Fuzzer:
 class ScarceFuzzer(Fuzzer):
     """Crowds fill the pools while the users work. They leave before the records are compared."""
 
-    def __init__(self, node, receiver):
-        super().__init__(node, receiver)
+    def __init__(self, node, receiver, mode):
+        super().__init__(node, receiver, mode)
         self.bystander = Bystander(node)
         self.crowds = Crowds(node, PASSWORD)
 
@@ -293,13 +289,13 @@ class ScarceFuzzer(Fuzzer):
             Round(self).run()
         with self.bystander:
             self.check_snapshot()
-        if not options.sanitized:
+        if not self.mode.has_sanitizer:
             self.node.check_books()
         self.leave()
         self.node.drain()
 
     def drive(self, round, talks):
-        crowds, random = self.crowds, Random(f"{options.seed} {round.number} crowds")
+        crowds, random = self.crowds, Random(f"{SEED} {round.number} crowds")
         crowds.secrets = round.hidden
         crowd = random.choice([crowds.subscribers, crowds.long_polls])
         self.recent["the crowd"].append(crowd.__name__)
@@ -323,7 +319,7 @@ class Round:
 
     def __init__(self, fuzzer):
         self.fuzzer, self.number = fuzzer, fuzzer.number
-        self.random = random = Random(f"{options.seed} {self.number}")
+        self.random = random = Random(f"{SEED} {self.number}")
         self.rules = {
             table: {"read": random.choice(READ_RULES), "write": random.choice(WRITE_RULES)}
             for table in random.sample(TABLES, 3)
@@ -348,7 +344,7 @@ class Round:
         }
         self.hidden = (
             []
-            if self.has_admin or options.sanitized
+            if self.has_admin or fuzzer.mode.has_sanitizer
             else [secret.encode() for table, secret in self.secrets.items() if not self.anybody_may("read", table)]
         )
         self.peers = []
@@ -477,7 +473,7 @@ class Visit:
 
     def __init__(self, round, user, protocol=None):
         self.round, self.fuzzer, self.user, self.protocol = round, round.fuzzer, user, protocol
-        self.random = Random(f"{options.seed} {round.number} {user.name} {protocol}")
+        self.random = Random(f"{SEED} {round.number} {user.name} {protocol}")
         self.is_admin, self.dumps, self.forms = user.name == "admin", self.fuzzer.dumps, {}
         self.owners = ["keeper", "keeper", "admin", "user", "user", "free"]
 
@@ -721,7 +717,7 @@ class Visit:
         peer.say(channels.message("pusher:ping"))
         while (said := (yield from socket_talk.message(peer)))[0] != 1 or json.loads(said[1])["event"] != "pusher:pong":
             # 4100, "over capacity", is the 503 of Pusher's protocol.
-            if options.scarce and said[0] == 8 and said[1][:2] == (4100).to_bytes(2, "big"):
+            if isinstance(self.fuzzer, ScarceFuzzer) and said[0] == 8 and said[1][:2] == (4100).to_bytes(2, "big"):
                 return
             if said[0] == 8:
                 return self.fuzzer.object_to(f"Pusher's socket of {self.user.name} was closed: {said[1]!r}")
@@ -746,10 +742,10 @@ class Visit:
             yield from reply()
             yield from ask("USER any")
             yield from ask(f"PASS {self.user.token}")
-            for verb in self.random.choices(self.fuzzer.verbs + ["RETR", "STOR", "APPE", "RNFR"] * 2, k=6):
+            for first_verb in self.random.choices(self.fuzzer.verbs + ["RETR", "STOR", "APPE", "RNFR"] * 2, k=6):
                 port = re.search(rb"\|(\d+)\|", (yield from ask("EPSV")))
                 with closing(self.connect(int(port[1]))) as data:
-                    for verb in [verb] + ["RNTO"] * (verb == "RNFR"):
+                    for verb in [first_verb] + ["RNTO"] * (first_verb == "RNFR"):
                         line = f"{verb} {self.random.choice(['/' + self.path()] * 5 + ['', '3', '/keeper/*'])}".strip()
                         self.log("FTP " + line)
                         if (yield from ask(line)).startswith(b"1"):
@@ -763,21 +759,20 @@ class Visit:
 
 
 @contextmanager
-def fuzzing(home, kind=Fuzzer, limits=("--max-value", "256KiB"), shards=2):
+def fuzzing(home, mode, kind=Fuzzer, limits=("--max-value", "256KiB"), shards=2):
     environment = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": SIGNING_KEY, "JWT_EXPIRATION": f"{DAY_S}s", **channels.APP}
+    program = sanitized_binary() if mode.has_sanitizer else binary()
     with (
         Receiver() as receiver,
-        Node(binary(), home + "/data", *OPTIONS, *limits, env=environment, shards=shards) as node,
+        Node(program, home + "/data", *OPTIONS, *limits, env=environment, shards=shards) as node,
     ):
-        yield kind(node.wait_ready(), receiver)
+        yield kind(node.wait_ready(), receiver, mode)
 
 
 @contextmanager
 def explaining(fuzzer):
     try:
-        yield fuzzer
-    except Skipped:
-        raise
+        yield
     except Exception as error:
         if isinstance(error, (Closed, OSError)) or "was closed" in str(error):
             with suppress(subprocess.TimeoutExpired):
@@ -787,57 +782,86 @@ def explaining(fuzzer):
             *(f"{who}: {text}" for who, texts in fuzzer.recent.items() for text in texts),
             sep="\n  ",
         )
-        print("the end of the log:", *fuzzer.node.log().splitlines()[-40:], sep="\n  ")
         raise
 
 
-case(Fuzzer.run, name="the node answers everything and keeps its rules", measures="too")
-case(Fuzzer.check_coverage, name="every command and route was sent", follows=True)
-case(Fuzzer.check_snapshot, name="a snapshot ends", measures="too", follows=True)
+@pytest.fixture(scope="module")
+def fuzzer(request, tmp_path_factory):
+    with fuzzing(str(tmp_path_factory.mktemp("fuzzer")), request.param) as fuzzer:
+        yield fuzzer
 
 
-@pytest.mark.gate
-@pytest.mark.measure
+BRIEF = pytest.param(Mode(), id="brief", marks=pytest.mark.seeded)
+BRIEF_AND_MEASURED = pytest.param(Mode(), id="brief", marks=[pytest.mark.gate, pytest.mark.measure, pytest.mark.seeded])
+LONG = pytest.param(Mode(seconds=600), id="long", marks=pytest.mark.soak)
+SANITIZED = pytest.param(Mode(has_sanitizer=True), id="sanitized", marks=pytest.mark.manual)
+
+
 @pytest.mark.in_order
+@pytest.mark.parametrize("fuzzer", [BRIEF_AND_MEASURED, LONG, SANITIZED], indirect=True)
+def test_the_node_answers_everything_and_keeps_its_rules(fuzzer, request):
+    option, numbers = request.config.getoption, chosen_rounds(request.config)
+    with explaining(fuzzer), Bystander(fuzzer.node) as fuzzer.bystander:
+        is_time_over = timer(option("seconds") or fuzzer.mode.seconds)
+        for count, number in enumerate(numbers, 1):
+            try:
+                fuzzer.run_round(number)
+            except Exception as error:
+                error.repeat = repeat_test(request.node, f"--rounds={count}")
+                raise
+            is_long_enough = number + 1 >= ROUNDS and is_time_over()
+            # Some seeds need more rounds to send everything.
+            has_sent_all = fuzzer.names <= set(fuzzer.answered) or number > 1000
+            if not option("rounds") and is_long_enough and has_sent_all:
+                break
+    print(f"{count} rounds, {sum(fuzzer.answered.values())} requests")
+
+
+@pytest.mark.in_order
+@pytest.mark.parametrize("fuzzer", [BRIEF, LONG, SANITIZED], indirect=True)
+def test_every_command_and_route_was_sent(fuzzer, pytestconfig):
+    need(not pytestconfig.getoption("rounds"), "a whole run")
+    print(
+        f"{len(fuzzer.names)} commands and routes; always refused: {', '.join(sorted(fuzzer.names - fuzzer.accepted))}"
+    )
+    assert fuzzer.names - set(fuzzer.answered) == set(), "these are neither sent nor in LEFT_OUT"
+
+
+@pytest.mark.in_order
+@pytest.mark.parametrize("fuzzer", [BRIEF_AND_MEASURED, LONG, SANITIZED], indirect=True)
+def test_a_snapshot_ends(fuzzer):
+    with explaining(fuzzer):
+        fuzzer.check_snapshot()
+
+
+@pytest.mark.in_order
+@pytest.mark.parametrize("fuzzer", [BRIEF_AND_MEASURED, LONG], indirect=True)
 def test_memory_and_time_are_accounted_for(fuzzer):
-    need(not options.sanitized, "a binary without a sanitizer")
     fuzzer.node.check_books()
 
 
 @pytest.mark.in_order
+@pytest.mark.parametrize("fuzzer", [BRIEF, LONG, SANITIZED], indirect=True)
 def test_nothing_is_left_at_rest(fuzzer):
     fuzzer.leave()
     fuzzer.node.drain()
 
 
-@case(mode="scarce", shared=nullcontext)
-def test_scarce_nodes(home):
-    first, last = options.rounds or (0, sys.maxsize)
-    is_time_over = timer(options.seconds)
-    for start in range(first, last + 1, SCARCE_ROUNDS):
-        numbers = range(start, min(start + SCARCE_ROUNDS, last + 1))
-        rounds = f"{start}-{numbers[-1]}"
+@pytest.mark.parametrize("mode", [BRIEF, LONG, SANITIZED])
+def test_scarce_nodes(mode, home, request, subtests):
+    option, all_numbers = request.config.getoption, chosen_rounds(request.config)
+    is_time_over = timer(option("seconds") or mode.seconds)
+    for start in all_numbers[::SCARCE_ROUNDS]:
+        numbers = range(start, min(start + SCARCE_ROUNDS, all_numbers.stop))
         shards = scarcity.SHARD_COUNTS[start // SCARCE_ROUNDS % 2]
-        failure = None
-        try:
-            with tempfile.TemporaryDirectory(dir=home) as folder:
-                with fuzzing(folder, ScarceFuzzer, scarcity.options(), shards) as fuzzer, explaining(fuzzer):
+        with subtests.test(f"rounds {start}-{numbers[-1]}, with --shards {shards}"):
+            folder = tempfile.mkdtemp(dir=home)
+            try:
+                with fuzzing(folder, mode, ScarceFuzzer, scarcity.options(), shards) as fuzzer, explaining(fuzzer):
                     fuzzer.run_and_drain(numbers)
-        except Exception as error:
-            failure = error
-            failure.repeat_with = ["--rounds", rounds]
-        yield f"rounds {rounds}, with --shards {shards}", failure
-        if not options.rounds and start > first and is_time_over():
+            except Exception as error:
+                error.repeat = repeat_test(request.node, f"--first-round={start}", f"--rounds={len(numbers)}")
+                raise
+            shutil.rmtree(folder)
+        if not option("rounds") and start > all_numbers.start and is_time_over():
             return
-
-
-def scene(given):
-    return nullcontext(given) if options.scarce else explaining(given)
-
-
-option("--seconds", type=float, default=0, help="more rounds follow until this time is over")
-option("--seed", type=int, default=SEED)
-option("--rounds", type=lambda text: tuple(map(int, text.split("-"))))
-option("--sanitized", action="store_true")
-option("--without", type=lambda text: [name if "/" in name else name.upper() for name in text.split(",")], default=[])
-main(scene, shared=fuzzing, stops=True)

@@ -5,7 +5,7 @@ from its first day. Each goes against a large value of each type that has a list
 MULTI or a pipeline, and with very many words. Every case must keep the node within three bounds: its memory, the
 processor time for which others wait, and the bytes journaled.
 
-A word chooses commands or routes, such as `expire` or `patch`. The bound on time is for a release build, and it is tight
+`-k expire` or `-k patch` chooses commands or routes. The bound on time is for a release build, and it is tight
 only with NEEDLETAIL_MEASURE=1. Each group of commands has a node of its own.
 """
 
@@ -13,11 +13,13 @@ import itertools
 import pathlib
 import re
 import select
+import shutil
 import tempfile
 import time
 import traceback
-from contextlib import contextmanager
-from functools import partial
+from functools import cache
+
+import pytest
 
 from attacks.forms import (
     BODIES,
@@ -42,6 +44,9 @@ from harness.listeners import UPGRADE
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
 from harness.websocket import frame
+from plugins.reports import repeat_command
+
+pytestmark = [pytest.mark.gate, pytest.mark.measure]
 
 SNAPSHOT_AFTER_BYTES = 128 * MB
 OPTIONS = [
@@ -69,10 +74,12 @@ JOURNAL_BYTES_MAX = 16 * VALUE_BYTES
 #: length the node holds the user back (docs/reference/transactions.md). The write that crosses it still goes in.
 JOURNAL_LENGTH_MAX = 2 * SNAPSHOT_AFTER_BYTES + (32 + 32) * MB + 2 * VALUE_BYTES
 PATIENCE_S = 60
+#: The groups that take a minute or more.
+LONG_GROUPS = {"generic", "sorted-set", "stream", "routes"}
 #: How often the words that may repeat are repeated. The first two counts are within the limits on words.
 REPEATS = [1000, 30_000, 300_000]
 
-#: The worst logs, each with the requests that it makes costly. They are the row `logs`.
+#: The worst logs, each with the requests that it makes costly. They are the group `logs`.
 WORST_LOGS = {
     "stream of deleted entries": [
         f"XCLAIM {KEY} g c 0 {'9 8 7 6 5 4 3 2 ' * 125}",
@@ -382,18 +389,48 @@ class Walk:
                 self.arena.log_in()
 
 
-@contextmanager
-def walking(home):
-    walk = Walk(home)
+@pytest.fixture(scope="module")
+def walk(request, tmp_path_factory):
+    """Its parameter is the name of a group."""
+    walk = Walk(str(tmp_path_factory.mktemp("limits")))
+    yield walk
+    node = walk.arena.node
     try:
-        yield walk
-        walk.arena.node.refuse_lines("unexplained.memory", "the node's memory is not accounted for")
-        walk.arena.node.drain()
+        node.refuse_lines("unexplained.memory", "the node's memory is not accounted for")
+        node.drain()
+    except AssertionError as error:
+        # pytest may report it for the first test of the next group.
+        error.add_note(f"This was the end of the group `{request.param}`.")
+        error.repeat = repeat_command(["pytest", request.node.nodeid, "-k", f"[{request.param}-"])
+        raise
     finally:
-        walk.arena.node.kill()
+        node.kill()
+        # A journal can have 300 MB, and pytest removes this folder only after the last test.
+        shutil.rmtree(node.directory)
 
 
-def play(step, arguments, walk):
+@cache
+def cases_by_id():
+    """The group of each case, its method of `Walk`, and that method's arguments."""
+    commands, routes = read_tables()
+    groups = {"logs": [("worst", Walk.worst_logs, ())], "pusher": [("socket", Walk.pusher, ())]}
+    for group, name, docs in commands:
+        groups.setdefault(group, []).append((name, Walk.command, (name, docs)))
+    groups["routes"] = [(f"{method} {path}", Walk.route, (method, path)) for method, path, _ in routes]
+    return {f"{group}-{name}": (group, *rest) for group, rows in groups.items() for name, *rest in rows}
+
+
+def pytest_generate_tests(metafunc):
+    """The id names the case. With the case as a second parameter, pytest would start a node for each test."""
+    cases = [
+        pytest.param(group, id=case_id, marks=pytest.mark.early if group in LONG_GROUPS else ())
+        for case_id, (group, _, _) in cases_by_id().items()
+    ]
+    metafunc.parametrize("walk", cases, indirect=True)
+
+
+def test_within_bounds(walk, request):
+    _, step, arguments = cases_by_id()[request.node.callspec.id]
     walk.faults, walk.arena.longest_stall_s = [], 0
     walk.arena.await_snapshot()
     step(walk, *arguments)
@@ -401,23 +438,3 @@ def play(step, arguments, walk):
         raise AssertionError("\n".join(walk.faults[:6]))
     if MEASURING:
         print(f"others waited {walk.arena.longest_stall_s * 1000:.0f} ms at most")
-
-
-def commands_and_routes():
-    commands, routes = read_tables()
-    groups = {"logs": [("logs", Walk.worst_logs, ())], "Pusher": [("Pusher's socket", Walk.pusher, ())]}
-    for group, name, docs in commands:
-        groups.setdefault(group, []).append((name, Walk.command, (name, docs)))
-    groups["routes"] = [(f"{method} {path}", Walk.route, (method, path)) for method, path, _ in routes]
-    cases = []
-    for rows in groups.values():
-        # The runner starts a node for each new value of `shared`.
-        own_node = partial(walking)
-        cases += [
-            Case(partial(play, step, arguments), name, shared=own_node, measures="too")
-            for name, step, arguments in rows
-        ]
-    return cases
-
-
-main(cases=commands_and_routes, at_once=2)

@@ -3,7 +3,7 @@
 A case takes from a pool until the node counts a refusal there. Then a second client must still get something from that
 pool, the bystander (harness/bystander.py) must have been served all the time, and the node must report no problem.
 
-The node lists its pools in /metrics, and a pool without a case fails. To add one, mark a function with `@fills`.
+The node lists its pools in /metrics, and a pool without a case fails. To add one, mark a test with `@fills`.
 """
 
 import ftplib
@@ -58,7 +58,9 @@ class Client(Origin):
 
     def redis(self):
         # The first login makes the account.
-        assert self.token
+        if not self.token:
+            # An AssertionError would pass for a refusal.
+            pytest.fail("the login has returned no token")
         redis = self.keep(Redis(self))
         redis("AUTH", self.name, SECRET)
         return redis
@@ -127,7 +129,10 @@ def refusal_of(step):
 
 
 @contextmanager
-def start(home, pool, *options, has_tls=False, has_pusher_webhook=False, shards=2, launcher=()):
+def start(home, pool, *options, has_tls=False, has_pusher_webhook=False, passive_ports=0, shards=2, launcher=()):
+    if passive_ports:
+        ports = free_ports(passive_ports)
+        options += ("--ftp-passive", f"{ports[0]}-{ports[-1]}")
     tls = None
     if has_tls:
         options += ftp.make_certificate(binary(), home)
@@ -156,17 +161,21 @@ def watched(*arguments, **more):
 
 
 def fills(pool, *options, mounts=None, **more):
-    """Makes a case of a function that gets a scene. `mounts` is a shell command that changes what the node sees of the machine."""
+    """Gives the test a scene for this pool. `mounts` is a shell command that changes what the node sees of the machine.
 
-    def register(function):
-        def run(home):
+    A fixture could not do it: the checks of `watched` are the test's verdict, and they depend on how the test has ended.
+    """
+    POOLS_WITH_A_CASE.add(pool)
+
+    def decorate(function):
+        @pytest.mark.parametrize("pool", [pool])
+        def test(home, pool):
             with watched(home, pool, *options, launcher=mounting(home, mounts), **more) as scene:
                 function(scene)
 
-        POOLS_WITH_A_CASE.add(pool)
-        case(run, name=f"{pool}: {function.__name__.replace('_', ' ')}")
+        return test
 
-    return register
+    return decorate
 
 
 def mounting(home, command):
@@ -180,12 +189,10 @@ def new_names(count, length=0):
 
 
 def test_every_pool_has_a_case(home):
-    with start(home, None) as s:
-        pools = set(s.refusals())
-    if pools != POOLS_WITH_A_CASE:
-        raise AssertionError(
-            f"pools without a case: {sorted(pools - POOLS_WITH_A_CASE)}; unknown pools: {sorted(POOLS_WITH_A_CASE - pools)}"
-        )
+    with start(home, None) as scene:
+        pools = set(scene.refusals())
+    assert pools - POOLS_WITH_A_CASE == set(), "these pools have no case"
+    assert POOLS_WITH_A_CASE - pools == set(), "the node does not know these pools"
 
 
 # Connections, streams and sessions.
@@ -220,49 +227,53 @@ def hear_in_http2(link, text):
 
 
 @fills("connections", *FEW_CONNECTIONS)
-def silent_sockets(s):
-    s.fill(lambda: s.mallory.say(b""), 500, batch=10)
-    listen(s.alice)
+def test_silent_sockets(scene):
+    scene.fill(lambda: scene.mallory.say(b""), 500, batch=10)
+    listen(scene.alice)
 
 
 @fills("connections", *FEW_CONNECTIONS)
-def the_listeners_of_one_user_at_many_addresses(s):
-    s.fill(lambda: listen(Client(s), s.mallory.token), 500, batch=10)
+def test_the_listeners_of_one_user_at_many_addresses(scene):
+    scene.fill(lambda: listen(Client(scene), scene.mallory.token), 500, batch=10)
     for _ in range(30):
-        listen(Client(s))
-    until(lambda: f"pool=connections client={s.mallory.name} " in s.node.log(), "the log does not name her", s.node)
+        listen(Client(scene))
+    until(
+        lambda: f"pool=connections client={scene.mallory.name} " in scene.node.log(),
+        "the log does not name her",
+        scene.node,
+    )
 
 
 @fills("connections", *FEW_CONNECTIONS)
-def a_hundred_listeners_come_at_once_after_one_address(s):
-    s.fill(lambda: listen(s.mallory), 500, batch=10)
-    with s.bystander.pause:
-        s.node.process.send_signal(signal.SIGSTOP)
-        links = [Client(s).say(request("GET", "/t/subscribe/k")) for _ in range(100)]
-        s.node.process.send_signal(signal.SIGCONT)
+def test_a_hundred_listeners_come_at_once_after_one_address(scene):
+    scene.fill(lambda: listen(scene.mallory), 500, batch=10)
+    with scene.bystander.pause:
+        scene.node.process.send_signal(signal.SIGSTOP)
+        links = [Client(scene).say(request("GET", "/t/subscribe/k")) for _ in range(100)]
+        scene.node.process.send_signal(signal.SIGCONT)
     assert {(answer.status, answer.headers.get("connection")) for answer in (link.head() for link in links)} == {
         (200, None)
     }
 
 
 @fills("connections", *FEW_CONNECTIONS)
-def five_addresses_in_turn(s):
+def test_five_addresses_in_turn(scene):
     for _ in range(5):
-        client = Client(s)
+        client = Client(scene)
         for _ in range(400):
             refusal_of(lambda: listen(client))
-        s.fill(lambda: listen(client), 500)
+        scene.fill(lambda: listen(client), 500)
     for _ in range(30):
-        listen(Client(s))
+        listen(Client(scene))
 
 
 @fills("http2_streams", *LITTLE_MEMORY)
-def the_streams_of_one_address(s):
+def test_the_streams_of_one_address(scene):
     streams = preface() + b"".join(head(2 * n + 1, b"GET", b"/t/subscribe/none") for n in range(100))
     # Streams take client memory too. A round of the bystander would close some for that, before their own limit.
-    with s.bystander.pause:
-        s.fill(lambda: s.mallory.say(streams).take(9), 100)
-    listen_in_http2(s.alice, 3)
+    with scene.bystander.pause:
+        scene.fill(lambda: scene.mallory.say(streams).take(9), 100)
+    listen_in_http2(scene.alice, 3)
 
 
 SMALL_MACHINE = 'echo "MemTotal: 49152 kB" >meminfo && mount --bind meminfo /proc/meminfo'
@@ -270,22 +281,22 @@ FEW_SESSIONS = {"has_tls": True, "shards": 1, "mounts": SMALL_MACHINE}
 
 
 @fills("sessions", *LITTLE_MEMORY, "--max-memory", "8MiB", **FEW_SESSIONS)
-def idle_sessions_of_tls_and_http2(s):
-    s.fill(lambda: greet_in_http2(s.mallory), 3000, batch=50)
+def test_idle_sessions_of_tls_and_http2(scene):
+    scene.fill(lambda: greet_in_http2(scene.mallory), 3000, batch=50)
     for _ in range(100):
-        listen_in_http2(Client(s))
+        listen_in_http2(Client(scene))
 
 
 @fills("sessions", *LITTLE_MEMORY, "--max-memory", "8MiB", **FEW_SESSIONS)
-def unfinished_handshakes(s):
+def test_unfinished_handshakes(scene):
     output = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
-        s.tls.wrap_bio(ssl.MemoryBIO(), output, server_hostname="localhost").do_handshake()
+        scene.tls.wrap_bio(ssl.MemoryBIO(), output, server_hostname="localhost").do_handshake()
     hello = output.read()
-    s.mallory.tls = None
-    s.fill(lambda: s.mallory.say(hello).take(1), 4000, batch=50)
+    scene.mallory.tls = None
+    scene.fill(lambda: scene.mallory.say(hello).take(1), 4000, batch=50)
     for _ in range(100):
-        listen_in_http2(Client(s))
+        listen_in_http2(Client(scene))
 
 
 # Memory.
@@ -299,11 +310,11 @@ def queue_commands(client):
     assert client.redis().pipeline(["MULTI"], *[["ECHO", "q" * 10_000]] * 4) == ["OK"] + ["QUEUED"] * 4
 
 
-def store_long_values(s):
+def store_long_values(scene):
     """Readers of one value share its bytes, so each gets a value of its own."""
     keys = new_names(150)
     for key in ["long", *keys]:
-        s.put(f"/default/key/{key}", LONG_VALUE)
+        scene.put(f"/default/key/{key}", LONG_VALUE)
     return itertools.cycle(keys)
 
 
@@ -346,104 +357,104 @@ def trickling():
 
 
 @fills("client_memory", *LITTLE_MEMORY)
-def the_subscriptions_of_an_address(s):
-    s.fill(lambda: subscribe_to_long_keys(s.mallory), 300)
-    subscribe_to_long_keys(s.alice)
+def test_the_subscriptions_of_an_address(scene):
+    scene.fill(lambda: subscribe_to_long_keys(scene.mallory), 300)
+    subscribe_to_long_keys(scene.alice)
 
 
 @fills("client_memory", *LITTLE_MEMORY)
-def the_queued_commands_of_a_user(s):
-    s.fill(lambda: queue_commands(s.mallory), 300)
-    queue_commands(s.alice)
+def test_the_queued_commands_of_a_user(scene):
+    scene.fill(lambda: queue_commands(scene.mallory), 300)
+    queue_commands(scene.alice)
 
 
 @fills("client_memory", *LITTLE_MEMORY)
-def five_users_in_turn(s):
+def test_five_users_in_turn(scene):
     for _ in range(5):
-        client = Client(s)
-        s.fill(lambda: subscribe_to_long_keys(client, client.token), 300)
+        client = Client(scene)
+        scene.fill(lambda: subscribe_to_long_keys(client, client.token), 300)
     for _ in range(10):
-        client = Client(s)
+        client = Client(scene)
         subscribe_to_long_keys(client, client.token)
 
 
 @fills("client_memory", *LITTLE_MEMORY)
-def five_addresses_that_sign_in_after_they_have_subscribed(s):
+def test_five_addresses_that_sign_in_after_they_have_subscribed(scene):
     def subscribe(client):
-        socket = s.keep(Socket(client))
+        socket = scene.keep(Socket(client))
         assert socket("subscribe", table="t", keys=new_names(16, 1000)) == 200
-        assert socket("auth", token=s.mallory.token) == 200
+        assert socket("auth", token=scene.mallory.token) == 200
 
     for _ in range(5):
-        client = Client(s)
-        s.fill(lambda: subscribe(client), 300)
+        client = Client(scene)
+        scene.fill(lambda: subscribe(client), 300)
     for _ in range(10):
-        subscribe_to_long_keys(Client(s))
+        subscribe_to_long_keys(Client(scene))
 
 
 @fills("client_memory", *LITTLE_MEMORY)
-def unread_replies_of_http(s):
-    keys = store_long_values(s)
-    s.fill(lambda: ask_in_http(s.mallory, keys), 300, further=100)
-    use_long_values(s.alice)
+def test_unread_replies_of_http(scene):
+    keys = store_long_values(scene)
+    scene.fill(lambda: ask_in_http(scene.mallory, keys), 300, further=100)
+    use_long_values(scene.alice)
 
 
 @fills("client_memory", *LITTLE_MEMORY)
-def unread_replies_of_redis(s):
-    keys = store_long_values(s)
-    s.fill(lambda: ask_in_redis(s.mallory, keys), 300, further=100)
-    use_long_values(s.alice)
+def test_unread_replies_of_redis(scene):
+    keys = store_long_values(scene)
+    scene.fill(lambda: ask_in_redis(scene.mallory, keys), 300, further=100)
+    use_long_values(scene.alice)
 
 
 @fills("client_memory", *LITTLE_MEMORY)
-def unread_first_records(s):
-    keys = store_long_values(s)
-    s.fill(lambda: s.mallory.say(request("GET", f"/default/subscribe/{next(keys)}")), 300, further=100)
-    use_long_values(s.alice)
+def test_unread_first_records(scene):
+    keys = store_long_values(scene)
+    scene.fill(lambda: scene.mallory.say(request("GET", f"/default/subscribe/{next(keys)}")), 300, further=100)
+    use_long_values(scene.alice)
 
 
 @fills("client_memory", *LITTLE_MEMORY)
-def readers_that_trickle(s):
-    keys = store_long_values(s)
+def test_readers_that_trickle(scene):
+    keys = store_long_values(scene)
     with trickling() as links:
         for ask in ask_in_http, ask_in_redis:
-            s.fill(lambda: links.append(ask(s.mallory, keys)), 300, further=100)
-            use_long_values(s.alice)
+            scene.fill(lambda: links.append(ask(scene.mallory, keys)), 300, further=100)
+            use_long_values(scene.alice)
 
 
 @fills("client_memory", "--client-memory", "8MiB", "--max-value", "128KiB")
-def unread_replies_of_five_addresses_in_turn(s):
+def test_unread_replies_of_five_addresses_in_turn(scene):
     # A share is at least the longest value. With 256 KiB, a new address's second reply is within its share, and yet must
     # leave half of the reserve. Beside the bystander's upload it may then wait, which the node rightly reports.
-    keys = store_long_values(s)
+    keys = store_long_values(scene)
     for _ in range(5):
-        client = Client(s, is_slow=True)
-        s.fill(lambda: ask_in_http(client, keys), 300, further=30)
-    use_long_values(s.alice)
+        client = Client(scene, is_slow=True)
+        scene.fill(lambda: ask_in_http(client, keys), 300, further=30)
+    use_long_values(scene.alice)
 
 
 @fills("client_memory", *LITTLE_MEMORY, "--trusted-proxy", "127.2.0.1")
-def unfinished_heads_through_a_proxy(s):
-    s.fill(lambda: s.mallory.say(b"GET / HTTP/1.1\r\nX: " + b"x" * 15_000), 1000, batch=10, further=200)
-    subscribe_to_long_keys(s.alice)
+def test_unfinished_heads_through_a_proxy(scene):
+    scene.fill(lambda: scene.mallory.say(b"GET / HTTP/1.1\r\nX: " + b"x" * 15_000), 1000, batch=10, further=200)
+    subscribe_to_long_keys(scene.alice)
 
 
 @fills("client_memory", *LITTLE_MEMORY, "--stream-buffer", "16KiB")
-def a_listener_gets_a_burst_of_messages_beside_unread_replies(s):
-    keys, rooms = store_long_values(s), new_names(8)
-    socket = s.keep(channels.Client(s.alice))
+def test_a_listener_gets_a_burst_of_messages_beside_unread_replies(scene):
+    keys, rooms = store_long_values(scene), new_names(8)
+    socket = scene.keep(channels.Client(scene.alice))
     for room in rooms:
         socket.join(room)
-    s.fill(lambda: ask_in_http(s.mallory, keys), 300, further=100)
-    assert channels.call(s.admin, "events", {"channels": rooms, "name": "news", "data": "d" * 9000}).status == 200
+    scene.fill(lambda: ask_in_http(scene.mallory, keys), 300, further=100)
+    assert channels.call(scene.admin, "events", {"channels": rooms, "name": "news", "data": "d" * 9000}).status == 200
     assert {socket.next() for _ in rooms} == {("news", room, "d" * 9000) for room in rooms}
 
 
 @fills("request_bodies", "--body-budget", "4MiB", "--max-value", "256KiB")
-def bodies_that_never_end(s):
-    unfinished = request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, s.mallory.token)[:-1]
-    s.fill(lambda: s.mallory.say(unfinished), 100)
-    assert s.alice.ask("PUT", "/t/key/alice", {"value": LONG_VALUE}, s.alice.token).status == 201
+def test_bodies_that_never_end(scene):
+    unfinished = request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, scene.mallory.token)[:-1]
+    scene.fill(lambda: scene.mallory.say(unfinished), 100)
+    assert scene.alice.ask("PUT", "/t/key/alice", {"value": LONG_VALUE}, scene.alice.token).status == 201
 
 
 def read_in_a_pipeline(client, requests, count):
@@ -452,120 +463,117 @@ def read_in_a_pipeline(client, requests, count):
 
 
 @fills("reply_blocks", *LITTLE_MEMORY, shards=1)
-def unread_short_replies(s):
-    s.put("/t/key/short", "v" * 4000)
+def test_unread_short_replies(scene):
+    scene.put("/t/key/short", "v" * 4000)
     requests = request("GET", "/t/key/short") * 200
-    s.fill(lambda: s.mallory.say(requests), 100)
-    read_in_a_pipeline(s.alice, requests, 200)
+    scene.fill(lambda: scene.mallory.say(requests), 100)
+    read_in_a_pipeline(scene.alice, requests, 200)
 
 
 @fills("pending_replies", "--client-memory", "2GiB", "--turn-requests", "1024")
-def unread_replies_from_another_shard(s):
-    s.put("/t/key/s", "v" * 15_000)
+def test_unread_replies_from_another_shard(scene):
+    scene.put("/t/key/s", "v" * 15_000)
     get = request("GET", "/t/key/s")
-    s.fill(lambda: s.mallory.say(get * 1000), 2000, batch=10)
+    scene.fill(lambda: scene.mallory.say(get * 1000), 2000, batch=10)
     # Some of these connections are on the shard without the key.
     for _ in range(8):
-        read_in_a_pipeline(s.alice, get * 20, 20)
+        read_in_a_pipeline(scene.alice, get * 20, 20)
 
 
 # Topics and work.
 
 
 @fills("subscriptions", "--client-memory", "2GiB", shards=1)
-def many_keys_on_each_stream(s):
+def test_many_keys_on_each_stream(scene):
     path = "/t/subscribe?initial=false&" + "&".join(f"key={n}" for n in range(256))
-    s.fill(lambda: s.keep(Stream(s.mallory, path)), 1100, batch=10)
-    stream = s.keep(Stream(s.alice, "/t/subscribe?key=a&key=b&key=k"))
+    scene.fill(lambda: scene.keep(Stream(scene.mallory, path)), 1100, batch=10)
+    stream = scene.keep(Stream(scene.alice, "/t/subscribe?key=a&key=b&key=k"))
     assert stream.next() == ("Updated", "k")
 
 
 @fills("awaited_tables")
-def tables_that_do_not_exist(s):
+def test_tables_that_do_not_exist(scene):
     def await_tables(client, count):
         topics = "&".join(f"topic={table}/k" for table in new_names(count))
-        s.keep(Stream(client, "/subscribe?" + topics))
+        scene.keep(Stream(client, "/subscribe?" + topics))
 
-    s.fill(lambda: await_tables(s.mallory, 250), 70)
-    await_tables(s.alice, 10)
+    scene.fill(lambda: await_tables(scene.mallory, 250), 70)
+    await_tables(scene.alice, 10)
 
 
 @fills("patterns", shards=1)
-def patterns_that_are_compared(s):
+def test_patterns_that_are_compared(scene):
     def subscribe(client, count):
         client.redis().pipeline(*[("PSUBSCRIBE", "*" + name) for name in new_names(count)])
 
-    s.fill(lambda: subscribe(s.mallory, 100), 50)
-    subscribe(s.alice, 10)
+    scene.fill(lambda: subscribe(scene.mallory, 100), 50)
+    subscribe(scene.alice, 10)
 
 
 @fills("prefix_requests", shards=1)
-def counts_of_many_keys(s):
-    s.admin.expect(200, "POST", "/many/store", dict.fromkeys(new_names(10_000), 1), ADMIN)
+def test_counts_of_many_keys(scene):
+    scene.admin.expect(200, "POST", "/many/store", dict.fromkeys(new_names(10_000), 1), ADMIN)
     # The streams of one write arrive together, so the node can't finish one before the next.
     counts = preface() + b"".join(head(2 * n + 1, b"GET", b"/many/count?prefix=n") for n in range(300))
-    s.fill(lambda: s.mallory.say(counts), 20)
-    assert s.alice.ask("GET", "/many/count?prefix=n").json == {"count": 10_000}
+    scene.fill(lambda: scene.mallory.say(counts), 20)
+    assert scene.alice.ask("GET", "/many/count?prefix=n").json == {"count": 10_000}
 
 
 #: A longer step would be followed by a rest.
 SHORT_STEP = request("GET", "/_test/compute?ms=4")
 
 
-def compute_at_once(s, links):
+def compute_at_once(scene, links):
     """The node finds all requests at once, however slow this program is."""
-    s.node.process.send_signal(signal.SIGSTOP)
+    scene.node.process.send_signal(signal.SIGSTOP)
     for link in links:
         link.send(SHORT_STEP)
-    s.node.process.send_signal(signal.SIGCONT)
+    scene.node.process.send_signal(signal.SIGCONT)
 
 
 @fills("processor_time", "--test-routes", shards=1)
-def short_steps_on_many_connections(s):
-    links = [s.mallory.say(b"") for _ in range(400)]
+def test_short_steps_on_many_connections(scene):
+    links = [scene.mallory.say(b"") for _ in range(400)]
 
     def compute():
-        with s.bystander.pause:
-            compute_at_once(s, links)
-        s.keep(Connection(s.alice)).expect(200, "GET", "/t/key/k")
+        with scene.bystander.pause:
+            compute_at_once(scene, links)
+        scene.keep(Connection(scene.alice)).expect(200, "GET", "/t/key/k")
         assert {link.read().status for link in links} == {200}
 
-    s.fill(compute, 3, further=0)
+    scene.fill(compute, 3, further=0)
 
 
-PASSIVE_PORTS = free_ports(16)
-
-
-@fills("ftp_ports", *ftp.OPTIONS, "--ftp-passive", f"{PASSIVE_PORTS[0]}-{PASSIVE_PORTS[-1]}")
-def ports_that_nobody_connects_to(s):
+@fills("ftp_ports", *ftp.OPTIONS, passive_ports=16)
+def test_ports_that_nobody_connects_to(scene):
     def log_in(client):
-        return s.keep(ftp.connect(s.node, client.name, client.token))
+        return scene.keep(ftp.connect(scene.node, client.name, client.token))
 
-    s.fill(lambda: log_in(s.mallory).sendcmd("EPSV"), 20)
-    ftp.store(log_in(s.alice), f"/{s.alice.name}/file", b"content")
+    scene.fill(lambda: log_in(scene.mallory).sendcmd("EPSV"), 20)
+    ftp.store(log_in(scene.alice), f"/{scene.alice.name}/file", b"content")
 
 
 # Queues and the disk.
 
 
 @fills("waiting_messages", "--client-memory", "32MiB", shards=1)
-def a_flood_to_many_listeners(s):
-    messages = request("POST", "/busy/publish/k", {"value": "m" * 10_000}, s.mallory.token) * 3
-    publishers = [s.mallory.say(b"") for _ in range(300)]
+def test_a_flood_to_many_listeners(scene):
+    messages = request("POST", "/busy/publish/k", {"value": "m" * 10_000}, scene.mallory.token) * 3
+    publishers = [scene.mallory.say(b"") for _ in range(300)]
 
     def flood():
         """The node finds all messages at once, however fast it is."""
-        with s.bystander.pause:
-            s.node.process.send_signal(signal.SIGSTOP)
+        with scene.bystander.pause:
+            scene.node.process.send_signal(signal.SIGSTOP)
             for publisher in publishers:
                 refusal_of(lambda: publisher.send(messages))
-            s.node.process.send_signal(signal.SIGCONT)
+            scene.node.process.send_signal(signal.SIGCONT)
         for publisher in publishers * 3:
             refusal_of(publisher.read)
 
-    s.mallory.say(preface(0) + b"".join(head(2 * n + 1, b"GET", b"/busy/subscribe/k") for n in range(500)))
-    s.fill(flood, 10, further=0)
-    assert s.alice.ask("POST", "/quiet/publish/k", {"value": "m"}, s.alice.token).status == 202
+    scene.mallory.say(preface(0) + b"".join(head(2 * n + 1, b"GET", b"/busy/subscribe/k") for n in range(500)))
+    scene.fill(flood, 10, further=0)
+    assert scene.alice.ask("POST", "/quiet/publish/k", {"value": "m"}, scene.alice.token).status == 202
 
 
 def download(client):
@@ -573,11 +581,11 @@ def download(client):
 
 
 @fills("bandwidth", "--bandwidth", "4Mbit")
-def downloads_on_many_connections(s):
-    s.put("/t/key/long", LONG_VALUE)
-    mallory = Client(s)
-    s.fill(lambda: download(mallory), 300, batch=300)
-    assert s.alice.ask("GET", "/t/key/long").json["value"] == LONG_VALUE
+def test_downloads_on_many_connections(scene):
+    scene.put("/t/key/long", LONG_VALUE)
+    mallory = Client(scene)
+    scene.fill(lambda: download(mallory), 300, batch=300)
+    assert scene.alice.ask("GET", "/t/key/long").json["value"] == LONG_VALUE
 
 
 @contextmanager
@@ -598,23 +606,26 @@ def wait_for_post(receiver, text):
 
 
 @fills("hook_queue", *LITTLE_MEMORY)
-def a_burst_of_changes(s):
-    s.admin.expect(201, "PUT", "/hooks/notes", {"topics": ["notes/*"], "url": s.receiver.url + "/"}, ADMIN)
-    s.fill(lambda: s.mallory.ask("POST", "/notes/store", dict.fromkeys(new_names(100, 500), 1), s.mallory.token), 100)
-    assert s.alice.ask("PUT", "/notes/key/of-alice", {"value": 1}, s.alice.token).status == 201
-    wait_for_post(s.receiver, "of-alice")
+def test_a_burst_of_changes(scene):
+    scene.admin.expect(201, "PUT", "/hooks/notes", {"topics": ["notes/*"], "url": scene.receiver.url + "/"}, ADMIN)
+    scene.fill(
+        lambda: scene.mallory.ask("POST", "/notes/store", dict.fromkeys(new_names(100, 500), 1), scene.mallory.token),
+        100,
+    )
+    assert scene.alice.ask("PUT", "/notes/key/of-alice", {"value": 1}, scene.alice.token).status == 201
+    wait_for_post(scene.receiver, "of-alice")
 
 
 @fills("pusher_webhooks", "--client-memory", "16MiB", "--max-value", "256KiB", has_pusher_webhook=True)
-def invented_channels(s):
+def test_invented_channels(scene):
     def occupy():
-        with closing(channels.Client(s.mallory)) as socket:
+        with closing(channels.Client(scene.mallory)) as socket:
             for name in new_names(50, 150):
                 socket.join(name)
 
-    s.fill(occupy, 300)
-    s.keep(channels.Client(s.alice)).join("presence-room", "member-alice")
-    wait_for_post(s.receiver, "member-alice")
+    scene.fill(occupy, 300)
+    scene.keep(channels.Client(scene.alice)).join("presence-room", "member-alice")
+    wait_for_post(scene.receiver, "member-alice")
 
 
 #: Files leave 32 MiB for the journal.
@@ -622,64 +633,64 @@ SMALL_DISK = "mkdir data && mount -t tmpfs -o size=96m,mode=700 tmpfs data"
 
 
 @fills("files", mounts=SMALL_DISK)
-def uploads_within_the_quota(s):
+def test_uploads_within_the_quota(scene):
     def upload(client):
         assert client.ask("PUT", f"/file/{client.name}/{new_names(1)[0]}", bytes(1 << 20), client.token).status == 201
 
-    s.fill(lambda: upload(s.mallory), 100)
-    upload(s.alice)
+    scene.fill(lambda: upload(scene.mallory), 100)
+    upload(scene.alice)
 
 
 # Many honest clients: nobody holds too much, so the node is too small, and must say so.
 
 
-def overrun(s, step, problem):
+def overrun(scene, step, problem):
     """Each step is that of a new client."""
-    until(lambda: refusal_of(lambda: step(Client(s))), "nobody is refused", pause=0, seconds=120)
-    wait_for_problem(s, problem)
+    until(lambda: refusal_of(lambda: step(Client(scene))), "nobody is refused", pause=0, seconds=120)
+    wait_for_problem(scene, problem)
 
 
-def wait_for_problem(s, problem):
+def wait_for_problem(scene, problem):
     until(
-        lambda: any(name == problem and s.pool in message for name, message in s.problems()),
-        f"no problem {problem} names {s.pool}",
-        s.node,
+        lambda: any(name == problem and scene.pool in message for name, message in scene.problems()),
+        f"no problem {problem} names {scene.pool}",
+        scene.node,
         pause=0.05,
     )
 
 
 def test_a_crowd_that_fills_the_connections_is_a_problem(home):
-    with start(home, "connections", *FEW_CONNECTIONS) as s:
-        overrun(s, listen, "few_connections")
+    with start(home, "connections", *FEW_CONNECTIONS) as scene:
+        overrun(scene, listen, "few_connections")
 
 
 def test_a_crowd_that_fills_the_client_memory_is_a_problem(home):
-    with start(home, "client_memory", *LITTLE_MEMORY) as s:
-        overrun(s, lambda client: subscribe_to_long_keys(client, granted(client.name)), "client_memory_full")
+    with start(home, "client_memory", *LITTLE_MEMORY) as scene:
+        overrun(scene, lambda client: subscribe_to_long_keys(client, granted(client.name)), "client_memory_full")
 
 
 def test_a_crowd_that_fills_another_pool_is_a_problem(home):
     def subscribe(client):
         client.redis().pipeline(*[("PSUBSCRIBE", "*" + name) for name in new_names(100)])
 
-    with start(home, "patterns", shards=1) as s:
-        overrun(s, subscribe, "pool_full")
+    with start(home, "patterns", shards=1) as scene:
+        overrun(scene, subscribe, "pool_full")
 
 
 def test_a_crowd_that_fills_the_link_is_a_problem(home):
-    with start(home, "bandwidth", "--bandwidth", "1Mbit") as s:
-        s.put("/t/key/long", LONG_VALUE)
+    with start(home, "bandwidth", "--bandwidth", "1Mbit") as scene:
+        scene.put("/t/key/long", LONG_VALUE)
         for _ in range(60):
-            download(Client(s))
-        wait_for_problem(s, "pool_full")
+            download(Client(scene))
+        wait_for_problem(scene, "pool_full")
 
 
 def test_a_crowd_that_fills_the_processor_is_a_problem(home):
-    with start(home, "processor_time", "--test-routes", shards=1) as s:
-        clients = [Client(s) for _ in range(400)]
+    with start(home, "processor_time", "--test-routes", shards=1) as scene:
+        clients = [Client(scene) for _ in range(400)]
         # The first request of each address is within its budget. The second one waits for its turn.
-        compute_at_once(s, [client.say(b"") for client in clients for _ in range(2)])
-        wait_for_problem(s, "pool_full")
+        compute_at_once(scene, [client.say(b"") for client in clients for _ in range(2)])
+        wait_for_problem(scene, "pool_full")
 
 
 #: The settings of docs/guides/production.md.
@@ -705,17 +716,17 @@ PRODUCTION = (
 
 
 @pytest.mark.measure
+@pytest.mark.root
 def test_in_512_mib_a_thousand_users_listen_after_one_address_has_taken_all_it_can(home):
-    need(os.geteuid() == 0, "root, for a control group")
     need(resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= 16_000, "16,000 open files")
     with (
         limited("pools", 2) as (launcher, _),
-        watched(home, "sessions", *PRODUCTION, has_tls=True, launcher=launcher) as s,
+        watched(home, "sessions", *PRODUCTION, has_tls=True, launcher=launcher) as scene,
     ):
-        count = next(count for count in itertools.count() if refusal_of(lambda: greet_in_http2(s.mallory)))
+        count = next(count for count in itertools.count() if refusal_of(lambda: greet_in_http2(scene.mallory)))
         print(f"one address has opened {count} sockets")
-        assert s.refusals()["sessions"] > 0
-        links = [listen_in_http2(Client(s), token=granted(f"user{n}", read=["t/k"])) for n in range(1000)]
-        s.put("/t/key/k", "second")
+        assert scene.refusals()["sessions"] > 0
+        links = [listen_in_http2(Client(scene), token=granted(f"user{n}", read=["t/k"])) for n in range(1000)]
+        scene.put("/t/key/k", "second")
         for link in links:
             hear_in_http2(link, b"second")

@@ -5,13 +5,14 @@ sends the dearest on many connections at once, against large values on both shar
 anonymous address sends it. Meanwhile another user reads, and a backend's appends must reach a listener.
 
 The gate judges a wait by the processor time of the shards. NEEDLETAIL_MEASURE=1 also judges it by the clock.
-A word chooses cases, such as `sort` or `patch`. The bound is for a release build.
+`-k sort` or `-k patch` chooses cases. The bound is for a release build.
 """
 
 import itertools
 import json
 import math
 import resource
+import shutil
 import ssl
 import string
 import threading
@@ -65,6 +66,8 @@ from harness.machine import need
 from harness.node import Node, binary
 from harness.resp import Redis, Refusal
 from harness.websocket import frame
+
+pytestmark = pytest.mark.early
 
 #: For a new TLS connection and its first read, by the clock.
 CONNECT_S_MAX = 0.2
@@ -437,13 +440,32 @@ def arena_with(options, home):
         yield Arena(node.wait_ready(), tls)
 
 
-attack_case = partial(case, measures="too")
+@pytest.fixture(scope="module")
+def arena(tmp_path_factory):
+    with arena_with([], str(tmp_path_factory.mktemp("arena"))) as arena:
+        yield arena
+    # The journal can have 512 MiB, and pytest removes this folder only after the last test.
+    shutil.rmtree(arena.node.directory)
+
+
+def also_measured(test):
+    return pytest.mark.gate(pytest.mark.measure(test))
 
 
 # The rows of the tables.
 
 
-def attack_command(group, name, docs, arena):
+def pytest_generate_tests(metafunc):
+    commands, routes = read_tables()
+    if metafunc.function is test_command:
+        metafunc.parametrize(("group", "name", "docs"), commands, ids=[name for _, name, _ in commands])
+    elif metafunc.function is test_route:
+        ids = [f"{method} {path}" for method, path, _ in routes]
+        metafunc.parametrize(("method", "path", "operation"), routes, ids=ids)
+
+
+@also_measured
+def test_command(arena, group, name, docs):
     short = short_forms(name, docs)
 
     def forms_for(kind):
@@ -473,7 +495,8 @@ def kinds_of_route(method, path):
     return TYPES[:-1] if method == "DELETE" else TYPES
 
 
-def attack_route(method, path, operation, arena):
+@also_measured
+def test_route(arena, method, path, operation):
     is_public = {} in operation["security"] or not operation["security"]
     # By default only its owner may read a file.
     is_anonymous = is_public and not path.startswith("/file/")
@@ -491,6 +514,25 @@ def attack_route(method, path, operation, arena):
             arena.log_in()
 
 
+FIELDS = json.loads(tiny_fields(SOME_FIELDS))
+#: The dearest form of each operation of /ws that can be dear.
+OPERATIONS = [
+    ("hash", "get", {"key": KEY}),
+    ("keys", "put", {"key": KEY, "value": FIELDS}),
+    ("keys", "publish", {"key": KEY, "value": FIELDS}),
+    ("stream", "append", {"key": KEY, "value": FIELDS}),
+    ("keys", "keys", {"limit": 10_000}),
+    ("keys", "subscribe", {"prefix": KEY}),
+    ("keys", "ping", {"unknown": FIELDS}),
+]
+
+
+@also_measured
+@pytest.mark.parametrize(("kind", "op", "members"), OPERATIONS, ids=[op for _, op, _ in OPERATIONS])
+def test_websocket_operation(arena, kind, op, members):
+    arena.attack(arena.operation(kind, op, **members))
+
+
 # Requests that need no login.
 
 
@@ -504,13 +546,13 @@ def attack_in_http2(arena, method, path, fields=()):
     arena.judge(f"3000 streams of {method} {path}", play)
 
 
-@attack_case
-def metrics_on_many_streams_of_one_connection(arena):
+@also_measured
+def test_metrics_on_many_streams_of_one_connection(arena):
     attack_in_http2(arena, "HEAD", "/metrics", [(b"accept", b"text/plain")])
 
 
-@attack_case
-def the_history_of_metrics_on_many_streams_of_one_connection(arena):
+@also_measured
+def test_the_history_of_metrics_on_many_streams_of_one_connection(arena):
     # A request adds a row to the history if a second has passed.
     for _ in range(300):
         arena.node.advance_clock(1)
@@ -518,16 +560,16 @@ def the_history_of_metrics_on_many_streams_of_one_connection(arena):
     attack_in_http2(arena, "HEAD", "/metrics?history=1")
 
 
-@attack_case
-def preflights_from_a_foreign_origin(arena):
+@also_measured
+def test_preflights_from_a_foreign_origin(arena):
     topics = ["t/" + "e%CC%81%CC%A7" * 40] * 8 + ["t/a"] * 240
     target = "/subscribe?" + "&".join(f"topic={topic}" for topic in topics)
     headers = ["Origin: https://foreign.example", "Access-Control-Request-Method: GET"]
     arena.attack(arena.route("keys", "OPTIONS", target, is_anonymous=True, headers=headers), size=(500, 8))
 
 
-@attack_case
-def refused_requests(arena):
+@also_measured
+def test_refused_requests(arena):
     forged = "Authorization: Bearer " + arena.token[:-4] + "A" * 4
     topics = "&".join(f"topic=_accounts/{number}" for number in range(248))
     forms = [
@@ -543,8 +585,8 @@ def refused_requests(arena):
         arena.attack(form, size=(CONNECTIONS_MAX, 16))
 
 
-@attack_case
-def replayed_hellos_keep_no_tls_client_out(arena):
+@also_measured
+def test_replayed_hellos_keep_no_tls_client_out(arena):
     need(resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= 2000, "2,000 open files")
     step = "new TLS connection"
 
@@ -562,60 +604,43 @@ def replayed_hellos_keep_no_tls_client_out(arena):
 # Large JSON values.
 
 
-@attack_case
-def a_hundred_patches_of_tiny_fields_complete_together(arena):
+@also_measured
+def test_a_hundred_patches_of_tiny_fields_complete_together(arena):
     arena.attack(arena.route("empty", "PATCH", f"/key/{KEY}", tiny_fields(SOME_FIELDS)), size=(100, 1))
 
 
-@attack_case
-def small_patches_onto_a_huge_value(arena):
+@also_measured
+def test_small_patches_onto_a_huge_value(arena):
     arena.attack(arena.route("fields", "PATCH", f"/key/{KEY}", {"a": 1}))
 
 
-@attack_case
-def large_patches_onto_a_huge_value(arena):
+@also_measured
+def test_large_patches_onto_a_huge_value(arena):
     for count in SOME_FIELDS, 4 * SOME_FIELDS:
         arena.attack(arena.route("fields", "PATCH", f"/key/{KEY}", tiny_fields(count)))
 
 
-@attack_case
-def puts_of_8_mib_of_tiny_fields(arena):
+@also_measured
+def test_puts_of_8_mib_of_tiny_fields(arena):
     arena.attack(arena.route("fields", "PUT", f"/key/{KEY}", as_value(tiny_fields(MOST_FIELDS))), size=(3, 1))
 
 
-@attack_case
-def patches_of_8_mib_of_tiny_fields(arena):
+@also_measured
+def test_patches_of_8_mib_of_tiny_fields(arena):
     arena.attack(arena.route("empty", "PATCH", f"/key/{KEY}", tiny_fields(MOST_FIELDS)), size=(3, 1))
 
 
 # Other protocols and senders.
 
 
-def attack_operation(kind, op, members, arena):
-    arena.attack(arena.operation(kind, op, **members))
-
-
-FIELDS = json.loads(tiny_fields(SOME_FIELDS))
-#: The dearest form of each operation of /ws that can be dear.
-OPERATIONS = [
-    ("hash", "get", {"key": KEY}),
-    ("keys", "put", {"key": KEY, "value": FIELDS}),
-    ("keys", "publish", {"key": KEY, "value": FIELDS}),
-    ("stream", "append", {"key": KEY, "value": FIELDS}),
-    ("keys", "keys", {"limit": 10_000}),
-    ("keys", "subscribe", {"prefix": KEY}),
-    ("keys", "ping", {"unknown": FIELDS}),
-]
-
-
-@attack_case
-def subscriptions_of_pusher_with_many_fields(arena):
+@also_measured
+def test_subscriptions_of_pusher_with_many_fields(arena):
     text = frame(b'{"event":"pusher:subscribe","data":{' + b'"a":1,' * 10_000 + b'"channel":"a"}}')
     arena.attack(Form("pusher:subscribe", "keys", lambda _: text, partial(arena.websockets, path=channels.PATH)))
 
 
-@attack_case
-def transactions_of_dear_commands(arena):
+@also_measured
+def test_transactions_of_dear_commands(arena):
     single = arena.command("string", ["BITCOUNT", KEY])
 
     def text(shard):
@@ -632,8 +657,8 @@ def patches_on_shard_1(arena, flood, count):
         flood.add(connect_to(0, arena.attacker), b"", request("PATCH", f"/key/{key}", {"a": 1}, arena.token) * count)
 
 
-@attack_case
-def a_transaction_holds_no_lock_while_it_waits_behind_its_users_flood(arena):
+@also_measured
+def test_a_transaction_holds_no_lock_while_it_waits_behind_its_users_flood(arena):
     keys = [path.rpartition("/")[2] for path in arena.bystander.paths]
 
     def play():
@@ -646,8 +671,8 @@ def a_transaction_holds_no_lock_while_it_waits_behind_its_users_flood(arena):
     arena.judge("PATCHes, and MGETs of the bystander's keys", play)
 
 
-@attack_case
-def one_write_wakes_many_blocked_clients(arena):
+@also_measured
+def test_one_write_wakes_many_blocked_clients(arena):
     key = "{woken}key"
 
     def play(blocking, waking, count):
@@ -671,8 +696,8 @@ def one_write_wakes_many_blocked_clients(arena):
     arena.redis("UNLINK", key)
 
 
-@attack_case
-def the_dear_commands_of_a_backend_delay_no_user(arena):
+@also_measured
+def test_the_dear_commands_of_a_backend_delay_no_user(arena):
     def local_links(count):
         """A Redis client of this machine that does not log in is a backend."""
         links = [Redis(arena.node) for _ in range(count)]
@@ -688,8 +713,8 @@ def forwarded_for(address):
     return f"X-Forwarded-For: {address}"
 
 
-@attack_case
-def an_attacker_shares_the_keep_alive_connections_of_a_proxy(arena):
+@also_measured
+def test_an_attacker_shares_the_keep_alive_connections_of_a_proxy(arena):
     """Each connection has carried a request of the other side just before."""
 
     def proxy_links(count):
@@ -715,8 +740,8 @@ def an_attacker_shares_the_keep_alive_connections_of_a_proxy(arena):
             arena.attack(form._replace(connect=proxy_links), steps=steps)
 
 
-@attack_case
-def an_attacker_shares_the_http2_connections_of_a_proxy(arena):
+@also_measured
+def test_an_attacker_shares_the_http2_connections_of_a_proxy(arena):
     def fields(address, token):
         return [(b"x-forwarded-for", address.encode())] + (
             [(b"authorization", b"Bearer " + token.encode())] if token else []
@@ -907,32 +932,25 @@ def test_a_request_between_a_waiting_handshake_and_a_half_close_is_answered(aren
             assert session.read(12) == b"HTTP/1.1 200"
 
 
-# It ends its node, so it needs an arena of its own. The option only tells that one from the others.
+# Tests with a node of their own.
+
+
 @pytest.mark.measure
-@case(shared=partial(arena_with, ["--heartbeat", "1h"]))
-def test_a_drain_waits_for_the_work_of_clients_that_have_left(arena):
+def test_a_drain_waits_for_the_work_of_clients_that_have_left(home):
     """That work lasts longer than a shard without any waits for the others to come to rest."""
-    cost_s = arena.cost_s(arena.route("fields", "PATCH", f"/key/{KEY}", {"a": 1}))
-    arena.restore("fields")
-    with Flood() as flood:
-        patch = request("PATCH", f"/key/{key_of('fields', 1)}", {"a": 1}, arena.token)
-        for _ in range(16):
-            flood.add(connect_to(0, arena.attacker), patch * math.ceil(5 / 16 / cost_s))
-        arena.attacker.ask("GET", "/health")
-    arena.node.drain()
+    with arena_with(["--heartbeat", "1h"], home) as arena:
+        cost_s = arena.cost_s(arena.route("fields", "PATCH", f"/key/{KEY}", {"a": 1}))
+        arena.restore("fields")
+        with Flood() as flood:
+            patch = request("PATCH", f"/key/{key_of('fields', 1)}", {"a": 1}, arena.token)
+            for _ in range(16):
+                flood.add(connect_to(0, arena.attacker), patch * math.ceil(5 / 16 / cost_s))
+            arena.attacker.ask("GET", "/health")
+        arena.node.drain()
 
 
-@attack_case(shared=partial(arena_with, ["--rate", "1000/h"]))
-def requests_over_the_rate(arena):
-    arena.attack(arena.route("keys", "GET", "/default/key/absent", is_anonymous=True), size=(CONNECTIONS_MAX, 64))
-
-
-def all_cases():
-    commands, routes = read_tables()
-    rows = [(name, partial(attack_command, group, name, docs)) for group, name, docs in commands]
-    rows += [(f"{method} {path}", partial(attack_route, method, path, operation)) for method, path, operation in routes]
-    rows += [(f"WebSocket's {op}", partial(attack_operation, kind, op, members)) for kind, op, members in OPERATIONS]
-    return [Case(function, name, measures="too") for name, function in rows] + CASES
-
-
-main(cases=all_cases, shared=partial(arena_with, []))
+@also_measured
+def test_requests_over_the_rate(home):
+    with arena_with(["--rate", "1000/h"], home) as arena:
+        form = arena.route("keys", "GET", "/default/key/absent", is_anonymous=True)
+        arena.attack(form, size=(CONNECTIONS_MAX, 64))

@@ -12,15 +12,19 @@ the last case has no bystander: its Redis clients are local and don't log in, so
 import contextlib
 import multiprocessing
 import os
+import shutil
 import tempfile
 import time
-from functools import partial
+
+import pytest
 
 from attacks.peer import Peer, carry_out, resident_bytes
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Connection, request
 from harness.node import Node, binary
 from harness.resp import encoded
+
+pytestmark = [pytest.mark.soak, pytest.mark.root]
 
 MIB = 1 << 20
 ATTACK_S = 4
@@ -29,23 +33,23 @@ ATTACKER = ("mallory", "the attacker's secret")
 LARGE = [f"large{number}" for number in range(8)]
 
 
-# name: (connections, what each sends, whether it reads the replies)
+# name: (connections, what each sends, whether it reads the replies). Some send 600 MiB, so a function makes the bytes.
 ATTACKS = {
-    "listeners-8MB": (60, request("GET", "/default/subscribe/large0"), False),
-    "listeners-1MB": (600, request("GET", "/default/subscribe/medium"), False),
-    "listeners-100kB": (6000, request("GET", "/default/subscribe/modest"), False),
-    "pipelines": (6, b"".join(request("GET", f"/key/{key}") for key in LARGE) * 25, False),
-    "many-keys": (40, request("POST", "/default/keys", LARGE), False),
-    "listings": (60, request("GET", "/default/store"), False),
-    "mget": (1, encoded("MGET", *["large0"] * 100), False),
-    "exec": (1, encoded("MULTI") + encoded("GET", "large0") * 100 + encoded("EXEC"), False),
-    "watch": (1, encoded("WATCH", b"w" * MIB) * 600, True),
-    "subscribe": (1, encoded("SUBSCRIBE", b"s" * 4 * MIB) * 150, True),
-    "names": (60, encoded("CLIENT", "SETNAME", b"n" * 8_000_000), True),
-    "queues": (20, encoded("MULTI") + encoded("ECHO", b"q" * 7 * MIB) * 8, True),
-    "large-reads": (20, request("GET", "/key/large1") * 5, True),
-    "slow-readers": (400, request("GET", "/key/modest") * 2, False),
-    "halves": (18, encoded("SET", "half", b"h" * 8_000_000)[:7_900_000], False),
+    "listeners-8MB": (60, lambda: request("GET", "/default/subscribe/large0"), False),
+    "listeners-1MB": (600, lambda: request("GET", "/default/subscribe/medium"), False),
+    "listeners-100kB": (6000, lambda: request("GET", "/default/subscribe/modest"), False),
+    "pipelines": (6, lambda: b"".join(request("GET", f"/key/{key}") for key in LARGE) * 25, False),
+    "many-keys": (40, lambda: request("POST", "/default/keys", LARGE), False),
+    "listings": (60, lambda: request("GET", "/default/store"), False),
+    "mget": (1, lambda: encoded("MGET", *["large0"] * 100), False),
+    "exec": (1, lambda: encoded("MULTI") + encoded("GET", "large0") * 100 + encoded("EXEC"), False),
+    "watch": (1, lambda: encoded("WATCH", b"w" * MIB) * 600, True),
+    "subscribe": (1, lambda: encoded("SUBSCRIBE", b"s" * 4 * MIB) * 150, True),
+    "names": (60, lambda: encoded("CLIENT", "SETNAME", b"n" * 8_000_000), True),
+    "queues": (20, lambda: encoded("MULTI") + encoded("ECHO", b"q" * 7 * MIB) * 8, True),
+    "large-reads": (20, lambda: request("GET", "/key/large1") * 5, True),
+    "slow-readers": (400, lambda: request("GET", "/key/modest") * 2, False),
+    "halves": (18, lambda: encoded("SET", "half", b"h" * 8_000_000)[:7_900_000], False),
 }
 
 
@@ -87,20 +91,19 @@ def time_reads(node, is_over, results):
             waits.append(time.perf_counter() - start)
         Connection(node).expect(200, "GET", "/key/small")
         results.put(1000 * sorted(waits)[len(waits) * 99 // 100])
-    except Exception as failure:  # noqa: BLE001
+    except Exception as failure:
         results.put(repr(failure))
 
 
 def log_in(peer):
     peer.say(encoded("AUTH", *ATTACKER))
-    assert (yield from peer.line() == b"+OK")
+    assert (yield from peer.line()) == b"+OK"
 
 
-def attack(node, names, logs_in, stack):
+def attack(node, attacks, logs_in, stack):
     """Returns the most memory that the node had. The connections stay until the stack ends."""
     peers = []
-    for name in names:
-        count, data, reads = ATTACKS[name]
+    for name, (count, data, reads) in attacks.items():
         for _ in range(count):
             peer = Peer(node.port, name, [], receive_buffer=None if reads else 4096)
             stack.callback(peer.close, abruptly=True)
@@ -124,19 +127,25 @@ def attack(node, names, logs_in, stack):
 
 def besiege(node, names, logs_in):
     """(what `time_reads` reports, the most memory that the node had)"""
-    is_over, results = multiprocessing.Event(), multiprocessing.Queue()
-    multiprocessing.Process(target=time_reads, args=(node, is_over, results), daemon=True).start()
+    attacks = {name: (count, make(), reads) for name, (count, make, reads) in ATTACKS.items() if name in names}
+    forking = multiprocessing.get_context("fork")
+    is_over, results = forking.Event(), forking.Queue()
+    reader = forking.Process(target=time_reads, args=(node, is_over, results), daemon=True)
+    reader.start()
     with contextlib.ExitStack() as stack:
+        stack.callback(reader.join)
+        stack.callback(reader.kill)
         try:
             with Bystander(node) if logs_in else contextlib.nullcontext():
-                most = attack(node, names, logs_in, stack)
+                most = attack(node, attacks, logs_in, stack)
         finally:
             is_over.set()
         return results.get(), most
 
 
-@contextlib.contextmanager
-def full_node(home):
+@pytest.fixture(scope="module")
+def full_node(tmp_path_factory):
+    home = str(tmp_path_factory.mktemp("siege"))
     with memory_group() as group:
         launcher = ["nice", "-n", "-10", "sh", "-c", f'echo $$ >{group}/cgroup.procs && exec "$@"', "sh"]
         with Node(
@@ -144,17 +153,21 @@ def full_node(home):
         ) as node:
             fill(node.wait_ready())
             yield node
+    shutil.rmtree(node.directory)
 
 
-def withstand(names, node, logs_in=True):
-    result, most = besiege(node, names, logs_in)
-    print(
-        f"at most {most // MIB} MiB,", f"GET p99 {result:.2f} ms" if isinstance(result, float) else result, flush=True
-    )
-    assert (node.process.poll(), isinstance(result, float) and result < P99_MS_MAX) == (None, True)
-
-
-for name in [*ATTACKS, "all"]:
-    case(partial(withstand, list(ATTACKS) if name == "all" else [name]), name=name)
-case(partial(withstand, list(ATTACKS), logs_in=False), name="all, with local Redis clients")
-main(shared=full_node)
+@pytest.mark.parametrize(
+    ("names", "logs_in"),
+    [
+        *(pytest.param([name], True, id=name) for name in ATTACKS),
+        pytest.param(list(ATTACKS), True, id="all"),
+        pytest.param(list(ATTACKS), False, id="all-with-local-redis-clients"),
+    ],
+)
+def test_a_full_node_withstands(full_node, names, logs_in):
+    p99_ms, most = besiege(full_node, names, logs_in)
+    print(f"at most {most // MIB} MiB")
+    assert full_node.process.poll() is None
+    assert isinstance(p99_ms, float), f"a GET has failed with {p99_ms}"
+    print(f"GET p99 {p99_ms:.2f} ms")
+    assert p99_ms < P99_MS_MAX
