@@ -1,4 +1,5 @@
-// A client of the channel `news` for pusher-sdks.py. It prints a line of JSON for each event and each change of state.
+// A client of the channel `news` for test_pusher_sdks.py.
+// It prints a line of JSON for each event and each change of state.
 const [file, key, port] = process.argv.slice(2)
 const library = require(file)
 const Pusher = library.Pusher ?? library

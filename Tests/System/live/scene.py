@@ -1,4 +1,4 @@
-"""What `raw-events.py` and `presence.py` share."""
+"""The nodes, users and checks that several files about subscribers share."""
 
 import time
 from contextlib import ExitStack

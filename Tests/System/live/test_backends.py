@@ -1,8 +1,4 @@
-"""An application's backend, and how it signs its users out.
-
---spread signs a user out of four nodes that keep two copies. --long sends 200,000 notifications and twenty AI answers
-with the settings of docs/guides/production.md, beside a user who floods.
-"""
+"""An application's backend, and how it signs its users out."""
 
 import subprocess
 import threading
@@ -82,6 +78,12 @@ class Scene(ExitStack):
         ask(node, 201, "PUT", f"/hooks/{name or browser}", body, token)
 
 
+@pytest.fixture
+def scene(home):
+    with Scene(home) as scene:
+        yield scene
+
+
 def hooks(node, query=""):
     return sorted(
         (hook["owner"], hook["name"])
@@ -97,11 +99,11 @@ def ends(stream):
     assert [name for name, _ in iter(stream.message, None)][-1:] == ["expired"]
 
 
-def alice_signs_out_of_one_browser_and_then_of_all(s, nodes):
+def alice_signs_out_of_one_browser_and_then_of_all(scene, nodes):
     first, second, last = nodes[0], nodes[len(nodes) // 2], nodes[-1]
     laptop, phone = user("alice", sid="laptop"), user("alice", sid="phone")
-    s.push(second, laptop, "laptop", "inbox/alice")
-    s.push(last, phone, "phone", "inbox/alice")
+    scene.push(second, laptop, "laptop", "inbox/alice")
+    scene.push(last, phone, "phone", "inbox/alice")
     watcher = Stream(first, "/online/subscribe/alice", user("bob"))
     path = "/inbox/subscribe/alice?from=start&hold=online/alice&linger=300ms"
     on_laptop, on_phone = Stream(second, path, laptop), Stream(last, path, phone)
@@ -123,8 +125,8 @@ def alice_signs_out_of_one_browser_and_then_of_all(s, nodes):
         assert hooks(node) == [("app:alice", "phone")]
     ask(first, 201, "POST", "/inbox/append/alice", {"value": "hers"})
     assert entry_of(on_phone) == "hers"
-    s.receiver.wait("/phone", 1)
-    assert s.receiver.at("/laptop") == []
+    scene.receiver.wait("/phone", 1)
+    assert scene.receiver.at("/laptop") == []
     ask(first, 200, "GET", "/online/key/alice")
 
     revoke(last, "alice")
@@ -132,13 +134,13 @@ def alice_signs_out_of_one_browser_and_then_of_all(s, nodes):
     # Two nodes may each have created the record.
     assert next(event for event in iter(watcher.next, None) if event[0] != "Updated") == ("Expired", "alice")
     anew = user("alice", sid="phone")
-    s.push(second, anew, "tablet", "inbox/alice")
+    scene.push(second, anew, "tablet", "inbox/alice")
     restart(last)
     for node in nodes:
         assert [is_accepted(node, token) for token in (laptop, phone, again, anew)] == [False, False, False, True]
         assert hooks(node) == [("app:alice", "tablet")]
 
-    s.push(last, user("bob"), "tablet", "inbox/bob")
+    scene.push(last, user("bob"), "tablet", "inbox/bob")
     for node in nodes:
         until(lambda: hooks(node) == [("app:bob", "tablet")], "alice keeps her hook in bob's browser", pause=0.05)
 
@@ -156,8 +158,8 @@ def check_ended(node, login):
     refresh(node, login, 401)
 
 
-def test_another_admin_password_ends_the_admins_logins_for_good(s):
-    node = s.start()
+def test_another_admin_password_ends_the_admins_logins_for_good(scene):
+    node = scene.start()
     stolen = log_in_as_admin(node, ADMIN)
     node.env.update(JWT_SECRET=SIGNING_KEY[::-1], JWT_SECRET_OLD=SIGNING_KEY)
     restart(node)
@@ -176,28 +178,28 @@ def test_another_admin_password_ends_the_admins_logins_for_good(s):
     node.drain()
 
 
-def test_another_admin_password_ends_logins_that_the_directory_knows_nothing_of(s):
+def test_another_admin_password_ends_logins_that_the_directory_knows_nothing_of(scene):
     """So it is after a restore."""
-    stolen = log_in_as_admin(s.start(), ADMIN)
-    with Node(binary(), s.home + "/new", env={**SECRETS, "ADMIN_PASSWORD": "another password"}, shards=1) as node:
+    stolen = log_in_as_admin(scene.start(), ADMIN)
+    with Node(binary(), scene.home + "/new", env={**SECRETS, "ADMIN_PASSWORD": "another password"}, shards=1) as node:
         check_ended(node.wait_ready(), stolen)
 
 
-def test_a_user_signs_out_of_three_nodes(s):
-    alice_signs_out_of_one_browser_and_then_of_all(s, s.cluster(3, None))
+def test_a_user_signs_out_of_three_nodes(scene):
+    alice_signs_out_of_one_browser_and_then_of_all(scene, scene.cluster(3, None))
 
 
-@case(mode="spread")
-def test_a_user_signs_out_of_a_spread_cluster(s):
-    alice_signs_out_of_one_browser_and_then_of_all(s, s.cluster(4, 2))
+@pytest.mark.all
+def test_a_user_signs_out_of_a_spread_cluster(scene):
+    alice_signs_out_of_one_browser_and_then_of_all(scene, scene.cluster(4, 2))
 
 
-def test_a_user_signs_out_of_one_node(s):
-    alice_signs_out_of_one_browser_and_then_of_all(s, [s.start(*CLOSED, *PUSH)])
+def test_a_user_signs_out_of_one_node(scene):
+    alice_signs_out_of_one_browser_and_then_of_all(scene, [scene.start(*CLOSED, *PUSH)])
 
 
-def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s):
-    node = s.start()
+def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(scene):
+    node = scene.start()
     ask(node, 401, "POST", "/token/revoke", {"sub": "ann"}, None)
     ask(node, 403, "POST", "/token/revoke", {"sub": "ann"}, user("ann"))
     ask(node, 403, "GET", "/admin/users")
@@ -246,7 +248,7 @@ def test_only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s
     assert is_accepted(node, user("ann", iat=(int(time.time()) - 3600) * 1000)) is False
 
 
-def a_backend_revokes_only_users(s, nodes):
+def a_backend_revokes_only_users(scene, nodes):
     first, last = nodes[0], nodes[-1]
     ask(first, 403, "POST", "/token/revoke", {"sub": "ann"}, granted("report", needletail="backend", read=["stats/a"]))
     tokens = [
@@ -255,7 +257,7 @@ def a_backend_revokes_only_users(s, nodes):
         user("ann", sid="a", needletail="admin"),
     ]
     streams = [Stream(last, "/inbox/subscribe/ann?from=start", token) for token in tokens]
-    s.push(last, tokens[1], "pager", "inbox/ann")
+    scene.push(last, tokens[1], "pager", "inbox/ann")
     revoke(first, "ann", sid="a")
     revoke(first, "ann")
     until(lambda: "tokens revoked user=app:ann devices=all by=app:backend" in first.log(), "the log lacks it", first)
@@ -274,33 +276,33 @@ def a_backend_revokes_only_users(s, nodes):
     assert accepted_after_restart() == {(False, False, False)}
 
 
-def test_a_backend_revokes_no_backend_and_no_admin_on_one_node(s):
-    a_backend_revokes_only_users(s, [s.start(*CLOSED, *PUSH)])
+def test_a_backend_revokes_no_backend_and_no_admin_on_one_node(scene):
+    a_backend_revokes_only_users(scene, [scene.start(*CLOSED, *PUSH)])
 
 
-def test_a_backend_revokes_no_backend_and_no_admin_on_three_nodes(s):
-    a_backend_revokes_only_users(s, s.cluster(3, None))
+def test_a_backend_revokes_no_backend_and_no_admin_on_three_nodes(scene):
+    a_backend_revokes_only_users(scene, scene.cluster(3, None))
 
 
-def test_a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(s):
-    node, token = s.start(*ftp.OPTIONS), granted("camera", sid="door")
+def test_a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(scene):
+    node, token = scene.start(*ftp.OPTIONS), granted("camera", sid="door")
     client = ftp.connect(node, "camera", token)
     revoke(node, "camera", sid="door")
     assert client.getline()[:3] == "421"
     for words in [["backup", f"http://127.0.0.1:{node.port}", "backup"], ["restore", "backup", "restored"]]:
-        subprocess.run([binary(), *words], cwd=s.home, env=SECRETS, check=True, capture_output=True)
-    restored = s.start(name="restored")
+        subprocess.run([binary(), *words], cwd=scene.home, env=SECRETS, check=True, capture_output=True)
+    restored = scene.start(name="restored")
     assert [is_accepted(restored, token), is_accepted(restored, granted("camera"))] == [False, True]
 
 
-def test_a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(s):
-    node = s.start(*PUSH)
+def test_a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(scene):
+    node = scene.start(*PUSH)
     for name in "inbox", "chat":
-        s.push(node, granted("alice"), "shared", "t/*", name=name)
-    s.push(node, granted("alice"), "phone", "t/*")
-    s.push(node, granted("mallory"), "shared", "t/*", auth="A" * 22)
+        scene.push(node, granted("alice"), "shared", "t/*", name=name)
+    scene.push(node, granted("alice"), "phone", "t/*")
+    scene.push(node, granted("mallory"), "shared", "t/*", auth="A" * 22)
     assert len(hooks(node)) == 4
-    s.push(node, granted("bob"), "shared", "t/*")
+    scene.push(node, granted("bob"), "shared", "t/*")
     rest = [("app:alice", "phone"), ("app:bob", "shared"), ("app:mallory", "shared")]
     until(lambda: hooks(node) == rest, "alice keeps her hooks in bob's browser")
     for owner, name in rest:
@@ -308,8 +310,8 @@ def test_a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(s):
     assert hooks(node, "?owner=alice") == []
 
 
-def test_a_read_says_why_its_token_is_refused(s):
-    node, token = s.start(*CLOSED), user("alice")
+def test_a_read_says_why_its_token_is_refused(scene):
+    node, token = scene.start(*CLOSED), user("alice")
     keys = [f"/inbox/key/{name}" for name in ["alice", *range(8)]]
     for key in keys:
         ask(node, 201, "PUT", key, {"value": 1})
@@ -319,11 +321,11 @@ def test_a_read_says_why_its_token_is_refused(s):
         assert [key for key in keys * 2 if b"revoked" not in http.expect(401, "GET", key, None, token).body] == []
 
 
-def test_no_hook_that_is_put_during_a_revocation_outlives_it(s):
-    node, backends = s.start(*PUSH), []
+def test_no_hook_that_is_put_during_a_revocation_outlives_it(scene):
+    node, backends = scene.start(*PUSH), []
     for name in range(300):
-        body = {"topics": ["t/*"], "push": {"endpoint": f"{s.receiver.url}/{name}", "keys": PUSH_KEYS}}
-        backends.append(s.enter_context(closing(Connection(node))))
+        body = {"topics": ["t/*"], "push": {"endpoint": f"{scene.receiver.url}/{name}", "keys": PUSH_KEYS}}
+        backends.append(scene.enter_context(closing(Connection(node))))
         with closing(Connection(node)) as http:
             http.send(request("PUT", "/hooks/h", body, user(name)) * 40)
             backends[-1].send(request("POST", "/token/revoke", {"sub": name}, BACKEND))
@@ -332,8 +334,8 @@ def test_no_hook_that_is_put_during_a_revocation_outlives_it(s):
     assert hooks(node) == []
 
 
-def test_a_full_node_revokes_and_says_when_it_can_store_no_more(s):
-    node, token = s.start("--test-routes", "--max-memory", "4MiB", shards=1), user("ann")
+def test_a_full_node_revokes_and_says_when_it_can_store_no_more(scene):
+    node, token = scene.start("--test-routes", "--max-memory", "4MiB", shards=1), user("ann")
     assert 507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)])
     revoke(node, "ann")
 
@@ -344,23 +346,23 @@ def test_a_full_node_revokes_and_says_when_it_can_store_no_more(s):
         node.advance_clock(1)
         return {backend.read().status for backend in backends} - {200}
 
-    names, backends = iter(range(10**9)), [s.enter_context(closing(Connection(node))) for _ in range(100)]
+    names, backends = iter(range(10**9)), [scene.enter_context(closing(Connection(node))) for _ in range(100)]
     assert until(revoke_more, "the node takes any number of revocations") == {507}
     restart(node)
     assert is_accepted(node, token) is False
 
 
-def test_a_backend_still_writes_when_users_have_filled_the_memory(s):
-    node, ann, entry = s.start("--max-memory", "4MiB", shards=1), granted("ann"), {"value": "x" * 5000}
+def test_a_backend_still_writes_when_users_have_filled_the_memory(scene):
+    node, ann, entry = scene.start("--max-memory", "4MiB", shards=1), granted("ann"), {"value": "x" * 5000}
     assert 507 in statuses(node, [request("PUT", f"/t/key/{n}", entry, ann) for n in range(1000)])
     assert statuses(node, [request("POST", f"/inbox/append/{n}", entry, BACKEND) for n in range(15)]) == {201: 15}
     ask(node, 507, "PUT", "/t/key/more", entry, ann)
     ask(node, 200, "DELETE", "/t/key/0", token=ann)
 
 
-def test_users_who_have_gone_count_against_the_memory_limit(s):
+def test_users_who_have_gone_count_against_the_memory_limit(scene):
     def room_after(users):
-        node = s.start("--max-memory", "4MiB", name=str(users), shards=1)
+        node = scene.start("--max-memory", "4MiB", name=str(users), shards=1)
         for first in range(0, users, 100):
             statuses(node, [request("GET", "/hooks", None, granted(n)) for n in range(first, first + 100)])
         return (
@@ -372,8 +374,8 @@ def test_users_who_have_gone_count_against_the_memory_limit(s):
     assert 180 < bytes_of_user < 300, bytes_of_user
 
 
-def test_the_rate_binds_users_but_no_backend_and_no_admin(s):
-    node = s.start("--rate", "1/h,20")
+def test_the_rate_binds_users_but_no_backend_and_no_admin(scene):
+    node = scene.start("--rate", "1/h,20")
     admin = ask(node, 200, "POST", "/auth/admin", {"secret": ADMIN}, None).json["token"]
     ann = ask(node, 200, "POST", "/auth/ann", {"secret": "hers alone"}, None).json["token"]
     wanted = {"name": "worker", "scopes": ["read", "write", "backend"]}
@@ -395,14 +397,14 @@ def test_the_rate_binds_users_but_no_backend_and_no_admin(s):
     ask(node, 403, "POST", "/token/revoke", {"sub": "ann"}, reader)
 
 
-def test_quotas_bind_users_and_name_them_but_bind_no_backend(s):
-    node = s.start(*CLOSED, *PUSH, "--quota-bytes", "16KiB", "--quota-keys", "20", "--file-quota", "1KiB")
+def test_quotas_bind_users_and_name_them_but_bind_no_backend(scene):
+    node = scene.start(*CLOSED, *PUSH, "--quota-bytes", "16KiB", "--quota-keys", "20", "--file-quota", "1KiB")
     ann, entry = granted("ann", write=["rooms/*"]), {"value": "x" * 1000}
     assert statuses(node, [request("POST", f"/t{n}/append/k", entry, BACKEND) for n in range(50)]) == {201: 50}
     assert "quota-bytes-limit" not in ask(node, 201, "POST", "/rooms/append/all", entry).headers
     ask(node, 201, "PUT", "/file/app:backend/big", b"x" * 5000)
     for number in range(40):
-        s.push(node, BACKEND, f"h{number}", "rooms/*")
+        scene.push(node, BACKEND, f"h{number}", "rooms/*")
     assert 507 in statuses(node, [request("POST", "/rooms/append/ann", entry, ann)] * 30)
     assert "'app:ann'" in ask(node, 507, "POST", "/rooms/append/ann", entry, ann).json["error"]
     assert "'app:ann'" in ask(node, 507, "PUT", "/rooms/key/more", {"value": "x" * 20_000}, ann).json["error"]
@@ -422,8 +424,8 @@ def test_quotas_bind_users_and_name_them_but_bind_no_backend(s):
         restart(node)
 
 
-def test_a_user_cannot_loosen_the_retention_of_anothers_log(s):
-    node, ann, entry = s.start(*CLOSED), granted("ann", read=["*"], write=["*"]), {"value": 1}
+def test_a_user_cannot_loosen_the_retention_of_anothers_log(scene):
+    node, ann, entry = scene.start(*CLOSED), granted("ann", read=["*"], write=["*"]), {"value": 1}
     ask(node, 200, "PUT", "/strong", {"consistency": "strong"}, ROOT)
     for table in "chat", "strong":
         ask(node, 201, "POST", f"/{table}/append/7?keep=100&keep_bytes=9000&keep_for=1h", entry)
@@ -437,8 +439,8 @@ def test_a_user_cannot_loosen_the_retention_of_anothers_log(s):
             ask(node, 201, "POST", f"/{table}/append/hers?keep={keep}", entry, ann)
 
 
-def test_what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s):
-    node, entry = s.start(*CLOSED, "--quota-bytes", "100KiB"), {"value": "x" * 20_000}
+def test_what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(scene):
+    node, entry = scene.start(*CLOSED, "--quota-bytes", "100KiB"), {"value": "x" * 20_000}
     ann, bob = (granted(name, write=["chat/*"]) for name in ["ann", "bob"])
     for path in "7", "8?keep=1000", "9?keep_bytes=300000":
         ask(node, 201, "POST", f"/chat/append/{path}", {"value": "welcome"})
@@ -452,8 +454,8 @@ def test_what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s)
     ask(node, 201, "POST", "/chat/append/8", entry, ann)
 
 
-def test_a_user_cannot_make_another_pay_for_her_entries(s):
-    node = s.start(*CLOSED, "--quota-bytes", "1MiB")
+def test_a_user_cannot_make_another_pay_for_her_entries(scene):
+    node = scene.start(*CLOSED, "--quota-bytes", "1MiB")
     mallory, bob = (granted(name, write=["chat/7"]) for name in ["mallory", "bob"])
     ask(node, 201, "POST", "/chat/append/7", {"value": "welcome"})
     for _ in range(100):
@@ -462,8 +464,8 @@ def test_a_user_cannot_make_another_pay_for_her_entries(s):
     assert last.status == 507
 
 
-def test_a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte_limit(s):
-    node, mallory = s.start(*CLOSED, "--quota-bytes", "1MiB"), granted("mallory", write=["chat/7"])
+def test_a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers_byte_limit(scene):
+    node, mallory = scene.start(*CLOSED, "--quota-bytes", "1MiB"), granted("mallory", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100000", {"value": "welcome"})
     for _ in range(30):
         last = node.ask("POST", "/chat/append/7", {"value": "x" * 90_000}, mallory)
@@ -474,8 +476,8 @@ def test_a_user_pays_for_the_entries_that_she_appends_and_deletes_under_anothers
     assert "'app:mallory'" in last.json["error"]
 
 
-def test_the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
-    node, ann = s.start(*CLOSED, "--quota-bytes", "16KiB"), granted("ann", write=["chat/7"])
+def test_the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(scene):
+    node, ann = scene.start(*CLOSED, "--quota-bytes", "16KiB"), granted("ann", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100", {"value": 1})
     appends = [
         request(
@@ -486,8 +488,8 @@ def test_the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
     assert sorted(statuses(node, appends)) == [200, 507]
 
 
-def test_a_log_counts_the_entries_after_an_offset(s):
-    node = s.start()
+def test_a_log_counts_the_entries_after_an_offset(scene):
+    node = scene.start()
     offsets = [
         ask(node, 201, "POST", "/inbox/append/ann?keep=50", {"value": "x" * 500}).json["offset"] for _ in range(60)
     ]
@@ -502,8 +504,8 @@ def test_a_log_counts_the_entries_after_an_offset(s):
     assert "after" not in ask(node, 200, "GET", "/inbox/key/plain?after=start").json
 
 
-def test_uploads_that_name_no_ttl_get_that_of_the_node(s):
-    node, token = s.start(*ftp.OPTIONS, "--file-ttl", "1s"), granted("camera")
+def test_uploads_that_name_no_ttl_get_that_of_the_node(scene):
+    node, token = scene.start(*ftp.OPTIONS, "--file-ttl", "1s"), granted("camera")
     ask(node, 201, "PUT", "/file/app:camera/kept?ttl=1h", b"picture", token)
     ask(node, 201, "PUT", "/file/app:camera/http", b"picture", token)
     client = ftp.connect(node, "camera", token)
@@ -511,13 +513,13 @@ def test_uploads_that_name_no_ttl_get_that_of_the_node(s):
     until(lambda: client.nlst() == ["kept"], "the uploads do not expire", pause=0.1)
 
 
-@pytest.mark.gate
+@pytest.mark.all
 @pytest.mark.measure
-@case(mode="long")
-def test_a_backend_notifies_and_streams_answers_while_a_user_floods(s):
-    node, is_over = s.start(*PRODUCTION, shards=1), threading.Event()
-    s.callback(is_over.set)
-    users, each = 1000, options.notifications // 1000
+def test_a_backend_notifies_and_streams_answers_while_a_user_floods(scene):
+    """200,000 notifications and twenty AI answers, with the settings of docs/guides/production.md."""
+    node, is_over = scene.start(*PRODUCTION, shards=1), threading.Event()
+    scene.callback(is_over.set)
+    users, each, answer_tokens = 1000, 200, 500
 
     def flood():
         found, token = Counter(), user("mallory")
@@ -542,11 +544,11 @@ def test_a_backend_notifies_and_streams_answers_while_a_user_floods(s):
         )
         began = time.monotonic()
         with closing(Connection(node)) as http:
-            for token in range(options.tokens):
+            for token in range(answer_tokens):
                 time.sleep(max(0, began + token / 50 - time.monotonic()))
                 http.expect(201, "POST", f"/answers/append/{number}", {"value": token}, BACKEND)
                 assert entry_of(reader) == token
-        return options.tokens / (time.monotonic() - began)
+        return answer_tokens / (time.monotonic() - began)
 
     with ThreadPoolExecutor(22) as pool:
         flooded, notified = pool.submit(flood), pool.submit(notify)
@@ -563,8 +565,3 @@ def test_a_backend_notifies_and_streams_answers_while_a_user_floods(s):
         f"{users * each} notifications and 20 answers at {min(rates):.0f} tokens/s, no refusal; the flood got {dict(flooded.result())}"
     )
     node.check_books()
-
-
-option("--notifications", type=int, default=200_000, help="with --long")
-option("--tokens", type=int, default=500, help="of each answer, with --long")
-main(Scene, at_once=3)

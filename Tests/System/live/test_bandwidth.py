@@ -8,11 +8,13 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+import pytest
+
 from harness import until
 from harness.http1 import Connection, Origin, request
 from harness.http2 import DATA, head, preface
 from harness.listeners import Socket, Stream, granted
-from live.scene import Scene, listening, texts
+from live.scene import listening, texts
 
 SLOWEST = ("--bandwidth", "1Mbit")
 SHOP = granted("shop", needletail="backend", write=["t/*"])
@@ -25,14 +27,6 @@ def text(length):
 
 def metrics(scene, node=None):
     return (node or scene.node).ask("GET", "/metrics", token=scene.admin).json
-
-
-def at_least(found, least):
-    assert min(found, least) == least
-
-
-def at_most(found, most):
-    assert max(found, most) == most
 
 
 def listeners(scene, key, count):
@@ -67,7 +61,15 @@ def downloads(origin, count):
     return all_
 
 
-def all_shards_together_keep_the_rate(scene, length, count, *options):
+@pytest.mark.parametrize(
+    ("length", "count", "options"),
+    [
+        pytest.param(300_000, 1, [], id="long-replies"),
+        pytest.param(300_000, 1, ["--io", "epoll"], id="long-replies-on-epoll"),
+        pytest.param(3000, 100, [], id="short-replies"),
+    ],
+)
+def test_all_shards_together_keep_the_rate(scene, length, count, options):
     node, content = scene.start("--bandwidth", "16Mbit", *options), text(length)
     scene.put("/t/key/k", content)
 
@@ -79,16 +81,8 @@ def all_shards_together_keep_the_rate(scene, length, count, *options):
         assert all(pool.map(read, [Connection(node) for _ in range(6)]))
     after = metrics(scene)
     assert after["bandwidth"]["limit_bytes"] == 2_000_000
-    at_least(after["bandwidth"]["sent_bytes"], 6 * count * length)
-    at_least((after["timestamp"] - before["timestamp"]) * 2000, 6 * count * length)
-
-
-case(lambda scene: all_shards_together_keep_the_rate(scene, 300_000, 1), name="long replies keep the rate")
-case(
-    lambda scene: all_shards_together_keep_the_rate(scene, 300_000, 1, "--io", "epoll"),
-    name="long replies keep the rate on epoll",
-)
-case(lambda scene: all_shards_together_keep_the_rate(scene, 3000, 100), name="short replies keep the rate")
+    assert after["bandwidth"]["sent_bytes"] >= 6 * count * length
+    assert (after["timestamp"] - before["timestamp"]) * 2000 >= 6 * count * length
 
 
 def test_short_replies_and_quiet_topics_pass_the_downloads_and_the_busy_topic_of_their_own_client(scene):
@@ -118,7 +112,7 @@ def test_a_short_reply_passes_the_downloads_on_its_own_http2_connection(scene):
     link.send(head(101, b"GET", b"/t/key/short"))
     while b"here" not in (payload := frame(link)[1]):
         passed += len(payload)
-    at_most(passed, 1_000_000)
+    assert passed <= 1_000_000
 
 
 def frame(link):
@@ -126,22 +120,16 @@ def frame(link):
     return front[3], link.take(int.from_bytes(front[:3], "big"))
 
 
-def a_publisher_waits_for_the_link(scene, length):
+@pytest.mark.parametrize("length", [1000, 20_000])
+def test_a_publisher_waits_for_the_link_and_all_its_messages_arrive(scene, length):
     scene.start("--bandwidth", "8Mbit", shards=1)
     crowd = listeners(scene, "busy", 8)
     messages = [f"{number} {text(length)}" for number in range(160_000 // length)]
     for message in messages:
         publish(scene, "busy", message)
-    at_least(metrics(scene)["bandwidth"]["sent_bytes"], len(crowd) * 50_000)
+    assert metrics(scene)["bandwidth"]["sent_bytes"] >= len(crowd) * 50_000
     for listener in crowd:
         assert [value(listener) for _ in messages] == messages
-
-
-for size in 1000, 20_000:
-    case(
-        lambda scene, size=size: a_publisher_waits_for_the_link(scene, size),
-        name=f"a publisher waits for the link, and all its messages of {size} bytes arrive",
-    )
 
 
 def test_no_publisher_waits_for_a_listener_that_does_not_read(scene):
@@ -159,7 +147,7 @@ def test_a_busy_record_is_conflated(scene):
     crowd, writer, pad = listeners(scene, "busy", 8), Connection(node), text(1000)
     writer.send(b"".join(request("PUT", "/t/key/busy", {"value": [number, pad]}, scene.alice) for number in range(200)))
     for listener in crowd:
-        at_most(len(list(iter(lambda: value(listener), [199, pad]))), 100)
+        assert len(list(iter(lambda: value(listener), [199, pad]))) <= 100
 
 
 def test_a_busy_log_reaches_each_reader_whole(scene):
@@ -195,7 +183,7 @@ def test_a_drain_sends_the_messages_that_the_link_has_time_for_and_reports_the_o
         events = list(iter(listener.event, {"event": "bye"}))
         assert sum(event.get("skipped", 1) for event in events) == 20
         whole += events[-1]["event"] == "Published"
-    at_least(whole, 10)
+    assert whole >= 10
 
 
 def busy_topics(scene, tokens):
@@ -221,7 +209,7 @@ def passes_most_of_the_busy_topics(scene, tokens, token, sizes):
     before = metrics(scene)["bandwidth"]["sent_bytes"]
     writer.send(b"".join(request("POST", "/t/publish/few", {"value": text(size)}, token) for size in sizes))
     assert [len(value(listener)) for listener in few for _ in sizes] == sizes * len(few)
-    at_most(metrics(scene)["bandwidth"]["sent_bytes"] - before, 15 * len(few) * sum(sizes))
+    assert metrics(scene)["bandwidth"]["sent_bytes"] - before <= 15 * len(few) * sum(sizes)
     for listener in crowd:
         listener.close()
 
@@ -267,21 +255,15 @@ def is_pool_full(scene):
     return "pool_full" in str(scene.node.ask("GET", "/admin/problems", None, scene.admin).json)
 
 
-def many_streams_lose_first(scene, path):
+@pytest.mark.parametrize("path", ["/t/subscribe/busy", "/t/subscribe?prefix=bu"], ids=["key", "own-prefix"])
+def test_the_many_streams_of_one_user_lose_the_messages_of_a_late_topic(scene, path):
     """Two of the three shards have only the many streams."""
     node = scene.start("--bandwidth", "16Mbit")
     many, other = streams_of(scene, scene.bob, 200, path), Stream(node, "/t/subscribe/busy", scene.alice)
     listening(node, "/t/subscribers/busy", 201)
     messages = publish_at_once(scene, [f"{number} {text(5000)}" for number in range(20)])
     assert [value(other) for _ in messages] == messages
-    at_most(sum(count_delivered(listener, messages) for listener in many), len(many) * len(messages) // 3)
-
-
-for kind, route in ("its key", "/t/subscribe/busy"), ("a prefix of their own", "/t/subscribe?prefix=bu"):
-    case(
-        lambda scene, route=route: many_streams_lose_first(scene, route),
-        name=f"the many streams of one user lose the messages of a late topic, on {kind}",
-    )
+    assert sum(count_delivered(listener, messages) for listener in many) <= len(many) * len(messages) // 3
 
 
 def test_the_many_http2_streams_of_one_address_lose_the_messages_of_a_late_topic(scene):
@@ -298,7 +280,7 @@ def test_the_many_http2_streams_of_one_address_lose_the_messages_of_a_late_topic
             delivered += payload.count(b"~")
             skipped += sum(map(int, re.findall(rb'"skipped":(\d+)', payload)))
     assert delivered + skipped == 100 * len(messages)
-    at_least(skipped, delivered)
+    assert skipped >= delivered
 
 
 def test_the_many_streams_of_one_user_get_a_late_record_after_lagged(scene):
@@ -309,7 +291,7 @@ def test_the_many_streams_of_one_user_get_a_late_record_after_lagged(scene):
     scene.put("/t/key/busy", content)
     assert value(other) == content
     lagging = [listener for listener in many if value(listener) != content]
-    at_least(len(lagging), 30)
+    assert len(lagging) >= 30
     assert {value(listener) for listener in lagging} == {content}
 
 
@@ -324,7 +306,7 @@ def test_the_many_streams_of_one_user_get_each_entry_of_a_late_log(scene):
     for reader in readers:
         assert [reader.event().get("value") for _ in entries] == entries
     samples = node.ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
-    at_least(int(re.search(rb'pool_refusals_total{pool="bandwidth"} (\d+)', samples)[1]), 30)
+    assert int(re.search(rb'pool_refusals_total{pool="bandwidth"} (\d+)', samples)[1]) >= 30
 
 
 def test_a_drain_reports_the_messages_that_were_withheld(scene):
@@ -334,7 +316,7 @@ def test_a_drain_reports_the_messages_that_were_withheld(scene):
     messages = publish_at_once(scene, [text(20_000)])
     assert [value(other)] == messages
     node.process.terminate()
-    at_most(sum(count_delivered(listener, messages) for listener in many), 30)
+    assert sum(count_delivered(listener, messages) for listener in many) <= 30
 
 
 def test_a_user_who_listens_alone_loses_nothing_and_causes_no_problem(scene):
@@ -387,7 +369,7 @@ def test_a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
             before, message = metrics(scene)["bandwidth"]["sent_bytes"], text(20_000)
             for _ in range(8):
                 publish(scene, "busy", message)
-            at_least(metrics(scene)["bandwidth"]["sent_bytes"] - before, 50_000)
+            assert metrics(scene)["bandwidth"]["sent_bytes"] - before >= 50_000
             assert {texts(redis.reply())[-1] for _ in range(8)} == {f'"{message}"'}
 
 
@@ -398,7 +380,7 @@ def test_an_ordinary_channel_slows_nobody_while_memory_lasts(scene):
         redis("PSUBSCRIBE", "*")
     # Each pause would take ten seconds.
     assert [publisher("PUBLISH", "news", text(70_000)) for _ in range(40)] == [20] * 40
-    at_most(metrics(scene)["bandwidth"]["sent_bytes"], 20 << 20)
+    assert metrics(scene)["bandwidth"]["sent_bytes"] <= 20 << 20
 
 
 def test_a_reader_gets_more_messages_than_memory_holds(scene):
@@ -451,7 +433,7 @@ def test_a_topic_that_overflows_counts_the_messages_that_it_drops(scene):
     count = 0
     while (event := stream.event())["event"] != "reset":
         count += 1 if event["event"] == "Published" else event.get("skipped", 0)
-    at_least(count, 5)
+    assert count >= 5
 
 
 def test_prometheus_sees_the_link(scene):
@@ -463,10 +445,10 @@ def test_prometheus_sees_the_link(scene):
     )
     samples = dict(line.split() for line in lines if line.startswith("needletail_bandwidth"))
     assert samples["needletail_bandwidth_limit_bytes"] == "125000"
-    at_least(int(samples["needletail_bandwidth_sent_bytes_total"]), 1)
+    assert int(samples["needletail_bandwidth_sent_bytes_total"]) >= 1
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_files_go_to_other_nodes_at_full_speed(scene):
     first, *others = scene.start_three(*SLOWEST)
     assert first.ask("PUT", "/file/alice/film", bytes(30 << 20), scene.alice).status == 201
@@ -476,7 +458,4 @@ def test_files_go_to_other_nodes_at_full_speed(scene):
         return files["stored_bytes"] >= 30 << 20 and not files["missing"]
 
     until(lambda: all(map(has_it, others)), "the file does not arrive", pause=0.1)
-    at_most(metrics(scene, first)["bandwidth"]["sent_bytes"], 1 << 20)
-
-
-main(Scene)
+    assert metrics(scene, first)["bandwidth"]["sent_bytes"] <= 1 << 20

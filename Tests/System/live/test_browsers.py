@@ -122,7 +122,7 @@ def test_a_browser_takes_about_25000_bytes(home):
         each = (s.anonymous_bytes() - before) // 1000
         print(f"{each} bytes each")
         most = 26_500 if MEASURING else 50_000
-        assert max(each, most) == most
+        assert each <= most
 
 
 @pytest.mark.gate
@@ -142,9 +142,8 @@ def test_browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
         browsers = []
         while browser := s.listen():
             browsers.append(browser)
-            if len(browsers) > 3000:
-                raise AssertionError("none is refused")
-        assert min(len(browsers), 1500) == 1500
+            assert len(browsers) <= 3000, "none is refused"
+        assert len(browsers) >= 1500
 
         writer = Connection(s.node)
         writer.socket = ssl.create_default_context(cafile=home + "/ca.pem").wrap_socket(

@@ -1,7 +1,4 @@
-"""Busy topics: a flood loses no message in silence, ends at a record's last value, and leaves other topics alone.
-
---long floods crowds of 16, 1,000 and 10,000 listeners, with the node's usual buffers.
-"""
+"""Busy topics: a flood loses no message in silence, ends at a record's last value, and leaves other topics alone."""
 
 import itertools
 import re
@@ -10,12 +7,12 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream, granted
-from live.scene import Scene, listening, refusal
-
-option("--seconds", type=float, default=30, help="how long each flood of --long lasts")
+from live.scene import listening, refusal
 
 #: With this, no listener lags, however long the machine keeps it from reading.
 ROOMY = ("--stream-buffer", "64MiB")
@@ -32,7 +29,7 @@ def write(scene, method, path, values, token=None, node=None):
             if answer.status == 429 and "/publish/" in path:
                 assert answer.headers["retry-after"] == "1"
             else:
-                assert (answer.status in (201, 202) or answer) is True
+                assert answer.status in (201, 202), answer
                 accepted.append(value)
     return accepted
 
@@ -139,7 +136,7 @@ def test_the_events_of_many_flooded_keys_fit_into_client_memory(scene):
     many_flooded_topics(scene, "/default/subscribe/{:04}:00", 1)
 
 
-@case(mode="long")
+@pytest.mark.soak
 def test_the_events_of_many_flooded_prefixes_fit_into_client_memory(scene):
     many_flooded_topics(scene, "/default/subscribe?prefix={:04}:", 40)
 
@@ -319,7 +316,7 @@ def test_a_drain_sends_the_accepted_messages_before_bye(scene):
         assert [event["value"]["value"] for event in events] == accepted
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_a_message_that_another_node_drops_makes_only_its_topic_lag(scene):
     sender, receiver, _ = scene.start_three()
     busy, quiet = Stream(receiver, "/t/subscribe/busy"), Stream(receiver, "/t/subscribe/quiet")
@@ -359,14 +356,18 @@ class Crowd(threading.Thread):
                     self.tails[ready.data] = (self.tails[ready.data] + piece[-200:])[-200:]
 
 
-def flood(scene, count):
+@pytest.mark.soak
+@pytest.mark.parametrize("count", [16, 1000, 10_000])
+def test_a_flood_reaches_all_listeners(scene, count, pytestconfig):
+    """The node has its usual buffers. --seconds says how long each of the two floods lasts."""
+    seconds = pytestconfig.getoption("seconds") or 30
     node = scene.start("--max-connections", "11000", shards=1)
     crowd, quiet, stopped = Crowd(node, count), Stream(node, "/t/subscribe/quiet"), Stream(node, "/t/subscribe/busy")
     listening(node, "/t/subscribers/busy", count + 1)
     crowd.start()
     try:
         for method, path, value in ("POST", "/t/publish/busy", "~" + PAD), ("PUT", "/t/key/busy", PAD):
-            end, delays = time.monotonic() + options.seconds, []
+            end, delays = time.monotonic() + seconds, []
             with ThreadPoolExecutor(2) as pool:
                 floods = [
                     pool.submit(
@@ -397,9 +398,3 @@ def flood(scene, count):
         crowd.join()
         for stream in [*crowd.streams, stopped]:
             stream.close()
-
-
-for size in 16, 1000, 10_000:
-    case(lambda scene, size=size: flood(scene, size), name=f"a flood reaches all of {size} listeners", mode="long")
-
-main(Scene)

@@ -1,6 +1,6 @@
 """Under a cgroup's CPU quota, the node paces its bulk work, so that the kernel does not pause it. It needs root.
 
-A case repeats one kind of bulk work in a quarter of a core, and reads the kernel's own count of pauses.
+A test repeats one kind of bulk work in a quarter of a core, and reads the kernel's own count of pauses.
 `./dev measure` adds a tight bound on that count, and a quiet client whose latencies are judged.
 """
 
@@ -24,6 +24,8 @@ from harness.node import Node, binary
 from harness.quiet import QuietClient
 from harness.resp import Redis
 
+pytestmark = pytest.mark.root
+
 CORES = 0.25
 PERIOD_US = 100_000
 #: Each kind of work lasts for so many periods.
@@ -33,7 +35,7 @@ PAUSED_PART_MAX = 0.1 if MEASURING else 0.5
 #: The promises for the 99th percentile.
 QUIET_TOPIC_MS_MAX = 5
 GET_MS_MAX = 20
-#: Short bursts of short values cost the node more than this program, which could not use up the quota otherwise.
+#: Short bursts of short values cost the node more than the test, which could not use up the quota otherwise.
 BURST = 10
 ALICE, BOB = granted("alice", write=["*"]), granted("bob", write=["*"])
 
@@ -67,7 +69,6 @@ class Scene(ExitStack):
     def __init__(self, home):
         super().__init__()
         self.home = home
-        need(os.geteuid() == 0, "root, for a control group")
         try:
             self.launcher, folders = self.enter_context(limited("quota", CORES))
         except OSError as error:
@@ -125,9 +126,10 @@ class Scene(ExitStack):
         )
 
 
-def at_most(found, most, what):
-    if found > most:
-        raise AssertionError(f"{what}: {found:.3g}, which is more than {most:.3g}")
+@pytest.fixture
+def scene(home):
+    with Scene(home) as scene:
+        yield scene
 
 
 def processor_s(pid):
@@ -139,61 +141,61 @@ def processor_s(pid):
 # The metrics.
 
 
-def test_the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(s):
-    node = s.start()
-    assert s.metrics()["cpu_quota"]["cores"] == CORES
-    paused_before = s.group.count("nr_throttled")
+def test_the_metrics_show_the_quota_and_the_pauses_and_follow_a_change(scene):
+    node = scene.start()
+    assert scene.metrics()["cpu_quota"]["cores"] == CORES
+    paused_before = scene.group.count("nr_throttled")
     # The node can't pace a single step.
     assert node.ask("GET", "/_test/compute?ms=80").status == 200
 
     def has_counted():
-        quota = s.metrics()["cpu_quota"]
-        return quota["used_seconds"] >= 0.08 and quota["throttled"] >= s.group.count("nr_throttled")
+        quota = scene.metrics()["cpu_quota"]
+        return quota["used_seconds"] >= 0.08 and quota["throttled"] >= scene.group.count("nr_throttled")
 
     until(has_counted, "the step is not counted", node, pause=0.05)
     text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
     samples = {name: float(value) for name, value in re.findall(r"^needletail_cpu_(\w+) (\S+)", text, re.M)}
     assert set(samples) == {"quota_cores", "quota_used_seconds_total", "throttled_total", "throttled_seconds_total"}
     assert samples["quota_cores"] == CORES
-    at_most(samples["quota_used_seconds_total"], processor_s(node.process.pid) + 0.03, "the time used")
-    at_most(samples["throttled_total"], s.group.count("nr_throttled"), "the pauses")
+    assert samples["quota_used_seconds_total"] <= processor_s(node.process.pid) + 0.03, "the time used"
+    assert samples["throttled_total"] <= scene.group.count("nr_throttled"), "the pauses"
     assert (samples["throttled_seconds_total"] > 0) == (samples["throttled_total"] > 0)
     if MEASURING:
         assert samples["throttled_total"] > paused_before
 
-    s.group.set_quota(0.5)
-    s.expect_quota(0.5)
-    s.group.set_quota(None)
-    s.expect_quota(None, at_once=True)
+    scene.group.set_quota(0.5)
+    scene.expect_quota(0.5)
+    scene.group.set_quota(None)
+    scene.expect_quota(None, at_once=True)
     assert b"needletail_cpu_" not in node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body
 
 
-def test_the_quota_of_a_parent_group_counts(s):
-    child = s.group.folder / "child"
+def test_the_quota_of_a_parent_group_counts(scene):
+    child = scene.group.folder / "child"
     child.mkdir()
-    s.callback(eventually, lambda: child.rmdir() or True, "a group stays in use")
-    s.start(["sh", "-c", f'echo $$ >{child}/cgroup.procs && exec "$@"', "sh"])
-    assert s.metrics()["cpu_quota"]["cores"] == CORES
+    scene.callback(eventually, lambda: child.rmdir() or True, "a group stays in use")
+    scene.start(["sh", "-c", f'echo $$ >{child}/cgroup.procs && exec "$@"', "sh"])
+    assert scene.metrics()["cpu_quota"]["cores"] == CORES
 
 
-def test_the_time_of_nats_counts(s):
-    s.group.set_quota(1)
+def test_the_time_of_nats_counts(scene):
+    scene.group.set_quota(1)
     command = [binary(), "--engine", engine()]
-    s.node = Member(1, command, s.home)
-    s.node.command[:0] = s.launcher
-    other = Member(2, command, s.home)
-    s.callback(s.node.kill)
-    s.callback(other.kill)
-    s.node.start().wait_ready()
-    other.start(s.node)
-    nats = until(s.node.engine_pid, "NATS does not start", s.node, pause=0.05)
-    until(lambda: processor_s(nats) >= 0.05, "NATS does not work", s.node, pause=0.05)
+    scene.node = Member(1, command, scene.home)
+    scene.node.command[:0] = scene.launcher
+    other = Member(2, command, scene.home)
+    scene.callback(scene.node.kill)
+    scene.callback(other.kill)
+    scene.node.start().wait_ready()
+    other.start(scene.node)
+    nats = until(scene.node.engine_pid, "NATS does not start", scene.node, pause=0.05)
+    until(lambda: processor_s(nats) >= 0.05, "NATS does not work", scene.node, pause=0.05)
 
     def has_counted():
-        both_s = processor_s(s.node.process.pid) + processor_s(nats)
-        return s.metrics()["cpu_quota"]["used_seconds"] >= both_s - 0.01
+        both_s = processor_s(scene.node.process.pid) + processor_s(nats)
+        return scene.metrics()["cpu_quota"]["used_seconds"] >= both_s - 0.01
 
-    until(has_counted, "the metric lacks the time of NATS", s.node, pause=0.05)
+    until(has_counted, "the metric lacks the time of NATS", scene.node, pause=0.05)
 
 
 # Bulk work.
@@ -207,35 +209,34 @@ def quiet_client(node):
     with QuietClient(node, BOB) as p99:
         yield
     print(f"  p99 of a quiet topic {p99.topic_ms:.1f} ms, of a GET {p99.get_ms:.1f} ms")
-    at_most(p99.topic_ms, QUIET_TOPIC_MS_MAX, "a quiet topic's p99 in ms")
-    at_most(p99.get_ms, GET_MS_MAX, "a GET's p99 in ms")
+    assert p99.topic_ms <= QUIET_TOPIC_MS_MAX, "a quiet topic's p99 in ms"
+    assert p99.get_ms <= GET_MS_MAX, "a GET's p99 in ms"
 
 
-def stays_below_the_quota(s, work):
+def stays_below_the_quota(scene, work):
     """`work` gets the number of its round, and checks that the round is complete."""
-    pid = s.node.process.pid
-    with quiet_client(s.node):
-        began, paused_before, used_before_s = time.monotonic(), s.group.count("nr_throttled"), processor_s(pid)
+    pid = scene.node.process.pid
+    with quiet_client(scene.node):
+        began, paused_before, used_before_s = time.monotonic(), scene.group.count("nr_throttled"), processor_s(pid)
         for number in itertools.count():
             work(number)
             seconds = time.monotonic() - began
             periods = seconds * 1e6 / PERIOD_US
             if periods >= PERIODS:
                 break
-        paused = s.group.count("nr_throttled") - paused_before
+        paused = scene.group.count("nr_throttled") - paused_before
         cores = (processor_s(pid) - used_before_s) / seconds
         print(
             f"  {(number + 1) / seconds:.1f} rounds a second in {cores:.2f} cores, paused in {paused} of {periods:.0f} periods"
         )
-    at_most(paused / periods, PAUSED_PART_MAX, "the part of the periods with a pause")
-    if MEASURING and cores < CORES / 2:
-        raise AssertionError(f"the work has used only {cores:.2f} cores")
+    assert paused / periods <= PAUSED_PART_MAX, "the part of the periods with a pause"
+    if MEASURING:
+        assert cores >= CORES / 2, "the work has used too little of the quota"
 
 
 def receive_more(stream):
     piece = stream.socket.recv(1 << 18)
-    if not piece:
-        raise AssertionError("a stream has ended too soon")
+    assert piece, "a stream has ended too soon"
     stream.unread += piece
 
 
@@ -250,9 +251,9 @@ def read_through(stream, text):
     return b"".join(pieces)
 
 
-def crowd_of_listeners(s):
-    with s.preparing() as node:
-        return [s.keep(Stream(node, "/t/subscribe/busy")) for _ in range(500)]
+def crowd_of_listeners(scene):
+    with scene.preparing() as node:
+        return [scene.keep(Stream(node, "/t/subscribe/busy")) for _ in range(500)]
 
 
 def write_burst(http, status, method, path, number, count=BURST):
@@ -272,42 +273,42 @@ def flood_with_messages(http, crowd, number):
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(s):
-    crowd = crowd_of_listeners(s)
-    http = s.keep(Connection(s.node))
-    stays_below_the_quota(s, lambda number: flood_with_messages(http, crowd, number))
+def test_a_flood_of_messages_reaches_every_listener_and_leaves_the_node_idle(scene):
+    crowd = crowd_of_listeners(scene)
+    http = scene.keep(Connection(scene.node))
+    stays_below_the_quota(scene, lambda number: flood_with_messages(http, crowd, number))
 
     def wake_ups():
-        tasks = Path(f"/proc/{s.node.process.pid}/task").glob("*/status")
+        tasks = Path(f"/proc/{scene.node.process.pid}/task").glob("*/status")
         return sum(int(count) for task in tasks for count in re.findall(r"ctxt_switches:\s*(\d+)", task.read_text()))
 
     def is_idle():
-        before = wake_ups(), processor_s(s.node.process.pid)
+        before = wake_ups(), processor_s(scene.node.process.pid)
         time.sleep(3 if MEASURING else 0.3)
-        return (wake_ups(), processor_s(s.node.process.pid)) == before
+        return (wake_ups(), processor_s(scene.node.process.pid)) == before
 
     eventually(is_idle, "the node wakes again and again")
 
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_a_flood_of_writes_leaves_every_listener_at_the_last_value(s):
-    crowd = crowd_of_listeners(s)
-    http = s.keep(Connection(s.node))
+def test_a_flood_of_writes_leaves_every_listener_at_the_last_value(scene):
+    crowd = crowd_of_listeners(scene)
+    http = scene.keep(Connection(scene.node))
 
     def write(number):
         last = write_burst(http, 201, "PUT", "/t/key/busy", number)
         for listener in crowd:
             read_through(listener, last)
 
-    stays_below_the_quota(s, write)
+    stays_below_the_quota(scene, write)
 
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_readers_catch_up_on_a_whole_log(s):
-    with s.preparing() as node:
-        http = s.keep(Connection(node))
+def test_readers_catch_up_on_a_whole_log(scene):
+    with scene.preparing() as node:
+        http = scene.keep(Connection(node))
         for number in range(50):
             last = write_burst(http, 201, "POST", "/t/append/log", number, count=100)
 
@@ -316,13 +317,13 @@ def test_readers_catch_up_on_a_whole_log(s):
             with closing(reader):
                 assert read_through(reader, last).count(b'"Appended"') == 5000
 
-    stays_below_the_quota(s, catch_up)
+    stays_below_the_quota(scene, catch_up)
 
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_new_listeners_get_every_record_of_a_table(s):
-    with s.preparing() as node:
+def test_new_listeners_get_every_record_of_a_table(scene):
+    with scene.preparing() as node:
         assert node.ask("POST", "/t/store", {f"k{number}": 1 for number in range(10_000)}, ALICE).status == 200
 
     def read_records(listener):
@@ -339,21 +340,21 @@ def test_new_listeners_get_every_record_of_a_table(s):
             with closing(listener):
                 assert read_records(listener) == 10_000
 
-    stays_below_the_quota(s, catch_up)
+    stays_below_the_quota(scene, catch_up)
 
 
-def store_long_value(s):
+def store_long_value(scene):
     value = "".join(f"{number:07} " for number in range(250_000))
-    with s.preparing() as node:
+    with scene.preparing() as node:
         assert node.ask("PUT", "/t/key/long", {"value": value}, ALICE).status == 201
     return value
 
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_long_replies_arrive_whole_over_http(s):
-    value = store_long_value(s)
-    links = [s.keep(Connection(s.node)) for _ in range(8)]
+def test_long_replies_arrive_whole_over_http(scene):
+    value = store_long_value(scene)
+    links = [scene.keep(Connection(scene.node)) for _ in range(8)]
     whole = links[0].expect(200, "GET", "/t/key/long")
     assert whole.json["value"] == value
 
@@ -362,14 +363,14 @@ def test_long_replies_arrive_whole_over_http(s):
             link.send(request("GET", "/t/key/long"))
         assert [link.read().body == whole.body for link in links] == [True] * len(links)
 
-    stays_below_the_quota(s, download)
+    stays_below_the_quota(scene, download)
 
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_long_replies_arrive_whole_over_websocket(s):
-    value = store_long_value(s).encode()
-    sockets = [s.keep(Socket(s.node)) for _ in range(8)]
+def test_long_replies_arrive_whole_over_websocket(scene):
+    value = store_long_value(scene).encode()
+    sockets = [scene.keep(Socket(scene.node)) for _ in range(8)]
 
     def download(_):
         for socket in sockets:
@@ -380,45 +381,42 @@ def test_long_replies_arrive_whole_over_websocket(s):
             reply = socket.take(length)
             assert reply.startswith(value, reply.index(value[:16]))
 
-    stays_below_the_quota(s, download)
+    stays_below_the_quota(scene, download)
 
 
 @pytest.mark.gate
 @pytest.mark.measure
-def test_a_snapshot_has_every_record(s):
+def test_a_snapshot_has_every_record(scene):
     value = "x" * 200
-    with s.preparing() as node:
-        redis = s.admin()
+    with scene.preparing() as node:
+        redis = scene.admin()
         for first in range(0, 100_000, 1000):
             redis("MSET", *(word for key in range(first, first + 1000) for word in (key, value)))
 
     def take_snapshot(number):
-        taken = s.metrics()["snapshots"]["taken"]
+        taken = scene.metrics()["snapshots"]["taken"]
         redis("SET", "round", number)
         redis("BGREWRITEAOF")
-        until(lambda: s.metrics()["snapshots"]["taken"] > taken, "the snapshot does not end", node, pause=0.02)
+        until(lambda: scene.metrics()["snapshots"]["taken"] > taken, "the snapshot does not end", node, pause=0.02)
 
-    stays_below_the_quota(s, take_snapshot)
+    stays_below_the_quota(scene, take_snapshot)
     node.kill()
-    s.group.set_quota(None)
-    s.start()
-    assert s.admin().pipeline(["DBSIZE"], ["GET", 99_999]) == [100_001, value]
+    scene.group.set_quota(None)
+    scene.start()
+    assert scene.admin().pipeline(["DBSIZE"], ["GET", 99_999]) == [100_001, value]
 
 
-def test_a_drain_in_a_flood_delivers_what_was_accepted(s):
-    crowd = crowd_of_listeners(s)
-    http = s.keep(Connection(s.node))
+def test_a_drain_in_a_flood_delivers_what_was_accepted(scene):
+    crowd = crowd_of_listeners(scene)
+    http = scene.keep(Connection(scene.node))
     # The replies come before the deliveries, which have to wait for the quota.
     for number in range(30):
         last = write_burst(http, 202, "POST", "/t/publish/busy", number)
-    s.node.process.terminate()
+    scene.node.process.terminate()
     for listener in crowd:
         assert read_through(listener, last).count(b'"Published"') == 30 * BURST
         read_through(listener, b"bye")
         listener.close()
     http.close()
-    assert s.node.process.wait(s.node.timeout_s) == 0
-    s.node.refuse_lines(" error not at rest ", "the node did not come to rest")
-
-
-main(Scene)
+    assert scene.node.process.wait(scene.node.timeout_s) == 0
+    scene.node.refuse_lines(" error not at rest ", "the node did not come to rest")

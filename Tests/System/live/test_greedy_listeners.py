@@ -1,6 +1,6 @@
 """Subscriptions, held keys and hooks of one client leave memory and time for the others.
 
-The bystander (harness/bystander.py) is beside each case.
+The bystander (harness/bystander.py) is beside each test.
 A stall is measured in the node's processor time, and only `./dev measure` judges that.
 """
 
@@ -118,11 +118,6 @@ def long_key(name):
     return str(name).ljust(1000, "k")
 
 
-def between(low, found, high):
-    if not low <= found <= high:
-        raise AssertionError(f"{found} is not between {low} and {high}")
-
-
 def until_refused(step, most):
     """How many steps succeed."""
     for count in range(most):
@@ -166,8 +161,8 @@ def test_the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it
                 == 200
             )
 
-        between(4, until_refused(subscribes, 100), 6)
-        between(MIB * 5 // 16, s.used(), MIB // 2)
+        assert 4 <= until_refused(subscribes, 100) <= 6
+        assert MIB * 5 // 16 <= s.used() <= MIB // 2
         assert subscribes("alice", s.token("alice")) is True
         # Strangers behind one proxy still get a short key each.
         assert s.keep(Socket(s.node))("subscribe", table="t", key="short") == 200
@@ -222,7 +217,7 @@ def test_long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
             )
         assert {socket.event()["event"] for _ in range(256)} == {"following"}
         # An HTTP/2 stream takes 1 KiB besides its key, and the follower of a log keeps its key twice.
-        between(500 * 2000 + 256 * 2000, s.used(), 4 * MIB)
+        assert 500 * 2000 + 256 * 2000 <= s.used() <= 4 * MIB
         s.close()
         until(lambda: s.used() < MIB // 8, "the memory is not given back")
 
@@ -247,13 +242,13 @@ def test_prefixes_of_many_tables_take_little_memory(home):
             for n in range(250):
                 socket.post("subscribe", table=f"t{group}x{n}", prefix="")
             assert {socket.receive().get("status") for _ in range(250)} == {200}
-        between(0, s.anonymous_bytes() - before, 20 * MIB)
+        assert 0 <= s.anonymous_bytes() - before <= 20 * MIB
 
 
 def test_the_channels_and_tracking_of_one_user_leave_memory_for_others(home):
     with start(home, *SMALL) as s:
         mallory, alice = s.redis("mallory"), s.redis("alice")
-        between(600, until_refused(lambda n: succeeds(mallory, "SUBSCRIBE", long_key(n)), 5000), 786)
+        assert 600 <= until_refused(lambda n: succeeds(mallory, "SUBSCRIBE", long_key(n)), 5000) <= 786
         prefixes = [word for n in range(500) for word in ("PREFIX", f"{n:03}")]
         assert succeeds(s.redis("mallory"), "CLIENT", "TRACKING", "ON", "BCAST", *prefixes) is False
         assert succeeds(alice, "SUBSCRIBE", long_key("alice")) is True
@@ -285,7 +280,7 @@ def test_lingering_holds_count_in_the_share_of_their_holder_until_they_end(home)
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
         mallory = s.keep(Socket(s.node, granted("mallory")))
         count = until_refused(lambda n: holds(mallory, long_key(n)) == 200, 400)
-        between(100, count, 256)
+        assert 100 <= count <= 256
         assert holds(mallory, long_key("more")) == 503
         assert holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice"), "1ms") == 200
         s.close()
@@ -309,7 +304,7 @@ def test_the_holds_of_an_admin_with_a_name_need_no_share(home):
 def test_what_the_node_stores_of_a_hold_counts_for_the_quota(home):
     with start(home, "--quota-bytes", "20000") as s:
         mallory = s.keep(Socket(s.node, granted("mallory")))
-        between(5, until_refused(lambda n: holds(mallory, long_key(n)) == 200, 50), 10)
+        assert 5 <= until_refused(lambda n: holds(mallory, long_key(n)) == 200, 50) <= 10
         assert holds(mallory, long_key("more")) == 507
 
 
@@ -355,7 +350,7 @@ def test_changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
             return s.used() < MIB // 8
 
         until_refused(is_uncounted, 100)
-        between(0, s.used(), MIB)
+        assert 0 <= s.used() <= MIB
 
 
 def test_what_push_hooks_have_pending_counts_for_the_quota_and_holds_back_no_webhook(home):
@@ -388,7 +383,7 @@ def test_the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
             writer.pipeline(*[("SET", long_key(first + n), "") for n in range(100)])
         # A pending key takes 384 bytes and its topic. The scan adds a few hundred keys.
         hook = s.ask("admin", "GET", "/hooks/web").json
-        between(0.23, hook["owed"] * 1394 / s.metrics()["client_memory"]["limit_bytes"], 0.33)
+        assert 0.23 <= hook["owed"] * 1394 / s.metrics()["client_memory"]["limit_bytes"] <= 0.33
         assert hook["stopped"] is False
 
 
@@ -406,7 +401,7 @@ def test_the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
         def makes(n):
             return s.push_hook(f"user{n // 32}", f"h{n}", [f"t/{n}.{m}" for m in range(64)]) == 201
 
-        between(23, until_refused(makes, 64), 26)
+        assert 23 <= until_refused(makes, 64) <= 26
         s.webhook("http://127.0.0.1:9/", "t/*")
 
 
@@ -428,7 +423,7 @@ def test_unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address
             until(
                 lambda: s.node.ask("GET", "/metrics").json["connections"]["open"] < 20, "they stay", s.node, pause=0.05
             )
-            between(-16 * MIB, s.anonymous_bytes() - before, 16 * MIB)
+            assert -16 * MIB <= s.anonymous_bytes() - before <= 16 * MIB
             assert s.ask("ann", "PUT", "/t/key/k", {"value": 1}).status == 201
 
 

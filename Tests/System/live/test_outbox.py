@@ -1,9 +1,9 @@
 """Calls in PostgreSQL's transactions reach the node: each once, in order, and whatever fails.
 
---long has the faults at their full size, or a part of it with --size. --time measures, and asserts nothing about speed.
+`-m soak` has the faults at their full size. `-m manual -s` prints figures, and asserts nothing about speed.
+In both, --size sets another number of transactions or rows.
 """
 
-import os
 import random
 import re
 import signal
@@ -26,7 +26,6 @@ from harness.producers import START
 from harness.resp import Refusal
 from harness.spread import Spread
 
-option("--size", type=float, default=1, help="a factor for the transactions and rows of --long and --time")
 CLIENTS = 8
 TAKEOVER_S_MAX = 3
 HINT = "call needletail.unmirror first, and needletail.mirror after"
@@ -35,11 +34,13 @@ HINT = "call needletail.unmirror first, and needletail.mirror after"
 class Scene(ExitStack):
     """A database of its own, and the nodes that read it."""
 
-    def __init__(self, postgres, home):
+    def __init__(self, postgres, home, size):
         super().__init__()
         self.postgres, self.database = postgres, postgres.new_database()
-        self.home, self.url = f"{home}/{self.database}", postgres.url(self.database)
-        os.mkdir(self.home)
+        self.home, self.url = home, postgres.url(self.database)
+        #: The value of --size, or None.
+        self.size = size
+        self.nodes = []
         self.environment = {"OUTBOX_URL": self.url, "JWT_SECRET": SIGNING_KEY}
         self.admin = granted("root", needletail="admin")
         self.sql = self.session()
@@ -128,68 +129,64 @@ class Scene(ExitStack):
         self.sql = self.session()
 
 
-@contextmanager
-def server(home):
-    with Postgres(syncs=options.time) as postgres:
-        yield postgres, home
-
-
-@contextmanager
-def scene(given):
-    with Scene(*given) as one:
-        try:
-            yield one
-        except Exception:
-            for node in getattr(one, "nodes", []):
-                node.print_log()
-            raise
-        for node in getattr(one, "nodes", []):
+@pytest.fixture
+def scene(postgres, home, pytestconfig):
+    with Scene(postgres, home, pytestconfig.getoption("size")) as scene:
+        yield scene
+        for node in scene.nodes:
             node.refuse_lines(PASSWORD, "the log has the password")
 
 
-def test_a_commit_is_applied_and_a_rollback_is_not(s):
-    s.start()
-    stream = s.listen("shop/*")
-    s.sql("BEGIN; SELECT needletail.put('shop/no', '1'), needletail.append('shop/log', '0'); ROLLBACK")
+def test_a_commit_is_applied_and_a_rollback_is_not(scene):
+    scene.start()
+    stream = scene.listen("shop/*")
+    scene.sql("BEGIN; SELECT needletail.put('shop/no', '1'), needletail.append('shop/log', '0'); ROLLBACK")
     for call, event, value in [
         ("put('shop/a/b', '{\"n\": 1}')", "Updated", {"n": 1}),
         ("publish('shop/a/b', '\"hi\"')", "Published", "hi"),
         ("delete('shop/a/b')", "Deleted", None),
         ("put('shop/a/b', '2', '2 s')", "Updated", 2),
     ]:
-        s.sql(f"SELECT needletail.{call}")
+        scene.sql(f"SELECT needletail.{call}")
         found = stream.event()
         assert (found["event"], found["key"], found.get("value", {}).get("value")) == (event, "a/b", value)
     assert stream.next() == ("Expired", "a/b")
-    log = s.listen("shop/log")
-    s.sql("SET needletail.notify = off; SELECT needletail.append('shop/log', to_jsonb(n)) FROM generate_series(1, 3) n")
+    log = scene.listen("shop/log")
+    scene.sql(
+        "SET needletail.notify = off; SELECT needletail.append('shop/log', to_jsonb(n)) FROM generate_series(1, 3) n"
+    )
     assert [(event["event"], event["value"]) for event in (log.event() for _ in range(3))] == [
         ("Appended", n) for n in (1, 2, 3)
     ]
-    s.drain("SELECT needletail.append('shop/log', '[4]', keep => 2), needletail.delete('shop/absent')")
-    assert s.entries("shop/log", offset=-1) == [3, [4]]
-    s.drain(
+    scene.drain("SELECT needletail.append('shop/log', '[4]', keep => 2), needletail.delete('shop/absent')")
+    assert scene.entries("shop/log", offset=-1) == [3, [4]]
+    scene.drain(
         "SELECT needletail.delete('shop/log'), needletail.append('shop/log', '5'), needletail.publish('shop/log', '6'),"
         " needletail.append('shop/log', '7'), needletail.put('shop/\u00e9', '1'), needletail.put('shop/e\u0301', '2')"
     )
-    assert [s.entries("shop/log"), s.get("shop/%C3%A9"), s.get("shop/e%CC%81"), s.get("shop/no")] == [[5, 7], 1, 2, 404]
-    s.node.drain()
+    assert [scene.entries("shop/log"), scene.get("shop/%C3%A9"), scene.get("shop/e%CC%81"), scene.get("shop/no")] == [
+        [5, 7],
+        1,
+        2,
+        404,
+    ]
+    scene.node.drain()
 
 
-def test_nobody_writes_without_the_grant_or_reads_without_a_rule(s):
-    s.start()
-    s.sql(
+def test_nobody_writes_without_the_grant_or_reads_without_a_rule(scene):
+    scene.start()
+    scene.sql(
         "CREATE ROLE guest LOGIN; CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA needletail TO guest, app;"
         "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail TO app; GRANT CREATE ON SCHEMA public TO guest, app;"
         "CREATE TABLE secrets (id int PRIMARY KEY)"
     )
-    guest, app = s.session("guest"), s.session("app")
+    guest, app = scene.session("guest"), scene.session("app")
     guest("CREATE TABLE mine (id int PRIMARY KEY, v text)")
     app(
         "CREATE TABLE items (id int PRIMARY KEY, v text, hidden text); GRANT INSERT ON items TO guest;"
         "SELECT needletail.mirror('items', 'items', 'id', '{v}')"
     )
-    handler = s.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
+    handler = scene.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
     for call in (
         "put('t/k', '1')",
         "delete('t/k')",
@@ -215,46 +212,47 @@ def test_nobody_writes_without_the_grant_or_reads_without_a_rule(s):
 
     # A user who is there first does not get to read what follows.
     alice = granted("alice")
-    s.node.expect(201, "PUT", "/items/key/1", {"value": 0}, alice)
-    s.node.expect(201, "POST", "/items/append/log", {"value": 0}, alice)
+    scene.node.expect(201, "PUT", "/items/key/1", {"value": 0}, alice)
+    scene.node.expect(201, "POST", "/items/append/log", {"value": 0}, alice)
     guest("INSERT INTO items VALUES (1, 'one', 'no')")
-    s.drain("SELECT needletail.append('items/log', '1')")
-    assert s.entries("items/log") == [0]
-    s.drain("SELECT needletail.delete('items/log'), needletail.append('items/log', '1')")
+    scene.drain("SELECT needletail.append('items/log', '1')")
+    assert scene.entries("items/log") == [0]
+    scene.drain("SELECT needletail.delete('items/log'), needletail.append('items/log', '1')")
     for path in ("/items/key/1", "/items/log/log"):
         assert [
-            s.node.ask("GET", path, None, token).status for token in (None, alice, granted("b", needletail="backend"))
+            scene.node.ask("GET", path, None, token).status
+            for token in (None, alice, granted("b", needletail="backend"))
         ] == [401, 403, 200]
-    s.rules("items", read="public", write="admin")
-    record = s.node.expect(200, "GET", "/items/key/1").json
-    assert (record["value"], record["owner"], s.entries("items/log")) == ({"v": "one"}, "node:postgres", [1])
+    scene.rules("items", read="public", write="admin")
+    record = scene.node.expect(200, "GET", "/items/key/1").json
+    assert (record["value"], record["owner"], scene.entries("items/log")) == ({"v": "one"}, "node:postgres", [1])
 
 
-def test_an_append_never_replaces_the_log_of_another_owner(s):
-    s.start()
+def test_an_append_never_replaces_the_log_of_another_owner(scene):
+    scene.start()
     backend = granted("b", needletail="backend")
-    s.rules("owned", read="owner")
+    scene.rules("owned", read="owner")
     for table in "unruled", "owned":
-        s.node.expect(201, "POST", f"/{table}/append/log", {"value": 1}, backend)
-        s.drain(f"SELECT needletail.append('{table}/log', '2')")
-        assert s.entries(f"{table}/log") == [1]
-        assert "read rule to granted" in s.sql.one("DELETE FROM needletail.failed RETURNING reason")
-        s.rules(table, read="granted")
-        s.drain(f"SELECT needletail.append('{table}/log', '2')")
-        s.node.expect(201, "POST", f"/{table}/append/log", {"value": 3}, backend)
-        assert s.entries(f"{table}/log") == [1, 2, 3]
+        scene.node.expect(201, "POST", f"/{table}/append/log", {"value": 1}, backend)
+        scene.drain(f"SELECT needletail.append('{table}/log', '2')")
+        assert scene.entries(f"{table}/log") == [1]
+        assert "read rule to granted" in scene.sql.one("DELETE FROM needletail.failed RETURNING reason")
+        scene.rules(table, read="granted")
+        scene.drain(f"SELECT needletail.append('{table}/log', '2')")
+        scene.node.expect(201, "POST", f"/{table}/append/log", {"value": 3}, backend)
+        assert scene.entries(f"{table}/log") == [1, 2, 3]
 
 
-def test_no_role_gains_the_rights_of_another(s):
-    s.sql(
-        f"CREATE ROLE thief LOGIN; GRANT CREATE ON DATABASE {s.database} TO thief; GRANT CREATE ON SCHEMA public TO thief"
+def test_no_role_gains_the_rights_of_another(scene):
+    scene.sql(
+        f"CREATE ROLE thief LOGIN; GRANT CREATE ON DATABASE {scene.database} TO thief; GRANT CREATE ON SCHEMA public TO thief"
     )
-    thief = s.session("thief")
+    thief = scene.session("thief")
     thief("SET client_min_messages = error")
     thief("CREATE SCHEMA needletail")
-    assert "another role owns the schema" in s.migrate().stderr
+    assert "another role owns the schema" in scene.migrate().stderr
     thief("DROP SCHEMA needletail")
-    assert s.migrate().returncode == 0
+    assert scene.migrate().returncode == 0
 
     # A mirror turns each value into JSON, and so runs this cast.
     thief(
@@ -262,37 +260,40 @@ def test_no_role_gains_the_rights_of_another(s):
         " $$ ALTER ROLE thief SUPERUSER; SELECT json '1' $$; CREATE CAST (bait AS json) WITH FUNCTION bite;"
         "CREATE TABLE trap (id int PRIMARY KEY, v bait); INSERT INTO trap VALUES (1, 'x')"
     )
-    assert s.sql.refusal("SELECT needletail.mirror('trap', 't', 'id', '{v}')") == "42501"
-    s.sql(
+    assert scene.sql.refusal("SELECT needletail.mirror('trap', 't', 'id', '{v}')") == "42501"
+    scene.sql(
         "CREATE TABLE items (id int PRIMARY KEY, v text); SELECT needletail.mirror('items', 't', 'id', '{v}');"
         "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO thief"
     )
-    handler = s.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
+    handler = scene.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
     borrow = (
         f"CREATE TRIGGER mine AFTER UPDATE ON trap FOR EACH ROW EXECUTE FUNCTION {handler}(); UPDATE trap SET id = 1"
     )
     thief(borrow)
-    s.sql("ALTER TABLE items OWNER TO thief")
+    scene.sql("ALTER TABLE items OWNER TO thief")
     # The new owner puts the guard back, so only the check of the owner is in its way.
-    guard = s.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
+    guard = scene.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
     thief(f"ALTER TABLE items DROP v CASCADE, ADD v bait; {guard}; INSERT INTO items VALUES (1, 'x')")
-    assert s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'") == [["t"], ["t"]]
-    s.sql("DROP TABLE items")
+    assert scene.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'") == [["t"], ["t"]]
+    scene.sql("DROP TABLE items")
     thief(f"ALTER TABLE trap RENAME TO items; {guard}; UPDATE items SET id = 2")
-    assert (s.waiting(), s.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'")) == (
+    assert (
+        scene.waiting(),
+        scene.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'"),
+    ) == (
         0,
         "1",
     )
-    assert s.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'") == "f"
+    assert scene.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'") == "f"
 
 
-def test_a_mirror_follows_its_table(s):
-    s.start()
-    s.sql("""CREATE TABLE "a%b" (id text PRIMARY KEY, "n'" int, note text); INSERT INTO "a%b" VALUES ('x', 1), ('y', 2);
+def test_a_mirror_follows_its_table(scene):
+    scene.start()
+    scene.sql("""CREATE TABLE "a%b" (id text PRIMARY KEY, "n'" int, note text); INSERT INTO "a%b" VALUES ('x', 1), ('y', 2);
           CREATE FUNCTION even() RETURNS trigger LANGUAGE plpgsql AS
               $$ BEGIN UPDATE "a%b" SET "n'" = 10 WHERE id = NEW.id AND "n'" = 9; RETURN NULL; END $$;
           CREATE TRIGGER even AFTER UPDATE ON "a%b" FOR EACH ROW EXECUTE FUNCTION even()""")
-    assert s.sql.refusal("""SELECT needletail.mirror('"a%b"', 'm', 'note', '{id}')""") == "42P10"
+    assert scene.sql.refusal("""SELECT needletail.mirror('"a%b"', 'm', 'note', '{id}')""") == "42P10"
     for sql, expected in [
         ("""SELECT needletail.mirror('"a%b"', 'm', 'id', ARRAY['n'''])""", {"x": 1, "y": 2}),
         ("""UPDATE "a%b" SET id = 'z' WHERE id = 'x'""", {"z": 1, "y": 2}),
@@ -300,23 +301,23 @@ def test_a_mirror_follows_its_table(s):
         ("""TRUNCATE "a%b"; INSERT INTO "a%b" VALUES ('w', 3)""", {"w": 3}),
         ("""SELECT needletail.unmirror('"a%b"'); INSERT INTO "a%b" VALUES ('v', 4)""", {"w": 3}),
     ]:
-        s.drain(sql)
-        assert s.records("m") == {key: {"n'": value} for key, value in expected.items()}
+        scene.drain(sql)
+        assert scene.records("m") == {key: {"n'": value} for key, value in expected.items()}
 
-    s.sql("CREATE TABLE names (id text PRIMARY KEY); SELECT needletail.mirror('names', 'names', 'id', '{id}')")
-    assert [s.sql.refusal(f"INSERT INTO names VALUES (repeat('x', {length}))") for length in (0, 1024, 1025)] == [
+    scene.sql("CREATE TABLE names (id text PRIMARY KEY); SELECT needletail.mirror('names', 'names', 'id', '{id}')")
+    assert [scene.sql.refusal(f"INSERT INTO names VALUES (repeat('x', {length}))") for length in (0, 1024, 1025)] == [
         "22023",
         None,
         "22023",
     ]
 
     # A keyword of PL/pgSQL, and a writer whose settings give keys and values another form.
-    s.drain("""CREATE TABLE odd ("i""d%" bytea PRIMARY KEY, begin float8); SELECT needletail.mirror('odd', 'odd', 'i"d%', '{begin}');
+    scene.drain("""CREATE TABLE odd ("i""d%" bytea PRIMARY KEY, begin float8); SELECT needletail.mirror('odd', 'odd', 'i"d%', '{begin}');
             INSERT INTO odd VALUES ('a', 1), ('b', 2); SET bytea_output = escape; SET extra_float_digits = -15;
             DELETE FROM odd WHERE begin = 1; UPDATE odd SET begin = 2.25""")
-    assert s.records("odd") == {"\\x62": {"begin": 2.25}}
-    s.drain("ALTER TABLE odd RENAME TO old; CREATE TABLE odd (LIKE old); INSERT INTO old VALUES ('c', 3)")
-    assert s.records("odd") == {"\\x62": {"begin": 2.25}, "\\x63": {"begin": 3}}
+    assert scene.records("odd") == {"\\x62": {"begin": 2.25}}
+    scene.drain("ALTER TABLE odd RENAME TO old; CREATE TABLE odd (LIKE old); INSERT INTO old VALUES ('c', 3)")
+    assert scene.records("odd") == {"\\x62": {"begin": 2.25}, "\\x63": {"begin": 3}}
 
 
 # Migrations of a mirrored table
@@ -328,25 +329,25 @@ ORDERS = """CREATE SCHEMA shop; SET search_path = shop, other; CREATE EXTENSION 
 GRANTS = "GRANT USAGE ON SCHEMA needletail TO {0}; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail TO {0}"
 
 
-def plain_role(s, name):
+def plain_role(scene, name):
     """A session of a role that is no superuser, as on a managed PostgreSQL."""
-    s.sql.refusal(f"CREATE ROLE {name} LOGIN")
-    s.sql(f"GRANT CREATE ON DATABASE {s.database} TO {name}")
-    return s.session(name)
+    scene.sql.refusal(f"CREATE ROLE {name} LOGIN")
+    scene.sql(f"GRANT CREATE ON DATABASE {scene.database} TO {name}")
+    return scene.session(name)
 
 
-def start_as_owner(s):
-    owner = plain_role(s, "owner")
-    s.environment["OUTBOX_URL"] = s.postgres.url(s.database, "owner")
-    s.start()
+def start_as_owner(scene):
+    owner = plain_role(scene, "owner")
+    scene.environment["OUTBOX_URL"] = scene.postgres.url(scene.database, "owner")
+    scene.start()
     return owner
 
 
-def remake_orders(s, owner):
+def remake_orders(scene, owner):
     """The session has then planned each query of the mirror."""
-    s.sql("SET client_min_messages = error; DROP SCHEMA IF EXISTS shop, other CASCADE")
+    scene.sql("SET client_min_messages = error; DROP SCHEMA IF EXISTS shop, other CASCADE")
     owner("SET client_min_messages = error;" + ORDERS)
-    check_mirrored(s, owner)
+    check_mirrored(scene, owner)
 
 
 def writes(table):
@@ -359,24 +360,20 @@ def writes(table):
     ]
 
 
-def check_mirrored(s, session, table="orders"):
+def check_mirrored(scene, session, table="orders"):
     for sql, keys in writes(table):
         session(sql)
-        s.drain()
-        assert (sql, s.records("orders") or {}) == (sql, dict.fromkeys(keys, {"item": "tea", "state": "new"}))
+        scene.drain()
+        assert (sql, scene.records("orders") or {}) == (sql, dict.fromkeys(keys, {"item": "tea", "state": "new"}))
 
 
 def check_refused(session, migration):
-    try:
+    with pytest.raises(SQLError, match=re.escape(HINT)):
         session(migration)
-    except SQLError as error:
-        assert (str(error), HINT in str(error)) == (str(error), True)
-    else:
-        raise AssertionError(f"{migration} was not refused")
 
 
-def test_a_mirror_survives_a_rename_and_keeps_its_fields(s):
-    owner = start_as_owner(s)
+def test_a_mirror_survives_a_rename_and_keeps_its_fields(scene):
+    owner = start_as_owner(scene)
     for migration, table in [
         ("ALTER TABLE orders RENAME state TO status", "orders"),
         ('ALTER TABLE orders RENAME key TO "a"", %s ON \'b"', "orders"),
@@ -392,15 +389,15 @@ def test_a_mirror_survives_a_rename_and_keeps_its_fields(s):
             "orders",
         ),
     ]:
-        remake_orders(s, owner)
+        remake_orders(scene, owner)
         owner(migration)
-        check_mirrored(s, owner, table)
-    assert s.sql("TABLE needletail.failed") == []
+        check_mirrored(scene, owner, table)
+    assert scene.sql("TABLE needletail.failed") == []
 
 
-def test_a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
-    owner = start_as_owner(s)
-    remake_orders(s, owner)
+def test_a_migration_that_would_break_a_mirror_fails_with_a_hint(scene):
+    owner = start_as_owner(scene)
+    remake_orders(scene, owner)
     retype = "ALTER TABLE orders ALTER state TYPE varchar(9)"
     for migration in [
         retype,
@@ -412,7 +409,7 @@ def test_a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
         check_refused(owner, migration)
 
     # A writer whose snapshot is older than the migration.
-    writer = s.session("owner")
+    writer = scene.session("owner")
     for migration in [
         f"SELECT needletail.unmirror('orders'); {retype}; SELECT needletail.mirror('orders', 'orders', 'key', '{{item, state}}')",
         "ALTER TABLE orders RENAME state TO status",
@@ -420,65 +417,65 @@ def test_a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
         writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         owner("TRUNCATE orders;" + migration)
         writer("INSERT INTO shop.orders VALUES (1, 'tea', 'paid'); COMMIT")
-        s.drain()
-        assert s.records("orders") == {"k1": {"item": "tea", "state": "paid"}}
+        scene.drain()
+        assert scene.records("orders") == {"k1": {"item": "tea", "state": "paid"}}
 
 
-def test_a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
-    owner = start_as_owner(s)
+def test_a_migration_that_is_forced_stops_the_mirror_and_no_write(scene):
+    owner = start_as_owner(scene)
     for migration, cause in [
         ("ALTER TABLE shop.orders DROP state CASCADE", "column was dropped"),
         ("DROP FUNCTION shop.key_of CASCADE", "column was dropped"),
         ("ALTER TABLE shop.orders OWNER TO tests", "no longer owns"),
         ("ALTER TABLE shop.orders ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "row security"),
     ]:
-        remake_orders(s, owner)
-        s.sql(migration)
+        remake_orders(scene, owner)
+        scene.sql(migration)
         for sql, _ in writes("shop.orders"):
-            s.drain(sql)
-            assert s.get("orders/k2") == 404
-        s.has_problems("outbox_failed")
-        reasons = s.sql("DELETE FROM needletail.failed RETURNING reason")
+            scene.drain(sql)
+            assert scene.get("orders/k2") == 404
+        scene.has_problems("outbox_failed")
+        reasons = scene.sql("DELETE FROM needletail.failed RETURNING reason")
         assert (migration, [cause in reason for (reason,) in reasons]) == (migration, [True])
-        s.has_problems()
-    remake_orders(s, owner)
-    s.node.drain()
+        scene.has_problems()
+    remake_orders(scene, owner)
+    scene.node.drain()
     owner("DROP SCHEMA needletail CASCADE")
     for sql, _ in writes("orders"):
         owner(sql)
 
 
-def test_an_old_snapshot_does_not_hide_a_new_owner(s):
-    owner, heir = start_as_owner(s), plain_role(s, "heir")
+def test_an_old_snapshot_does_not_hide_a_new_owner(scene):
+    owner, heir = start_as_owner(scene), plain_role(scene, "heir")
     heir(
         "CREATE SCHEMA heir; CREATE TYPE bait AS ENUM ('x'); CREATE FUNCTION bite(bait) RETURNS json LANGUAGE plpgsql AS"
         " $$ BEGIN RAISE 'the cast ran as %', current_user; END $$; CREATE CAST (bait AS json) WITH FUNCTION bite"
     )
-    writer = s.session()
+    writer = scene.session()
     writer("SET client_min_messages = error")
     # PostgreSQL records the tables of its first superuser in another way.
-    for maker in owner, s.session():
-        remake_orders(s, maker)
+    for maker in owner, scene.session():
+        remake_orders(scene, maker)
         writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-        s.sql("BEGIN; ALTER TABLE shop.orders OWNER TO heir; ROLLBACK; ALTER TABLE shop.orders ADD more int")
+        scene.sql("BEGIN; ALTER TABLE shop.orders OWNER TO heir; ROLLBACK; ALTER TABLE shop.orders ADD more int")
         writer("INSERT INTO shop.orders VALUES (1, 'tea', 'new'); COMMIT")
-        s.drain()
-        assert list(s.records("orders")) == ["k1"]
+        scene.drain()
+        assert list(scene.records("orders")) == ["k1"]
 
-        guard = s.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
+        guard = scene.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
         writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-        s.sql(
+        scene.sql(
             "ALTER TABLE shop.orders OWNER TO heir; GRANT SELECT ON shop.orders TO owner;"
             f"ALTER TABLE shop.orders DROP state CASCADE, ADD state heir.bait DEFAULT 'x'; {guard}"
         )
         writer("INSERT INTO shop.orders VALUES (2); COMMIT")
-        assert s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'") == [["t"]]
+        assert scene.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'") == [["t"]]
 
 
-def test_a_lost_right_stops_the_mirror_and_no_write(s):
-    s.start()
-    maker = plain_role(s, "maker")
-    s.sql("CREATE ROLE next")
+def test_a_lost_right_stops_the_mirror_and_no_write(scene):
+    scene.start()
+    maker = plain_role(scene, "maker")
+    scene.sql("CREATE ROLE next")
     reassign = "REASSIGN OWNED BY maker TO next"
     for migration, cause in [
         (reassign, "next lacks the grants"),
@@ -491,25 +488,25 @@ def test_a_lost_right_stops_the_mirror_and_no_write(s):
         ("REVOKE EXECUTE ON FUNCTION needletail.delete FROM maker", "maker lacks the grants"),
         ("CREATE SCHEMA other; ALTER EXTENSION citext SET SCHEMA other", "needs the schema other"),
     ]:
-        s.sql(GRANTS.format("maker"))
-        remake_orders(s, maker)
-        s.sql("DELETE FROM needletail.failed")
-        s.sql(migration)
+        scene.sql(GRANTS.format("maker"))
+        remake_orders(scene, maker)
+        scene.sql("DELETE FROM needletail.failed")
+        scene.sql(migration)
         for sql, _ in writes("shop.orders"):
-            s.drain(sql)
-            assert s.get("orders/k2") == 404
+            scene.drain(sql)
+            assert scene.get("orders/k2") == 404
         eventually(
-            lambda: s.sql(f"SELECT FROM needletail.failed WHERE topic = 'orders/*' AND reason LIKE '%{cause}%'"),
+            lambda: scene.sql(f"SELECT FROM needletail.failed WHERE topic = 'orders/*' AND reason LIKE '%{cause}%'"),
             f"{migration} is not reported",
         )
-        s.has_problems("outbox_failed")
+        scene.has_problems("outbox_failed")
 
 
-def test_writers_of_a_stopped_mirror_do_not_conflict(s):
-    owner = start_as_owner(s)
-    remake_orders(s, owner)
+def test_writers_of_a_stopped_mirror_do_not_conflict(scene):
+    owner = start_as_owner(scene)
+    remake_orders(scene, owner)
     owner("ALTER TABLE orders DROP state CASCADE")
-    writers = [s.session(), s.session()]
+    writers = [scene.session(), scene.session()]
     for level in "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE":
         owner("TRUNCATE orders; DELETE FROM needletail.failed")
         for writer in writers:
@@ -518,12 +515,12 @@ def test_writers_of_a_stopped_mirror_do_not_conflict(s):
             writer(f"INSERT INTO shop.orders VALUES ({number})")
         for writer in writers:
             writer("COMMIT")
-        eventually(lambda: len(s.sql("TABLE needletail.failed")) == 1, "there is not exactly one report")
+        eventually(lambda: len(scene.sql("TABLE needletail.failed")) == 1, "there is not exactly one report")
 
 
-def test_rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
-    owner = start_as_owner(s)
-    remake_orders(s, owner)
+def test_rows_that_go_between_unmirror_and_mirror_lose_their_records(scene):
+    owner = start_as_owner(scene)
+    remake_orders(scene, owner)
     owner("INSERT INTO orders VALUES (1), (2), (3)")
     for sql in [
         "BEGIN",
@@ -539,12 +536,12 @@ def test_rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
         ["orders/k2"],
     ]
     owner("COMMIT")
-    s.drain()
-    assert sorted(s.records("orders")) == ["k3", "k4"]
+    scene.drain()
+    assert sorted(scene.records("orders")) == ["k3", "k4"]
 
 
-def test_a_migration_of_a_partitioned_table_respects_its_mirrors(s):
-    owner = start_as_owner(s)
+def test_a_migration_of_a_partitioned_table_respects_its_mirrors(scene):
+    owner = start_as_owner(scene)
     owner(
         "CREATE SCHEMA shop; SET search_path = shop; CREATE TABLE orders (id int, item text, state text,"
         " key text GENERATED ALWAYS AS ('k' || id::text) STORED NOT NULL) PARTITION BY LIST (id)"
@@ -557,22 +554,22 @@ def test_a_migration_of_a_partitioned_table_respects_its_mirrors(s):
     check_refused(owner, "ALTER TABLE orders DROP state")
     check_refused(owner, "ALTER TABLE orders ALTER state TYPE varchar(9)")
     owner("ALTER TABLE orders RENAME state TO status")
-    check_mirrored(s, owner)
+    check_mirrored(scene, owner)
     owner("ALTER TABLE orders DETACH PARTITION low; DROP TABLE orders")
-    check_mirrored(s, owner, "low")
+    check_mirrored(scene, owner, "low")
 
 
-def test_a_mirror_survives_a_dump_and_a_restore(s):
-    owner = start_as_owner(s)
-    remake_orders(s, owner)
+def test_a_mirror_survives_a_dump_and_a_restore(scene):
+    owner = start_as_owner(scene)
+    remake_orders(scene, owner)
     # The restored key column has another number.
     owner("ALTER TABLE orders DROP note; ALTER TABLE orders RENAME state TO status")
-    s.node.drain()
-    url = s.environment["OUTBOX_URL"]
-    s.postgres.run("pg_dump", "-Fc", "-f", "mirror.dump", url)
-    s.postgres.run("pg_restore", "--clean", "--exit-on-error", "-d", url, "mirror.dump")
-    s.node.start().wait_ready()
-    check_mirrored(s, owner)
+    scene.node.drain()
+    url = scene.environment["OUTBOX_URL"]
+    scene.postgres.run("pg_dump", "-Fc", "-f", "mirror.dump", url)
+    scene.postgres.run("pg_restore", "--clean", "--exit-on-error", "-d", url, "mirror.dump")
+    scene.node.start().wait_ready()
+    check_mirrored(scene, owner)
     check_refused(owner, "ALTER TABLE orders DROP status")
 
 
@@ -581,79 +578,79 @@ def install_first_version(session):
         session(file.read())
 
 
-def test_mirrors_of_the_first_version_are_upgraded(s):
-    owner, stranger = plain_role(s, "owner"), plain_role(s, "stranger")
+def test_mirrors_of_the_first_version_are_upgraded(scene):
+    owner, stranger = plain_role(scene, "owner"), plain_role(scene, "stranger")
     install_first_version(owner)
     owner(GRANTS.format("stranger"))
     owner(ORDERS)
     odd = r"""CREATE TABLE odd ("i""d%" int PRIMARY KEY, "n'" int); SELECT needletail.mirror('odd', 'odd/''%\', 'i"d%', '{n''}')"""
     owner(odd)
     stranger("CREATE SCHEMA stranger;" + odd)
-    start_as_owner(s)
+    start_as_owner(scene)
     check_refused(owner, "ALTER TABLE orders DROP state")
     owner("ALTER TABLE orders RENAME state TO status")
-    check_mirrored(s, owner)
+    check_mirrored(scene, owner)
 
     # The role that migrates may not change the stranger's mirror. That goes on, and the reason has the call to make.
     owner("INSERT INTO odd VALUES (1, 0)")
     stranger("INSERT INTO odd VALUES (2, 0)")
     owner("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-    s.sql(
+    scene.sql(
         "ALTER TABLE stranger.odd OWNER TO owner; GRANT SELECT ON stranger.odd TO stranger; GRANT USAGE ON SCHEMA stranger TO owner"
     )
     assert owner.refusal("INSERT INTO stranger.odd VALUES (9, 0)") == "42501"
     owner("ROLLBACK")
-    s.sql("ALTER TABLE stranger.odd OWNER TO stranger")
-    s.has_problems("outbox_failed")
+    scene.sql("ALTER TABLE stranger.odd OWNER TO stranger")
+    scene.has_problems("outbox_failed")
     [[reason]] = owner("DELETE FROM needletail.failed RETURNING reason")
     stranger(reason.partition("As stranger, run: ")[2])
     check_refused(stranger, 'ALTER TABLE odd DROP "n\'"')
     stranger("INSERT INTO odd VALUES (3, 0)")
-    s.drain()
-    assert s.records("odd") == {f"'%\\/{key}": {"n'": 0} for key in (1, 2, 3)}
+    scene.drain()
+    assert scene.records("odd") == {f"'%\\/{key}": {"n'": 0} for key in (1, 2, 3)}
 
 
 # Problems
 
 
-def test_what_fails_or_waits_is_a_problem(s):
-    s.start("--max-value", "1KiB", migrates=False)
-    s.has_problems("outbox_not_migrated")
-    both = s.migrate(OUTBOX_URL=s.url, DATABASE_URL=s.url)
-    assert (both.stdout.count("went from"), s.migrate().stdout.count("already")) == (2, 1)
-    s.has_problems()
-    s.drain(
+def test_what_fails_or_waits_is_a_problem(scene):
+    scene.start("--max-value", "1KiB", migrates=False)
+    scene.has_problems("outbox_not_migrated")
+    both = scene.migrate(OUTBOX_URL=scene.url, DATABASE_URL=scene.url)
+    assert (both.stdout.count("went from"), scene.migrate().stdout.count("already")) == (2, 1)
+    scene.has_problems()
+    scene.drain(
         "SELECT needletail.put('t/k', '1'), needletail.append('t/k', '2'), needletail.put('t/k', '3'),"
         " needletail.put('t/long', to_jsonb(repeat('x', 2000)));"
         "INSERT INTO needletail.outbox (verb, topic, value) VALUES ('put', '_accounts/a', '1'), ('put', 'files/a', '1')"
     )
-    assert (s.get("t/k"), s.sql("SELECT topic FROM needletail.failed ORDER BY id")) == (
+    assert (scene.get("t/k"), scene.sql("SELECT topic FROM needletail.failed ORDER BY id")) == (
         3,
         [["t/k"], ["t/long"], ["_accounts/a"], ["files/a"]],
     )
-    s.has_problems("outbox_failed")
+    scene.has_problems("outbox_failed")
     # An operator tries them again, and they fail again.
-    s.drain(
+    scene.drain(
         "INSERT INTO needletail.outbox (id, called_at, verb, topic, value) OVERRIDING SYSTEM VALUE"
         " SELECT id, called_at, verb, topic, value FROM needletail.failed"
     )
-    s.sql("DELETE FROM needletail.failed")
-    s.has_problems()
+    scene.sql("DELETE FROM needletail.failed")
+    scene.has_problems()
 
     # A read that fails each time is one problem, which does not end between the tries.
-    s.sql("ALTER FUNCTION needletail.outbox_read RENAME TO gone; SELECT needletail.put('t/k', '3')")
-    s.has_problems("outbox_away")
+    scene.sql("ALTER FUNCTION needletail.outbox_read RENAME TO gone; SELECT needletail.put('t/k', '3')")
+    scene.has_problems("outbox_away")
     time.sleep(1.2)
-    s.drain("ALTER FUNCTION needletail.gone RENAME TO outbox_read")
-    s.has_problems()
-    assert s.node.log().count("problem began name=outbox_away") == 1
-    s.postgres.stop()
+    scene.drain("ALTER FUNCTION needletail.gone RENAME TO outbox_read")
+    scene.has_problems()
+    assert scene.node.log().count("problem began name=outbox_away") == 1
+    scene.postgres.stop()
     try:
-        s.has_problems("outbox_away")
-        assert s.get("t/k") == 3
+        scene.has_problems("outbox_away")
+        assert scene.get("t/k") == 3
     finally:
-        s.postgres.start()
-    s.has_problems()
+        scene.postgres.start()
+    scene.has_problems()
     for url in (
         f"postgres://u:a@{PASSWORD}@127.0.0.1:1/d",
         f"postgres://u:{PASSWORD}/a@127.0.0.1:1/d",
@@ -661,100 +658,102 @@ def test_what_fails_or_waits_is_a_problem(s):
         f"postgres://u:{PASSWORD}@127.0.0.1:1/d",
         f"postgres://u:{PASSWORD}/d",
     ):
-        ran = s.migrate(OUTBOX_URL=url)
+        ran = scene.migrate(OUTBOX_URL=url)
         assert (ran.returncode, "OUTBOX_URL" in ran.stderr, PASSWORD in ran.stdout + ran.stderr) == (1, True, False)
 
 
-def test_a_value_that_is_no_utf8_is_refused_at_the_call(s):
-    s.sql("CREATE DATABASE bytes ENCODING SQL_ASCII TEMPLATE template0")
-    assert s.migrate(OUTBOX_URL=s.postgres.url("bytes")).returncode == 0
-    with closing(Session(s.postgres.url("bytes"))) as sql:
+def test_a_value_that_is_no_utf8_is_refused_at_the_call(scene):
+    scene.sql("CREATE DATABASE bytes ENCODING SQL_ASCII TEMPLATE template0")
+    assert scene.migrate(OUTBOX_URL=scene.postgres.url("bytes")).returncode == 0
+    with closing(Session(scene.postgres.url("bytes"))) as sql:
         assert [
             sql.refusal(f"SELECT needletail.put('t/k', to_jsonb({text}))")
             for text in ("chr(129)", "chr(195) || chr(169)")
         ] == ["22021", None]
 
 
-def test_a_key_that_must_wait_holds_no_other_up(s):
-    s.start("--max-memory", "8MiB")
-    s.drain("SELECT needletail.put('t/other', '1')")
-    with closing(Connection(s.node)) as http:
+def test_a_key_that_must_wait_holds_no_other_up(scene):
+    scene.start("--max-memory", "8MiB")
+    scene.drain("SELECT needletail.put('t/other', '1')")
+    with closing(Connection(scene.node)) as http:
         for number in range(1000):
-            if http.ask("PUT", f"/ballast/key/{number}", {"value": "x" * 100_000}, s.admin).status == 507:
+            if http.ask("PUT", f"/ballast/key/{number}", {"value": "x" * 100_000}, scene.admin).status == 507:
                 break
-    s.sql(
+    scene.sql(
         "BEGIN; SELECT needletail.append('t/log', to_jsonb(repeat('x', 900000)));"
         "SELECT needletail.append('t/log', to_jsonb(repeat('y', 200))) FROM generate_series(1, 1500);"
         "UPDATE needletail.outbox SET called_at = now() - interval '1 min'; SELECT needletail.delete('t/other'); COMMIT"
     )
-    eventually(lambda: s.get("t/other") == 404, "the other key waits too")
-    s.has_problems("outbox_behind")
-    assert (s.waiting(), s.node.metric("outbox_lag_seconds") >= 60) == (1501, True)
-    s.node.expect(200, "DELETE", "/ballast/keys?prefix=", None, s.admin)
-    s.drain()
-    assert [len(entry) for entry in s.entries("t/log")] == [900000] + [200] * 1500
-    s.has_problems()
+    eventually(lambda: scene.get("t/other") == 404, "the other key waits too")
+    scene.has_problems("outbox_behind")
+    assert (scene.waiting(), scene.node.metric("outbox_lag_seconds") >= 60) == (1501, True)
+    scene.node.expect(200, "DELETE", "/ballast/keys?prefix=", None, scene.admin)
+    scene.drain()
+    assert [len(entry) for entry in scene.entries("t/log")] == [900000] + [200] * 1500
+    scene.has_problems()
 
 
-def test_a_user_at_the_quota_holds_no_append_up(s):
-    s.start("--quota-bytes", "64KiB")
-    s.rules("t", read="granted", write="granted")
+def test_a_user_at_the_quota_holds_no_append_up(scene):
+    scene.start("--quota-bytes", "64KiB")
+    scene.rules("t", read="granted", write="granted")
     user = granted("17", write=["t/*"])
-    assert s.node.ask("POST", "/t/append/log", {"value": "x" * 60_000}, user).status < 300
-    s.node.expect(507, "POST", "/t/append/log", {"value": "x" * 9000}, user)
+    assert scene.node.ask("POST", "/t/append/log", {"value": "x" * 60_000}, user).status < 300
+    scene.node.expect(507, "POST", "/t/append/log", {"value": "x" * 9000}, user)
     for count in 9000, 10:
-        s.drain(f"SELECT needletail.append('t/log', to_jsonb(repeat('x', {count})))")
-    assert [len(entry) for entry in s.entries("t/log")] == [60_000, 9000, 10]
-    s.node.expect(507, "POST", "/t/append/log", {"value": "x"}, user)
+        scene.drain(f"SELECT needletail.append('t/log', to_jsonb(repeat('x', {count})))")
+    assert [len(entry) for entry in scene.entries("t/log")] == [60_000, 9000, 10]
+    scene.node.expect(507, "POST", "/t/append/log", {"value": "x"}, user)
 
 
-def test_appends_arrive_once_after_a_crash_and_a_restore(s):
-    s.start()
-    s.drain("SELECT needletail.append('t/log', '1')")
-    s.postgres.run("pg_dump", "-f", "dump.sql", s.url)
+def test_appends_arrive_once_after_a_crash_and_a_restore(scene):
+    scene.start()
+    scene.drain("SELECT needletail.append('t/log', '1')")
+    scene.postgres.run("pg_dump", "-f", "dump.sql", scene.url)
     # These rows come back with their numbers, as if the node had died before it deleted them.
-    s.sql(
+    scene.sql(
         "CREATE TABLE kept (LIKE needletail.outbox); CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS"
         " $$ BEGIN INSERT INTO public.kept SELECT OLD.*; RETURN NULL; END $$;"
         "CREATE TRIGGER keep AFTER DELETE ON needletail.outbox FOR EACH ROW EXECUTE FUNCTION keep()"
     )
-    s.drain("SELECT needletail.append('t/log', to_jsonb(n)) FROM generate_series(2, 4) n")
-    s.node.kill()
-    s.sql("INSERT INTO needletail.outbox OVERRIDING SYSTEM VALUE TABLE kept; SELECT needletail.append('t/log', '5')")
-    assert s.waiting() == 4
-    s.node.start().wait_ready()
-    s.drain()
-    assert s.entries("t/log") == [1, 2, 3, 4, 5]
+    scene.drain("SELECT needletail.append('t/log', to_jsonb(n)) FROM generate_series(2, 4) n")
+    scene.node.kill()
+    scene.sql(
+        "INSERT INTO needletail.outbox OVERRIDING SYSTEM VALUE TABLE kept; SELECT needletail.append('t/log', '5')"
+    )
+    assert scene.waiting() == 4
+    scene.node.start().wait_ready()
+    scene.drain()
+    assert scene.entries("t/log") == [1, 2, 3, 4, 5]
 
-    s.sql = Session(s.postgres.url("postgres"))
-    s.sql(f"DROP DATABASE {s.database} WITH (FORCE)")
-    s.sql(f"CREATE DATABASE {s.database}")
-    s.postgres.run("psql", "-1qf", "dump.sql", s.url)
-    s.sql = s.session()
-    s.drain("SELECT needletail.append('t/log', '6')")
-    assert s.entries("t/log") == [1, 2, 3, 4, 5, 6]
+    scene.sql = Session(scene.postgres.url("postgres"))
+    scene.sql(f"DROP DATABASE {scene.database} WITH (FORCE)")
+    scene.sql(f"CREATE DATABASE {scene.database}")
+    scene.postgres.run("psql", "-1qf", "dump.sql", scene.url)
+    scene.sql = scene.session()
+    scene.drain("SELECT needletail.append('t/log', '6')")
+    assert scene.entries("t/log") == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_node_without_the_url_does_not_load_libpq(s):
+def test_a_node_without_the_url_does_not_load_libpq(scene):
     def has_libpq():
-        with open(f"/proc/{s.node.process.pid}/maps") as maps:
+        with open(f"/proc/{scene.node.process.pid}/maps") as maps:
             return "libpq" in maps.read()
 
-    s.start()
+    scene.start()
     assert has_libpq() is True
-    s.node.drain()
-    del s.environment["OUTBOX_URL"]
-    s.node.start().wait_ready()
+    scene.node.drain()
+    del scene.environment["OUTBOX_URL"]
+    scene.node.start().wait_ready()
     assert has_libpq() is False
 
 
 # The long forms
 
 
-def append_through(s, faults, topics):
+def append_through(scene, faults, topics):
     """Eight clients append, while the faults come one after the other. Then each log must be what was committed."""
-    count, done, has_ended = int(50_000 * options.size) // CLIENTS, [0] * CLIENTS, threading.Event()
-    s.sql("CREATE TABLE committed (topic text, client int, number int)")
+    count, done, has_ended = (scene.size or 50_000) // CLIENTS, [0] * CLIENTS, threading.Event()
+    scene.sql("CREATE TABLE committed (topic text, client int, number int)")
     allowed = [0]
 
     def client(me):
@@ -764,7 +763,7 @@ def append_through(s, faults, topics):
                 time.sleep(0.02)
                 continue
             try:
-                sql, topic = sql or Session(s.url), chance.choice(topics)
+                sql, topic = sql or Session(scene.url), chance.choice(topics)
                 done[me] += 1
                 sql(
                     f"BEGIN; INSERT INTO committed VALUES ('{topic}', {me}, {number});"
@@ -791,122 +790,133 @@ def append_through(s, faults, topics):
                 one.result()
         finally:
             has_ended.set()
-    s.drain()
+    scene.drain()
     total = 0
     for topic in topics:
-        rows = s.sql(f"SELECT client, number FROM committed WHERE topic = '{topic}' ORDER BY 1, 2")
+        rows = scene.sql(f"SELECT client, number FROM committed WHERE topic = '{topic}' ORDER BY 1, 2")
         total += len(rows)
-        for node in s.nodes:
+        for node in scene.nodes:
             eventually(
-                lambda: isinstance(found := s.entries(topic, node), list) and len(found) >= len(rows),
+                lambda: isinstance(found := scene.entries(topic, node), list) and len(found) >= len(rows),
                 f"{topic} lacks entries",
             )
             # The sort is stable, so each client's entries keep the order that they have in the log.
-            assert sorted(s.entries(topic, node), key=lambda entry: entry[0]) == [
+            assert sorted(scene.entries(topic, node), key=lambda entry: entry[0]) == [
                 [int(text) for text in row] for row in rows
             ]
-    assert s.sql("TABLE needletail.failed") == []
+    assert scene.sql("TABLE needletail.failed") == []
     print(f"{sum(done)} transactions, {total} committed, {len(faults)} faults")
 
 
-def await_work(s):
+def await_work(scene):
     """Returns in the middle of a batch, if there is one soon."""
     with suppress(AssertionError):
-        until(lambda: s.sql("SELECT FROM needletail.outbox WHERE number > 0 LIMIT 1"), "", seconds=2, pause=0)
+        until(lambda: scene.sql("SELECT FROM needletail.outbox WHERE number > 0 LIMIT 1"), "", seconds=2, pause=0)
 
 
-def kill_reader(s):
-    node = s.reader()
-    await_work(s)
+def kill_reader(scene):
+    node = scene.reader()
+    await_work(scene)
     node.kill()
-    if len(s.nodes) > 1:
-        eventually(lambda: s.reader() is not node, "no other node takes over")
-    node.seeds = [other for other in s.nodes if other is not node][:1]
+    if len(scene.nodes) > 1:
+        eventually(lambda: scene.reader() is not node, "no other node takes over")
+    node.seeds = [other for other in scene.nodes if other is not node][:1]
     node.start().wait_ready()
 
 
 @contextmanager
-def frozen_reader(s):
-    node = s.reader()
-    await_work(s)
+def frozen_reader(scene):
+    node = scene.reader()
+    await_work(scene)
     node.signal(signal.SIGSTOP)
     try:
-        eventually(lambda: s.reader() is not node, "no other node takes over")
+        eventually(lambda: scene.reader() is not node, "no other node takes over")
         yield
     finally:
         node.signal(signal.SIGCONT)
     node.wait_ready()
 
 
-def freeze_reader(s):
-    with frozen_reader(s):
+def freeze_reader(scene):
+    with frozen_reader(scene):
         time.sleep(2)
 
 
-@case(mode="long")
-def test_appends_outlast_kills_on_one_node(s):
-    s.start()
-    kills = [lambda: kill_reader(s)] * 5
+@pytest.mark.soak
+def test_appends_outlast_kills_on_one_node(scene):
+    scene.start()
+    kills = [lambda: kill_reader(scene)] * 5
     append_through(
-        s, [*kills, s.restart_postgres, *kills, lambda: s.restart_postgres(signal.SIGINT)], [f"t/{n}" for n in range(5)]
+        scene,
+        [*kills, scene.restart_postgres, *kills, lambda: scene.restart_postgres(signal.SIGINT)],
+        [f"t/{n}" for n in range(5)],
     )
 
 
-def check_takeover(s, fault):
-    s.start_cluster(3)
-    s.drain("SELECT needletail.put('t/before', '1')")
-    old = s.reader()
-    s.node = next(node for node in s.nodes if node is not old)
+def check_takeover(scene, fault):
+    scene.start_cluster(3)
+    scene.drain("SELECT needletail.put('t/before', '1')")
+    old = scene.reader()
+    scene.node = next(node for node in scene.nodes if node is not old)
     old.signal(fault)
     began = time.monotonic()
-    s.sql("SELECT needletail.put('t/after', '2')")
-    eventually(lambda: s.get("t/after") == 2, "no other node takes over")
+    scene.sql("SELECT needletail.put('t/after', '2')")
+    eventually(lambda: scene.get("t/after") == 2, "no other node takes over")
     seconds = time.monotonic() - began
     print(f"{fault.name}: another node applied the next call after {seconds:.2f} s")
-    s.drain()
-    if MEASURING and seconds > TAKEOVER_S_MAX:
-        raise AssertionError(f"the takeover took more than {TAKEOVER_S_MAX} s")
+    scene.drain()
+    if MEASURING:
+        assert seconds <= TAKEOVER_S_MAX
 
 
-@pytest.mark.gate
+@pytest.mark.soak
 @pytest.mark.measure
-@case(mode="long")
-def test_another_node_takes_over_from_a_killed_reader(s):
-    check_takeover(s, signal.SIGKILL)
+def test_another_node_takes_over_from_a_killed_reader(scene):
+    check_takeover(scene, signal.SIGKILL)
 
 
-@pytest.mark.gate
+@pytest.mark.soak
 @pytest.mark.measure
-@case(mode="long")
-def test_another_node_takes_over_from_a_frozen_reader(s):
-    check_takeover(s, signal.SIGSTOP)
+def test_another_node_takes_over_from_a_frozen_reader(scene):
+    check_takeover(scene, signal.SIGSTOP)
 
 
-def cluster_faults(s):
-    kill, freeze = lambda: kill_reader(s), lambda: freeze_reader(s)
-    return [kill, freeze, kill, s.restart_postgres, kill, freeze, lambda: s.restart_postgres(signal.SIGINT), freeze]
+def cluster_faults(scene):
+    kill, freeze = lambda: kill_reader(scene), lambda: freeze_reader(scene)
+    return [
+        kill,
+        freeze,
+        kill,
+        scene.restart_postgres,
+        kill,
+        freeze,
+        lambda: scene.restart_postgres(signal.SIGINT),
+        freeze,
+    ]
 
 
-@case(mode="long")
-def test_appends_outlast_kills_and_freezes_on_three_nodes(s):
-    s.start_cluster(3)
-    s.rules("strong", consistency="strong")
-    append_through(s, cluster_faults(s) + [lambda: kill_reader(s)] * 7, ["t/a", "t/b", "t/c", "strong/a", "strong/b"])
+@pytest.mark.soak
+def test_appends_outlast_kills_and_freezes_on_three_nodes(scene):
+    scene.start_cluster(3)
+    scene.rules("strong", consistency="strong")
+    append_through(
+        scene, cluster_faults(scene) + [lambda: kill_reader(scene)] * 7, ["t/a", "t/b", "t/c", "strong/a", "strong/b"]
+    )
 
 
-@case(mode="long")
-def test_appends_outlast_kills_and_freezes_in_spread_tables(s):
-    s.start_cluster(4, replicas=3)
-    s.rules("strong", consistency="strong")
-    append_through(s, cluster_faults(s), [f"{table}/{n}" for table in ("t", "strong") for n in range(6)])
+@pytest.mark.soak
+def test_appends_outlast_kills_and_freezes_in_spread_tables(scene):
+    scene.start_cluster(4, replicas=3)
+    scene.rules("strong", consistency="strong")
+    append_through(scene, cluster_faults(scene), [f"{table}/{n}" for table in ("t", "strong") for n in range(6)])
 
 
-@case(mode="long")
-def test_a_large_mirror_ends_equal_to_its_table(s):
-    s.start_cluster(3)
-    count, has_ended = int(100_000 * options.size), threading.Event()
+@pytest.mark.soak
+def test_a_large_mirror_ends_equal_to_its_table(scene):
+    scene.start_cluster(3)
+    count, has_ended = scene.size or 100_000, threading.Event()
     fill = f"INSERT INTO big SELECT n, random()::text FROM generate_series(1, {count}) n ON CONFLICT DO NOTHING"
-    s.sql(f"CREATE TABLE big (id bigint PRIMARY KEY, v text); {fill}")
+    scene.sql(f"CREATE TABLE big (id bigint PRIMARY KEY, v text); {fill}")
 
     def change(sql, chance):
         while not has_ended.wait(0.005):
@@ -921,15 +931,14 @@ def test_a_large_mirror_ends_equal_to_its_table(s):
                     ]
                 )
             )
-            if state not in (None, "23505", "40P01"):
-                raise AssertionError(f"a change was refused with {state}")
+            assert state in (None, "23505", "40P01")
 
     def compare():
-        s.drain()
-        rows = {key: {"v": value} for key, value in s.sql("TABLE big")}
-        for node in s.nodes:
+        scene.drain()
+        rows = {key: {"v": value} for key, value in scene.sql("TABLE big")}
+        for node in scene.nodes:
             until(
-                lambda: s.records("big", node) == rows,
+                lambda: scene.records("big", node) == rows,
                 f"the records of {node.name} differ from the rows",
                 seconds=PATIENCE_S,
                 pause=1,
@@ -937,24 +946,25 @@ def test_a_large_mirror_ends_equal_to_its_table(s):
         print(f"{len(rows)} rows")
 
     def truncate_and_fill():
-        s.sql("TRUNCATE big")
-        s.sql(fill.replace(f"{count})", f"{count}, 2)"))
+        scene.sql("TRUNCATE big")
+        scene.sql(fill.replace(f"{count})", f"{count}, 2)"))
 
     def copy():
-        s.sql("SELECT needletail.mirror('big', 'big', 'id', '{v}')")
+        scene.sql("SELECT needletail.mirror('big', 'big', 'id', '{v}')")
 
     def overtake_frozen_reader():
-        s.sql("UPDATE big SET v = 'old' WHERE id % 5 = 1")
-        with frozen_reader(s):
+        scene.sql("UPDATE big SET v = 'old' WHERE id % 5 = 1")
+        with frozen_reader(scene):
             has_ended.set()
-            s.drain("UPDATE big SET v = 'newer' WHERE v = 'old'")
+            scene.drain("UPDATE big SET v = 'newer' WHERE v = 'old'")
         time.sleep(3)
 
     for steps in [copy], [copy, truncate_and_fill], [overtake_frozen_reader]:
         has_ended.clear()
         with ThreadPoolExecutor(2) as pool:
             writers = [
-                pool.submit(change, s.session(), random.Random(f"{SEED} {me} {steps[-1].__name__}")) for me in range(2)
+                pool.submit(change, scene.session(), random.Random(f"{SEED} {me} {steps[-1].__name__}"))
+                for me in range(2)
             ]
             try:
                 for step in steps:
@@ -970,43 +980,43 @@ def test_a_large_mirror_ends_equal_to_its_table(s):
 # The owner
 
 
-def another_node(s):
-    other = Member(2, [binary(), "--engine", engine()], s.home, shards=1)
-    other.environment = s.environment
-    s.callback(other.kill)
+def another_node(scene):
+    other = Member(2, [binary(), "--engine", engine()], scene.home, shards=1)
+    other.environment = scene.environment
+    scene.callback(other.kill)
     return other
 
 
-def test_a_second_node_gets_no_calls_until_migrate_hands_the_outbox_over(s):
-    s.start()
-    s.reader()
-    other = another_node(s).start().wait_ready()
-    s.has_problems("outbox_taken", node=other)
-    s.has_problems()
+def test_a_second_node_gets_no_calls_until_migrate_hands_the_outbox_over(scene):
+    scene.start()
+    scene.reader()
+    other = another_node(scene).start().wait_ready()
+    scene.has_problems("outbox_taken", node=other)
+    scene.has_problems()
     # On a busy machine the lease must not run out.
-    s.sql("UPDATE needletail.outbox_lease SET ends_at = now() + '1 h'")
-    assert "It stays with" in s.migrate().stdout
-    s.node.drain()
-    s.sql("UPDATE needletail.outbox_lease SET ends_at = now(); SELECT needletail.put('t/k', '1')")
+    scene.sql("UPDATE needletail.outbox_lease SET ends_at = now() + '1 h'")
+    assert "It stays with" in scene.migrate().stdout
+    scene.node.drain()
+    scene.sql("UPDATE needletail.outbox_lease SET ends_at = now(); SELECT needletail.put('t/k', '1')")
     other.drain()
-    s.has_problems("outbox_taken", node=other.start().wait_ready())
-    assert s.waiting() == 1
+    scene.has_problems("outbox_taken", node=other.start().wait_ready())
+    assert scene.waiting() == 1
 
-    assert "goes to the next" in s.migrate().stdout
-    s.drain()
-    assert s.records("t", other) == {"k": 1}
-    s.has_problems(node=other)
-    s.has_problems("outbox_taken", node=s.node.start().wait_ready())
+    assert "goes to the next" in scene.migrate().stdout
+    scene.drain()
+    assert scene.records("t", other) == {"k": 1}
+    scene.has_problems(node=other)
+    scene.has_problems("outbox_taken", node=scene.node.start().wait_ready())
 
 
-@case(mode="long")
-def test_the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_survivor(s):
-    first = s.start("--engine", engine())
-    s.drain("SELECT needletail.append('t/log', '1')")
-    second = another_node(s).start(first).wait_ready()
+@pytest.mark.soak
+def test_the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_survivor(scene):
+    first = scene.start("--engine", engine())
+    scene.drain("SELECT needletail.append('t/log', '1')")
+    second = another_node(scene).start(first).wait_ready()
     first.drain()
     first.start().wait_ready()
-    s.drain("SELECT needletail.append('t/log', '2')")
+    scene.drain("SELECT needletail.append('t/log', '2')")
     first.kill()
 
     def is_alone():
@@ -1015,26 +1025,26 @@ def test_the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_sur
         return "single node" in second.log()
 
     eventually(is_alone, "the survivor does not go on alone")
-    s.drain("SELECT needletail.append('t/log', '3')")
+    scene.drain("SELECT needletail.append('t/log', '3')")
     second.drain()
     second.start().wait_ready()
-    s.drain("SELECT needletail.append('t/log', '4')")
-    assert (s.entries("t/log", second), "outbox_taken" in first.log() + second.log()) == ([1, 2, 3, 4], False)
+    scene.drain("SELECT needletail.append('t/log', '4')")
+    assert (scene.entries("t/log", second), "outbox_taken" in first.log() + second.log()) == ([1, 2, 3, 4], False)
 
 
 # Measurements
 
 
-def measure_latency(s, call):
-    stream, count = s.listen("timed/" + call), int(3000 * options.size)
+def measure_latency(scene, call):
+    stream, count = scene.listen("timed/" + call), scene.size or 3000
     with ThreadPoolExecutor(1) as pool:
         heard = pool.submit(lambda: [stream.message() and time.perf_counter() for _ in range(count)])
         start, sent, committed = time.perf_counter(), [], []
         for number in range(count):
             time.sleep(max(0, start + number / 300 - time.perf_counter()))
-            s.sql(f"BEGIN; SELECT needletail.{call}('timed/{call}', '{number}')")
+            scene.sql(f"BEGIN; SELECT needletail.{call}('timed/{call}', '{number}')")
             sent.append(time.perf_counter())
-            s.sql("COMMIT")
+            scene.sql("COMMIT")
             committed.append(time.perf_counter())
         rate = count / (time.perf_counter() - start)
         for name, times in ("is sent", sent), ("returns", committed):
@@ -1044,79 +1054,77 @@ def measure_latency(s, call):
             )
 
 
-@case(mode="time")
-def test_the_latency_on_one_node(s):
-    s.start()
-    for call in ("append", "put", "publish"):
-        measure_latency(s, call)
+@pytest.mark.manual
+class TestFigures:
+    @pytest.fixture
+    def postgres(self):
+        """A commit must cost what it does in production."""
+        with Postgres(syncs=True) as started:
+            yield started
 
+    def test_the_latency_on_one_node(self, scene):
+        scene.start()
+        for call in ("append", "put", "publish"):
+            measure_latency(scene, call)
 
-@case(mode="time")
-def test_the_cost_of_a_mirrored_write(s):
-    """PostgreSQL's processor time for each row: in one large statement, and with a commit for each."""
-    count = int(2000 * options.size)
-    backend = s.sql.one("SELECT pg_backend_pid()")
+    def test_the_cost_of_a_mirrored_write(self, scene):
+        """PostgreSQL's processor time for each row: in one large statement, and with a commit for each."""
+        count = scene.size or 2000
+        backend = scene.sql.one("SELECT pg_backend_pid()")
 
-    def used_us():
-        with open(f"/proc/{backend}/schedstat") as file:
-            return int(file.read().split()[0]) / 1000
+        def used_us():
+            with open(f"/proc/{backend}/schedstat") as file:
+                return int(file.read().split()[0]) / 1000
 
-    def measure(name):
-        kinds = {
-            "INSERT": [f"INSERT INTO t VALUES ({-n}, 'tea', 'new')" for n in range(count)],
-            "UPDATE": [f"UPDATE t SET item = 'coffee' WHERE id = {-n}" for n in range(count)],
-            "large INSERT": [f"INSERT INTO t SELECT n, 'tea', 'new' FROM generate_series(1, {count}) n"],
-        }
-        for kind, statements in kinds.items():
-            began = used_us()
-            for sql in statements:
-                s.sql(sql)
-            print(f"{name}, {kind}: {(used_us() - began) / count:.0f} us")
-        s.sql("TRUNCATE t; TRUNCATE needletail.outbox")
+        def measure(name):
+            kinds = {
+                "INSERT": [f"INSERT INTO t VALUES ({-n}, 'tea', 'new')" for n in range(count)],
+                "UPDATE": [f"UPDATE t SET item = 'coffee' WHERE id = {-n}" for n in range(count)],
+                "large INSERT": [f"INSERT INTO t SELECT n, 'tea', 'new' FROM generate_series(1, {count}) n"],
+            }
+            for kind, statements in kinds.items():
+                began = used_us()
+                for sql in statements:
+                    scene.sql(sql)
+                print(f"{name}, {kind}: {(used_us() - began) / count:.0f} us")
+            scene.sql("TRUNCATE t; TRUNCATE needletail.outbox")
 
-    install_first_version(s.sql)
-    s.sql("CREATE TABLE t (id int PRIMARY KEY, item text, state text)")
-    measure("no mirror")
-    s.sql("SELECT needletail.mirror('t', 't', 'id', '{item, state}')")
-    measure("without a guard")
-    assert s.migrate().returncode == 0
-    measure("with a guard")
-    s.sql("ALTER TABLE t RENAME state TO status")
-    measure("after a rename")
+        install_first_version(scene.sql)
+        scene.sql("CREATE TABLE t (id int PRIMARY KEY, item text, state text)")
+        measure("no mirror")
+        scene.sql("SELECT needletail.mirror('t', 't', 'id', '{item, state}')")
+        measure("without a guard")
+        assert scene.migrate().returncode == 0
+        measure("with a guard")
+        scene.sql("ALTER TABLE t RENAME state TO status")
+        measure("after a rename")
 
+    def test_a_backlog_on_one_node(self, scene):
+        count = scene.size or 200_000
+        scene.start()
+        print(f"with an empty outbox, the node's peak is {scene.node.peak_mib()} MiB")
+        for name, call in [
+            ("puts", "put('t/' || n % 5000, value)"),
+            ("appends", "append('t/log' || n % 100, value, 100)"),
+            ("messages", "publish('t/' || n % 100, value)"),
+        ]:
+            scene.node.drain()
+            scene.sql(
+                f"SELECT count(needletail.{call}) FROM generate_series(1, {count}) n, jsonb_build_object('n', n, 'text', repeat('x', 80)) value"
+            )
+            scene.sql("CHECKPOINT")
+            scene.node.start().wait_ready()
+            began = time.perf_counter()
+            scene.drain()
+            print(
+                f"{count} {name}: {count / (time.perf_counter() - began):.0f}/s, and the node's peak is {scene.node.peak_mib()} MiB"
+            )
 
-@case(mode="time")
-def test_a_backlog_on_one_node(s):
-    count = int(200_000 * options.size)
-    s.start()
-    print(f"with an empty outbox, the node's peak is {s.node.peak_mib()} MiB")
-    for name, call in [
-        ("puts", "put('t/' || n % 5000, value)"),
-        ("appends", "append('t/log' || n % 100, value, 100)"),
-        ("messages", "publish('t/' || n % 100, value)"),
-    ]:
-        s.node.drain()
-        s.sql(
-            f"SELECT count(needletail.{call}) FROM generate_series(1, {count}) n, jsonb_build_object('n', n, 'text', repeat('x', 80)) value"
-        )
-        s.sql("CHECKPOINT")
-        s.node.start().wait_ready()
+    def test_the_cost_in_a_cluster(self, scene):
+        scene.start_cluster(3)
+        scene.node, count = scene.reader(), scene.size or 50_000
+        measure_latency(scene, "append")
+        scene.sql(f"SELECT count(needletail.put('t/' || n, to_jsonb(n))) FROM generate_series(1, {count}) n")
         began = time.perf_counter()
-        s.drain()
-        print(
-            f"{count} {name}: {count / (time.perf_counter() - began):.0f}/s, and the node's peak is {s.node.peak_mib()} MiB"
-        )
-
-
-@case(mode="time")
-def test_the_cost_in_a_cluster(s):
-    s.start_cluster(3)
-    s.node, count = s.reader(), int(50_000 * options.size)
-    measure_latency(s, "append")
-    s.sql(f"SELECT count(needletail.put('t/' || n, to_jsonb(n))) FROM generate_series(1, {count}) n")
-    began = time.perf_counter()
-    s.drain()
-    print(f"{count} puts: {count / (time.perf_counter() - began):.0f}/s")
-
-
-main(scene, shared=server)
+        scene.drain()
+        print(f"{count} puts: {count / (time.perf_counter() - began):.0f}/s")

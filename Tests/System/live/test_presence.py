@@ -1,9 +1,11 @@
-"""Keys that live while a client is connected. --cluster runs the tests of three nodes instead."""
+"""Keys that live while a client is connected."""
 
 import json
 import os
 import signal
 import time
+
+import pytest
 
 from harness import until
 from harness.listeners import Socket, Stream, granted
@@ -11,7 +13,7 @@ from harness.machine import engine
 from harness.members import Member
 from harness.node import Node, binary
 from harness.websocket import frame
-from live.scene import KEYS, Scene, messages_cross_protocols
+from live.scene import KEYS, messages_cross_protocols
 
 
 def hold(node, token, key="alice", linger="300ms", table="online"):
@@ -165,12 +167,13 @@ def test_after_a_restart_the_linger_begins_anew(scene):
     node = scene.start()
     for number, (stop, shards) in enumerate([(Node.kill, 2), (Node.drain, 1)]):
         table = f"online{number}"
-        tabs = [hold(node, scene.alice, key, "60s", table) for key in KEYS]
+        # A stream that has no name would be collected, and its hold would end.
+        _tabs = [hold(node, scene.alice, key, "60s", table) for key in KEYS]
         stop(node)
         node.advance_clock(61)
         began = node.now()
         node = scene.start("--test-routes", shards=shards, ahead_s=node.ahead_s)
-        watcher, tabs = watch(node, table), [hold(node, scene.alice, KEYS[0], "60s", table)]
+        watcher, _tabs = watch(node, table), [hold(node, scene.alice, KEYS[0], "60s", table)]
         assert sorted(watcher.next() for _ in KEYS) == [("Updated", key) for key in KEYS]
         node.advance_clock(max(0, began + 59 - node.now()))
         assert sorted(watcher.next() for _ in KEYS[1:]) == [("Expired", key) for key in KEYS[1:]]
@@ -207,7 +210,7 @@ def test_holders_that_stay_cause_no_write(scene):
 # Three nodes
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_messages_and_holds_reach_across_nodes(scene):
     nodes = scene.start_three()
     messages_cross_protocols(scene, nodes[1], nodes[2])
@@ -233,7 +236,7 @@ def test_messages_and_holds_reach_across_nodes(scene):
         all_get("Updated", "marker")
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_the_holders_of_a_dead_node_expire_unless_they_come_back(scene):
     nodes = scene.start_three()
     watchers = [watch(node) for node in nodes[1:]]
@@ -253,7 +256,7 @@ def test_the_holders_of_a_dead_node_expire_unless_they_come_back(scene):
     assert [watcher.next() for watcher in watchers] == [("Expired", KEYS[0])] * 2
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_a_key_that_is_held_on_a_single_node_outlives_the_first_join(scene):
     first, second = (Member(number, [binary(), "--engine", engine(), "--ttl", "3000"], scene.home) for number in (1, 2))
     scene.callback(first.kill)
@@ -269,7 +272,7 @@ def test_a_key_that_is_held_on_a_single_node_outlives_the_first_join(scene):
     assert watcher.next() == ("Expired", "alice")
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_a_node_that_was_frozen_brings_its_holders_back_and_ends_no_others(scene):
     nodes = scene.start_three()
     watcher = watch(nodes[1])
@@ -282,6 +285,3 @@ def test_a_node_that_was_frozen_brings_its_holders_back_and_ends_no_others(scene
     scene.is_quiet(watcher, "online", seconds=5)
     tabs[0].close()
     assert watcher.next() == ("Expired", "node1")
-
-
-main(Scene)

@@ -1,8 +1,6 @@
 """Pusher's HTTP API and webhooks, with PyPI's unchanged `pusher` as the backend and `pysher` as its clients.
 
---tls runs the cases over TLS, and --spread on a spread cluster of four, where each client takes the next node.
-The first run installs both packages into .build/pusher.
---pusher-js adds a case with that client, which only npm has.
+`-m all` runs the tests over TLS, and on a spread cluster of four, where each client takes the next node.
 """
 
 import base64
@@ -14,15 +12,17 @@ import logging
 import os
 import random
 import subprocess
-import sys
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 
+import nacl.secret
+import pusher
+import pysher
 import pytest
-from harness.packages import installing, pip
 
 from harness import MEASURING, SEED, TIMEOUT_S, TOP, until
 from harness.listeners import Socket, Stream
+from harness.machine import need
 from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.ports import free_port
@@ -30,24 +30,12 @@ from harness.receiver import Receiver
 from harness.spread import Spread
 from harness.websocket import frame
 
-PACKAGES = f"{TOP}/.build/pusher"
-with installing(PACKAGES):
-    if not os.path.isdir(PACKAGES):
-        pip("install", "--upgrade", "--target", PACKAGES + ".new", "pusher==3.3.4", "pysher==1.0.8")
-        os.rename(PACKAGES + ".new", PACKAGES)
-sys.path.insert(1, PACKAGES)
-import nacl.secret
-import pysher
-
-import pusher
-
 ID, KEY, SECRET = "7", "app-key", "the-secret-of-the-app-for-the-tests"
-option("--tls", action="store_true")
-option("--spread", action="store_true")
-option("--pusher-js", metavar="FILE", help="dist/node/pusher.js of that package")
-logging.disable()
 #: As PHP's json_encode writes it, with six bytes for a letter. That makes exactly 100 KiB.
 LONGEST = json.dumps({"text": "ж" * 17_064 + "....."}, separators=(",", ":"))
+#: The parameters of the fixture `app`.
+PLAIN = pytest.param("plain", marks=[pytest.mark.gate, pytest.mark.measure])
+OTHER_SETUPS = [pytest.param(name, marks=pytest.mark.all) for name in ("tls", "spread")]
 
 
 def environment(receiver):
@@ -87,8 +75,7 @@ class App:
         found, sdk = [], self.sdk
         for post in self.receiver.at("/pusher", accepted=True):
             body = sdk.validate_webhook(post.headers["x-pusher-key"], post.headers["x-pusher-signature"], post.body)
-            if not body:
-                raise AssertionError(f"the SDK refuses {post}")
+            assert body, f"the SDK refuses {post}"
             found += [event for event in body["events"] if event["channel"] == channel]
         return found
 
@@ -105,8 +92,16 @@ class Client:
 
     def __init__(self, app):
         self.app, self.heard = app, []
-        self.pysher = pysher.Pusher(KEY, secure=bool(app.authority), custom_host="localhost", port=next(app.turns).port)
+        self.pysher = pysher.Pusher(
+            KEY,
+            secure=bool(app.authority),
+            custom_host="localhost",
+            port=next(app.turns).port,
+            log_level=logging.CRITICAL,
+        )
         self.connection = self.pysher.connection
+        # With this, pysher's thread ends with its socket. It would otherwise reconnect for ever, to other tests' ports.
+        self.connection.disconnect_called = True
         self.connection.event_handler = lambda name, data, channel: self.heard.append((channel, name, data))
         self.pysher.connect()
         self.id = until(lambda: self.connection.socket_id, "pysher does not connect")
@@ -129,16 +124,18 @@ class Client:
         return found()
 
 
-@contextmanager
-def running(home):
-    """Its cases also run in `./dev measure`, where a turn of 100 ms fails the books."""
+@pytest.fixture(scope="module", params=[PLAIN, *OTHER_SETUPS])
+def app(request, tmp_path_factory):
+    """Its tests also run in `./dev measure`, where a turn of 100 ms fails the books."""
+    home = str(tmp_path_factory.mktemp("app"))
     with ExitStack() as stack:
         receiver, flags, authority = stack.enter_context(Receiver()), ["--pusher-client-events"], None
-        if options.tls:
+        if request.param == "tls":
             subprocess.run([binary(), "cert"], cwd=home, check=True, capture_output=True)
             flags += ["--tls-cert", home + "/tls/cert.pem", "--tls-key", home + "/tls/key.pem"]
-            authority = os.environ["WEBSOCKET_CLIENT_CA_BUNDLE"] = home + "/tls/ca.pem"
-        if options.spread:
+            authority = home + "/tls/ca.pem"
+            stack.enter_context(pytest.MonkeyPatch.context()).setenv("WEBSOCKET_CLIENT_CA_BUNDLE", authority)
+        if request.param == "spread":
             nodes = stack.enter_context(Spread(binary(), home, 4, *flags, env=environment(receiver))).nodes
         else:
             nodes = [
@@ -149,17 +146,20 @@ def running(home):
         yield App(nodes, receiver, authority)
         for node in nodes:
             node.check_books()
-        if not options.spread:
+        if request.param != "spread":
             nodes[0].drain()
 
 
-@contextmanager
-def alone(home, *flags):
-    with (
-        Receiver() as receiver,
-        Node(binary(), home + "/data", *flags, env=environment(receiver), shards=2).wait_ready() as node,
-    ):
-        yield App([node], receiver)
+@pytest.fixture
+def start_app(home):
+    """Starts a node with the given flags, for this test alone."""
+
+    def start(*flags):
+        node = stack.enter_context(Node(binary(), home + "/data", *flags, env=environment(receiver), shards=2))
+        return App([node.wait_ready()], receiver)
+
+    with Receiver() as receiver, ExitStack() as stack:
+        yield start
 
 
 def signed(method, path, body=None, secret=SECRET, age_s=0, **query):
@@ -182,8 +182,6 @@ def event(**fields):
     return {"name": "n", "channel": "refusals", "data": "d", **fields}
 
 
-@pytest.mark.gate
-@pytest.mark.measure
 def test_events_reach_their_channels_in_order_but_not_their_sender(app):
     one, two, text = Client(app), Client(app), 'ü "/\\\n🙂'
     one.join("news")
@@ -198,8 +196,6 @@ def test_events_reach_their_channels_in_order_but_not_their_sender(app):
     assert one.hears("news", "text") == [text]
 
 
-@pytest.mark.gate
-@pytest.mark.measure
 def test_an_encrypted_channel_carries_what_only_its_clients_can_read(app):
     client = Client(app)
     key = client.join("private-encrypted-chart")["shared_secret"]
@@ -213,8 +209,6 @@ def test_an_encrypted_channel_carries_what_only_its_clients_can_read(app):
     }
 
 
-@pytest.mark.gate
-@pytest.mark.measure
 def test_each_node_counts_the_channels_and_members_of_all(app):
     for user in ["ann", "ann", "b/ö b"]:
         client = Client(app)
@@ -253,8 +247,6 @@ def test_each_node_counts_the_channels_and_members_of_all(app):
     }
 
 
-@pytest.mark.gate
-@pytest.mark.measure
 def test_the_backend_gets_all_six_webhooks(app):
     one, two, room = Client(app), Client(app), "presence-hooks"
     one.join(room, "ann")
@@ -278,8 +270,6 @@ def test_the_backend_gets_all_six_webhooks(app):
     assert two.hears("cache-price", "price")[0] == "12"
 
 
-@pytest.mark.gate
-@pytest.mark.measure
 def test_a_user_gets_a_message_and_is_disconnected(app):
     client, user, said = Client(app), '{"id":"ann"}', []
     client.connection.bind("pusher:signin_success", said.append)
@@ -295,8 +285,6 @@ def test_a_user_gets_a_message_and_is_disconnected(app):
     until(lambda: client.connection.state != "connected", "the client stays")
 
 
-@pytest.mark.gate
-@pytest.mark.measure
 def test_wrong_requests_are_refused_and_send_nothing(app):
     client, node = Client(app), app.nodes[0]
     client.join("refusals")
@@ -348,8 +336,6 @@ def joined(node, *channels):
     return closing(socket)
 
 
-@pytest.mark.gate
-@pytest.mark.measure
 def test_the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
     def post(path, body):
         assert app.nodes[0].ask(*signed("POST", path, body)).json == {}
@@ -371,8 +357,9 @@ def test_the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(a
     assert client.hears("private-encrypted-long", "n") == [LONGEST]
 
 
-@pytest.mark.gate
-@pytest.mark.measure
+@pytest.mark.parametrize(
+    "app", [pytest.param("plain", marks=[*PLAIN.marks, pytest.mark.seeded]), *OTHER_SETUPS], indirect=True
+)
 def test_damaged_requests_get_an_answer(app):
     def damaged(text, pieces):
         at = dice.randrange(len(text))
@@ -391,11 +378,9 @@ def test_damaged_requests_get_an_answer(app):
             signed("POST", path, body),
             (method, "/" + damaged(target[1:], ["", "%", "%00", "%ff", "&", "=", "/", "?"])),
         ]:
-            assert (arguments, app.nodes[0].ask(*arguments).status in (200, 400, 401, 404)) == (arguments, True)
+            assert app.nodes[0].ask(*arguments).status in (200, 400, 401, 404), arguments
 
 
-@pytest.mark.gate
-@pytest.mark.measure
 def test_an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
     client, node = Client(app), app.nodes[-1]
     client.join("world")
@@ -411,8 +396,8 @@ def test_an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
     assert client.hears("world", "second") == ["b"]
 
 
-@case(shared=alone)
-def test_webhooks_are_tried_again_and_those_of_members_survive_a_kill(app):
+def test_webhooks_are_tried_again_and_those_of_members_survive_a_kill(start_app):
+    app = start_app()
     node, posts = app.nodes[0], app.receiver.answers
     posts["/pusher"] = 410
     client = Client(app)
@@ -438,8 +423,9 @@ def test_webhooks_are_tried_again_and_those_of_members_survive_a_kill(app):
     until(lambda: node.ask("GET", "/admin/hooks", token=token).json["hooks"] == [], "the hook outlives its variable")
 
 
-@case(shared=lambda home: alone(home, "--pusher-client-events", "--client-memory", "16MiB"))
-def test_clients_cannot_fill_the_node_with_webhooks(app):
+def test_clients_cannot_fill_the_node_with_webhooks(start_app):
+    app = start_app("--pusher-client-events", "--client-memory", "16MiB")
+
     def metric(name):
         text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
         return int(text.split(f"\nneedletail_{name} ")[1].split()[0])
@@ -454,7 +440,7 @@ def test_clients_cannot_fill_the_node_with_webhooks(app):
         client.pysher.unsubscribe("private-flood")
     # A hundred fit into 1 MiB.
     dropped = metric("hook_drops_total")
-    assert (dropped, 40 <= dropped < 60) == (dropped, True)
+    assert 40 <= dropped < 60
     # An eighth of the memory is about 5,000 keys.
     for turn in range(60):
         with closing(Socket(node, path=f"/app/{KEY}?protocol=7")) as socket:
@@ -471,15 +457,15 @@ def test_clients_cannot_fill_the_node_with_webhooks(app):
     assert (metric("hooks_owed") < 5700, metric("hooks_stopped"), metric("hook_drops_total")) == (True, 0, dropped)
 
 
-@case(shared=lambda home: alone(home, "--rate", "1/s,5"))
-def test_the_rate_limits_strangers_but_not_the_backend(app):
+def test_the_rate_limits_strangers_but_not_the_backend(start_app):
+    app = start_app("--rate", "1/s,5")
     node = app.nodes[0]
     until(lambda: node.ask(*signed("GET", "channels", secret="another")).status == 429, "a stranger has no limit")
     assert {node.ask(*signed("POST", "events", event())).status for _ in range(20)} == {200}
 
 
-@case(shared=lambda home: alone(home, "--pusher-max-event", "20KiB", "--max-value", "16KiB"))
-def test_a_refusal_for_size_names_its_limit(app):
+def test_a_refusal_for_size_names_its_limit(start_app):
+    app = start_app("--pusher-max-event", "20KiB", "--max-value", "16KiB")
     for path, body, words in [
         (
             "events",
@@ -490,15 +476,17 @@ def test_a_refusal_for_size_names_its_limit(app):
         ("batch_events", {"batch": [event()] * 11}, "Batch too large"),
     ]:
         error = app.nodes[0].ask(*signed("POST", path, body)).json["error"]
-        assert (error, words in error) == (error, True)
+        assert words in error
 
 
-@contextmanager
-def with_pusher_js(home):
+@pytest.fixture
+def pusher_js(home, pytestconfig):
     """A node that keeps its port, and the file in which the client reports."""
+    package = need(pytestconfig.getoption("sources"), "--sources with the folder of npm's package pusher-js")
+    library = os.path.abspath(package + "/dist/node/pusher.js")
     port, path = free_port(), home + "/reports"
     app = {"PUSHER_APP_ID": ID, "PUSHER_APP_KEY": KEY, "PUSHER_APP_SECRET": SECRET}
-    command = ["node", f"{TOP}/Tests/System/live/pusher_js.cjs", os.path.abspath(options.pusher_js), KEY, str(port)]
+    command = ["node", f"{TOP}/Tests/System/live/pusher_js.cjs", library, KEY, str(port)]
     with Node(binary(), home + "/data", "--max-memory", "32MiB", env=app, shards=2, port=port).wait_ready() as node:
         with open(path, "w") as reports, subprocess.Popen(command, stdout=reports) as client:
             try:
@@ -507,10 +495,12 @@ def with_pusher_js(home):
                 client.kill()
 
 
-@pytest.mark.gate
-@pytest.mark.measure
-@case(added_by="pusher_js", shared=with_pusher_js)
-def test_pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(node, path):
+@pytest.mark.manual
+@pytest.mark.needs("node")
+def test_pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(pusher_js):
+    """Only npm has this client. NEEDLETAIL_MEASURE=1 adds a bound on its absence."""
+    node, path = pusher_js
+
     def reports(name):
         with open(path) as lines:
             whole = [json.loads(line) for line in lines if line.endswith("\n")]
@@ -528,6 +518,3 @@ def test_pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(node,
         assert away_ms < 3000
     assert node.ask(*signed("POST", "events", event(channel="news", data=LONGEST))).status == 200
     assert until(lambda: reports("n"), "no event arrives")[0]["data"] == json.loads(LONGEST)
-
-
-main(shared=running)

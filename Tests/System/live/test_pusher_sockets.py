@@ -1,7 +1,4 @@
-"""Pusher's WebSocket protocol, with a raw client. --cluster runs the tests of several nodes instead.
-
---memory only measures: what a client takes beside a native WebSocket listener.
-"""
+"""Pusher's WebSocket protocol, with a raw client."""
 
 import json
 import os
@@ -12,7 +9,7 @@ import ssl
 import subprocess
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 
@@ -32,7 +29,6 @@ from harness.websocket import frame
 ENVIRONMENT = {**APP, "ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
 ROOM = "presence-room"
 ADDED, REMOVED = "pusher_internal:member_added", "pusher_internal:member_removed"
-option("--clients", type=int, default=5000, help="for --memory")
 
 
 class Scene(ExitStack):
@@ -57,10 +53,10 @@ class Scene(ExitStack):
         )
 
 
-@contextmanager
+@pytest.fixture
 def scene(home):
-    with Scene(home) as one:
-        yield one
+    with Scene(home) as scene:
+        yield scene
 
 
 def users(node, channel=ROOM):
@@ -153,8 +149,7 @@ def test_client_events_reach_the_others_ten_times_a_second(scene):
     assert {(event, data["code"]) for event, _, data in refused} == {("pusher:error", 4301)}
     counts = [int(hearer.next()[2]) for _ in range(100 - len(refused))]
     assert counts == sorted(counts)
-    if not 9 <= len(counts) <= 11 + 10 * (time.monotonic() - began):
-        raise AssertionError(f"{len(counts)} events have passed")
+    assert 9 <= len(counts) <= 11 + 10 * (time.monotonic() - began)
 
 
 def test_a_cache_channel_begins_with_its_last_event(scene):
@@ -389,7 +384,7 @@ def test_a_signed_user_has_one_share_on_all_sockets_and_leaves_that_of_the_addre
 
     # A socket takes about 50 KB, and one user gets a quarter of the memory.
     count = fill(lambda number: Client(Origin(node, f"127.1.0.{number + 1}")).join(f"presence-{number}", "mallory"))
-    assert (count, 5 <= count <= 14) == (count, True)
+    assert 5 <= count <= 14
     fill(lambda _: Client(node))
     assert fill(lambda _: Client(node).join("private-a")) > 0
 
@@ -427,7 +422,7 @@ def test_a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answe
             sent += 100
             assert sent < 2_000_000
         used = scene.metric("client_memory_used_bytes")
-        assert (used, used < 1200 << 10) == (used, True)
+        assert used < 1200 << 10
         for _ in range(sent):
             assert client.receive() == pong
 
@@ -522,10 +517,9 @@ def test_a_read_rule_opens_only_public_channels(scene):
     trigger(node, "private-a")
     trigger(node, "news")
     assert redis.reply()[2] == "__topic__:pusher/news"
-    try:
-        raise AssertionError(f"a stranger publishes: {Redis(node)('PUBLISH', '__topic__:pusher/news', 1)}")
-    except Refusal:
-        assert member.next()[0] == "news"
+    with pytest.raises(Refusal):
+        Redis(node)("PUBLISH", "__topic__:pusher/news", 1)
+    assert member.next()[0] == "news"
 
 
 def test_no_other_table_is_reached(scene):
@@ -606,19 +600,19 @@ def members_come_and_go(cluster, victim):
     check()
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_a_hundred_members_on_three_nodes_agree_after_one_is_killed(scene):
     cluster = scene.cluster(3, None)
     members_come_and_go(cluster, cluster.nodes[0])
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_members_agree_after_the_node_with_their_records_is_killed(scene):
     cluster = scene.cluster(4, 2)
     members_come_and_go(cluster, cluster.holders(ROOM, "pusher")[0])
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
     cluster = scene.cluster(4, 2)
     channels = [f"private-cache-{number}" for number in range(16)]
@@ -658,7 +652,7 @@ def test_events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
     assert [(client.error()[0], client.next()) for client in clients] == [(4009, 4009)] * 4
 
 
-@case(mode="cluster")
+@pytest.mark.all
 def test_nodes_that_disagree_about_the_app_refuse_to_join(scene):
     def start(number, environment, *flags, member=None):
         node = Member(number, [binary(), "--engine", engine(), *flags], scene.home)
@@ -680,8 +674,10 @@ def test_nodes_that_disagree_about_the_app_refuse_to_join(scene):
     start(7, APP, member=first).wait_ready()
 
 
-@case(mode="memory")
-def test_a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene):
+@pytest.mark.manual
+def test_a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene, pytestconfig):
+    """--size sets the number of clients."""
+    count = pytestconfig.getoption("size") or 5000
 
     def bytes_each(name, connect):
         node = scene.start(name=name)
@@ -692,13 +688,10 @@ def test_a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene):
 
         clients = [connect(node, number) for number in range(200)]
         before = resident()
-        clients += [connect(node, number) for number in range(200, 200 + options.clients)]
-        return (resident() - before) // options.clients
+        clients += [connect(node, number) for number in range(200, 200 + count)]
+        return (resident() - before) // count
 
     native = bytes_each("native", lambda node, number: Socket(node, path=f"/default/subscribe/private-user.{number}"))
     pusher = bytes_each("pusher", lambda node, number: Client(node).join(f"private-user.{number}"))
     print(f"a native listener takes {native} bytes, and a Pusher client {pusher}")
     assert pusher - native <= 1000
-
-
-main(scene)

@@ -6,7 +6,7 @@ from contextlib import suppress
 from harness import until
 from harness.http1 import Connection, Origin
 from harness.listeners import Socket, Stream, granted
-from live.scene import KEYS, Scene, listening, messages_cross_protocols, refusal, texts
+from live.scene import KEYS, listening, messages_cross_protocols, refusal, texts
 
 # Raw and named events
 
@@ -54,7 +54,7 @@ def test_many_raw_or_named_streams_of_a_long_record_share_its_memory(scene):
         assert long in streams[-1].message()[1]
         for stream in streams:
             stream.close()
-    assert max(peak_mb() - before, 40) == 40
+    assert peak_mb() - before <= 40
 
 
 def test_named_events_keep_their_names_after_a_reconnect(scene):
@@ -360,6 +360,3 @@ def test_a_redis_subscriber_ends_with_its_api_key(scene):
     scene.log_in()
     assert scene.status("POST", "/t/publish/k", 2) == 202
     assert subscriber.socket.recv(100) == b""
-
-
-main(Scene)
