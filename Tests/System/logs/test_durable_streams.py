@@ -44,9 +44,9 @@ class Client:
     def __init__(self, node, token=None):
         self.node, self.fields = node, {"Authorization": "Bearer " + token} if token else {}
 
-    def open(self, method, path, fields={}, body=None):
+    def open(self, method, path, fields=None, body=None):
         link = http.client.HTTPConnection(self.node.host, self.node.port, timeout=PATIENCE_S)
-        link.request(method, path, body, {**self.fields, **fields, "Connection": "close"})
+        link.request(method, path, body, {**self.fields, **(fields or {}), "Connection": "close"})
         return link.getresponse()
 
     def ask(self, *request):
@@ -55,12 +55,11 @@ class Client:
 
     def __call__(self, status, *request):
         answer = self.ask(*request)
-        if answer.status != status:
-            raise AssertionError(f"{request[:3]} was answered {answer}, not {status}")
+        assert answer.status == status, f"{request[:3]} was answered {answer}"
         return answer
 
-    def fork(self, status, path, source, fields={}):
-        return self(status, "PUT", path, {"Stream-Forked-From": source, **fields})
+    def fork(self, status, path, source, fields=None):
+        return self(status, "PUT", path, {"Stream-Forked-From": source, **(fields or {})})
 
     def chunks(self, path, offset="-1"):
         while True:
@@ -261,11 +260,20 @@ class Producing(threading.Thread):
     def __init__(self, clients, path):
         super().__init__(daemon=True)
         self.clients, self.path, self.count, self.is_running, self.refusal = clients, path, 0, True, None
+        self.is_abandoned = False
+
+    def __enter__(self):
         self.start()
+        return self
+
+    def __exit__(self, *_):
+        """After a failure, no node may be left to acknowledge the last request."""
+        self.is_abandoned = True
+        self.join(PATIENCE_S)
 
     def run(self):
         turn, is_open = 0, False
-        while (self.is_running or is_open) and not self.refusal:
+        while (self.is_running or is_open) and not self.refusal and not self.is_abandoned:
             try:
                 answer = self.clients[turn % len(self.clients)].ask(
                     "POST", self.path, producer(self.count), str(self.count)
@@ -322,11 +330,12 @@ def test_an_append_that_a_full_node_refuses_is_not_stored(home):
         assert 507 in statuses
 
 
+@pytest.mark.root
 def test_an_append_that_a_full_disk_refuses_is_not_stored(home):
     try:
         disk = Mount(home, "tmpfs", 64)
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip("mounting a small disk needs root")
+        pytest.skip("it needs the right to mount a small disk")
     try:
         # Where the journal's last page ends depends on the length of the entries.
         for size in 3000, 3333, 3777:
@@ -413,14 +422,14 @@ def test_a_producer_doubles_and_loses_nothing_over_kills(home):
         alice = Client(node, log_in(node, "alice"))
         alice(201, "PUT", "/t/log/a", JSON)
         alice(204, "POST", "/t/log/a", {**JSON, "Stream-Seq": "b"}, "-1")
-        producing = Producing([alice], "/t/log/a")
-        for _ in range(4):
-            producing.go_on(50)
-            node.kill()
-            node.words[1] = f"{node.host}:{node.port}"
-            node.start()
-        producing.go_on(5)
-        wanted = producing.end()
+        with Producing([alice], "/t/log/a") as producing:
+            for _ in range(4):
+                producing.go_on(50)
+                node.kill()
+                node.words[1] = f"{node.host}:{node.port}"
+                node.start()
+            producing.go_on(5)
+            wanted = producing.end()
         alice(204, "POST", "/t/log/a", producer(wanted[-1]), "0")
         alice(409, "POST", "/t/log/a", {**JSON, "Stream-Seq": "a"}, "0")
         assert alice.messages("/t/log/a") == [-1] + wanted
@@ -462,11 +471,11 @@ def test_producers_readers_and_forks_change_nodes_in_a_cluster(home):
             clients[2](204, "DELETE", f"/{table}/log/fork")
             clients[0](201, "PUT", path, JSON)
 
-        producing = Producing(clients, "/strong/log/a")
-        producing.go_on(30)
-        nodes[0].kill()
-        producing.go_on(30)
-        wanted = producing.end()
+        with Producing(clients, "/strong/log/a") as producing:
+            producing.go_on(30)
+            nodes[0].kill()
+            producing.go_on(30)
+            wanted = producing.end()
         assert clients[2].messages("/strong/log/a") == wanted
     finally:
         for node in nodes:

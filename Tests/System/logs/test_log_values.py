@@ -1,7 +1,4 @@
-"""A log among the other records of a real node: restarts, backups, quotas, eviction and the commands for all keys.
-
---memory runs no test: it prints the memory that an entry takes beyond its own bytes.
-"""
+"""A log among the other records of a real node: restarts, backups, quotas, eviction and the commands for all keys."""
 
 import pathlib
 import subprocess
@@ -30,6 +27,12 @@ class Place(ExitStack):
         return self.enter_context(node).wait_ready()
 
 
+@pytest.fixture
+def place(home):
+    with Place(home) as place:
+        yield place
+
+
 class User(resp.Redis):
     def __init__(self, node):
         super().__init__(node)
@@ -46,11 +49,9 @@ QUOTA = ["--quota-keys", "10", "--quota-bytes", "1MiB"]
 
 
 def refusal(redis, *words):
-    try:
+    with pytest.raises(resp.Refusal) as refused:
         redis(*words)
-    except resp.Refusal as error:
-        return str(error)
-    raise AssertionError(f"{words[0]} was not refused")
+    return str(refused.value)
 
 
 def test_a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(place):
@@ -244,8 +245,8 @@ def test_deleted_entries_cost_only_the_reader_who_passes_them(place):
 
     # Both ids are equally hard to find, but only the first is deleted.
     far, near = (processor_s("XCLAIM", "s", "g", "c", 0, *[number] * 1000) for number in (2, 1))
-    if MEASURING and far > 3 * near + 0.03:
-        raise AssertionError(f"XCLAIM took {far:.2f} s for a deleted id, and {near:.2f} s for another")
+    if MEASURING:
+        assert far <= 3 * near + 0.03, "XCLAIM takes much longer for a deleted id"
     ids = lambda entries: [entry[0] for entry in entries]
     assert ids(ada("XRANGE", "s", "-", "+")) == ["1-0", f"{count}-0"]
     assert ids(ada("XREVRANGE", "s", "+", 5)) == [f"{count}-0"]
@@ -276,8 +277,9 @@ def test_a_restore_that_the_quota_refuses_keeps_the_old_value(place):
     assert (ada("RESTORE", "k", 0, payload, "REPLACE"), ada("XLEN", "k")) == ("OK", 1)
 
 
-@case(mode="memory")
-def test_measure_memory(place):
+@pytest.mark.manual
+def test_the_memory_of_an_entry(place):
+    """It only prints what an entry takes beyond its own bytes."""
     for size, count in [(16, 2_000_000), (256, 500_000), (1024, 200_000)]:
         node = place.node("--fsync", "no", name=f"data{size}", shards=1)
         redis, before = Redis(node), node.ask("GET", "/metrics").json["keyspace_bytes"]
@@ -291,6 +293,3 @@ def test_measure_memory(place):
         taken = node.ask("GET", "/metrics").json["keyspace_bytes"] - before
         print(f"{count} entries of {size} bytes: {taken / count - size:.1f} bytes more for each", flush=True)
         node.kill()
-
-
-main(Place)

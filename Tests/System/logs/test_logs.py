@@ -1,17 +1,18 @@
 """Appending to logs and following them, over HTTP, Server-Sent Events and WebSocket."""
 
 import re
-import shutil
 import socket
 import subprocess
 import threading
 from contextlib import ExitStack
 from urllib.parse import quote
 
+import pytest
+
 from harness import until
 from harness.http1 import Connection, request
 from harness.listeners import EventReader, Socket, Stream
-from harness.machine import engine, need
+from harness.machine import engine
 from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually
 from harness.node import Node, binary
 
@@ -58,8 +59,7 @@ class Writer(Connection):
             )
             for _ in batch:
                 answer = self.read()
-                if answer.status != 201:
-                    raise AssertionError(f"an append was answered {answer}")
+                assert answer.status == 201, answer
                 offsets.append(answer.json["offset"])
         return offsets
 
@@ -558,8 +558,8 @@ def test_a_closed_log_says_so_after_its_last_entry(home):
         alice.do(409, "POST", "/t/append/answer", {"value": 1})
 
 
+@pytest.mark.needs("curl")
 def test_a_long_log_streams_over_http2(home):
-    need(shutil.which("curl"), "curl")
     with start(home) as node:
         values = [f"{number:500}" for number in range(1500)]
         alice = Writer(node)

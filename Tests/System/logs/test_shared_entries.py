@@ -5,6 +5,8 @@ import re
 import ssl
 import subprocess
 
+import pytest
+
 from harness import until
 from harness.http1 import Connection, Origin, request
 from harness.listeners import Socket, Stream
@@ -16,6 +18,12 @@ WHOLE = "/t/subscribe/log?from=start"
 #: Of three equal readers, at least one gets the bytes that were made for another.
 COPIES = 3
 numbers = itertools.count()
+
+
+@pytest.fixture
+def scene(home):
+    with Scene(home) as scene:
+        yield scene
 
 
 def fresh(count, length=200):
@@ -78,7 +86,8 @@ def stalled(node, path=WHOLE, token=None):
     return [kind(Origin(node, "127.0.0.1", is_slow=True), path=path, token=token) for kind in (Stream, Socket)]
 
 
-def each_kind_gets_its_own_ids(scene, shards):
+@pytest.mark.parametrize("shards", [1, 3])
+def test_each_kind_of_reader_gets_ids_that_resume_it(scene, shards):
     node = scene.start(shards=shards)
     send(
         scene, appends([0]) + appends([0], "second") + appends([0], "third") + [("PUT", "/t/key/record", {"value": 0})]
@@ -124,13 +133,6 @@ def each_kind_gets_its_own_ids(scene, shards):
         {reader.id for reader, path, _ in readers if path and path.endswith(key)} for key in ("second", "third")
     )
     assert second & third == set()
-
-
-for count_ in 1, 3:
-    case(
-        lambda scene, shards=count_: each_kind_gets_its_own_ids(scene, shards),
-        name=f"each kind of reader gets ids that resume it, with --shards {count_}",
-    )
 
 
 def test_readers_that_are_slow_or_late_go_on_from_their_own_offsets(scene):
@@ -203,7 +205,7 @@ def test_the_unsent_entries_of_many_readers_are_in_memory_once(scene):
         hear([first, last], append(scene, 20, 1000))
     # Each of them is a megabyte behind.
     grown = memory(scene) - before
-    assert (grown < len(stopped) * 400_000 or grown) is True
+    assert grown < len(stopped) * 400_000
 
 
 def test_each_kind_of_reader_gets_pages_with_its_own_ids(scene):
@@ -234,7 +236,7 @@ def test_pages_of_readers_at_nearby_offsets_are_in_memory_once_and_then_gone(sce
     pairs = [stalled(node, f"/t/subscribe/log?from={offset}") for offset in offsets[:40]]
     hear([Stream(node, WHOLE)], values)
     grown = memory(scene) - before
-    assert (64_000 < grown < 2 * len(pairs) * 25_000 or grown) is True
+    assert 64_000 < grown < 2 * len(pairs) * 25_000
     for place, pair in enumerate(pairs):
         hear(pair, values[place + 1 :])
         for reader in pair:
@@ -307,6 +309,3 @@ def test_over_tls_a_reader_gets_its_waiting_entries_in_one_record(scene):
         while b"Appended" not in (record := reader.socket.recv(1 << 16)):
             assert len(record) > 0
         assert record.count(b"Appended") == 16
-
-
-main(Scene)
