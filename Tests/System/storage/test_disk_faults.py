@@ -16,7 +16,6 @@ from functools import cache, partial
 
 import pytest
 
-from cluster.strong import STRONG, Strong, make_strong
 from harness import until
 from harness.faults import Faults
 from harness.http1 import Connection, request
@@ -25,6 +24,7 @@ from harness.members import ADMIN
 from harness.node import Node, binary
 from harness.resp import encoded
 from harness.small_disk import Mount, shell
+from harness.strong import STRONG, Strong, make_strong
 
 pytestmark = pytest.mark.root
 
