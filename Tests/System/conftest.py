@@ -2,11 +2,11 @@
 
 import pytest
 
+from cluster.clusters import members
 from harness.browser import chromium
 from harness.network import private_network
 from harness.node import Node, binary
 from harness.postgres import Postgres
-from harness.spread import Spread
 
 
 @pytest.fixture
@@ -24,9 +24,11 @@ def node(home):
 
 @pytest.fixture
 def cluster(home):
-    """Three ready nodes that each hold all keys."""
-    with Spread(binary(), home, 3, replicas=None) as started:
-        yield started
+    """A list of three ready members, on loopback. For other options or more nodes, start a `Spread` in `home`."""
+    with members(home, 3) as nodes:
+        for member in nodes:
+            member.start(None if member is nodes[0] else nodes[0]).wait_ready()
+        yield nodes
 
 
 @pytest.fixture(scope="module")

@@ -41,12 +41,3 @@ def members(home, count, command=None):
         for node in nodes:
             stack.callback(node.kill)
         yield nodes
-
-
-@contextmanager
-def three_running(home):
-    """A new cluster of three members, all ready."""
-    with members(home, 3) as nodes:
-        for node in nodes:
-            node.start(None if node is nodes[0] else nodes[0]).wait_ready()
-        yield nodes

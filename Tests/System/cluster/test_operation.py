@@ -14,7 +14,7 @@ from itertools import islice
 
 import pytest
 
-from cluster.clusters import members, three_running
+from cluster.clusters import members
 from cluster.probes import gauge, option, refused
 from harness.http1 import Connection, request
 from harness.listeners import Socket
@@ -257,39 +257,39 @@ def engine_count(node):
 
 
 @pytest.mark.soak
-def test_a_replaced_member_stops_counting_even_if_all_others_have_restarted(home):
-    with three_running(home) as (one, two, three):
-        eventually(lambda: engine_count(one) == 3, "the third engine does not join")
-        for _ in range(2):
-            three.wipe()
-            for node in one, two:
-                node.drain()
-                node.start().wait_ready()
-            three.start(one).wait_ready()
-            eventually(lambda: engine_count(one) == 3, "the dead engine still counts")
+def test_a_replaced_member_stops_counting_even_if_all_others_have_restarted(cluster):
+    one, two, three = cluster
+    eventually(lambda: engine_count(one) == 3, "the third engine does not join")
+    for _ in range(2):
+        three.wipe()
+        for node in one, two:
+            node.drain()
+            node.start().wait_ready()
+        three.start(one).wait_ready()
+        eventually(lambda: engine_count(one) == 3, "the dead engine still counts")
 
 
 @pytest.mark.soak
-def test_a_forgotten_member_that_returns_stops(home):
-    with three_running(home) as (one, two, three):
-        three.drain()
+def test_a_forgotten_member_that_returns_stops(cluster):
+    one, two, three = cluster
+    three.drain()
+    eventually(lambda: one.hears() == 2, "it is not declared dead")
+    assert one.redis("CLUSTER", "FORGET", three.name) == "OK"
+    eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
+    three.start().ends_with("removed from the cluster")
+
+
+@pytest.mark.soak
+def test_a_forgotten_member_does_not_serve_through_a_long_drain(cluster):
+    one, two, three = cluster
+    three.drain()
+    three.start(None, "--drain-timeout", "10m").wait_ready()
+    with closing(Connection(three, PATIENCE_S)) as stream:
+        stream.send(request("GET", "/rooms/subscribe/7"))
+        stream.head()
+        three.signal(signal.SIGSTOP)
         eventually(lambda: one.hears() == 2, "it is not declared dead")
         assert one.redis("CLUSTER", "FORGET", three.name) == "OK"
         eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
-        three.start().ends_with("removed from the cluster")
-
-
-@pytest.mark.soak
-def test_a_forgotten_member_does_not_serve_through_a_long_drain(home):
-    with three_running(home) as (one, two, three):
-        three.drain()
-        three.start(None, "--drain-timeout", "10m").wait_ready()
-        with closing(Connection(three, PATIENCE_S)) as stream:
-            stream.send(request("GET", "/rooms/subscribe/7"))
-            stream.head()
-            three.signal(signal.SIGSTOP)
-            eventually(lambda: one.hears() == 2, "it is not declared dead")
-            assert one.redis("CLUSTER", "FORGET", three.name) == "OK"
-            eventually(lambda: len(one.ask("GET", "/membership").json) == 2, "it is still a member")
-            three.signal(signal.SIGCONT)
-            three.ends_with("removed from the cluster")
+        three.signal(signal.SIGCONT)
+        three.ends_with("removed from the cluster")

@@ -14,7 +14,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from cluster.clusters import members, three_running
+from cluster.clusters import members
 from cluster.probes import await_minority, await_warning, done, gauge, is_down, option, refused
 from harness.http1 import Connection
 from harness.machine import engine, need
@@ -106,30 +106,28 @@ def test_procedure_add_a_node_and_remove_another(home):
         data.check([one, three, four])
 
 
-def test_procedure_replace_a_dead_node(home):
-    with three_running(home) as (one, two, three):
-        data = Data([one, two, three])
-        three.wipe()
-        done(one, "CLUSTER", "FORGET", one.ask("GET", "/membership?detail=1").json[three.address]["node_id"])
-        three.port = free_port()
-        data.check([one, two, three.start(two)])
+def test_procedure_replace_a_dead_node(cluster):
+    one, two, three = cluster
+    data = Data([one, two, three])
+    three.wipe()
+    done(one, "CLUSTER", "FORGET", one.ask("GET", "/membership?detail=1").json[three.address]["node_id"])
+    three.port = free_port()
+    data.check([one, two, three.start(two)])
 
 
-def test_procedure_move_one_node(home):
-    with three_running(home) as three:
-        data = Data(three)
-        three[0].drain()
-        move(three[0])
-        three[0].start()
-        data.check(three)
+def test_procedure_move_one_node(cluster):
+    data = Data(cluster)
+    cluster[0].drain()
+    move(cluster[0])
+    cluster[0].start()
+    data.check(cluster)
 
 
-def test_procedure_move_all_nodes(home):
-    with three_running(home) as three:
-        data = Data(three)
-        together(Member.drain, three)
-        together(move, three)
-        data.check([node.start(None if node is three[0] else three[0]) for node in three])
+def test_procedure_move_all_nodes(cluster):
+    data = Data(cluster)
+    together(Member.drain, cluster)
+    together(move, cluster)
+    data.check([node.start(None if node is cluster[0] else cluster[0]) for node in cluster])
 
 
 def test_procedure_upgrade_one_node_after_another(home):
@@ -143,67 +141,65 @@ def test_procedure_upgrade_one_node_after_another(home):
             data.check(three)
 
 
-def test_procedure_restore_one_node_whose_backup_is_refused(home):
-    with three_running(home) as (one, two, three):
-        data = Data([one, two, three])
-        back_up(three)
-        data.check([one, two, three])
-        restore(three)
-        # A service manager starts it again and again.
-        for _ in range(3):
-            three.start().ends_with("empty --dir")
-        three.wipe()
-        data.check([one, two, three.start(one)])
+def test_procedure_restore_one_node_whose_backup_is_refused(cluster):
+    one, two, three = cluster
+    data = Data([one, two, three])
+    back_up(three)
+    data.check([one, two, three])
+    restore(three)
+    # A service manager starts it again and again.
+    for _ in range(3):
+        three.start().ends_with("empty --dir")
+    three.wipe()
+    data.check([one, two, three.start(one)])
 
 
-def test_procedure_restore_all_nodes_from_one_backup(home):
-    with three_running(home) as (one, two, three):
-        data = Data([one, two, three])
-        back_up(two)
-        done(one, "SET", "later", 1)
-        together(Member.wipe, [one, two, three])
-        restore(two)
-        await_warning(two.start(), "directory was copied or moved", two.run_start)
-        eventually(lambda: is_down(two, "SET", "early", 1), "the copy takes writes")
-        two.expect(503, "GET", "/ready")
-        done(two, "CLUSTER", "FORGET", one.name, "FORCE")
-        data.check([two])
-        data.check([one.start(two).wait_ready(), two, three.start(two)])
-        assert one.redis("EXISTS", "early", "later") == 0
+def test_procedure_restore_all_nodes_from_one_backup(cluster):
+    one, two, three = cluster
+    data = Data([one, two, three])
+    back_up(two)
+    done(one, "SET", "later", 1)
+    together(Member.wipe, [one, two, three])
+    restore(two)
+    await_warning(two.start(), "directory was copied or moved", two.run_start)
+    eventually(lambda: is_down(two, "SET", "early", 1), "the copy takes writes")
+    two.expect(503, "GET", "/ready")
+    done(two, "CLUSTER", "FORGET", one.name, "FORCE")
+    data.check([two])
+    data.check([one.start(two).wait_ready(), two, three.start(two)])
+    assert one.redis("EXISTS", "early", "later") == 0
 
 
-def test_procedure_go_back_to_one_node_and_grow_again(home):
-    with three_running(home) as (one, two, three):
-        data = Data([one, two, three])
-        assert one.redis("CONFIG", "SET", "table-write", "admin") == "OK"
-        together(Member.drain, [one, two])
-        await_minority(three)
-        eventually(
-            lambda: "needs a majority" in refused(three, "CLUSTER", "FORGET", one.name), "a last copy would be lost"
-        )
-        done(three, "CLUSTER", "FORGET", one.name, "FORCE")
-        data.check([three])
-        two.start().ends_with("empty --dir")
-        three.drain()
-        three.environment["CLUSTER_SECRET"] = None
-        data.check([three.start()])
-        three.drain()
-        three.environment.clear()
-        # Its command line still names the member through which it joined.
-        data.check([three.start(one)])
-        together(Member.wipe, [one, two])
-        data.check([one.start(three).wait_ready(), two.start(three), three])
-        assert option(two, "table-write") == "admin"
+def test_procedure_go_back_to_one_node_and_grow_again(cluster):
+    one, two, three = cluster
+    data = Data([one, two, three])
+    assert one.redis("CONFIG", "SET", "table-write", "admin") == "OK"
+    together(Member.drain, [one, two])
+    await_minority(three)
+    eventually(lambda: "needs a majority" in refused(three, "CLUSTER", "FORGET", one.name), "a last copy would be lost")
+    done(three, "CLUSTER", "FORGET", one.name, "FORCE")
+    data.check([three])
+    two.start().ends_with("empty --dir")
+    three.drain()
+    three.environment["CLUSTER_SECRET"] = None
+    data.check([three.start()])
+    three.drain()
+    three.environment.clear()
+    # Its command line still names the member through which it joined.
+    data.check([three.start(one)])
+    together(Member.wipe, [one, two])
+    data.check([one.start(three).wait_ready(), two.start(three), three])
+    assert option(two, "table-write") == "admin"
 
 
-def test_a_clone_of_a_running_member_does_not_start(home):
-    with three_running(home) as three, members(home, 1) as (clone,):
-        data = Data(three)
-        back_up(three[0])
-        data.check(three)
-        shutil.copytree(three[0].directory + ".backup", clone.directory)
-        clone.start(three[1]).ends_with("empty --dir")
-        data.check(three)
+def test_a_clone_of_a_running_member_does_not_start(cluster, home):
+    with members(home, 1) as (clone,):
+        data = Data(cluster)
+        back_up(cluster[0])
+        data.check(cluster)
+        shutil.copytree(cluster[0].directory + ".backup", clone.directory)
+        clone.start(cluster[1]).ends_with("empty --dir")
+        data.check(cluster)
 
 
 @pytest.mark.needs("nft")
@@ -334,29 +330,29 @@ def test_a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(home):
 
 
 @pytest.mark.needs(FAKETIME)
-def test_one_wrong_clock_does_not_stop_the_two_that_start_after_it(home):
-    with three_running(home) as (one, two, wrong):
-        data = Data([one, two, wrong])
-        together(Member.drain, [one, two, wrong])
-        wrong.environment = {
-            "LD_PRELOAD": glob.glob(FAKETIME)[0],
-            "FAKETIME": "+2h",
-            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-        }
-        await_warning(wrong.start(), "no majority", wrong.run_start)
-        await_warning(one.start(), "clock far from the other members", one.run_start)
-        together(Member.wait_ready, [one, two.start()])
-        await_warning(wrong, "clock far from the other members", wrong.run_start)
-        wrong.wipe()
-        wrong.environment = {}
-        data.check([one, two, wrong.start(one)])
+def test_one_wrong_clock_does_not_stop_the_two_that_start_after_it(cluster):
+    one, two, wrong = cluster
+    data = Data([one, two, wrong])
+    together(Member.drain, [one, two, wrong])
+    wrong.environment = {
+        "LD_PRELOAD": glob.glob(FAKETIME)[0],
+        "FAKETIME": "+2h",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+    }
+    await_warning(wrong.start(), "no majority", wrong.run_start)
+    await_warning(one.start(), "clock far from the other members", one.run_start)
+    together(Member.wait_ready, [one, two.start()])
+    await_warning(wrong, "clock far from the other members", wrong.run_start)
+    wrong.wipe()
+    wrong.environment = {}
+    data.check([one, two, wrong.start(one)])
 
 
-def test_a_first_node_that_lost_its_directory_is_not_ready_as_a_second_database(home):
-    with three_running(home) as (one, two, three):
-        one.wipe()
-        await_warning(one.start(), "a cluster expects a member here", one.run_start)
-        one.expect(503, "GET", "/ready")
+def test_a_first_node_that_lost_its_directory_is_not_ready_as_a_second_database(cluster):
+    one, two, three = cluster
+    one.wipe()
+    await_warning(one.start(), "a cluster expects a member here", one.run_start)
+    one.expect(503, "GET", "/ready")
 
 
 def test_a_directory_with_new_rights_is_no_copy(home):
