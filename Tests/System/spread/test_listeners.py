@@ -9,6 +9,7 @@ import signal
 import statistics
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -404,15 +405,17 @@ def under_load(cluster, table, event):
     mirrors = {node: Mirror(node, f"/{table}/subscribe") for node in cluster.living}
     for mirror in mirrors.values():
         mirror.ends_at(truth)
-    writer, thread = Connection(cluster.nodes[0], 30), threading.Thread(target=event)
-    thread.start()
-    for key in itertools.cycle(KEYS):
-        while writer.ask("PUT", f"/{table}/key/{key}", {"value": truth[key] + 1}, alice).status == 503:
-            time.sleep(0.05)
-        truth[key] += 1
-        if key == KEYS[-1] and not thread.is_alive():
-            break
-        time.sleep(0.01)
+    writer = Connection(cluster.nodes[0], 30)
+    with ThreadPoolExecutor(1) as pool:
+        happening = pool.submit(event)
+        for key in itertools.cycle(KEYS):
+            while writer.ask("PUT", f"/{table}/key/{key}", {"value": truth[key] + 1}, alice).status == 503:
+                time.sleep(0.05)
+            truth[key] += 1
+            if key == KEYS[-1] and happening.done():
+                break
+            time.sleep(0.01)
+        happening.result()
     return mirrors, truth
 
 
