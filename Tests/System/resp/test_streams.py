@@ -181,7 +181,7 @@ def test_each_change_of_a_stream_is_notified(home):
 def test_a_long_range_is_whole_and_a_long_read_goes_on_where_it_ended(home):
     with start(home) as node:
         redis = Redis(node)
-        redis("EVAL", "for i = 1, 12000 do redis.call('XADD', KEYS[1], i, 'n', i) end", 1, "s")
+        redis.pipeline(*[("XADD", "s", n, "n", n) for n in range(1, 12_001)])
         entries = [[f"{n}-0", ["n", str(n)]] for n in range(1, 12_001)]
         assert redis("XRANGE", "s", "-", "+") == entries
         assert redis("XREVRANGE", "s", "+", "-", "COUNT", 11_000) == entries[:999:-1]
