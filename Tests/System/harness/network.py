@@ -61,8 +61,8 @@ def private_network():
         call(libc.unshare, CLONE_NEWNS | CLONE_NEWNET)
         subprocess.run(["sh", "-ec", SET_UP], check=True)
         stack.enter_context(ports.separate_claims())
-        is_inside = True
+        was_inside, is_inside = is_inside, True
         try:
             yield
         finally:
-            is_inside = False
+            is_inside = was_inside
