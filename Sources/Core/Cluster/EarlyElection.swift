@@ -48,8 +48,8 @@ public struct EarlyElection: Sendable {
 
     /// The first tick is this long after the append, too.
     public static let tickMs: Int64 = 50
-    /// The vote request is private to NATS. Add a version once Tests/System/cluster/failover.py
-    /// passes with it.
+    /// The vote request is private to NATS. Add a version once
+    /// Tests/System/cluster/test_failover.py passes with it.
     static let testedVersions = ["2.15."]
     static let quietTicksMin = 3
     /// Longer than the short timer of 800 ms, which another request would restart.

@@ -1,7 +1,7 @@
 import Synchronization
 
-/// Everything that clients share. Tests/System/attacks/pools.py fills each from one payer, and fails
-/// for a name without a case.
+/// Everything that clients share. Tests/System/attacks/test_pools.py fills each from one payer,
+/// and fails for a name without a case.
 public enum PoolName: String, CaseIterable, Sendable {
     case connections
     case http2Streams = "http2_streams"

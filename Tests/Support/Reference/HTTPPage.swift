@@ -8,7 +8,7 @@ public enum HTTPPage {
             (OpenAPI 3.1).
 
             `./dev docs` generates this page from Tests/Support/Reference, and
-            `Tests/System/documentation/run.py` runs every sample.
+            `./dev docs --run docs/reference/openapi.json` runs every sample.
 
             The samples need a token, and those for the admin need a node that was started with `ADMIN_PASSWORD`:
 

@@ -16,7 +16,7 @@ public let hasURing: Bool = {
     return syscall(ioUringSetup, 1, 0) == -1 && errno == EFAULT
 }()
 
-/// Programs and privileges that tests need. `./dev` counts a test whose comment begins with "needs" as skipped, and in CI as failed.
+/// Programs and privileges that tests need. The runner counts a test whose comment begins with "needs" as skipped, and in CI as failed.
 extension Trait where Self == ConditionTrait {
     public static var needsEngine: Self {
         .enabled(if: access(enginePath, X_OK) == 0, "needs nats-server: ./dev engine")

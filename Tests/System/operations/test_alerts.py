@@ -1,6 +1,6 @@
 """promtool checks deploy/alerts.yaml and the queries of deploy/grafana.json.
 
-That their metrics exist needs a cluster: cluster/promises.py tests it.
+That their metrics exist needs a cluster: cluster/test_promises.py tests it.
 """
 
 import json
