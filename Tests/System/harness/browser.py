@@ -43,6 +43,14 @@ class Browser:
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
+        try:
+            await self.connect()
+        except BaseException:
+            self.kill()
+            raise
+        return self
+
+    async def connect(self):
         place = pathlib.Path(self.directory) / "DevToolsActivePort"
         for _ in range(600):
             if place.exists() and len(place.read_text().split()) == 2:
@@ -55,7 +63,6 @@ class Browser:
         #: What pages said by themselves: errors, and lines on their consoles.
         self.events = []
         self.reader = asyncio.create_task(self.read())
-        return self
 
     async def read(self):
         async for text in self.socket:
@@ -108,6 +115,9 @@ class Browser:
 
     def stop(self):
         self.reader.cancel()
+        self.kill()
+
+    def kill(self):
         self.process.kill()
         self.process.wait()
         shutil.rmtree(self.directory, ignore_errors=True)
