@@ -13,6 +13,9 @@ ADMIN = "the operator's"
 
 
 class Node(harness.node.Node):
+    #: The report of a failure shows the log after `remove` has deleted the file.
+    last_log = ""
+
     def __init__(self, *options, launcher=(), **environment):
         """A variable that is None is left out."""
         environment = {**os.environ, "ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_SIGNUP": "open", **environment}
@@ -38,7 +41,11 @@ class Node(harness.node.Node):
 
     def remove(self):
         self.kill()
+        self.last_log = self.log()
         shutil.rmtree(self.directory, ignore_errors=True)
+
+    def log(self):
+        return self.last_log or super().log()
 
     def __exit__(self, *_):
         self.remove()

@@ -1,5 +1,5 @@
 // needletail.js against a node that restarts, drops and goes silent. Runs in node and in browsers:
-// `own_clients.py` starts both, and does what `control` asks.
+// `test_own_clients.py` starts both, and does what `control` asks.
 
 export async function run({ client, node, direct, control }) {
   // After a cut node's fetch may still take a dead connection, and it does not repeat a write as browsers do.

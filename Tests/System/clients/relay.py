@@ -4,10 +4,12 @@ import socket
 import struct
 import threading
 
-from clients.node import free_port
+from harness.ports import free_port
 
 
 class Relay:
+    """Use it with `with`."""
+
     def __init__(self, port):
         self.target = port
         self.port = free_port()
@@ -17,9 +19,21 @@ class Relay:
         self.listener = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self.accept, daemon=True).start()
 
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        # Closing alone would not wake the thread that accepts.
+        self.listener.shutdown(socket.SHUT_RDWR)
+        self.listener.close()
+        self.cut()
+
     def accept(self):
         while True:
-            near, _ = self.listener.accept()
+            try:
+                near, _ = self.listener.accept()
+            except OSError:
+                return
             try:
                 far = socket.create_connection(("127.0.0.1", self.target))
             except OSError:

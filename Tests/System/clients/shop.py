@@ -6,10 +6,11 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 
-from clients.node import Node, free_port
+from clients.node import Node
 from clients.relay import Relay
 from harness import TOP
 from harness.node import Server, binary
+from harness.ports import free_port
 from harness.postgres import Postgres, Session
 
 EXAMPLE = pathlib.Path(TOP) / "Examples/orders"
@@ -67,7 +68,7 @@ class Shop(ExitStack):
                 NEEDLETAIL_SIGNUP="closed",
             )
         )
-        self.relay = Relay(self.node.port)
+        self.relay = self.enter_context(Relay(self.node.port))
 
         command = [sys.executable, EXAMPLE / "backend.py", str(port), f"http://{self.node.address}"]
         environment = {**os.environ, "JWT_SECRET": SECRET, "PUBLIC_NODE": f"{scheme}://127.0.0.1:{self.relay.port}"}

@@ -1,19 +1,18 @@
 """The two pages of the guide for AI answers, in Chromium behind Caddy while the node is down."""
 
 import asyncio
-import contextlib
 import json
-import pathlib
 import re
-import shutil
-import tempfile
 
-from clients.node import Node
+import pytest
+
 from harness import until
-from harness.browser import ROOT, chromium
-from harness.machine import need
+from harness.browser import ROOT
 from harness.node import Server
 from harness.ports import free_port
+
+pytestmark = [pytest.mark.all, pytest.mark.needs("chromium", "caddy")]
+
 
 OUTAGE_S = 3
 WORDS = [f"word{number} " for number in range(200)]
@@ -24,9 +23,6 @@ PLAIN_SITE = "live.example {\n  reverse_proxy 127.0.0.1:6660\n}\n"
 
 def guide_blocks(page, language):
     return re.findall(f"```{language}\n(.*?)```", (ROOT / "docs/guides" / page).read_text(), re.S)
-
-
-FOLLOW_PAGE, EVENT_SOURCE_PAGE = guide_blocks("ai-answer.md", "html")
 
 
 class Caddy(Server):
@@ -40,15 +36,7 @@ class Caddy(Server):
         site = site.replace("live.example", f"http://127.0.0.1:{port}").replace("127.0.0.1:6660", node.address)
         (home / "index.html").write_text(html.replace("127.0.0.1:6660", f"127.0.0.1:{port}"))
         (home / "Caddyfile").write_text(GLOBAL_OPTIONS + site + self.page_url + " {\n  file_server\n}\n")
-        super().__init__(
-            [need(shutil.which("caddy"), "caddy"), "run"], home / "caddy.log", port, env={"HOME": home}, cwd=home
-        )
-
-
-@contextlib.contextmanager
-def with_node(browser):
-    with tempfile.TemporaryDirectory() as home, Node() as node:
-        yield browser, node, pathlib.Path(home)
+        super().__init__(["caddy", "run"], home / "caddy.log", port, env={"HOME": home}, cwd=home)
 
 
 async def gets_all_words_through_an_outage(browser, node, caddy):
@@ -72,15 +60,14 @@ async def gets_all_words_through_an_outage(browser, node, caddy):
     await page.close()
 
 
-async def test_follow_gets_the_whole_answer_although_caddy_answers_502(browser, node, home):
-    with Caddy(home, node, PLAIN_SITE, FOLLOW_PAGE) as caddy:
+async def test_follow_gets_the_whole_answer_although_caddy_answers_502(browser, node, tmp_path):
+    follow_page, _ = guide_blocks("ai-answer.md", "html")
+    with Caddy(tmp_path, node, PLAIN_SITE, follow_page) as caddy:
         await gets_all_words_through_an_outage(browser, node, caddy)
         assert '"status":502' in caddy.log()
 
 
-async def test_a_plain_EventSource_gets_the_whole_answer_with_lb_try_duration(browser, node, home):
-    with Caddy(home, node, guide_blocks("proxy.md", "caddyfile")[0], EVENT_SOURCE_PAGE) as caddy:
+async def test_a_plain_EventSource_gets_the_whole_answer_with_lb_try_duration(browser, node, tmp_path):
+    _, event_source_page = guide_blocks("ai-answer.md", "html")
+    with Caddy(tmp_path, node, guide_blocks("proxy.md", "caddyfile")[0], event_source_page) as caddy:
         await gets_all_words_through_an_outage(browser, node, caddy)
-
-
-main(with_node, shared=chromium)

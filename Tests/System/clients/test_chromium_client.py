@@ -6,14 +6,26 @@ import statistics
 import subprocess
 import time
 
+import pytest
+
 from clients.node import Node
-from harness.browser import ROOT, SHOTS, chromium
+from harness.browser import ROOT
 
-node = Node("--shards", "2")
-alice = node.token("alice")
+pytestmark = [pytest.mark.all, pytest.mark.needs("chromium")]
 
 
-async def test_chromium_EventSource_comes_back_by_itself_after_a_restart(browser):
+@pytest.fixture(scope="module")
+def node():
+    with Node("--shards", "2") as started:
+        yield started
+
+
+@pytest.fixture
+def alice(node):
+    return node.token("alice")
+
+
+async def test_chromium_EventSource_comes_back_by_itself_after_a_restart(browser, node, alice):
     node.put("/es/key/k", "one", alice)
     page = await browser.open(f"http://{node.address}/client")
     await page.run("""
@@ -40,7 +52,7 @@ async def test_chromium_EventSource_comes_back_by_itself_after_a_restart(browser
     await page.run("source.close()")
 
 
-async def test_chromium_WebSocket_carries_out_operations(browser):
+async def test_chromium_WebSocket_carries_out_operations(browser, node, alice):
     page = await browser.open(f"http://{node.address}/client")
     answer = await page.run(f"""(async () => {{
         const socket = new WebSocket(`ws://${{location.host}}/ws?access_token={alice}`);
@@ -75,7 +87,7 @@ async def test_chromium_WebSocket_carries_out_operations(browser):
     assert answer["code"] == 1000 and answer["wasClean"] and answer["extensions"] == "", answer
 
 
-async def test_chromium_hears_a_WebSocket_end_with_the_node(browser):
+async def test_chromium_hears_a_WebSocket_end_with_the_node(browser, node):
     page = await browser.open(f"http://{node.address}/client")
     await page.run("""
         window.end = null;
@@ -91,7 +103,7 @@ async def test_chromium_hears_a_WebSocket_end_with_the_node(browser):
     assert (await page.run("said"))[-1] == "bye"
 
 
-async def test_chromium_watches_a_key_on_the_page_in_the_binary(browser):
+async def test_chromium_watches_a_key_on_the_page_in_the_binary(browser, node, alice):
     await asyncio.to_thread(node.put, "/default/key/greeting", {"hello": "<b>world</b>"}, alice)
     page = await browser.open(f"http://{node.address}/client?topic=default/greeting")
     await page.until("document.getElementById('value').textContent === 'hello<b>world</b>'")
@@ -113,11 +125,10 @@ async def test_chromium_watches_a_key_on_the_page_in_the_binary(browser):
     await page.until("document.getElementById('value')?.textContent.includes('greetingagain')")
 
 
-async def test_chromium_plays_the_demo_of_the_landing_page(browser):
+async def test_chromium_plays_the_demo_of_the_landing_page(browser, node):
     resting = await browser.open(f"http://{node.address}/")
     await resting.until("document.querySelector('#about').textContent.includes('is paused until you sign in')")
-    local = await asyncio.to_thread(Node, ADMIN_PASSWORD=None)
-    try:
+    with await asyncio.to_thread(Node, ADMIN_PASSWORD=None) as local:
         page = await browser.open(f"http://{local.address}/")
         await page.until("!document.querySelector('#gates').disabled")
         # A listener that connects after a click gets that write as its initial state, without a time.
@@ -133,11 +144,9 @@ async def test_chromium_plays_the_demo_of_the_landing_page(browser):
         assert local.ask("GET", "/admin/users", None, admin)[1]["users"] == []
         await page.shoot("landing")
         await page.close()
-    finally:
-        local.remove()
 
 
-async def test_chromium_shows_the_status_board_in_two_windows(browser):
+async def test_chromium_shows_the_status_board_in_two_windows(browser, node):
     board = (ROOT / "Examples" / "status-board" / "index.html").as_uri()
     ann, ben = [await browser.open(f"{board}#http://{node.address}") for _ in range(2)]
 
@@ -172,12 +181,12 @@ async def test_chromium_shows_the_status_board_in_two_windows(browser):
     await ann.until("document.querySelectorAll('#board li').length === 1")
 
 
-async def test_chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
+@pytest.mark.needs("redis-cli")
+async def test_chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser, node, tmp_path):
     text = (ROOT / "docs/guides/leaderboard.md").read_text().split("```html\n")[1].split("```")[0]
-    SHOTS.mkdir(parents=True, exist_ok=True)
-    (SHOTS / "leaderboard.html").write_text(text.replace("127.0.0.1:6660", node.address))
+    (tmp_path / "leaderboard.html").write_text(text.replace("127.0.0.1:6660", node.address))
     node.ask("POST", "/auth/game", {"secret": "open sesame"})
-    page = await browser.open((SHOTS / "leaderboard.html").as_uri())
+    page = await browser.open((tmp_path / "leaderboard.html").as_uri())
     await page.run("""
         const list = document.querySelector('#top');
         window.shown = {};
@@ -200,7 +209,3 @@ async def test_chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser
     print(
         f"leaderboard: from redis-cli into the page in {statistics.median(took[1:]):.1f} ms, at most {max(took[1:]):.1f}"
     )
-
-
-with node:
-    main(shared=chromium, timeout_s=120)

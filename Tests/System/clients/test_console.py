@@ -1,7 +1,4 @@
-"""Uses the console in Chromium. Screenshots of the views are left in .build/clients.
-
---long-tasks runs the two measurements instead, which need a quiet machine.
-"""
+"""Uses the console in Chromium. Screenshots of the views are left in .build/clients."""
 
 import asyncio
 import contextlib
@@ -10,30 +7,31 @@ import json
 import os
 import pathlib
 import re
-import shutil
 import signal
 import subprocess
-import tempfile
-import time
 import types
 import urllib.parse
 
+import pytest
+
 import harness.node
+from clients.console import PASSWORD, admin_token, as_admin, fill_table, visit
 from clients.node import ADMIN, Node
 from harness import ftp, spread, until
-from harness.browser import ROOT, chromium
+from harness.browser import ROOT
 from harness.http1 import Connection, Link, Origin
 from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
-from harness.machine import engine, need
+from harness.machine import engine
 from harness.members import Member
 from harness.node import binary
 from harness.ports import free_port
 from harness.resp import Redis
 from harness.websocket import frame
 
-TASK_MS_MAX = 100
-PASSWORD = "correct horse"
+pytestmark = [pytest.mark.all, pytest.mark.needs("chromium", "curl", "redis-cli")]
+
+
 ATTACKS = [
     "<script>window.owned=1</script>",
     "<img src=x onerror=window.owned=1>",
@@ -52,121 +50,6 @@ SEARCH = "[type=search]"
 CONNECTIONS = "[aria-label=Connections]"
 REFUSALS = "[aria-label='Refusals and endings']"
 js = json.dumps
-
-
-class Console:
-    """A page, used as a person would: by what it shows, with real clicks and keys."""
-
-    def __init__(self, page):
-        self.page, self.run, self.until = page, page.run, page.until
-
-    def call(self, method, **parameters):
-        return self.page.browser.call(method, self.page.session, **parameters)
-
-    async def sees(self, text, where="body"):
-        await self.until(f"document.querySelector({js(where)})?.innerText.includes({js(text)})")
-
-    async def misses(self, text, where):
-        await self.until(f"document.querySelector({js(where)})?.innerText.includes({js(text)}) === false")
-
-    async def click(self, label, kind="button, a, [role=option] b"):
-        # It waits until nothing lies over the element.
-        await self.until(f"""{{
-            const found = [...document.querySelectorAll({js(kind)})].find((e) => e.checkVisibility() && !e.disabled
-                && [e.ariaLabel, e.textContent, e.firstChild?.textContent].includes({js(label)}))
-            found?.scrollIntoView({{ block: 'nearest', inline: 'nearest' }})
-            const box = found?.getBoundingClientRect()
-            window.spot = box && {{ x: box.x + box.width / 2, y: box.y + box.height / 2 }}
-            Boolean(found?.contains(document.elementFromPoint(spot.x, spot.y))) }}""")
-        spot = await self.run("spot")
-        for kind in ["mousePressed", "mouseReleased"]:
-            await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **spot)
-
-    async def fill(self, field, text):
-        await self.until(f"""{{ const e = document.querySelector({js(field)})
-            e?.focus()
-            e?.select()
-            document.readyState === 'complete' && e && e === document.activeElement }}""")
-        await self.call("Input.insertText", text=text)
-
-    async def pick(self, field, value):
-        await self.until(f"""{{ const e = document.querySelector({js(field)})
-            if (e) e.value = {js(value)}
-            e?.dispatchEvent(new Event('change')) }}""")
-
-    async def press(self, key):
-        for kind in ["keyDown", "keyUp"]:
-            await self.call("Input.dispatchKeyEvent", type=kind, key=key)
-
-    async def go(self, place):
-        await self.run(f"location.hash = {js(place)}")
-
-    async def sign_up(self, name, email):
-        for field, text in {"email": email, "username": name, "password": PASSWORD}.items():
-            await self.fill(f"[name={field}]", text)
-        await self.click("Create account")
-
-    async def look(self, width, scheme="light"):
-        await self.call(
-            "Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=False
-        )
-        await self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
-        await self.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
-
-    async def shoot(self, name):
-        """At each size the page fits its window, and each control has a name for screen readers."""
-        for width, scheme in [(390, "light"), (1280, "dark"), (1280, "light")]:
-            await self.look(width, scheme)
-            assert await self.run("document.documentElement.scrollWidth <= innerWidth"), (
-                f"{name} is wider than {width} px"
-            )
-            await self.page.shoot(f"console-{name}-{width}-{scheme}")
-        controls = {"button", "link", "textbox", "searchbox", "combobox", "listbox", "image"}
-        unnamed = [
-            part["role"]
-            for part in (await self.call("Accessibility.getFullAXTree"))["nodes"]
-            if not part["ignored"] and part["role"]["value"] in controls and not part["name"]["value"]
-        ]
-        assert not unnamed, (name, unnamed)
-
-
-@contextlib.asynccontextmanager
-async def visit(browser, node, path, refusals=()):
-    """The page logs no error but the expected `refusals`, and asks no other host."""
-    page = await browser.open(f"http://{node.address}{path}", first=[("Network.enable", {})])
-    try:
-        console = Console(page)
-        await console.look(1280)
-        yield console
-        errors = [
-            error for error in browser.errors(page) if not any(f"status of {status} " in error for status in refusals)
-        ]
-        assert not errors, errors
-        asked = {
-            urllib.parse.urlsplit(event["params"]["request"]["url"]).netloc
-            for event in browser.events
-            if event["method"] == "Network.requestWillBeSent" and event["sessionId"] == page.session
-        }
-        # The browser draws some controls with pictures that have no host.
-        assert asked - {""} == {node.address}, asked
-    except AssertionError as failure:
-        raise AssertionError(f"{failure}\nthe page logged: {list(browser.errors(page))}") from failure
-    finally:
-        await page.close()
-
-
-@contextlib.asynccontextmanager
-async def as_admin(browser, node, place, password=ADMIN, **more):
-    async with visit(browser, node, f"/login#{place}", **more) as console:
-        await console.fill("[name=who]", "admin")
-        await console.fill("[name=password]", password)
-        await console.click("Sign in")
-        await console.sees("Signed in as admin")
-        yield console
-
-
-def admin_token(node):
-    return node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
 
 
 def redis_cli(node, *words):
@@ -211,15 +94,6 @@ def wait_for_end(link):
     with contextlib.closing(link), contextlib.suppress(ConnectionError):
         while link.socket.recv(65536):
             pass
-
-
-def fill_table(node, table, count):
-    token = admin_token(node)
-    for start in range(0, count, 1000):
-        batch = {
-            f"key-{n:06}": {"to": "Lisbon", "gate": "B42", "bags": n} for n in range(start, min(count, start + 1000))
-        }
-        assert node.ask("POST", f"/{table}/store", batch, token)[0] == 200
 
 
 async def test_a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(browser, node):
@@ -441,7 +315,7 @@ async def test_the_admin_is_warned_and_sets_and_removes_the_retention_of_a_table
         assert retention() == (None, None)
 
 
-async def test_the_admin_sees_channels_their_members_and_events(browser, plain):
+async def test_the_admin_sees_channels_their_members_and_events(browser):
     def join(channel, user):
         socket, member = (
             Socket(node, path="/app/my-key?protocol=7"),
@@ -464,9 +338,10 @@ async def test_the_admin_sees_channels_their_members_and_events(browser, plain):
             )
             await asyncio.sleep(0.3)
 
-    async with as_admin(browser, plain, "channels") as console:
-        await console.sees("protocol is off", "h1")
-        await console.shoot("channels-off")
+    with Node() as plain:
+        async with as_admin(browser, plain, "channels") as console:
+            await console.sees("protocol is off", "h1")
+            await console.shoot("channels-off")
     with Node(PUSHER_APP_ID="1", PUSHER_APP_KEY="my-key", PUSHER_APP_SECRET="my-secret") as node:
         token = admin_token(node)
         sockets = [join("presence-room.1", user) for user in ["ann", "ann", "bob"]] + [join("news", "")]
@@ -587,7 +462,7 @@ async def test_the_address_of_a_download_opens_no_more_than_its_file(browser, no
     assert len(keys) == 10 and keys[-1]["expires_at"], keys
 
 
-async def test_the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(browser, _):
+async def test_the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(browser):
     def picture(width):
         return f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="9"><circle cx="8" cy="4" r="4"/></svg>'.encode()
 
@@ -685,7 +560,7 @@ def own_orders(node, user):
     return Stream(node, f"/subscribe?topic=orders/{user}/*", granted(user, read=[f"orders/{user}/*"]))
 
 
-async def test_the_admin_finds_why_each_user_was_refused_while_another_floods(browser, _):
+async def test_the_admin_finds_why_each_user_was_refused_while_another_floods(browser):
     with shop("--cors-origin", "https://shop.example") as node:
         node.put("/orders/key/51%2F7", "paid", admin_token(node))
         client = Connection(node)
@@ -727,7 +602,7 @@ async def test_the_admin_finds_why_each_user_was_refused_while_another_floods(br
             await console.sees("https://www.shop.example", "[aria-label='Refusals without a user']")
 
 
-async def test_the_admin_finds_that_the_backend_wrote_another_key(browser, _):
+async def test_the_admin_finds_that_the_backend_wrote_another_key(browser):
     with shop() as node:
         token = admin_token(node)
         stream = own_orders(node, "51")
@@ -762,7 +637,7 @@ async def test_the_admin_finds_that_the_backend_wrote_another_key(browser, _):
             await console.sees("The last event was sent at", "h1 + p")
 
 
-async def test_the_admin_finds_a_listener_that_was_too_slow(browser, _):
+async def test_the_admin_finds_a_listener_that_was_too_slow(browser):
     with shop() as node, contextlib.closing(own_orders(Origin(node, "127.0.0.1", is_slow=True), "51")):
         token = admin_token(node)
         for _ in range(60):
@@ -771,7 +646,7 @@ async def test_the_admin_finds_a_listener_that_was_too_slow(browser, _):
             await console.sees("Lagged.", REFUSALS)
 
 
-async def test_the_overview_opens_with_earlier_deliveries_and_mentions_refused_writes(browser, _):
+async def test_the_overview_opens_with_earlier_deliveries_and_mentions_refused_writes(browser):
     with shop("--test-routes") as node:
         token = admin_token(node)
         stream = own_orders(node, "51")
@@ -902,9 +777,8 @@ async def test_markup_in_keys_values_names_and_addresses_stays_text(browser, nod
             await console.click("Sign out")
 
 
-async def test_the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart(browser, _):
-    node = Node(ADMIN_PASSWORD=None)
-    try:
+async def test_the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart(browser):
+    with Node(ADMIN_PASSWORD=None) as node:
         async with visit(browser, node, "/dashboard#keys") as console:
             await console.sees("Local mode")
             await console.sees("No keys yet")
@@ -924,20 +798,16 @@ async def test_the_console_opens_without_a_login_in_local_mode_and_outlives_a_re
             await console.until("!document.querySelector('#notice').innerText")
             # Chromium logs each request that a stopped node does not answer.
             browser.events[:] = [event for event in browser.events if event["method"] != "Log.entryAdded"]
-    finally:
-        node.remove()
 
 
-async def test_with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one(browser, _):
+async def test_with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one(browser, home):
     operations = types.SimpleNamespace(address=f"127.0.0.1:{free_port()}")
-    folder = tempfile.mkdtemp(prefix="needletail-console-")
     node = harness.node.Node(
         binary(),
-        folder,
+        home + "/data",
         "--operations",
         operations.address,
         env={"ADMIN_PASSWORD": ADMIN},
-        log=folder + "/log",
         port=free_port(),
     )
     node.address = f"{node.host}:{node.port}"
@@ -954,10 +824,9 @@ async def test_with_an_operations_listener_the_console_works_there_and_says_so_o
             await console.sees("B42", ".grid")
     finally:
         node.kill()
-        shutil.rmtree(folder, ignore_errors=True)
 
 
-async def test_the_overview_shows_how_much_of_the_link_is_used(browser, _):
+async def test_the_overview_shows_how_much_of_the_link_is_used(browser):
     with shop("--bandwidth", "10Mbit") as node:
         token = admin_token(node)
         node.put("/orders/key/long", "x" * 5_000_000, token)
@@ -969,8 +838,8 @@ async def test_the_overview_shows_how_much_of_the_link_is_used(browser, _):
             await download
 
 
-async def test_the_overview_shows_how_much_of_the_cpu_quota_is_used(browser, _):
-    need(os.geteuid() == 0, "root, for a control group")
+@pytest.mark.root
+async def test_the_overview_shows_how_much_of_the_cpu_quota_is_used(browser):
     with limited("console", 0.25) as (launcher, _), Node("--test-routes", launcher=launcher) as node:
         token = admin_token(node)
         async with as_admin(browser, node, "overview") as console:
@@ -983,9 +852,8 @@ async def test_the_overview_shows_how_much_of_the_cpu_quota_is_used(browser, _):
             await work
 
 
-async def test_the_overview_lists_the_problems_until_they_end(browser, _):
-    node = Node()
-    try:
+async def test_the_overview_lists_the_problems_until_they_end(browser):
+    with Node() as node:
         node.process.terminate()
         node.process.wait()
         with open(node.directory + "/last-backup", "w") as mark:
@@ -998,14 +866,11 @@ async def test_the_overview_lists_the_problems_until_they_end(browser, _):
             await console.shoot("problems")
             assert harness.node.Node.ask(node, "GET", "/admin/backup", token=token).status == 200
             await console.sees("All is well.", "h1")
-    finally:
-        node.remove()
 
 
-async def test_the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(browser, _):
-    folder = tempfile.mkdtemp(prefix="needletail-console-")
+async def test_the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(browser, home):
     command = [binary(), "--engine", engine()]
-    first, _, last = members = [Member(number, command, folder) for number in (1, 2, 3)]
+    first, _, last = members = [Member(number, command, home) for number in (1, 2, 3)]
     try:
         for member in members:
             await asyncio.to_thread(member.start(None if member is first else first).wait_ready)
@@ -1025,14 +890,10 @@ async def test_the_admin_ends_a_connection_of_another_node_and_sees_that_node_ki
     finally:
         for member in members:
             member.kill()
-        shutil.rmtree(folder, ignore_errors=True)
 
 
-async def test_the_admin_sees_each_nodes_groups_and_those_that_move(browser, _):
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        await asyncio.to_thread(spread.Spread, binary(), folder, 4) as members,
-    ):
+async def test_the_admin_sees_each_nodes_groups_and_those_that_move(browser, home):
+    with await asyncio.to_thread(spread.Spread, binary(), home, 4) as members:
         async with as_admin(browser, members.nodes[0], "cluster", spread.ADMIN, refusals=[503]) as console:
             await console.sees("2 of them hold each record of a spread table.")
             await console.sees("No group is moving.")
@@ -1092,78 +953,3 @@ async def test_the_search_answers_an_operator_within_three_hits(browser, node):
             if not any(re.match(answer, hit) for hit in hits):
                 missed[question] = hits
         assert not missed, missed
-
-
-async def longest_task(console, work):
-    """The browser reports tasks from 50 ms. A task of our own proves that it does."""
-    await console.run("""window.tasks = []
-        new PerformanceObserver((list) => tasks.push(...list.getEntries().map((task) => task.duration))).observe({ type: 'longtask' })
-        setTimeout(() => { for (const end = performance.now() + 60; performance.now() < end;); })""")
-    await console.until("tasks.splice(0).length")
-    what = await work()
-    tasks = await console.run("new Promise((done) => setTimeout(() => done(tasks), 500))")
-    print(
-        f"{what}: "
-        + (f"{len(tasks)} tasks of 50 ms or more, the longest {max(tasks):.0f} ms" if tasks else "no task took 50 ms")
-    )
-    assert max(tasks, default=0) <= TASK_MS_MAX
-
-
-@case(mode="long_tasks")
-async def test_scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, node):
-    fill_table(node, "flights", 100_000)
-    async with as_admin(browser, node, "keys/flights") as console:
-
-        async def scroll():
-            for _ in range(3000):
-                if await console.run("""new Promise((done) => requestAnimationFrame(() => {
-                        const grid = document.querySelector('.grid')
-                        grid.scrollTop += 5000
-                        done(grid.textContent.includes('bags:99999')) }))"""):
-                    return "scrolling through 100,000 keys"
-            raise AssertionError("the last key never came")
-
-        await console.sees("of 100,000 keys")
-        await longest_task(console, scroll)
-
-
-@case(mode="long_tasks")
-async def test_watching_5000_changes_a_second_blocks_the_page_for_no_100_ms(browser, node):
-    fill_table(node, "default", 100_000)
-    rate, seconds, batch = 5000, 10, 100
-
-    def write():
-        # A third of the writes change the rows on the screen, a third others, and a third add keys among them.
-        with contextlib.closing(Redis(node)) as redis:
-            redis("AUTH", ADMIN)
-            start = time.monotonic()
-            for done in range(0, rate * seconds, batch):
-                time.sleep(max(0, start + done / rate - time.monotonic()))
-                redis.pipeline(
-                    *[
-                        ("SET", [f"key-{n % 20:06}", f"key-{n:06}", f"key-{100 + n % 4000:06}-{n}"][n % 3], n)
-                        for n in range(done, done + batch)
-                    ]
-                )
-            redis("SET", "key-000000", "the last")
-            return rate * seconds / (time.monotonic() - start)
-
-    async with as_admin(browser, node, "keys/default") as console:
-
-        async def watch():
-            reached = await asyncio.to_thread(write)
-            await console.sees("the last", ".grid")
-            assert reached > rate * 0.98, f"the writer reached only {reached:.0f} changes a second"
-            return f"watching {reached:,.0f} changes a second"
-
-        await console.sees("of 100,000 keys")
-        await longest_task(console, watch)
-
-
-@contextlib.contextmanager
-def with_node(browser):
-    with Node() as node:
-        yield browser, node
-
-
-main(with_node, shared=chromium)

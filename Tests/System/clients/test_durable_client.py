@@ -3,46 +3,53 @@
 import asyncio
 import itertools
 
-import durable_streams as ds
+import pytest
 
-from clients.node import Node
-
-there = Node()
-headers = {"Authorization": "Bearer " + there.token("alice")}
+pytestmark = pytest.mark.all
 
 
-def url(key):
-    return f"http://{there.address}/chat/log/{key}"
+@pytest.fixture
+def ds():
+    return pytest.importorskip("durable_streams")
 
 
-def create(key, content_type="application/json", **more):
-    return ds.DurableStream.create(url(key), content_type=content_type, headers=headers, **more)
+@pytest.fixture
+def headers(node):
+    return {"Authorization": "Bearer " + node.token("alice")}
 
 
-def raises(error, call):
-    try:
-        call()
-    except error:
-        return True
-    return False
+@pytest.fixture
+def url(node):
+    return lambda key: f"http://{node.address}/chat/log/{key}"
 
 
-def test_it_creates_appends_resumes_and_deletes():
+@pytest.fixture
+def create(ds, url, headers):
+    def create(key, content_type="application/json", **more):
+        return ds.DurableStream.create(url(key), content_type=content_type, headers=headers, **more)
+
+    return create
+
+
+def test_it_creates_appends_resumes_and_deletes(ds, url, create):
     log = create("a", ttl_seconds=60)
     offset = log.append({"n": 1}).next_offset
     log.append([2, 3], seq="b")
-    assert raises(ds.SeqConflictError, lambda: log.append(4, seq="a"))
-    assert raises(ds.StreamExistsError, lambda: create("a", "text/plain"))
+    with pytest.raises(ds.SeqConflictError):
+        log.append(4, seq="a")
+    with pytest.raises(ds.StreamExistsError):
+        create("a", "text/plain")
     with ds.stream(url("a"), live=False) as reply:
         assert reply.read_json() == [{"n": 1}, [2, 3]]
     with ds.stream(url("a"), offset=offset, live=False) as reply:
         assert reply.read_json() == [[2, 3]]
         assert reply.offset == log.head().offset
     log.delete()
-    assert raises(ds.StreamNotFoundError, log.head)
+    with pytest.raises(ds.StreamNotFoundError):
+        log.head()
 
 
-def test_it_reads_bytes_in_several_replies():
+def test_it_reads_bytes_in_several_replies(ds, url, create):
     log = create("bytes", "application/octet-stream")
     parts = [bytes([number]) * 200_000 for number in range(5)]
     for part in parts:
@@ -54,7 +61,7 @@ def test_it_reads_bytes_in_several_replies():
         assert b"".join(reply) == b"".join(parts)
 
 
-def test_it_follows_by_long_poll_and_by_events():
+def test_it_follows_by_long_poll_and_by_events(ds, url, create):
     for live in "auto", "long-poll", "sse":
         log = create(live, body=[0])
         with ds.stream(url(live), offset="-1", live=live) as reply:
@@ -64,7 +71,7 @@ def test_it_follows_by_long_poll_and_by_events():
         assert wanted == 3
 
 
-def test_it_follows_text_with_its_spaces_and_lines():
+def test_it_follows_text_with_its_spaces_and_lines(ds, url, create):
     log = create("text", "text/plain", body="one")
     with ds.stream(url("text"), offset="-1", live="sse") as reply:
         texts = reply.iter_text()
@@ -73,23 +80,17 @@ def test_it_follows_text_with_its_spaces_and_lines():
         assert next(texts) == " two\nthree"
 
 
-def test_it_batches_appends_with_asyncio():
-    async def play():
-        log = await ds.AsyncDurableStream.create(url("batch"), content_type="application/json", headers=headers)
-        await asyncio.gather(*(log.append(number) for number in range(100)))
-        async with ds.astream(url("batch"), live=False) as reply:
-            assert sorted(await reply.read_json()) == list(range(100))
-
-    asyncio.run(play())
+async def test_it_batches_appends_with_asyncio(ds, url, headers):
+    log = await ds.AsyncDurableStream.create(url("batch"), content_type="application/json", headers=headers)
+    await asyncio.gather(*(log.append(number) for number in range(100)))
+    async with ds.astream(url("batch"), live=False) as reply:
+        assert sorted(await reply.read_json()) == list(range(100))
 
 
-def test_it_is_told_of_an_offset_that_retention_has_dropped():
+def test_it_is_told_of_an_offset_that_retention_has_dropped(ds, url, create):
     log = create("short", params={"keep": "1"})
     offset = log.append(1).next_offset
     log.append(2)
     log.append(3)
-    assert raises(ds.RetentionGoneError, lambda: ds.stream(url("short"), offset=offset, live=False))
-
-
-with there:
-    main()
+    with pytest.raises(ds.RetentionGoneError):
+        ds.stream(url("short"), offset=offset, live=False)

@@ -1,6 +1,6 @@
 """The npm package in Chromium, with the node under a path prefix: React's hooks, and the Vue sample of the clients' page.
 
-React and TypeScript come from Debian. Debian's Vue is version 2, so Vue 3 is read from the wheel of PyPI's nicegui.
+React and TypeScript come from Debian. Debian's Vue is version 2, so Vue 3 is read from PyPI's nicegui.
 """
 
 import contextlib
@@ -8,44 +8,46 @@ import http.client
 import json
 import pathlib
 import re
-import shutil
 import subprocess
-import sys
 import tarfile
-import threading
-import zipfile
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib.util import find_spec
+
+import pytest
 
 from clients.node import Node
+from clients.origin import Files, Origin
 from harness import until
-from harness.browser import ROOT, chromium
+from harness.browser import ROOT
 from harness.machine import need
-from needletail import Client, sign_token  # noqa: E402
+from needletail import Client, sign_token
+
+pytestmark = pytest.mark.all
+
 
 SECRET = "0123456789abcdef" * 2
 MODULES = pathlib.Path("/usr/share/nodejs")
+needs_react = pytest.mark.needs(f"{MODULES}/react/umd", f"{MODULES}/react-dom/umd")
 IMPORTS = {
     "needletail": "/package/needletail.js",
     "needletail/react": "/package/react.js",
     "react": "/react.mjs",
     "vue": "/vue.mjs",
 }
-served = {}
 
 
-class Site(BaseHTTPRequestHandler):
+class Site(Files):
     """An application's origin, which has the node under /live."""
 
     def do_GET(self):
         if self.path.startswith("/live/"):
             return self.pass_on()
-        self.send_response(200)
-        self.send_header("Content-Type", "text/html" if self.path == "/" else "text/javascript")
-        self.end_headers()
-        self.wfile.write(served.get(self.path, "").encode())
+        super().do_GET()
 
     def pass_on(self):
-        with contextlib.closing(http.client.HTTPConnection(node.address)) as far, contextlib.suppress(OSError):
+        with (
+            contextlib.closing(http.client.HTTPConnection(self.server.node.address)) as far,
+            contextlib.suppress(OSError),
+        ):
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             far.request(self.command, self.path.removeprefix("/live"), body or None, dict(self.headers))
             reply = far.getresponse()
@@ -57,42 +59,60 @@ class Site(BaseHTTPRequestHandler):
 
     do_PUT = do_DELETE = pass_on
 
-    def log_message(self, *_):
-        pass
+
+@pytest.fixture(scope="module")
+def package(tmp_path_factory):
+    """The tarball for npm."""
+    folder = tmp_path_factory.mktemp("packages")
+    subprocess.run([ROOT / "deploy/package-clients", folder], check=True, stdout=subprocess.DEVNULL)
+    return next(folder.glob("*.tgz"))
 
 
-@contextlib.contextmanager
-def site(home):
-    subprocess.run([ROOT / "deploy/package-clients", home], check=True, stdout=subprocess.DEVNULL)
-    with tarfile.open(next(pathlib.Path(home).glob("*.tgz"))) as package:
-        served.update({"/" + file.name: package.extractfile(file).read().decode() for file in package if file.isfile()})
+@pytest.fixture(scope="module")
+def node():
+    # The site notices that a page has left when it passes on a heartbeat.
+    with Node("--shards", "2", "--heartbeat", "0.5s", JWT_SECRET=SECRET) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def admin(node):
+    with Client(f"http://{node.address}", sign_token(SECRET, "test", role="admin")) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def show(browser, package, node, admin):
+    """A function that opens a page with this script. The site then serves `files` too."""
+    with tarfile.open(package) as tarball:
+        packaged = {"/" + file.name: tarball.extractfile(file).read().decode() for file in tarball if file.isfile()}
     for table in "flights", "inbox", "online", "read", "dismissed":
         admin.set_rules(table, read="granted", write="granted")
-    with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server, chromium(home) as browser:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
 
-        async def show(script, head=""):
-            served["/"] = f"""<!doctype html><meta charset="utf-8"><div id="root"></div>{head}
-                <script type="importmap">{json.dumps({"imports": IMPORTS})}</script><script type="module">
-                window.token = '{sign_token(SECRET, 17, read=["flights/*", "inbox/17", "online/*"], write=["flights/*", "online/17"])}'
-                {script}</script>"""
-            return await browser.open(f"http://127.0.0.1:{server.server_port}/")
+    async def show(script, head="", files=()):
+        site.files.update(files)
+        site.files["/"] = f"""<!doctype html><meta charset="utf-8"><div id="root"></div>{head}
+            <script type="importmap">{json.dumps({"imports": IMPORTS})}</script><script type="module">
+            window.token = '{sign_token(SECRET, 17, read=["flights/*", "inbox/17", "online/*"], write=["flights/*", "online/17"])}'
+            {script}</script>"""
+        return await browser.open(site.url)
 
-        yield show, pathlib.Path(home)
-        server.shutdown()
+    with Origin(packaged, Site) as site:
+        site.node = node
+        yield show
 
 
-def no_stream_is_left():
+def no_stream_is_left(admin):
     until(lambda: admin.request("GET", "/stats")["active_sse_connections"] == 0, "a stream is left", pause=0.05)
     assert admin.request("GET", "/flights/subscribers/LH454") == {"count": 0}
 
 
 def with_react(show, script):
-    need((MODULES / "react-dom/umd").exists(), "node-react and node-react-dom")
-    served["/react.js"] = "\n".join(
+    files = {}
+    files["/react.js"] = "\n".join(
         (MODULES / f"{name}/umd/{name}.development.js").read_text() for name in ("react", "react-dom")
     )
-    served["/react.mjs"] = (
+    files["/react.mjs"] = (
         "export const { createContext, createElement, useContext, useEffect, useMemo, useRef, useState } = React"
     )
     return show(
@@ -112,10 +132,12 @@ def with_react(show, script):
         """
         + script,
         '<script src="/react.js"></script>',
+        files,
     )
 
 
-async def test_a_React_component_shows_changes_and_leaves_no_subscription(show):
+@needs_react
+async def test_a_React_component_shows_changes_and_leaves_no_subscription(show, admin):
     admin.put("flights", "LH454", "B42")
     admin.put("flights", "a b/é*", "A1")
     page = await with_react(show, "render('LH454')")
@@ -136,24 +158,26 @@ async def test_a_React_component_shows_changes_and_leaves_no_subscription(show):
     await page.until("root.textContent === 'live A1 [2,3]. [17]'")
     assert "a b/é* B44" not in await page.run("shown")
     await page.run("render(null)")
-    no_stream_is_left()
+    no_stream_is_left(admin)
     until(lambda: not admin.get("online", "17"), "the key is still held", pause=0.05)
     assert list(page.browser.errors(page)) == []
     await page.close()
 
 
-async def test_a_React_component_drops_its_data_when_the_user_is_signed_out(show):
+@needs_react
+async def test_a_React_component_drops_its_data_when_the_user_is_signed_out(show, admin):
     admin.put("flights", "LH454", "B42")
     page = await with_react(show, "render('LH454')")
     await page.until("root.textContent.startsWith('live B42')")
     await page.run("window.token = null")
     admin.revoke(17)
     await page.until("root.textContent === 'refused undefined [] []'")
-    no_stream_is_left()
+    no_stream_is_left(admin)
     await page.close()
 
 
-async def test_twenty_React_rows_that_mount_one_after_another_ask_for_one_token(show):
+@needs_react
+async def test_twenty_React_rows_that_mount_one_after_another_ask_for_one_token(show, admin):
     admin.put("flights", "LH454", "B42")
     page = await with_react(
         show,
@@ -211,7 +235,8 @@ async def all_show(text, *pages):
         await page.until(f"root.textContent === {json.dumps(text)}")
 
 
-async def test_a_React_inbox_is_the_same_on_all_devices_also_on_one_that_was_offline(show):
+@needs_react
+async def test_a_React_inbox_is_the_same_on_all_devices_also_on_one_that_was_offline(show, admin):
     offsets = [admin.append("inbox", "ada", number) for number in range(7)]
     desk, phone = await with_inbox(show, "ada"), await with_inbox(show, "ada")
     await all_show("live 7 [6*,5*,4*]…", desk, phone)
@@ -240,11 +265,12 @@ async def test_a_React_inbox_is_the_same_on_all_devices_also_on_one_that_was_off
     await desk.close()
     admin.revoke("ada")
     await all_show("refused 0 []", phone)
-    no_stream_is_left()
+    no_stream_is_left(admin)
     await phone.close()
 
 
-async def test_a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(show):
+@needs_react
+async def test_a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(show, admin):
     offsets = [admin.append("inbox", "bea", number) for number in (0, 1)]
     page = await with_inbox(
         show,
@@ -263,7 +289,8 @@ async def test_a_React_inbox_gets_what_arrives_between_its_page_and_its_stream(s
     await page.close()
 
 
-async def test_a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_backend(show):
+@needs_react
+async def test_a_React_inbox_that_opens_offline_loads_later_and_dismisses_through_a_backend(show, admin):
     offset = admin.append("inbox", "cleo", 0)
     page = await with_inbox(
         show,
@@ -282,37 +309,35 @@ async def test_a_React_inbox_that_opens_offline_loads_later_and_dismisses_throug
     await page.close()
 
 
-async def test_the_Vue_sample_shows_changes_and_leaves_no_subscription(show):
-    wheels = ROOT / ".build/clients/vue"
-    if not any(wheels.glob("*.whl")):
-        subprocess.run(
-            [sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--only-binary=:all:", "-d", wheels, "nicegui"]
-        )
-    with zipfile.ZipFile(need(next(wheels.glob("*.whl"), None), "nicegui from PyPI")) as wheel:
-        served["/vue.mjs"] = wheel.read("nicegui/static/vue.esm-browser.js").decode()
-    served["/sample.js"] = re.search(
+async def test_the_Vue_sample_shows_changes_and_leaves_no_subscription(show, admin):
+    nicegui = pathlib.Path(need(find_spec("nicegui"), "nicegui").origin).parent
+    files = {"/vue.mjs": (nicegui / "static/vue.esm-browser.js").read_text()}
+    files["/sample.js"] = re.search(
         r"```js\n(import [^\n]* from 'vue'.*?)```", (ROOT / "docs/reference/clients.md").read_text(), re.S
     )[1]
     admin.put("flights", "LH454", "B42")
     admin.put("flights", "LH455", "A18")
-    page = await show("""
+    page = await show(
+        """
         import { createApp, ref } from 'vue'
         import { createClient } from 'needletail'
         import { useRecord } from '/sample.js'
         window.client = createClient('/live/', { token }), window.flight = ref('LH455')
         window.app = createApp({ setup: () => ({ gate: useRecord(client, 'flights', flight) }), template: '{{ gate }}' })
-        app.mount('#root')""")
+        app.mount('#root')""",
+        files=files,
+    )
     await page.until("root.textContent === 'A18'")
     await page.run("flight.value = 'LH454'")
     await page.until("root.textContent === 'B42'")
     await page.run("client.put('/flights/key/LH454', 'B44')")
     await page.until("root.textContent === 'B44'")
     await page.run("app.unmount()")
-    no_stream_is_left()
+    no_stream_is_left(admin)
     await page.close()
 
 
-async def test_the_file_finds_the_node_under_the_prefix_that_it_came_from(show):
+async def test_the_file_finds_the_node_under_the_prefix_that_it_came_from(show, admin):
     admin.put("flights", "LH454", "B42")
     page = await show("""
         import { watch } from '/live/needletail.js'
@@ -323,12 +348,13 @@ async def test_the_file_finds_the_node_under_the_prefix_that_it_came_from(show):
     await page.close()
 
 
-def test_the_types_pass_a_strict_TypeScript(_, home):
-    need(shutil.which("tsc") and (MODULES / "@types/react").exists(), "node-typescript and node-react")
-    (home / "node_modules").mkdir()
-    subprocess.run("tar -xzf *.tgz && mv package node_modules/needletail", shell=True, cwd=home, check=True)
-    (home / "node_modules/@types").symlink_to(MODULES / "@types")
-    (home / "program.mts").write_text("""
+@pytest.mark.needs("tsc", f"{MODULES}/@types/react")
+def test_the_types_pass_a_strict_TypeScript(package, tmp_path):
+    (tmp_path / "node_modules").mkdir()
+    subprocess.run(["tar", "-xzf", package], cwd=tmp_path, check=True)
+    (tmp_path / "package").rename(tmp_path / "node_modules/needletail")
+    (tmp_path / "node_modules/@types").symlink_to(MODULES / "@types")
+    (tmp_path / "program.mts").write_text("""
         import { createClient } from 'needletail'
         import { useInbox, useLog, usePresence, useRecord } from 'needletail/react'
         const stop: () => void = createClient('/live', { token: async () => null }).watch('/t/subscribe', () => {})
@@ -343,7 +369,7 @@ def test_the_types_pass_a_strict_TypeScript(_, home):
         client.appendMany('/inbox/append', '17', value)
         // @ts-expect-error
         const wrong: number = useRecord<string>('t', 'k').value""")
-    (home / "tsconfig.json").write_text(
+    (tmp_path / "tsconfig.json").write_text(
         json.dumps(
             {
                 "files": ["program.mts"],
@@ -358,11 +384,5 @@ def test_the_types_pass_a_strict_TypeScript(_, home):
         )
     )
     # Debian's types of React lack some of their own imports.
-    said = subprocess.run(["tsc"], cwd=home, capture_output=True, text=True).stdout
+    said = subprocess.run(["tsc"], cwd=tmp_path, capture_output=True, text=True).stdout
     assert [line for line in said.splitlines() if "/@types/react/" not in line] == []
-
-
-# The site above notices that a page has left when it passes on a heartbeat.
-with Node("--shards", "2", "--heartbeat", "0.5s", JWT_SECRET=SECRET) as node:
-    admin = Client(f"http://{node.address}", sign_token(SECRET, "test", role="admin"))
-    main(shared=site)

@@ -1,16 +1,17 @@
 """lftp and rclone, unchanged, against a node's FTP, plain and with TLS."""
 
 import os
-import pathlib
-import shutil
 import subprocess
-import tempfile
 from functools import partial
+
+import pytest
 
 from clients.node import Node
 from harness.ftp import OPTIONS, make_certificate, port_of
-from harness.machine import need
 from harness.node import binary
+
+pytestmark = pytest.mark.all
+
 
 LIMIT = 120
 SECRET = "alice's secret"
@@ -41,27 +42,52 @@ def tree(top):
     }
 
 
-def run(work, *words):
-    environment = {**os.environ, "HOME": str(work), "LC_ALL": "C.UTF-8", "SSL_CERT_FILE": keys + "/ca.pem"}
-    return subprocess.run(
-        words, cwd=work, env=environment, check=True, timeout=LIMIT, stdout=subprocess.PIPE, text=True
-    ).stdout
+@pytest.fixture(params=[False, True], ids=["plain", "tls"])
+def is_secure(request):
+    return request.param
 
 
-def lftp(work, is_secure, commands):
+@pytest.fixture
+def node(home):
+    with Node("--shards", "2", *OPTIONS, *make_certificate(binary(), home)) as started:
+        started.token("alice")
+        yield started
+
+
+@pytest.fixture
+def work(tmp_path):
+    """The client's working directory."""
+    (tmp_path / "work").mkdir()
+    return tmp_path / "work"
+
+
+@pytest.fixture
+def run(home, work):
+    def run(*words):
+        environment = {**os.environ, "HOME": str(work), "LC_ALL": "C.UTF-8", "SSL_CERT_FILE": home + "/ca.pem"}
+        return subprocess.run(
+            words, cwd=work, env=environment, check=True, timeout=LIMIT, stdout=subprocess.PIPE, text=True
+        ).stdout
+
+    return run
+
+
+@pytest.fixture
+def lftp(run, node, home, is_secure):
     settings = [
         "cmd:fail-exit yes",
         "net:max-retries 1",
-        f"ssl:ca-file {keys}/ca.pem",
+        f"ssl:ca-file {home}/ca.pem",
         "ftp:ssl-force yes" if is_secure else "ftp:ssl-allow no",
     ]
-    opening = f'open -u "alice,{SECRET}" -p {port_of(node)} localhost'
-    return run(work, "lftp", "-c", "; ".join([*(f"set {setting}" for setting in settings), opening, commands]))
+    opening = [*(f"set {setting}" for setting in settings), f'open -u "alice,{SECRET}" -p {port_of(node)} localhost']
+    return lambda commands: run("lftp", "-c", "; ".join([*opening, commands]))
 
 
-def rclone(work, is_secure, *words):
-    return run(
-        work,
+@pytest.fixture
+def rclone(run, node, is_secure):
+    return partial(
+        run,
         "rclone",
         "--config=",
         "--retries=1",
@@ -69,63 +95,41 @@ def rclone(work, is_secure, *words):
         "--ftp-host=localhost",
         f"--ftp-port={port_of(node)}",
         "--ftp-user=alice",
-        "--ftp-pass=" + run(work, "rclone", "obscure", SECRET).strip(),
+        "--ftp-pass=" + run("rclone", "obscure", SECRET).strip(),
         f"--ftp-explicit-tls={is_secure}",
-        *words,
     )
 
 
-def lftp_uploads_lists_resumes_renames_and_deletes(work, is_secure):
+@pytest.mark.needs("lftp")
+def test_lftp_uploads_lists_resumes_renames_and_deletes(lftp, work):
     (work / "a").write_bytes(CONTENT[:1_000_000])
-    lftp(work, is_secure, "put a")
+    lftp("put a")
     # Only a client that resumes leaves the first bytes as they were.
     (work / "a").write_bytes(bytes(1_000_000) + CONTENT[1_000_000:])
     (work / "b").write_bytes(bytes(500))
-    assert lftp(work, is_secure, "put -c a; mv a b; get -c b; pget -n 4 b -o c; cls -1 -s --block-size=1").split() == [
-        "3000017",
-        "b",
-    ]
+    assert lftp("put -c a; mv a b; get -c b; pget -n 4 b -o c; cls -1 -s --block-size=1").split() == ["3000017", "b"]
     assert (work / "b").read_bytes() == bytes(500) + CONTENT[500:] and (work / "c").read_bytes() == CONTENT
-    assert lftp(work, is_secure, "rm b; ls") == ""
+    assert lftp("rm b; ls") == ""
 
 
-def lftp_mirror_there_and_back_gives_an_equal_tree(work, is_secure):
+@pytest.mark.needs("lftp")
+def test_lftp_mirror_there_and_back_gives_an_equal_tree(lftp, work):
     make_tree(work / "there")
-    lftp(work, is_secure, "mirror -R --parallel=3 there tree; mirror --parallel=3 tree back")
+    lftp("mirror -R --parallel=3 there tree; mirror --parallel=3 tree back")
     assert tree(work / "back") == tree(work / "there")
-    assert "put " not in lftp(work, is_secure, "mirror -R --dry-run there tree")
-    assert lftp(work, is_secure, "rm -r tree; ls") == ""
+    assert "put " not in lftp("mirror -R --dry-run there tree")
+    assert lftp("rm -r tree; ls") == ""
 
 
-def rclone_uploads_lists_reads_from_an_offset_renames_and_deletes(work, is_secure):
+@pytest.mark.needs("rclone")
+def test_rclone_uploads_lists_reads_from_an_offset_renames_and_deletes(rclone, work):
     make_tree(work / "there")
-    rclone(work, is_secure, "copy", "--create-empty-src-dirs", "there", ":ftp:tree")
-    rclone(work, is_secure, "moveto", ":ftp:tree", ":ftp:moved")
-    rclone(work, is_secure, "copy", "--create-empty-src-dirs", ":ftp:moved", "back")
+    rclone("copy", "--create-empty-src-dirs", "there", ":ftp:tree")
+    rclone("moveto", ":ftp:tree", ":ftp:moved")
+    rclone("copy", "--create-empty-src-dirs", ":ftp:moved", "back")
     assert tree(work / "back") == tree(work / "there")
-    rclone(work, is_secure, "moveto", ":ftp:moved/a/b/c/d/deep.txt", ":ftp:moved/a/up.txt")
-    assert rclone(work, is_secure, "lsf", ":ftp:moved/a").split() == ["b/", "up.txt"]
-    assert rclone(work, is_secure, "cat", "--offset=5", "--count=3", ":ftp:moved/a/up.txt") == "two"
-    rclone(work, is_secure, "purge", ":ftp:moved")
-    assert rclone(work, is_secure, "lsf", ":ftp:") == ""
-
-
-def play(test, is_secure, work):
-    global node
-    program = test.__name__.split("_")[0]
-    need(shutil.which(program), program)
-    with Node("--shards", "2", *OPTIONS, *certificate) as node:
-        node.token("alice")
-        test(pathlib.Path(work), is_secure)
-
-
-for test in [
-    lftp_uploads_lists_resumes_renames_and_deletes,
-    lftp_mirror_there_and_back_gives_an_equal_tree,
-    rclone_uploads_lists_reads_from_an_offset_renames_and_deletes,
-]:
-    for is_secure in False, True:
-        case(partial(play, test, is_secure), name=test.__name__.replace("_", " ") + ", with TLS" * is_secure)
-with tempfile.TemporaryDirectory() as keys:
-    certificate = make_certificate(binary(), keys)
-    main()
+    rclone("moveto", ":ftp:moved/a/b/c/d/deep.txt", ":ftp:moved/a/up.txt")
+    assert rclone("lsf", ":ftp:moved/a").split() == ["b/", "up.txt"]
+    assert rclone("cat", "--offset=5", "--count=3", ":ftp:moved/a/up.txt") == "two"
+    rclone("purge", ":ftp:moved")
+    assert rclone("lsf", ":ftp:") == ""

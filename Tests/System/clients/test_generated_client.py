@@ -1,52 +1,60 @@
 """A client that openapi-python-client has just generated from a node's /openapi.json."""
 
 import compileall
-import contextlib
-import importlib
-import os
-import pathlib
+import fcntl
 import subprocess
 import sys
 
-from harness.packages import installing, pip
+import pytest
 
 from clients.node import Node
 from harness import TOP
 
-#: The generator needs another version of httpx than the other programs, so it has its own folder.
-GENERATOR = TOP + "/.build/openapi-python-client"
+pytestmark = pytest.mark.all
 
 
-@contextlib.contextmanager
-def generated(home):
-    with installing(GENERATOR):
-        if not os.path.isdir(GENERATOR + "/openapi_python_client"):
-            pip("install", "--no-compile", "--target", GENERATOR, "openapi-python-client")
-    sys.path[:0] = [GENERATOR, home]
-    with Node("--shards", "1") as node:
-        subprocess.run(
-            [
-                "openapi-python-client",
-                "generate",
-                "--url",
-                f"http://{node.address}/openapi.json",
-                "--meta",
-                "none",
-                "--output-path",
-                "needletail_api",
-                "--fail-on-warning",
-            ],
-            cwd=home,
-            env={"PYTHONPATH": GENERATOR, "PATH": GENERATOR + "/bin"},
-            check=True,
-            stdout=subprocess.DEVNULL,
-        )
-        package = importlib.import_module("needletail_api")
-        with package.AuthenticatedClient(f"http://{node.address}", node.token("alice")) as client:
-            yield client, node, pathlib.Path(home, "needletail_api")
+#: The generator needs an older httpx than the tests, so it has an environment of its own.
+GENERATOR = TOP + "/.build/openapi-generator"
 
 
-def test_each_operation_has_a_module_that_compiles(_, node, folder):
+@pytest.fixture(scope="module")
+def generator():
+    """The folder with its programs."""
+    with open(GENERATOR + ".lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", GENERATOR], check=True)
+        pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", GENERATOR]
+        subprocess.run([*pip, "install", "--no-compile", "--group", "openapi-generator"], cwd=TOP, check=True)
+    return GENERATOR + "/bin"
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Node("--shards", "1") as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def folder(generator, node, tmp_path_factory):
+    """The generated package."""
+    home = tmp_path_factory.mktemp("generated")
+    command = ["openapi-python-client", "generate", "--url", f"http://{node.address}/openapi.json"]
+    command += ["--meta", "none", "--output-path", "needletail_api", "--fail-on-warning"]
+    subprocess.run(command, cwd=home, env={"PATH": generator}, check=True, stdout=subprocess.DEVNULL)
+    return home / "needletail_api"
+
+
+@pytest.fixture
+def client(folder, node, monkeypatch):
+    pytest.importorskip("attrs")
+    monkeypatch.syspath_prepend(folder.parent)
+    from needletail_api import AuthenticatedClient
+
+    with AuthenticatedClient(f"http://{node.address}", node.token("alice")) as client:
+        yield client
+
+
+def test_each_operation_has_a_module_that_compiles(node, folder):
     paths = node.ask("GET", "/openapi.json")[1]["paths"]
     operations = [operation["operationId"].lower() for path in paths.values() for operation in path.values()]
     modules = [file.stem.replace("_", "") for file in folder.glob("api/*/[a-z]*.py")]
@@ -83,6 +91,3 @@ def test_it_appends_to_one_log_and_to_many_and_pages(client):
     assert ([entry.value for entry in older.entries], newest.more, older.more) == ([1], True, False)
     assert delete_entry.sync(**place, offset=first).deleted == 1
     assert read_entries.sync(**place, before=second).entries == []
-
-
-main(shared=generated)

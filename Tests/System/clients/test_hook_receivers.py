@@ -5,20 +5,39 @@ import base64
 import json
 import os
 import subprocess
-import tempfile
 import time
 
-import http_ece
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from py_vapid import Vapid02
-from standardwebhooks import Webhook, WebhookVerificationError
+import pytest
 
 from clients.node import ADMIN, Node
 from harness import until
 from harness.receiver import Receiver
 
+pytestmark = [pytest.mark.all, pytest.mark.needs("openssl")]
+
+
 CONTACT = "mailto:ops@example.org"
+
+
+@pytest.fixture
+def receiver(home):
+    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    command += ["-subj", "/CN=receiver", "-addext", "subjectAltName=IP:127.0.0.1"]
+    subprocess.run([*command, "-keyout", home + "/key", "-out", home + "/cert"], check=True, capture_output=True)
+    with Receiver(home + "/cert", home + "/key") as started:
+        yield started
+
+
+@pytest.fixture
+def node(receiver, home):
+    """It trusts the receiver's certificate."""
+    with Node("--push-contact", CONTACT, "--push-allow", "127.0.0.1", SSL_CERT_FILE=home + "/cert") as started:
+        yield started
+
+
+@pytest.fixture
+def admin(node):
+    return node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
 
 
 def encoded(data):
@@ -26,104 +45,78 @@ def encoded(data):
 
 
 class Browser:
-    def __init__(self, name, topics):
+    def __init__(self, node, admin, receiver, name, topics):
+        self.receiver, self.http_ece = receiver, pytest.importorskip("http_ece")
+        from cryptography.hazmat.primitives import serialization
+        from cryptography.hazmat.primitives.asymmetric import ec
+
         self.key, self.auth, self.path = ec.generate_private_key(ec.SECP256R1()), os.urandom(16), "/" + name
         point = self.key.public_key().public_bytes(
             serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint
         )
         push = {"endpoint": receiver.url + self.path, "keys": {"p256dh": encoded(point), "auth": encoded(self.auth)}}
-        status, answer = there.ask("PUT", "/hooks/" + name, {"topics": topics, "push": push}, admin)
+        status, answer = node.ask("PUT", "/hooks/" + name, {"topics": topics, "push": push}, admin)
         assert status == 201, answer
         self.count = 0
 
     def next(self):
         self.count += 1
-        self.post = receiver.wait(self.path, self.count)[self.count - 1]
+        self.post = self.receiver.wait(self.path, self.count)[self.count - 1]
         assert self.post.headers["content-encoding"] == "aes128gcm" and len(self.post.body) <= 4096
-        return http_ece.decrypt(
+        return self.http_ece.decrypt(
             self.post.body, private_key=self.key, auth_secret=self.auth, version="aes128gcm"
         ).decode()
 
 
-def test_standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one():
+def test_standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one(node, admin, receiver):
+    standardwebhooks = pytest.importorskip("standardwebhooks")
     body = {"topics": ["orders/*"], "url": receiver.url + "/orders"}
-    webhook = Webhook(there.ask("PUT", "/hooks/orders", body, admin)[1]["secret"])
-    assert there.ask("PUT", "/hooks/orders", body, admin)[0] == 200
-    there.put("/orders/key/7", {"for": "Zoë"}, admin)
+    webhook = standardwebhooks.Webhook(node.ask("PUT", "/hooks/orders", body, admin)[1]["secret"])
+    assert node.ask("PUT", "/hooks/orders", body, admin)[0] == 200
+    node.put("/orders/key/7", {"for": "Zoë"}, admin)
     (post,) = receiver.wait("/orders", 1)
     assert webhook.verify(post.body, post.headers)["value"]["value"] == {"for": "Zoë"}
-    try:
+    with pytest.raises(standardwebhooks.WebhookVerificationError):
         webhook.verify(post.body.replace(b"7", b"8"), post.headers)
-    except WebhookVerificationError:
-        return
-    raise AssertionError("a changed body was accepted")
 
 
-def test_http_ece_decrypts_a_push_to_the_raw_value():
-    browser = Browser("raw", ["inbox/*"])
+def test_http_ece_decrypts_a_push_to_the_raw_value(node, admin, receiver):
+    browser = Browser(node, admin, receiver, "raw", ["inbox/*"])
     declarative = {"web_push": 8030, "notification": {"title": "Hello", "navigate": "https://example.org/"}}
-    there.put("/inbox/key/a", declarative, admin)
+    node.put("/inbox/key/a", declarative, admin)
     assert json.loads(browser.next()) == declarative
     topic = browser.post.headers["topic"]
     for text in ['two\n"lines" ✓', "", "x" * 3993]:
-        there.put("/inbox/key/a", text, admin)
+        node.put("/inbox/key/a", text, admin)
         assert browser.next() == text
         assert browser.post.headers["topic"] == topic and len(topic) == 32
-    there.put("/inbox/key/b", "x" * 3994, admin)
+    node.put("/inbox/key/b", "x" * 3994, admin)
     assert json.loads(browser.next()) == {"event": "Updated", "table": "inbox", "key": "b"}
     assert browser.post.headers["topic"] != topic
-    there.ask("POST", "/inbox/append/log", {"value": {"n": 1}}, admin)
+    node.ask("POST", "/inbox/append/log", {"value": {"n": 1}}, admin)
     assert json.loads(browser.next()) == {"n": 1}
-    offset = there.ask("POST", "/inbox/append/log", {"value": "x" * 5000}, admin)[1]["offset"]
+    offset = node.ask("POST", "/inbox/append/log", {"value": "x" * 5000}, admin)[1]["offset"]
     assert json.loads(browser.next()) == {"event": "Appended", "table": "inbox", "key": "log", "offset": offset}
     assert len({post.body[:86] for post in receiver.at("/raw")}) == 7, "a salt or a key was used twice"
 
 
-def test_py_vapid_verifies_the_token_which_is_reused():
-    browser = Browser("token", ["alerts/*"])
+def test_py_vapid_verifies_the_token_which_is_reused(node, admin, receiver):
+    py_vapid = pytest.importorskip("py_vapid")
+    browser = Browser(node, admin, receiver, "token", ["alerts/*"])
     fields = set()
     for key in "ab":
-        there.put("/alerts/key/" + key, 1, admin)
+        node.put("/alerts/key/" + key, 1, admin)
         browser.next()
         fields.add(browser.post.headers["authorization"])
     (field,) = fields
-    assert Vapid02.verify(field)
-    assert field.endswith("k=" + there.ask("GET", "/push-key")[1]["key"])
+    assert py_vapid.Vapid02.verify(field)
+    assert field.endswith("k=" + node.ask("GET", "/push-key")[1]["key"])
     claims = json.loads(base64.urlsafe_b64decode(field.split(".")[1] + "=="))
     assert (claims["aud"], claims["sub"]) == (receiver.url, CONTACT) and 3600 < claims["exp"] - time.time() <= 86400
 
 
-def test_a_certificate_for_another_name_is_refused():
-    there.ask("PUT", "/hooks/name", {"topics": ["t/*"], "url": f"https://localhost:{receiver.port}/name"}, admin)
-    there.put("/t/key/k", 1, admin)
-    error = until(lambda: there.ask("GET", "/hooks/name", None, admin)[1]["last_error"], "no error")
+def test_a_certificate_for_another_name_is_refused(node, admin, receiver):
+    node.ask("PUT", "/hooks/name", {"topics": ["t/*"], "url": f"https://localhost:{receiver.port}/name"}, admin)
+    node.put("/t/key/k", 1, admin)
+    error = until(lambda: node.ask("GET", "/hooks/name", None, admin)[1]["last_error"], "no error")
     assert "certificate" in error and not receiver.at("/name"), error
-
-
-with tempfile.TemporaryDirectory() as home:
-    subprocess.run(
-        [
-            "openssl",
-            "req",
-            "-x509",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:P-256",
-            "-nodes",
-            "-subj",
-            "/CN=receiver",
-            "-addext",
-            "subjectAltName=IP:127.0.0.1",
-            "-keyout",
-            home + "/key",
-            "-out",
-            home + "/cert",
-        ],
-        check=True,
-        capture_output=True,
-    )
-    with Receiver(home + "/cert", home + "/key") as receiver:
-        with Node("--push-contact", CONTACT, "--push-allow", "127.0.0.1", SSL_CERT_FILE=home + "/cert") as there:
-            admin = there.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
-            main()

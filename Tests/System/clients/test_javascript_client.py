@@ -1,11 +1,12 @@
 """The logic of needletail.js, in Node.js with a fake page, network and clock. The cases are in javascript_client.mjs."""
 
-import shutil
+from pathlib import Path
 
-from harness import TOP
-from harness.machine import need
+import pytest
+
+from clients.programs import report_results
 
 
-def test_the_logic_of_the_client():
-    need(shutil.which("node"), "node")
-    return results_of(["timeout", "120", "node", TOP + "/Tests/System/clients/javascript_client.mjs"])
+@pytest.mark.needs("node")
+def test_the_logic_of_the_client(subtests):
+    report_results(subtests, ["node", Path(__file__).with_name("javascript_client.mjs")], timeout_s=120)

@@ -6,18 +6,18 @@ import json
 import os
 import random
 import re
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
 
 from clients.node import ADMIN, Node
+from clients.origin import Origin
 from clients.relay import Relay
-from clients.webkit import webkit
+from clients.webkit import needs_webkit, webkit
 from harness import spread
 from harness.browser import ROOT, chromium
 from harness.http1 import Connection, Link, request
@@ -26,32 +26,20 @@ from harness.members import Member, eventually
 from harness.node import binary
 from harness.ports import free_port
 from harness.receiver import PUSH_KEYS, Receiver
-from needletail import Client, sign_token  # noqa: E402
+from needletail import Client, sign_token
+
+pytestmark = pytest.mark.all
+
 
 SECRET = "0123456789abcdef" * 2
 js = json.dumps
 
 
-@contextlib.contextmanager
-def serving(page):
-    """Another origin than the node's. It answers each GET with `page`."""
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response(200)
-            self.send_header("Content-Type", "text/html")
-            self.end_headers()
-            self.wfile.write(page.encode())
-
-        def log_message(self, *_):
-            pass
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield f"http://127.0.0.1:{server.server_port}/"
-        finally:
-            server.shutdown()
+@pytest.fixture
+async def browser():
+    """Tabs that are not private share their cookies and their storage, so each test has a browser of its own."""
+    async with chromium() as started:
+        yield started
 
 
 async def reload(page):
@@ -59,11 +47,10 @@ async def reload(page):
     await page.until("!window.isOld && document.readyState === 'complete'")
 
 
-async def test_each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_and_a_change_of_node(browser):
-    folder = tempfile.mkdtemp(prefix="needletail-notifications-")
+async def test_each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_and_a_change_of_node(browser, home):
     command = [binary(), "--engine", engine()]
-    members = [Member(number, command, folder) for number in (1, 2, 3)]
-    relay, sent, repeated, is_over = Relay(members[0].port), 0, 0, False
+    members = [Member(number, command, home) for number in (1, 2, 3)]
+    sent, repeated, is_over = 0, 0, False
 
     def produce():
         """Ten a request. Without an answer it sends the same request to the next node."""
@@ -83,17 +70,19 @@ async def test_each_of_5000_notifications_arrives_once_and_in_order_through_a_ki
             repeated += 1
             time.sleep(0.2)
 
+    def page_through(relay):
+        # The page stores what it has shown, and where it is, when it is closed.
+        return f"""<script type="module">
+            import {{ follow }} from 'http://127.0.0.1:{relay.port}/needletail.js'
+            window.inbox = JSON.parse(localStorage.inbox ?? '{{"from":"start","shown":[]}}')
+            follow('/inbox/subscribe/alice', ({{ value, offset }}) => {{ inbox.shown.push(value); inbox.from = offset }}, {{ from: inbox.from }})
+            addEventListener('pagehide', () => {{ localStorage.inbox = JSON.stringify(inbox) }})
+            </script>"""
+
     async def until_sent(count):
         while sent < count:
             await asyncio.sleep(0.01)
 
-    # The page stores what it has shown, and where it is, when it is closed.
-    text = f"""<script type="module">
-        import {{ follow }} from 'http://127.0.0.1:{relay.port}/needletail.js'
-        window.inbox = JSON.parse(localStorage.inbox ?? '{{"from":"start","shown":[]}}')
-        follow('/inbox/subscribe/alice', ({{ value, offset }}) => {{ inbox.shown.push(value); inbox.from = offset }}, {{ from: inbox.from }})
-        addEventListener('pagehide', () => {{ localStorage.inbox = JSON.stringify(inbox) }})
-        </script>"""
     try:
         for member in members:
             await asyncio.to_thread(member.start(None if member is members[0] else members[0]).wait_ready)
@@ -104,15 +93,15 @@ async def test_each_of_5000_notifications_arrives_once_and_in_order_through_a_ki
         members[0].expect(201, "PUT", "/inbox/log/alice", [], token)
         allowed = 2000
         threading.Thread(target=produce, daemon=True).start()
-        with serving(text) as address:
-            page = await browser.open(address, is_private=False)
+        with Relay(members[0].port) as relay, Origin({"/": page_through(relay)}) as site:
+            page = await browser.open(site.url, is_private=False)
             await page.until("window.inbox?.shown.length >= 1000")
             await page.run("location = 'about:blank'")
             await page.until("location.href === 'about:blank'")
             await page.close()
             allowed = 2500
             await until_sent(2500)
-            page = await browser.open(address, is_private=False)
+            page = await browser.open(site.url, is_private=False)
             await page.until("window.inbox?.shown.length >= 1000")
             allowed = 5000
             await until_sent(3000)
@@ -127,7 +116,6 @@ async def test_each_of_5000_notifications_arrives_once_and_in_order_through_a_ki
         is_over = True
         for member in members:
             member.kill()
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 async def stream_1500_tokens_with_two_reloads(browser, page_index):
@@ -138,10 +126,10 @@ async def stream_1500_tokens_with_two_reloads(browser, page_index):
         for _ in range(1500)
     ]
     guide = re.findall(r"```html\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[page_index]
-    with Node() as node:
-        relay, token = Relay(node.port), node.token("assistant")
-        with serving(guide.replace("127.0.0.1:6660", f"127.0.0.1:{relay.port}")) as address:
-            page = await browser.open(address)
+    with Node() as node, Relay(node.port) as relay:
+        token = node.token("assistant")
+        with Origin({"/": guide.replace("127.0.0.1:6660", f"127.0.0.1:{relay.port}")}) as site:
+            page = await browser.open(site.url)
             assert node.ask("PUT", "/answers/log/42", [], token)[0] == 201
             for count, text in enumerate(tokens, start=1):
                 assert node.ask("POST", "/answers/append/42", {"value": {"text": text}}, token)[0] == 201
@@ -170,7 +158,7 @@ async def test_an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_unde
     assert received < 300_000, received
 
 
-def test_the_guide_closes_an_answer_whose_model_fails(_):
+def test_the_guide_closes_an_answer_whose_model_fails():
     guide = re.search(r"```python\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[1]
     with Node(JWT_SECRET=SECRET) as node:
         program = guide.replace("127.0.0.1:6660", node.address).replace('yield word + " "', "yield word; 1 / 0")
@@ -197,11 +185,12 @@ async def test_the_WebSocket_of_the_guide_gets_each_entry_once_through_a_kill_an
             return f"window.token = '{sign_token(SECRET, 17, sid=sid, read=['inbox/17'])}'"
 
         admin.append("inbox", "17", 0)
-        with serving(f"""<script type="module">{new_token("first")}
+        html = f"""<script type="module">{new_token("first")}
                 window.shown = []
                 const show = (value) => shown.push(value), tokenFromYourBackend = async () => window.token
-                {sample.replace("127.0.0.1:6660", node.address)}</script>""") as address:
-            page = await browser.open(address)
+                {sample.replace("127.0.0.1:6660", node.address)}</script>"""
+        with Origin({"/": html}) as site:
+            page = await browser.open(site.url)
             await page.until("window.shown?.length === 1")
             await asyncio.to_thread(node.restart, signal.SIGKILL)
             admin.append("inbox", "17", 1)
@@ -441,7 +430,8 @@ async def test_the_example_is_a_whole_inbox_in_Chromium(browser):
             await page.close()
 
 
-async def test_the_example_is_a_whole_inbox_in_WebKitGTK(_):
+@needs_webkit
+async def test_the_example_is_a_whole_inbox_in_WebKitGTK():
     with (
         Node(JWT_SECRET=SECRET) as node,
         example_backend(node) as address,
@@ -479,22 +469,21 @@ async def test_notifications_cost_the_example_no_requests_for_a_token(browser):
         assert await alice.run("performance.getEntriesByName(`${origin}/me`).length") == 2
 
 
-@contextlib.contextmanager
-def three_nodes():
-    with tempfile.TemporaryDirectory(prefix="needletail-notifications-") as folder:
-        members = [Member(number, [binary(), "--engine", engine(), *PUSH_OPTIONS], folder) for number in (1, 2, 3)]
-        try:
-            for member in members:
-                member.environment["JWT_SECRET"] = SECRET
-                member.start(None if member is members[0] else members[0]).wait_ready()
-            token = members[0].expect(200, "POST", "/auth/admin", {"secret": spread.ADMIN}).json["token"]
-            eventually(
-                lambda: members[0].ask("PUT", "/inbox", {"read": "granted"}, token).status == 200, "no rule can be set"
-            )
-            yield members
-        finally:
-            for member in members:
-                member.kill()
+@pytest.fixture
+def members(home):
+    members = [Member(number, [binary(), "--engine", engine(), *PUSH_OPTIONS], home) for number in (1, 2, 3)]
+    try:
+        for member in members:
+            member.environment["JWT_SECRET"] = SECRET
+            member.start(None if member is members[0] else members[0]).wait_ready()
+        token = members[0].expect(200, "POST", "/auth/admin", {"secret": spread.ADMIN}).json["token"]
+        eventually(
+            lambda: members[0].ask("PUT", "/inbox", {"read": "granted"}, token).status == 200, "no rule can be set"
+        )
+        yield members
+    finally:
+        for member in members:
+            member.kill()
 
 
 #: A script after which the page no longer reports entries as seen.
@@ -518,7 +507,7 @@ def time_of_end(member, token):
     return asyncio.get_running_loop().run_in_executor(None, wait)
 
 
-async def test_alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
+async def test_alice_signs_out_and_bob_signs_in_on_three_nodes(browser, members):
     """It prints the times. A busy machine can't promise them."""
 
     def statuses(token):
@@ -527,81 +516,75 @@ async def test_alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
     def token_of(page):
         return page.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
 
-    with three_nodes() as members:
-        async with example(browser, members[0], expected="40[14].*/(subscribe|inbox/|read/|hooks/)|ERR_") as (
-            _,
-            tab,
-            pushes,
-        ):
-            bob, phone = await tab("bob", "desk"), await tab("alice", "phone")
-            await phone.run("push.click()")
-            await phone.until("push.hidden")
-            await phone.run(REPORT_NOTHING)
-            other_tab, shared = await tab(), await tab()
-            await shared.until("push.hidden")
-            # No page reports an entry as seen, so each is pushed.
-            for page in other_tab, shared:
-                await page.run(REPORT_NOTHING)
-            await say(bob, "before")
-            for device in "/shared", "/phone":
-                await asyncio.to_thread(pushes.wait, device, 1)
-            old = await token_of(shared)
-            eventually(lambda: statuses(old) == [200] * 3, "her token does not work")
+    async with example(browser, members[0], expected="40[14].*/(subscribe|inbox/|read/|hooks/)|ERR_") as (
+        _,
+        tab,
+        pushes,
+    ):
+        bob, phone = await tab("bob", "desk"), await tab("alice", "phone")
+        await phone.run("push.click()")
+        await phone.until("push.hidden")
+        await phone.run(REPORT_NOTHING)
+        other_tab, shared = await tab(), await tab()
+        await shared.until("push.hidden")
+        # No page reports an entry as seen, so each is pushed.
+        for page in other_tab, shared:
+            await page.run(REPORT_NOTHING)
+        await say(bob, "before")
+        for device in "/shared", "/phone":
+            await asyncio.to_thread(pushes.wait, device, 1)
+        old = await token_of(shared)
+        eventually(lambda: statuses(old) == [200] * 3, "her token does not work")
 
-            ends = [time_of_end(member, old) for member in members]
-            # The visible tab has a stream, and the hidden one signs out.
-            await other_tab.show()
-            await other_tab.until("inbox.children.length === 1")
-            await other_tab.run("""new PerformanceObserver((list) => list.getEntries().forEach(({ name }) => {
-                if (name.includes('/subscribe')) sessionStorage.ended ??= Date.now() / 1000 })).observe({ type: 'resource' })""")
-            began = time.time()
+        ends = [time_of_end(member, old) for member in members]
+        # The visible tab has a stream, and the hidden one signs out.
+        await other_tab.show()
+        await other_tab.until("inbox.children.length === 1")
+        await other_tab.run("""new PerformanceObserver((list) => list.getEntries().forEach(({ name }) => {
+            if (name.includes('/subscribe')) sessionStorage.ended ??= Date.now() / 1000 })).observe({ type: 'resource' })""")
+        began = time.time()
+        await shared.run("logout.requestSubmit()")
+        await shared.until("!login.hidden")
+        await other_tab.until("!login.hidden")
+        ends = [float(await other_tab.run("sessionStorage.ended")), *await asyncio.gather(*ends)]
+        print("  the browser's stream, and one on each node, ended after", *(f"{end - began:.2f} s" for end in ends))
+        assert statuses(old) == [401] * 3
+        await shared.show()
+
+        # Her other device goes on. Nothing goes to the shared browser, with or without Bob's hook there.
+        await say(bob, "after")
+        await asyncio.to_thread(pushes.wait, "/phone", 2)
+        await sign_in(shared, "bob")
+        await shared.until("push.hidden")
+        await say(bob, "later")
+        await asyncio.to_thread(pushes.wait, "/phone", 3)
+        await phone.until("inbox.children.length === 3")
+        await asyncio.sleep(2)
+        assert (len(pushes.at("/shared")), await shared.run("inbox.children.length")) == (1, 0)
+        assert await bob.run("online.textContent") == "alice, bob"
+
+        await phone.close()
+        began = time.time()
+        await bob.until("online.textContent === 'bob'")
+        print(f"  her presence ended {time.time() - began:.1f} s after her last device left; the linger is 10 s")
+        assert time.time() - began > 9
+
+        for member in members:
+            await asyncio.to_thread(member.drain)
+        for member in members:
+            member.start()
+        for member in members:
+            await asyncio.to_thread(member.wait_ready)
+        assert statuses(old) == [401] * 3
+        await say(bob, "after the restart")
+        await asyncio.to_thread(eventually, lambda: len(pushes.at("/phone")) >= 4, "her phone gets no push")
+        await asyncio.sleep(2)
+        assert len(pushes.at("/shared")) == 1
+
+        # She signs in, out, and in again at once.
+        for _ in range(2):
             await shared.run("logout.requestSubmit()")
             await shared.until("!login.hidden")
-            await other_tab.until("!login.hidden")
-            ends = [float(await other_tab.run("sessionStorage.ended")), *await asyncio.gather(*ends)]
-            print(
-                "  the browser's stream, and one on each node, ended after", *(f"{end - began:.2f} s" for end in ends)
-            )
-            assert statuses(old) == [401] * 3
-            await shared.show()
-
-            # Her other device goes on. Nothing goes to the shared browser, with or without Bob's hook there.
-            await say(bob, "after")
-            await asyncio.to_thread(pushes.wait, "/phone", 2)
-            await sign_in(shared, "bob")
-            await shared.until("push.hidden")
-            await say(bob, "later")
-            await asyncio.to_thread(pushes.wait, "/phone", 3)
-            await phone.until("inbox.children.length === 3")
-            await asyncio.sleep(2)
-            assert (len(pushes.at("/shared")), await shared.run("inbox.children.length")) == (1, 0)
-            assert await bob.run("online.textContent") == "alice, bob"
-
-            await phone.close()
-            began = time.time()
-            await bob.until("online.textContent === 'bob'")
-            print(f"  her presence ended {time.time() - began:.1f} s after her last device left; the linger is 10 s")
-            assert time.time() - began > 9
-
-            for member in members:
-                await asyncio.to_thread(member.drain)
-            for member in members:
-                member.start()
-            for member in members:
-                await asyncio.to_thread(member.wait_ready)
-            assert statuses(old) == [401] * 3
-            await say(bob, "after the restart")
-            await asyncio.to_thread(eventually, lambda: len(pushes.at("/phone")) >= 4, "her phone gets no push")
-            await asyncio.sleep(2)
-            assert len(pushes.at("/shared")) == 1
-
-            # She signs in, out, and in again at once.
-            for _ in range(2):
-                await shared.run("logout.requestSubmit()")
-                await shared.until("!login.hidden")
-                await sign_in(shared, "alice")
-                await shared.until("inbox.children.length === 4")
-                assert statuses(await token_of(shared)) == [200] * 3
-
-
-main(chromium)
+            await sign_in(shared, "alice")
+            await shared.until("inbox.children.length === 4")
+            assert statuses(await token_of(shared)) == [200] * 3

@@ -1,19 +1,23 @@
 """Examples/orders in Chromium: each customer gets their own rows, and nobody else's."""
 
-from contextlib import closing, contextmanager
+from contextlib import closing
+
+import pytest
 
 from clients.shop import ROWS, STATE, Shop, shows
 from harness import until
-from harness.browser import chromium
 from harness.listeners import Stream
+
+pytestmark = [pytest.mark.all, pytest.mark.needs("chromium")]
+
 
 TOKEN = "fetch('/me').then((answer) => answer.json()).then((me) => me.token)"
 
 
-@contextmanager
-def scene(browser):
-    with Shop() as shop:
-        yield browser, shop
+@pytest.fixture
+def shop():
+    with Shop() as started:
+        yield started
 
 
 async def test_a_customer_never_gets_the_rows_of_another(browser, shop):
@@ -83,6 +87,3 @@ async def test_a_sign_out_does_not_wait_for_the_node(browser, shop):
     until(
         lambda: shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0] == 401, "the token is not revoked", pause=0.05
     )
-
-
-main(scene, shared=chromium)

@@ -1,203 +1,326 @@
 """Needletail's own clients, in node, an imitation of React Native, Chromium, Firefox, WebKitGTK, Python and Swift,
 against a node that restarts, drops its connections and goes silent.
 
-The page and node's script run the same tests, `own_client.mjs`, and ask this program for the trouble.
+The page and node's script run the same tests, `own_client.mjs`, and ask `Control` for the trouble.
 """
 
-import contextlib
 import json
 import os
 import pathlib
 import queue
 import re
-import shutil
 import signal
 import subprocess
-import tempfile
 import threading
+import time
 import urllib.request
 from functools import partial
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from clients import own_client
-from clients.node import Node
+import pytest
+
+from clients.node import ADMIN, Node
+from clients.origin import Files, Origin
+from clients.own_client import KINDS, clients_of, refusal
+from clients.programs import running
 from clients.relay import Relay
-from clients.webkit import webkit
-from harness.machine import need
+from clients.webkit import needs_webkit, webkit
 from harness.receiver import Receiver
+from needletail import Client, Refused
+
+pytestmark = pytest.mark.all
+
 
 HERE = pathlib.Path(__file__).resolve().parent
-LIMIT = 240
-
-os.environ["JWT_EXPIRATION"] = "3s"
-node = Node("--shards", "2", "--heartbeat", "0.5s")
-relay = Relay(node.port)
-through = f"http://127.0.0.1:{relay.port}"
-reports = queue.Queue()
+#: How long a test in JavaScript may take, and how long a test in Python waits for one thing.
+REPORT_LIMIT_S = 240
+LIMIT_S = 30
 
 
-def close_table(name):
-    """Only who has logged in may read it."""
-    admin = node.ask("POST", "/auth/admin", {"secret": "the operator's"})[1]["token"]
-    status, answer = node.ask("PUT", f"/{name}", {"read": "authenticated"}, admin)
-    assert status == 200, answer
+class Scene:
+    """A node, the relay through which clients reach it at `url`, and the server at `control.url` that causes trouble."""
+
+    def __init__(self, node, relay, control):
+        self.node, self.relay, self.control = node, relay, control
+        self.url = f"http://127.0.0.1:{relay.port}"
+        #: The results of the tests in JavaScript. None follows the last.
+        self.reports = queue.Queue()
+        control.scene = self
+        control.files["/own_client.mjs"] = (HERE / "own_client.mjs").read_text()
+        script = self.script(f"import * as client from '{self.url}/needletail.js'", "/own_client.mjs")
+        control.files["/"] = f'<!doctype html><title>tests</title><script type="module">{script}</script>'
+
+    def script(self, load_client, tests):
+        """`load_client` is JavaScript that defines `client`."""
+        return f"""{load_client}
+            import {{ run }} from "{tests}"
+            await run({{ client, node: "{self.url}", direct: "http://{self.node.address}", control: "{self.control.url}" }})"""
+
+    def put_as_admin(self, path, body):
+        token = self.node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+        return self.node.ask("PUT", path, body, token)[0]
+
+    def trouble(self, *words):
+        match words:
+            case "close", table:
+                assert self.put_as_admin(f"/{table}", {"read": "authenticated"}) == 200
+            case "put", table, key, value:
+                assert self.put_as_admin(f"/{table}/key/{key}", {"value": int(value)}) < 300
+            case ["drain"]:
+                self.node.restart()
+            case ["kill"]:
+                self.node.restart(signal.SIGKILL)
+            case ["cut"]:
+                self.relay.cut()
+            case ["silence"]:
+                self.relay.silence()
+            case _:
+                raise ValueError(words)
+
+    def collect(self, subtests):
+        while True:
+            try:
+                report = self.reports.get(timeout=REPORT_LIMIT_S)
+            except queue.Empty:
+                raise AssertionError("the tests in JavaScript report nothing") from None
+            if report is None:
+                return
+            with subtests.test(report["name"]):
+                if report["error"]:
+                    pytest.fail(report["error"], pytrace=False)
 
 
-def trouble(words):
-    if words[0] == "close":
-        close_table(words[1])
-    elif words[0] == "put":
-        admin = node.ask("POST", "/auth/admin", {"secret": "the operator's"})[1]["token"]
-        assert node.ask("PUT", f"/{words[1]}/key/{words[2]}", {"value": int(words[3])}, admin)[0] < 300
-    else:
-        {
-            "drain": node.restart,
-            "kill": lambda: node.restart(signal.SIGKILL),
-            "cut": relay.cut,
-            "silence": relay.silence,
-        }[words[0]]()
-
-
-class Control(BaseHTTPRequestHandler):
+class Control(Files):
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
-        words = self.path.strip("/").split("/")
+        scene, words = self.server.scene, self.path.strip("/").split("/")
         status, answer = 200, b"{}"
         if words[0] == "report":
-            reports.put(json.loads(body))
+            scene.reports.put(json.loads(body))
         elif words[0] == "done":
-            reports.put(None)
+            scene.reports.put(None)
         else:
             try:
-                trouble(words)
+                scene.trouble(*words)
             except Exception as error:
                 status, answer = 500, repr(error).encode()
-        self.answer(status, "application/json", answer)
-
-    def do_GET(self):
-        if self.path.startswith("/own_client.mjs"):
-            return self.answer(200, "text/javascript", (HERE / "own_client.mjs").read_bytes())
-        self.answer(200, "text/html", page().encode())
-
-    def answer(self, status, kind, body):
         self.send_response(status)
-        for name, value in [
-            ("Content-Type", kind),
-            ("Content-Length", len(body)),
-            ("Access-Control-Allow-Origin", "*"),
-        ]:
-            self.send_header(name, str(value))
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(answer)))
+        self.send_header("Access-Control-Allow-Origin", "*")
         self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_):
-        pass
+        self.wfile.write(answer)
 
 
-server = ThreadingHTTPServer(("127.0.0.1", 0), Control)
-control = f"http://127.0.0.1:{server.server_port}"
-threading.Thread(target=server.serve_forever, daemon=True).start()
+@pytest.fixture(scope="module")
+def scene():
+    with (
+        Node("--shards", "2", "--heartbeat", "0.5s", JWT_EXPIRATION="3s") as node,
+        Relay(node.port) as relay,
+        Origin(handler=Control) as control,
+    ):
+        yield Scene(node, relay, control)
 
 
-def script(load_client, tests):
-    return f"""{load_client}
-import {{ run }} from "{tests}"
-await run({{ client, node: "{through}", direct: "http://{node.address}", control: "{control}" }})
-"""
+@pytest.fixture
+def play(scene, subtests, tmp_path):
+    """A function that runs a program until it has reported all its tests."""
+
+    def play(*command):
+        with running(command, cwd=tmp_path):
+            scene.collect(subtests)
+
+    return play
 
 
-def page():
-    """A page of another origin than the node's, as an application's page is."""
-    load_client = f"import * as client from '{through}/needletail.js'"
-    return f'<!doctype html><title>tests</title><script type="module">{script(load_client, "/own_client.mjs")}</script>'
+@pytest.fixture
+def play_in_node(scene, play, tmp_path):
+    def play_in_node(load_client):
+        with urllib.request.urlopen(f"{scene.url}/needletail.js") as answer:
+            (tmp_path / "needletail.mjs").write_bytes(answer.read())
+        (tmp_path / "main.mjs").write_text(scene.script(load_client, (HERE / "own_client.mjs").as_uri()))
+        play("node", "main.mjs")
+
+    return play_in_node
 
 
-@contextlib.contextmanager
-def started(command, **more):
-    need(shutil.which(command[0]), command[0])
-    directory = tempfile.mkdtemp(prefix="needletail-own-")
-    process = subprocess.Popen(
-        [word.replace("DIRECTORY", directory) for word in command],
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-        **more,
-    )
-    try:
-        yield process
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-        shutil.rmtree(directory, ignore_errors=True)
+@pytest.mark.needs("node")
+def test_in_node(play_in_node):
+    play_in_node("import * as client from './needletail.mjs'")
 
 
-def play_in_node(where, load_client):
-    """`load_client` is JavaScript that defines `client`."""
-    with tempfile.TemporaryDirectory() as directory:
-        place = pathlib.Path(directory)
-        with urllib.request.urlopen(f"{through}/needletail.js") as answer:
-            (place / "needletail.mjs").write_bytes(answer.read())
-        (place / "main.mjs").write_text(script(load_client, (HERE / "own_client.mjs").as_uri()))
-        with started(["node", "main.mjs"], cwd=place):
-            yield from collect(where)
-
-
-def test_in_node():
-    return play_in_node("node", "import * as client from './needletail.mjs'")
-
-
-def test_in_react_native():
-    return play_in_node(
-        "an imitation of React Native",
-        f"""
+@pytest.mark.needs("node")
+def test_in_react_native(scene, play_in_node):
+    play_in_node(f"""
         import {{ readFileSync }} from 'node:fs'
         import {{ loadInReactNative }} from '{(HERE / "react_native.mjs").as_uri()}'
         const app = loadInReactNative(readFileSync('needletail.mjs', 'utf8'))
-        const client = app.client.createClient('{through}', {{ fetch: app.streamingFetch }})""",
-    )
+        const client = app.client.createClient('{scene.url}', {{ fetch: app.streamingFetch }})""")
 
 
-def test_in_chromium():
-    with started(
-        [
-            "chromium",
-            "--headless=new",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--no-first-run",
-            "--disable-dev-shm-usage",
-            "--user-data-dir=DIRECTORY",
-            control,
-        ]
-    ):
-        yield from collect("Chromium")
+@pytest.mark.needs("chromium")
+def test_in_chromium(scene, play, home):
+    flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run", "--disable-dev-shm-usage"]
+    play("chromium", *flags, f"--user-data-dir={home}", scene.control.url)
 
 
-def test_in_firefox():
-    with started(["firefox-esr", "--headless", "--no-remote", "--profile", "DIRECTORY", control]):
-        yield from collect("Firefox")
+@pytest.mark.needs("firefox-esr")
+def test_in_firefox(scene, play, home):
+    play("firefox-esr", "--headless", "--no-remote", "--profile", home, scene.control.url)
 
 
-def test_in_webkit():
-    with webkit(control):
-        yield from collect("WebKitGTK")
+@needs_webkit
+def test_in_webkit(scene, subtests):
+    with webkit(scene.control.url):
+        scene.collect(subtests)
 
 
-def collect(where):
-    while True:
+@pytest.fixture(scope="module", params=KINDS)
+def kind(request, scene):
+    with clients_of(request.param) as make:
+        yield make
+    for listener in [thread for thread in threading.enumerate() if isinstance(thread, Listener)]:
+        listener.join(LIMIT_S)
+        assert not listener.is_alive(), "a watch goes on after its client was closed"
+
+
+@pytest.fixture(scope="module")
+def table(kind):
+    """A new one for each kind of client. It is also the name of the user."""
+    return f"p{time.monotonic_ns()}"
+
+
+@pytest.fixture(scope="module")
+def token(scene, table):
+    def token():
+        # A connection that the relay has silenced would wait for its timeout.
+        with Client(scene.url, verify=False) as fresh:
+            return fresh.log_in(table, "a long secret")
+
+    return token
+
+
+@pytest.fixture(scope="module")
+def client(scene, kind, token):
+    """It outlives its tokens and its connections."""
+    return kind(scene.url, token, timeout=5, retry_for=LIMIT_S)
+
+
+@pytest.fixture
+def anybody(scene, kind):
+    return kind(scene.url)
+
+
+class Listener(threading.Thread):
+    """What a watch yields, as `key=value`, with a `+` where it was there before."""
+
+    def __init__(self, changes):
+        super().__init__(target=self.listen, args=[changes], daemon=True)
+        self.events, self.unread = [], queue.Queue()
+        self.start()
+
+    def listen(self, changes):
         try:
-            said = reports.get(timeout=LIMIT)
-        except queue.Empty:
-            raise AssertionError(f"{where} says nothing") from None
-        if said is None:
-            return
-        yield f"needletail.js in {where} {said['name']}", AssertionError(said["error"]) if said["error"] else None
+            for change in changes:
+                said = f"={change['value']['value']}" if "value" in change else " " + change["event"]
+                self.unread.put(("+" if "initial" in change else "") + change["key"] + said)
+        except Refused as error:
+            self.unread.put(f"refused {error.status}")
+        except Exception as error:
+            # Each watch that is left ends here, when its client is closed.
+            self.unread.put(repr(error))
+
+    def until(self, text):
+        while text not in self.events:
+            try:
+                self.events.append(self.unread.get(timeout=LIMIT_S))
+            except queue.Empty:
+                raise AssertionError(f"never received {text}: {self.events}") from None
 
 
-for name, kind in own_client.KINDS.items():
-    for test in own_client.tests(kind, through, trouble):
-        case(test, name=f"Python's {name} {test.__name__.replace('_', ' ')}")
+def test_python_follows_a_log_through_a_kill_until_it_is_closed(scene, client, anybody, table):
+    resets = []
+    first, _, _ = [client.append(table, "log", value) for value in (1, 2, 3)]
+    entries = anybody.follow(table, "log", -2)
+    assert [next(entries)["value"] for _ in range(2)] == [2, 3]
+    scene.trouble("kill")
+    client.append(table, "log", 4, keep=2)
+    client.close_log(table, "log")
+    assert [entry["value"] for entry in entries] == [4]
+    assert [entry["value"] for entry in anybody.follow(table, "log", first, on_reset=lambda: resets.append(1))] == [
+        3,
+        4,
+    ]
+    assert resets == [1]
+
+
+def test_python_gets_the_bytes_of_a_file(client, table):
+    client.upload(f"{table}/a.jpg", b"\xff\xd8")
+    assert client.request("GET", f"/file/{table}/a.jpg") == b"\xff\xd8"
+
+
+def test_python_writes_reads_changes_and_deletes_a_record(scene, kind, client, anybody, table, token):
+    assert client.put(table, "a/b", {"n": 1})["version"] == 1
+    assert kind(scene.url, token()).patch(table, "a/b", {"m": 2})["value"] == {"n": 1, "m": 2}
+    assert anybody.get(table, "a/b")["value"] == {"n": 1, "m": 2}
+    late = refusal(client.put, table, "a/b", 3, if_version=1)
+    assert (late.status, late.record["version"]) == (412, 2)
+    assert refusal(anybody.put, table, "a/b", 3).status == 401
+    client.delete(table, "a/b")
+    assert anybody.get(table, "a/b") is None
+
+
+def test_python_reaches_the_present_state_after_drains_kills_and_cuts(scene, client, anybody, table):
+    for name in ["r1", "r2", "r3"]:
+        client.put(table, name, 0)
+    everything = Listener(anybody.watch(table, prefix="r"))
+    for name in ["r1", "r2", "r3"]:
+        everything.until(f"+{name}=0")
+    for number, what in enumerate(["drain", "kill", "cut"], start=1):
+        everything.events.clear()
+        scene.trouble(what)
+        client.put(table, "r1", number)
+        client.delete(table, "r3")
+        everything.until(f"r1={number}")
+        everything.until("r3 Deleted")
+        client.put(table, "r3", number)
+        everything.until(f"r3={number}")
+        assert sorted(everything.events) == [f"r1={number}", "r3 Deleted", f"r3={number}"], everything.events
+
+
+def test_python_stores_for_a_while_counts_and_deletes_by_prefix_and_watches_a_key_with_slashes(client, anybody, table):
+    assert client.request("POST", f"/{table}/store?ttl=1h", {"p/1/a": 1, "p/2": 2}) == {"stored": 2}
+    assert "expires_at" in client.get(table, "p/1/a")
+    one = Listener(anybody.watch(table, "p/1/a"))
+    one.until("+p/1/a=1")
+    assert client.request("GET", f"/{table}/count?prefix=p/") == {"count": 2}
+    assert client.request("DELETE", f"/{table}/keys?prefix=p/") == {"deleted": 2}
+    one.until("p/1/a Deleted")
+
+
+def test_python_notices_a_network_that_is_gone_without_a_word(scene, kind, client, table):
+    client.put(table, "w", 1)
+    quiet = Listener(kind(scene.url, silence=2).watch(table, "w"))
+    quiet.until("+w=1")
+    scene.trouble("silence")
+    client.put(table, "w", 2)
+    quiet.until("w=2")
+    assert quiet.events == ["+w=1", "w=2"], quiet.events
+
+
+def test_python_a_closed_table_needs_a_token_and_a_function_has_the_next(scene, kind, client, table, token):
+    scene.trouble("close", table + "x")
+    Listener(kind(scene.url).watch(table + "x")).until("refused 401")
+    asked = threading.Semaphore(0)
+
+    def next_token():
+        asked.release()
+        return token()
+
+    closed = Listener(kind(scene.url, next_token).watch(table + "x"))
+    assert asked.acquire(timeout=LIMIT_S) and asked.acquire(timeout=LIMIT_S)
+    client.put(table + "x", "k", 1)
+    closed.events.append(closed.unread.get(timeout=LIMIT_S))
+    assert closed.events[0].endswith("k=1")
 
 
 def unsteady_node():
@@ -230,23 +353,25 @@ def unsteady_node():
     return stand_in
 
 
-def test_in_swift():
-    need(shutil.which("swift"), "swift")
+@pytest.mark.needs("swift")
+def test_in_swift(scene, subtests):
     top = HERE.parents[2]
     with unsteady_node() as unsteady:
         done = subprocess.run(
             ["swift", "test", "--package-path", top / "clients/swift", "--scratch-path", top / ".build/swift-client"],
-            env={**os.environ, "NODE": through, "CONTROL": control, "UNSTEADY": unsteady.url, "NO_COLOR": "1"},
+            env={
+                **os.environ,
+                "NODE": scene.url,
+                "CONTROL": scene.control.url,
+                "UNSTEADY": unsteady.url,
+                "NO_COLOR": "1",
+            },
             text=True,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
         )
     passed = re.findall(r'Test "(.*)" passed', done.stdout)
     for name in passed:
-        yield f"the Swift client {name}", None
-    if done.returncode or not passed:
-        raise AssertionError(done.stdout[-5000:])
-
-
-with node:
-    main()
+        with subtests.test(name):
+            pass
+    assert done.returncode == 0 and passed, done.stdout[-5000:]

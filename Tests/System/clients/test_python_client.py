@@ -1,7 +1,6 @@
 """Our Python client: requests, files, streams and retries, with Client and with AsyncClient.
 
---packages adds mypy --strict and the wheel. --time only prints the processor time of an append over HTTPS.
-`own_clients.py` has the cases with restarts and a broken network.
+test_own_clients.py has the tests with restarts and a broken network.
 """
 
 import asyncio
@@ -15,26 +14,26 @@ import time
 from functools import partial
 from unittest import mock
 
+import httpx
 import pytest
-from harness.packages import find_httpx, pip
 
-from clients.node import ADMIN, Node, free_port
+import needletail
+from clients.node import ADMIN, Node
+from clients.own_client import KINDS, clients_of, refusal
 from harness import MEASURING, TIMEOUT_S, TOP
 from harness.node import binary
+from harness.ports import free_port
 from harness.receiver import Receiver
-
-find_httpx()
-import httpx  # noqa: E402
-
-from clients.own_client import KINDS, Client, Refused, needletail, refusal  # noqa: E402
+from needletail import Client, Refused
 
 SECRET = "0123456789abcdef" * 2
 sign = partial(needletail.sign_token, SECRET)
 
 
-def with_both(test):
-    for name, kind in KINDS.items():
-        case(partial(test, kind), name=f"{name} {test.__name__.replace('_', ' ')}")
+@pytest.fixture(params=KINDS)
+def kind(request):
+    with clients_of(request.param) as make:
+        yield make
 
 
 def address(node):
@@ -54,8 +53,7 @@ def test_a_stream_backs_off_for_at_most_5_s():
     assert [call.args[0] for call in clock.sleep.call_args_list] == [1, 2, 4, 5, 5, 5]
 
 
-@with_both
-def takes_any_text_as_a_key(kind):
+def test_takes_any_text_as_a_key(kind):
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
         keys = ["José", "a b", "a/../b", "..", ".", "100%", "a?b#c", "a+b*", "/x//"]
@@ -72,8 +70,7 @@ def takes_any_text_as_a_key(kind):
         assert client.get("t", "absent") is None
 
 
-@with_both
-def moves_files_and_follows_a_log(kind, home):
+def test_moves_files_and_follows_a_log(kind, home):
     source, copy, data = pathlib.Path(home, "a"), pathlib.Path(home, "b"), bytes(range(256)) * 1000
     source.write_bytes(data)
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
@@ -95,8 +92,7 @@ def moves_files_and_follows_a_log(kind, home):
         ] == [3, 2, 0]
 
 
-@with_both
-def stops_watching_when_its_user_is_signed_out(kind):
+def test_stops_watching_when_its_user_is_signed_out(kind):
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
         kind(address(node), sign("setup", role="admin")).set_rules("inbox", read="granted", write="granted")
         backend = kind(address(node), sign("backend", role="backend", write=["inbox/*"]))
@@ -111,8 +107,7 @@ def stops_watching_when_its_user_is_signed_out(kind):
         assert kind(address(node), tokens["phone"]).get("inbox", "17")["value"] == "hello"
 
 
-@with_both
-def appends_once_under_its_callers_key(kind):
+def test_appends_once_under_its_callers_key(kind):
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
         append = partial(client.append, "t", "log", idempotency_key="invoice 7")
@@ -123,8 +118,7 @@ def appends_once_under_its_callers_key(kind):
         assert client.count_after("t", "log", None) == 3
 
 
-@with_both
-def repeats_an_append_with_the_same_key_on_new_connections(kind):
+def test_repeats_an_append_with_the_same_key_on_new_connections(kind):
     def accept(_):
         return 201, {"Content-Type": "application/json"}, b'{"offset":"7"}'
 
@@ -141,8 +135,7 @@ def repeats_an_append_with_the_same_key_on_new_connections(kind):
         assert len({post.port for post in node.posts}) == 6
 
 
-@with_both
-def pages_through_a_log_and_deletes_an_entry(kind):
+def test_pages_through_a_log_and_deletes_an_entry(kind):
     with Node("--shards", "1", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
         assert client.entries("t", "a/é?") == {"entries": [], "more": False}
@@ -158,8 +151,7 @@ def pages_through_a_log_and_deletes_an_entry(kind):
         assert refusal(kind(address(node)).delete_entry, "t", "a/é?", entries[0]["offset"]).status == 401
 
 
-@with_both
-def appends_to_many_logs_and_names_those_that_refuse(kind):
+def test_appends_to_many_logs_and_names_those_that_refuse(kind):
     with Node("--shards", "2", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
         client.put("t", "record", 1)
@@ -174,8 +166,7 @@ def appends_to_many_logs_and_names_those_that_refuse(kind):
         assert refusal(kind(address(node)).append_many, "t", ["7"], 1).status == 401
 
 
-@with_both
-def splits_a_batch_that_is_too_long_for_its_node(kind):
+def test_splits_a_batch_that_is_too_long_for_its_node(kind):
     with Node("--shards", "1", "--max-value", "1KiB", JWT_SECRET=SECRET) as node:
         client = kind(address(node), sign(17))
         keys = [f"{number:0500}" for number in range(500)]
@@ -190,8 +181,7 @@ def batch_reply(post, **statuses):
     return 200, {"Content-Type": "application/json"}, json.dumps({"offsets": offsets, "errors": errors}).encode()
 
 
-@with_both
-def keeps_each_request_of_a_batch_within_the_limits(kind):
+def test_keeps_each_request_of_a_batch_within_the_limits(kind):
     def request_sizes(key_count, value):
         with Receiver() as node:
             node.answers["/t/append"] = batch_reply
@@ -204,8 +194,7 @@ def keeps_each_request_of_a_batch_within_the_limits(kind):
     assert request_sizes(17, "é" * (2**19 - 1)) == [16, 1]
 
 
-@with_both
-def repeats_a_batch_after_a_lost_reply_and_then_only_its_keys_with_503(kind):
+def test_repeats_a_batch_after_a_lost_reply_and_then_only_its_keys_with_503(kind):
     with Receiver() as node:
         answers = iter(
             [
@@ -224,8 +213,7 @@ def repeats_a_batch_after_a_lost_reply_and_then_only_its_keys_with_503(kind):
         assert len({post.port for post in node.posts}) == 5
 
 
-@with_both
-def reports_a_batch_whose_retry_time_has_ended(kind):
+def test_reports_a_batch_whose_retry_time_has_ended(kind):
     with Receiver() as node:
         client = kind(node.url, retry_for=0)
         node.answers["/t/append"] = partial(batch_reply, b=503)
@@ -238,11 +226,8 @@ def reports_a_batch_whose_retry_time_has_ended(kind):
 
 
 def test_a_string_is_not_taken_for_a_list_of_keys():
-    try:
+    with pytest.raises(TypeError):
         Client(retry_for=0).append_many("inbox", "17", "for user 17, not for users 1 and 7")
-    except TypeError:
-        return
-    raise AssertionError("it was sent")
 
 
 def processor_seconds(work):
@@ -258,8 +243,8 @@ def test_a_notification_to_50000_inboxes_takes_under_1_s_of_processor_time():
         result = client.append_many("inbox", range(50_000), {"title": "x" * 200}, keep=50)
         assert (len(result["offsets"]), result["errors"]) == (50_000, {})
 
-    for kind in KINDS.values():
-        with Node("--shards", "2", JWT_SECRET=SECRET) as node:
+    for name in KINDS:
+        with Node("--shards", "2", JWT_SECRET=SECRET) as node, clients_of(name) as kind:
             client = kind(address(node), sign("backend", role="backend", write=["inbox/*"]))
             seconds = processor_seconds(notify)
             assert [client.count_after("inbox", key, None) for key in ("0", "10000", "49999")] == [1, 1, 1]
@@ -346,8 +331,7 @@ def test_a_follower_goes_on_at_its_offset_and_returns_within_a_second_of_a_crash
     assert [call.args[0].url.params["from"] for call in send.call_args_list] == ["05"] * 3
 
 
-@with_both
-def repeats_a_message_only_if_it_was_not_sent(kind):
+def test_repeats_a_message_only_if_it_was_not_sent(kind):
     """A stand-in for the node, below a path prefix."""
 
     def posts(call, path, first):
@@ -388,11 +372,8 @@ def repeats_a_message_only_if_it_was_not_sent(kind):
 
 
 def test_no_token_is_signed_for_a_user_whose_topics_would_open_others():
-    try:
+    with pytest.raises(ValueError):
         sign("*", read=["inbox/*"])
-    except ValueError:
-        return
-    raise AssertionError("it was signed")
 
 
 def secure_node(home):
@@ -405,30 +386,28 @@ def secure_node(home):
     }
 
 
-@with_both
-def keeps_its_connection_over_HTTPS(kind, home):
+def test_keeps_its_connection_over_HTTPS(kind, home):
     node, settings = secure_node(home)
     with node:
-        handshakes, context = [], settings["verify"]
+        wraps, context = [], settings["verify"]
         for name in "wrap_socket", "wrap_bio":
-            setattr(
-                context,
-                name,
-                lambda *words, wrap=getattr(context, name), **more: handshakes.append(1) or wrap(*words, **more),
-            )
+            wraps.append(mock.Mock(wraps=getattr(context, name)))
+            setattr(context, name, wraps[-1])
         client = kind(**settings)
         for number in range(20):
             client.append("answers", "42", number)
-        assert len(handshakes) == 1
+        assert sum(wrap.call_count for wrap in wraps) == 1
 
 
-@case(added_by="packages")
+@pytest.mark.all
 def test_the_wheel_installs_and_a_typed_program_passes_mypy_strict(home):
+    pytest.importorskip("mypy")
     subprocess.run([TOP + "/deploy/package-clients", home], check=True, stdout=subprocess.DEVNULL)
     subprocess.run(["sha256sum", "--check", "--quiet", "SHA256SUMS"], cwd=home, check=True)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", home + "/venv"], check=True)
     python = home + "/venv/bin/python"
-    pip("--python", python, "install", "--no-compile", *pathlib.Path(home).glob("*.whl"))
+    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", python]
+    subprocess.run([*pip, "install", "--no-compile", *pathlib.Path(home).glob("*.whl")], check=True)
     pathlib.Path(home, "program.py").write_text("""import sys, needletail
 with needletail.Client(sys.argv[1]) as client:
     client.log_in("admin", sys.argv[2])
@@ -444,7 +423,7 @@ with needletail.Client(sys.argv[1]) as client:
         )
 
 
-@case(mode="time")
+@pytest.mark.manual
 def test_processor_time_of_an_append_over_HTTPS(home):
     async def gather_all():
         async with needletail.AsyncClient(**settings) as client:

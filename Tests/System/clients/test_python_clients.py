@@ -5,16 +5,36 @@ import json
 import struct
 
 import httpx
-import httpx_sse
+import pytest
 import websockets
 
 from clients.node import Node
 
-node = Node("--test-routes", "--shards", "2", "--heartbeat", "2s")
-alice = node.token("alice")
-bob = node.token("bob")
-WS = lambda path: websockets.connect(f"ws://{node.address}{path}", max_size=None)
+pytestmark = pytest.mark.all
+
+
 LIMIT = 10
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Node("--test-routes", "--shards", "2", "--heartbeat", "2s") as started:
+        yield started
+
+
+@pytest.fixture
+def alice(node):
+    return node.token("alice")
+
+
+@pytest.fixture
+def bob(node):
+    return node.token("bob")
+
+
+@pytest.fixture
+def connect(node):
+    return lambda path: websockets.connect(f"ws://{node.address}{path}", max_size=None)
 
 
 async def hear(socket):
@@ -24,8 +44,8 @@ async def hear(socket):
 # --- websockets -------------------------------------------------------------------------------
 
 
-async def test_websockets_echoes_text_and_bytes_of_every_length():
-    async with WS("/_test/ws") as socket:
+async def test_websockets_echoes_text_and_bytes_of_every_length(connect):
+    async with connect("/_test/ws") as socket:
         for size in [0, 1, 125, 126, 127, 65535, 65536, 1_000_000, 5_000_000]:
             await socket.send("x" * size)
             assert await socket.recv() == "x" * size, size
@@ -34,8 +54,8 @@ async def test_websockets_echoes_text_and_bytes_of_every_length():
     assert socket.close_code == 1000
 
 
-async def test_websockets_sends_fragments_and_pings_between():
-    async with WS("/_test/ws") as socket:
+async def test_websockets_sends_fragments_and_pings_between(connect):
+    async with connect("/_test/ws") as socket:
 
         async def pieces():
             for part in ["κό", "σμε ", "😀"] * 100:
@@ -46,15 +66,15 @@ async def test_websockets_sends_fragments_and_pings_between():
         assert await socket.recv() == "κόσμε 😀" * 100
 
 
-async def test_websockets_is_pinged_and_stays():
-    async with WS("/_test/ws") as socket:
+async def test_websockets_is_pinged_and_stays(connect):
+    async with connect("/_test/ws") as socket:
         # Past the ping with which a silent client would be let go.
         await asyncio.sleep(7)
         await socket.send("still here")
         assert await socket.recv() == "still here"
 
 
-async def test_websockets_hears_the_right_close_code():
+async def test_websockets_hears_the_right_close_code(connect):
     # Under a mask of zeros; the library itself would send none of them.
     for frame, code in [
         (b"\x81\x81\0\0\0\0\xff", 1007),
@@ -63,24 +83,22 @@ async def test_websockets_hears_the_right_close_code():
         (b"\x88\x82\0\0\0\0" + struct.pack("!H", 1005), 1002),
         (b"\x82\xff" + struct.pack("!Q", 9 << 20), 1009),
     ]:
-        socket = await WS("/_test/ws")
-        try:
-            socket.transport.write(frame)
+        socket = await connect("/_test/ws")
+        socket.transport.write(frame)
+        with pytest.raises(websockets.ConnectionClosed) as closed:
             await asyncio.wait_for(socket.recv(), LIMIT)
-            raise AssertionError(f"an answer where {code} was due")
-        except websockets.ConnectionClosed as closed:
-            assert closed.rcvd and closed.rcvd.code == code, (closed, code)
+        assert closed.value.rcvd and closed.value.rcvd.code == code
 
 
-async def test_websockets_offers_deflate_and_is_declined():
-    async with WS("/_test/ws") as socket:
+async def test_websockets_offers_deflate_and_is_declined(connect):
+    async with connect("/_test/ws") as socket:
         assert socket.protocol.extensions == []
         await socket.send("plain")
         assert await socket.recv() == "plain"
 
 
-async def test_websockets_carries_out_operations():
-    async with WS(f"/ws?access_token={alice}") as socket:
+async def test_websockets_carries_out_operations(node, connect, alice, bob):
+    async with connect(f"/ws?access_token={alice}") as socket:
 
         async def ask(op, **members):
             await socket.send(json.dumps({"id": op, "op": op, **members}))
@@ -94,14 +112,14 @@ async def test_websockets_carries_out_operations():
         assert (await ask("keys", table="ops"))["keys"] == ["k"]
         assert (await ask("delete", table="ops", key="k"))["status"] == 200
         assert (await ask("get", table="ops", key="k"))["status"] == 404
-    async with WS(f"/ws?access_token={bob}") as socket:
+    async with connect(f"/ws?access_token={bob}") as socket:
         node.put("/ops/key/hers", 1, alice)
         await socket.send(json.dumps({"id": 1, "op": "put", "table": "ops", "key": "hers", "value": 2}))
         assert (await hear(socket))["status"] == 401
 
 
-async def test_websockets_subscribes_by_url_and_resumes():
-    async with WS("/live/subscribe?prefix=a") as socket:
+async def test_websockets_subscribes_by_url_and_resumes(node, connect, alice):
+    async with connect("/live/subscribe?prefix=a") as socket:
         node.put("/live/key/a1", 1, alice)
         node.put("/live/key/b1", 1, alice)
         node.put("/live/key/a2", 2, alice)
@@ -109,12 +127,12 @@ async def test_websockets_subscribes_by_url_and_resumes():
         assert {event["key"] for event in heard} == {"a1", "a2"}
         last = heard[-1]["id"]
     node.put("/live/key/a3", 3, alice)
-    async with WS(f"/live/subscribe?prefix=a&lastEventId={last}") as socket:
+    async with connect(f"/live/subscribe?prefix=a&lastEventId={last}") as socket:
         assert (await hear(socket))["key"] == "a3"
 
 
-async def test_websockets_subscribes_to_many_on_one_connection():
-    async with WS(f"/ws?access_token={alice}") as socket:
+async def test_websockets_subscribes_to_many_on_one_connection(connect, alice):
+    async with connect(f"/ws?access_token={alice}") as socket:
         for count in range(100):
             await socket.send(json.dumps({"id": count, "op": "subscribe", "table": "many", "key": f"k{count}"}))
         for count in range(100):
@@ -132,8 +150,8 @@ async def test_websockets_subscribes_to_many_on_one_connection():
                 answers.add(message["id"])
 
 
-async def test_websockets_sees_many_listeners_hear_the_same():
-    sockets = [await WS("/crowd/subscribe/k") for _ in range(200)]
+async def test_websockets_sees_many_listeners_hear_the_same(node, connect, alice):
+    sockets = [await connect("/crowd/subscribe/k") for _ in range(200)]
     for value in range(20):
         await asyncio.to_thread(node.put, "/crowd/key/k", value, alice)
     for socket in sockets:
@@ -146,12 +164,13 @@ async def test_websockets_sees_many_listeners_hear_the_same():
 # --- httpx-sse --------------------------------------------------------------------------------
 
 
-async def test_httpx_sse_reads_a_stream_and_resumes():
+async def test_httpx_sse_reads_a_stream_and_resumes(node, alice):
+    httpx_sse = pytest.importorskip("httpx_sse")
     async with httpx.AsyncClient(timeout=LIMIT) as client:
 
-        async def listen(path, count, headers={}):
+        async def listen(path, count, headers=()):
             url = f"http://{node.address}{path}"
-            async with httpx_sse.aconnect_sse(client, "GET", url, headers=headers) as source:
+            async with httpx_sse.aconnect_sse(client, "GET", url, headers=dict(headers)) as source:
                 assert source.response.headers["content-type"].startswith("text/event-stream")
                 heard = []
                 async for event in source.aiter_sse():
@@ -183,9 +202,9 @@ async def test_httpx_sse_reads_a_stream_and_resumes():
         assert reset.event == "reset" and state.json()["value"]["value"] == "c"
 
 
-async def test_a_restart_tells_listeners_goodbye_and_keeps_what_was_written():
+async def test_a_restart_tells_listeners_goodbye_and_keeps_what_was_written(node, connect, alice):
     node.put("/kept/key/k", "before", alice)
-    socket = await WS("/kept/subscribe/k")
+    socket = await connect("/kept/subscribe/k")
     last = (await hear(socket))["id"]
     await asyncio.to_thread(node.restart)
     assert (await hear(socket))["event"] == "bye"
@@ -193,10 +212,6 @@ async def test_a_restart_tells_listeners_goodbye_and_keeps_what_was_written():
         await asyncio.wait_for(socket.recv(), LIMIT)
     except websockets.ConnectionClosed as closed:
         assert closed.rcvd.code == 1001, closed
-    async with WS(f"/kept/subscribe/k?lastEventId={last}") as socket:
+    async with connect(f"/kept/subscribe/k?lastEventId={last}") as socket:
         assert (await hear(socket))["event"] == "reset"
         assert (await hear(socket))["value"]["value"] == "before"
-
-
-with node:
-    main(timeout_s=60)

@@ -1,18 +1,23 @@
 """The orders page in Chromium is never stale: it prints how soon the visible tab shows a change after each trouble.
 
-It asserts the promised times, so `./dev check all` runs it alone.
+It asserts the promised times, so it runs alone. Add -s to see them.
 """
 
 import asyncio
 import contextlib
-import subprocess
 import time
+
+import pytest
 
 from clients.node import ADMIN
 from clients.shop import ROWS, STATE, Shop, shows
 from harness import until
 from harness.browser import chromium
+from harness.ftp import make_certificate
 from harness.node import binary
+
+pytestmark = [pytest.mark.all, pytest.mark.alone, pytest.mark.needs("chromium")]
+
 
 AFTER_EVENT_S = 2
 AFTER_READY_S = 6
@@ -21,10 +26,9 @@ AFTER_READY_S = 6
 class Window:
     """Alice's browser, with the orders page in `first`."""
 
-    def __init__(self, shop, browser):
-        self.shop, self.browser = shop, browser
+    def __init__(self, shop, browser, first):
+        self.shop, self.browser, self.first = shop, browser, first
         self.changes = 0
-        self.first = complete(shop.sign_in(browser, is_private=False))
 
     async def open_tab(self):
         tab = await self.browser.open(self.shop.url, is_private=False)
@@ -74,20 +78,24 @@ class Window:
         )
 
 
-def over_http1(_):
-    return Shop("--shards", "2")
+@pytest.fixture(scope="module", params=["http1", "http2"])
+def shop(request, tmp_path_factory):
+    options, scheme = [], "http"
+    if request.param == "http2":
+        options, scheme = make_certificate(binary(), str(tmp_path_factory.mktemp("keys"))), "https"
+    with Shop("--shards", "2", *options, scheme=scheme) as started:
+        yield started
 
 
-def over_http2(home):
-    subprocess.run([binary(), "cert", "--out", home], check=True, stdout=subprocess.DEVNULL)
-    return Shop("--shards", "2", "--tls-cert", home + "/cert.pem", "--tls-key", home + "/key.pem", scheme="https")
+def only_over(protocol):
+    return pytest.mark.parametrize("shop", [protocol], indirect=True)
 
 
-@contextlib.contextmanager
-def new_window(shop):
+@pytest.fixture
+async def window(shop):
     shop.change("new")
-    with chromium(None, "--ignore-certificate-errors") as browser:
-        yield Window(shop, browser)
+    async with chromium("--ignore-certificate-errors") as browser:
+        yield Window(shop, browser, await shop.sign_in(browser, is_private=False))
         assert [event for event in browser.events if event["method"] == "Runtime.exceptionThrown"] == []
 
 
@@ -96,7 +104,7 @@ async def follow_link(tab):
     await tab.until("location.pathname === '/help' && document.readyState === 'complete'")
 
 
-async def a_link_is_followed_in_another_tab(window):
+async def test_a_link_is_followed_in_another_tab(window):
     second = await window.open_tab()
     await window.first.show()
     await follow_link(window.first)
@@ -105,7 +113,7 @@ async def a_link_is_followed_in_another_tab(window):
         await second.show()
 
 
-async def back_and_forward(window):
+async def test_back_and_forward(window):
     tab = window.first
     await tab.run("window.isCached = true")
     await follow_link(tab)
@@ -119,7 +127,7 @@ async def back_and_forward(window):
         await window.has_streams(0)
 
 
-async def a_frozen_tab_resumes(window):
+async def test_a_frozen_tab_resumes(window):
     tab = window.first
     await tab.run("document.addEventListener('resume', () => window.hasResumed = true)")
     second = await window.open_tab()
@@ -146,7 +154,7 @@ async def count_attempts(tab):
     }""")
 
 
-async def offline_and_online(window):
+async def test_offline_and_online(window):
     tab = window.first
     await count_attempts(tab)
     await window.set_offline(True)
@@ -157,14 +165,15 @@ async def offline_and_online(window):
         await window.set_offline(False)
 
 
-async def the_network_changes_and_the_browser_closes_its_sockets(window):
+async def test_the_network_changes_and_the_browser_closes_its_sockets(window):
     """Chromium does this when the machine's address changes, and may fire no event."""
     async with window.catches_up(window.first, "no event"):
         window.shop.relay.cut()
         window.change()
 
 
-async def the_network_changes_and_six_sockets_die_silently(window):
+@only_over("http1")
+async def test_the_network_changes_and_six_sockets_die_silently(window):
     tab, relay = window.first, window.shop.relay
     for target, event in ("window", "online"), ("navigator.connection", "change"):
         await tab.run(f"""Promise.all(Array.from({{ length: 30 }}, () =>
@@ -179,7 +188,7 @@ async def the_network_changes_and_six_sockets_die_silently(window):
             link.end()
 
 
-async def the_node_restarts(window):
+async def test_the_node_restarts(window):
     tab, node = window.first, window.shop.node
     await asyncio.to_thread(node.restart)
     async with window.catches_up(tab, "a quick restart", AFTER_READY_S):
@@ -194,7 +203,7 @@ async def the_node_restarts(window):
         pass
 
 
-async def the_last_order_is_deleted_while_the_page_is_away(window):
+async def test_the_last_order_is_deleted_while_the_page_is_away(window):
     """The restarted node has no event for it, so the page must learn that its snapshot is empty."""
     tab, shop = window.first, window.shop
     await tab.until(shows("new"))
@@ -211,7 +220,8 @@ async def the_last_order_is_deleted_while_the_page_is_away(window):
         shop.sql("INSERT INTO orders (id, customer_id, item) OVERRIDING SYSTEM VALUE VALUES (1, 1, 'tea')")
 
 
-async def eight_tabs(window):
+@only_over("http1")
+async def test_eight_tabs(window):
     tabs = [window.first] + [await window.open_tab() for _ in range(7)]
     await window.has_streams(1)
     for number, tab in enumerate(tabs, 1):
@@ -221,7 +231,8 @@ async def eight_tabs(window):
             await tab.show()
 
 
-async def a_hidden_tab_keeps_its_stream(window):
+@only_over("http2")
+async def test_a_hidden_tab_keeps_its_stream(window):
     tab = window.first
     await window.open_tab()
     await tab.until(
@@ -232,20 +243,3 @@ async def a_hidden_tab_keeps_its_stream(window):
     window.change()
     await tab.until(f"{STATE} === 'live' && {shows('step 1')}")
     await window.has_streams(2)
-
-
-OVER_BOTH = [
-    a_link_is_followed_in_another_tab,
-    back_and_forward,
-    a_frozen_tab_resumes,
-    offline_and_online,
-    the_network_changes_and_the_browser_closes_its_sockets,
-    the_node_restarts,
-    the_last_order_is_deleted_while_the_page_is_away,
-]
-for test in *OVER_BOTH, the_network_changes_and_six_sockets_die_silently, eight_tabs:
-    case(test, name=test.__name__.replace("_", " ") + " over HTTP/1.1", shared=over_http1)
-for test in *OVER_BOTH, a_hidden_tab_keeps_its_stream:
-    case(test, name=test.__name__.replace("_", " ") + " over HTTP/2", shared=over_http2)
-
-main(new_window)

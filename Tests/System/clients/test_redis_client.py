@@ -4,28 +4,55 @@ import threading
 import time
 from functools import partial
 
-import hiredis
+import pytest
 import redis
 
 from clients.node import Node
 
-node = Node("--shards", "2")
+pytestmark = pytest.mark.all
+
+
 LIMIT = 10
 
 
-def client(**options):
-    return redis.Redis("127.0.0.1", node.port, socket_timeout=LIMIT, **options)
+@pytest.fixture(scope="module")
+def hiredis():
+    return pytest.importorskip("hiredis")
 
 
-def test_replies_are_parsed_by_hiredis():
-    found = redis.Redis("127.0.0.1", node.port, protocol=2)
-    found.ping()
-    parser = found.connection_pool.get_connection()._parser
+@pytest.fixture(scope="module", params=[2, 3], ids=["RESP2", "RESP3"])
+def protocol(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def node(hiredis, protocol):
+    """The tests of one protocol share it, so the last of them dumps all kinds of keys."""
+    with Node("--shards", "2") as started:
+        yield started
+
+
+@pytest.fixture
+def client(node):
+    return partial(redis.Redis, "127.0.0.1", node.port, socket_timeout=LIMIT)
+
+
+@pytest.fixture
+def r(client, protocol):
+    with client(protocol=protocol) as connected:
+        yield connected
+
+
+def test_replies_are_parsed_by_hiredis(hiredis):
+    with Node("--shards", "2") as node:
+        found = redis.Redis("127.0.0.1", node.port, protocol=2)
+        found.ping()
+        parser = found.connection_pool.get_connection()._parser
     assert "Hiredis" in type(parser).__name__, parser
     assert hiredis.__version__
 
 
-def strings_numbers_and_many_keys(r):
+def test_strings_numbers_and_many_keys(r):
     assert r.set("greeting", "hello world") is True
     assert r.get("greeting") == b"hello world"
     assert r.set("greeting", "x", nx=True) is None
@@ -40,14 +67,11 @@ def strings_numbers_and_many_keys(r):
     assert r.exists("greeting", "n", "none") == 2
     assert r.delete("greeting", "none") == 1
     assert r.type("n") == b"string"
-    try:
+    with pytest.raises(redis.ResponseError, match="^WRONGTYPE "):
         r.lpush("n", 1)
-        raise AssertionError("a push onto a string")
-    except redis.ResponseError as error:
-        assert str(error).startswith("WRONGTYPE "), error
 
 
-def keys_that_expire(r):
+def test_keys_that_expire(r):
     r.set("brief", "x", px=60_000)
     assert 0 < r.pttl("brief") <= 60_000
     assert r.expire("brief", 100, gt=True) and r.ttl("brief") > 60
@@ -60,7 +84,7 @@ def keys_that_expire(r):
     assert r.ttl("gone") == -2
 
 
-def lists(r):
+def test_lists(r):
     assert r.rpush("list", *range(10)) == 10
     assert r.lrange("list", 0, -1) == [b"%d" % i for i in range(10)]
     assert r.lpop("list", 2) == [b"0", b"1"] and r.rpop("list") == b"9"
@@ -71,7 +95,7 @@ def lists(r):
     assert r.ltrim("list", 0, 1) and r.llen("list") == 2
 
 
-def pipelines_transactions_and_watch(r):
+def test_pipelines_transactions_and_watch(r, client):
     with r.pipeline(transaction=False) as many:
         for i in range(1000):
             many.set(f"p{i}", i)
@@ -85,11 +109,8 @@ def pipelines_transactions_and_watch(r):
         r.set("x", 10)
         watching.multi()
         watching.set("x", 11)
-        try:
+        with pytest.raises(redis.WatchError):
             watching.execute()
-            raise AssertionError("a watched key had changed")
-        except redis.WatchError:
-            pass
     assert r.transaction(lambda p: (p.multi(), p.set("x", 12)), "x") == [True]
 
     def bump():
@@ -105,7 +126,7 @@ def pipelines_transactions_and_watch(r):
     assert r.get("bumped") == b"300"
 
 
-def scans_see_every_key(r):
+def test_scans_see_every_key(r):
     keys = {b"scan:%d" % i for i in range(2000)}
     with r.pipeline(transaction=False) as many:
         for key in keys:
@@ -116,7 +137,7 @@ def scans_see_every_key(r):
     assert r.randomkey() is not None
 
 
-def channels_and_keyspace_events(r):
+def test_channels_and_keyspace_events(r, client):
     client(username="admin", password="the operator's").config_set("notify-keyspace-events", "KEA")
     listener = r.pubsub()
     listener.subscribe("news")
@@ -137,7 +158,8 @@ def channels_and_keyspace_events(r):
     listener.close()
 
 
-def what_the_server_tells_of_itself(r):
+def test_what_the_server_tells_of_itself(r, client):
+    r.incr("n")
     info = r.info()
     assert info["redis_mode"] == "standalone" and info["loading"] == 0, info
     assert info["db0"]["keys"] == r.dbsize()
@@ -152,12 +174,9 @@ def what_the_server_tells_of_itself(r):
     assert r.role()[0] in ("master", b"master")
 
 
-def a_dump_by_the_admin(r):
-    try:
+def test_a_dump_by_the_admin(r, client):
+    with pytest.raises(redis.ResponseError, match="^(NOPERM|this user has no permissions)"):
         r.save()
-        raise AssertionError("saved without AUTH")
-    except redis.ResponseError as error:
-        assert str(error).startswith(("NOPERM", "this user has no permissions")), error
     admin = client(username="admin", password="the operator's")
     before = admin.lastsave()
     assert admin.save() is True
@@ -168,24 +187,3 @@ def a_dump_by_the_admin(r):
         assert time.monotonic() < end
     assert admin.info("persistence")["rdb_saves"] >= 2
     assert admin.flushdb() is True and admin.dbsize() == 0
-
-
-TESTS = [
-    strings_numbers_and_many_keys,
-    keys_that_expire,
-    lists,
-    pipelines_transactions_and_watch,
-    scans_see_every_key,
-    channels_and_keyspace_events,
-    what_the_server_tells_of_itself,
-    a_dump_by_the_admin,
-]
-
-for protocol in 2, 3:
-    for test in TESTS:
-        case(
-            partial(test, client(protocol=protocol)),
-            name=f"redis-py with RESP{protocol}: {test.__name__.replace('_', ' ')}",
-        )
-with node:
-    main()

@@ -2,43 +2,41 @@
 
 import threading
 import time
+from functools import partial
 
-import flask
-import flask_limiter
-import flask_limiter.util
-import limits
-import limits.storage
-import limits.strategies
+import pytest
 import redis
-import redis_lock
 
 from clients.node import Node
 
-node = Node("--shards", "2", "--scripts", "everyone")
-URL = f"redis://127.0.0.1:{node.port}"
+pytestmark = pytest.mark.all
 
 
-def client():
-    return redis.Redis("127.0.0.1", node.port, socket_timeout=10)
+@pytest.fixture(scope="module")
+def node():
+    with Node("--shards", "2", "--scripts", "everyone") as started:
+        yield started
 
 
-def test_redis_py_lock():
+@pytest.fixture
+def client(node):
+    return partial(redis.Redis, "127.0.0.1", node.port, socket_timeout=10)
+
+
+def test_redis_py_lock(client):
     r = client()
     first, second = r.lock("lock", timeout=20), r.lock("lock", timeout=20)
     assert first.acquire(blocking=False) and not second.acquire(blocking=False)
     assert first.extend(10) and first.reacquire() and first.owned()
-    try:
-        second.local.token = b"somebody else's"
+    second.local.token = b"somebody else's"
+    with pytest.raises(redis.exceptions.LockNotOwnedError):
         second.release()
-        raise AssertionError("released by another")
-    except redis.exceptions.LockNotOwnedError:
-        pass
     first.release()
     assert second.acquire(blocking=False)
     second.release()
 
 
-def test_redis_py_lock_among_threads():
+def test_redis_py_lock_among_threads(client):
     counted = [0]
 
     def work():
@@ -57,7 +55,7 @@ def test_redis_py_lock_among_threads():
     assert counted[0] == 100, counted
 
 
-def test_redis_py_register_script():
+def test_redis_py_register_script(client):
     script = client().register_script("return {KEYS[1], ARGV[1], redis.call('INCR', KEYS[1])}")
     assert script(keys=["runs"], args=["x"]) == [b"runs", b"x", 1]
     r = client()
@@ -67,7 +65,8 @@ def test_redis_py_register_script():
         assert pipe.execute() == [[b"runs", b"y", 2], b"2"]
 
 
-def test_python_redis_lock():
+def test_python_redis_lock(client):
+    redis_lock = pytest.importorskip("redis_lock")
     r = client()
     first, second = redis_lock.Lock(r, "job", expire=20), redis_lock.Lock(r, "job", expire=20)
     assert first.acquire(blocking=False) and not second.acquire(blocking=False)
@@ -81,8 +80,9 @@ def test_python_redis_lock():
     redis_lock.reset_all(r)
 
 
-def test_limits_strategies():
-    storage = limits.storage.storage_from_string(URL)
+def test_limits_strategies(node):
+    limits = pytest.importorskip("limits")
+    storage = limits.storage.storage_from_string(f"redis://{node.address}")
     three = limits.parse("3/minute")
     for strategy in ("FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"):
         limiter = getattr(limits.strategies, strategy)(storage)
@@ -92,9 +92,12 @@ def test_limits_strategies():
         assert limiter.hit(three, strategy), strategy
 
 
-def test_flask_limiter_refuses_the_fourth():
+def test_flask_limiter_refuses_the_fourth(node):
+    flask, flask_limiter = pytest.importorskip("flask"), pytest.importorskip("flask_limiter")
     app = flask.Flask("app")
-    limiter = flask_limiter.Limiter(flask_limiter.util.get_remote_address, app=app, storage_uri=URL)
+    limiter = flask_limiter.Limiter(
+        flask_limiter.util.get_remote_address, app=app, storage_uri=f"redis://{node.address}"
+    )
 
     @app.route("/")
     @limiter.limit("3/minute")
@@ -103,7 +106,3 @@ def test_flask_limiter_refuses_the_fourth():
 
     browser = app.test_client()
     assert [browser.get("/").status_code for _ in range(4)] == [200, 200, 200, 429]
-
-
-with node:
-    main()

@@ -2,33 +2,72 @@
 Keycloak, Auth0 and Supabase put into theirs, and forged in twenty ways."""
 
 import base64
+import hashlib
+import hmac
 import http.server
 import json
 import ssl
 import subprocess
-import tempfile
 import threading
 import time
 
-import jwt
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+import pytest
 
 from clients.node import Node
 
+pytestmark = pytest.mark.all
+
+
 SECRET = "the secret that the application's backend signs with"
-keys = {
-    "RS256": rsa.generate_private_key(65537, 2048),
-    "ES256": ec.generate_private_key(ec.SECP256R1()),
-    "EdDSA": ed25519.Ed25519PrivateKey.generate(),
-}
+
+
+@pytest.fixture
+def jwt():
+    pytest.importorskip("cryptography")
+    return pytest.importorskip("jwt")
+
+
+@pytest.fixture
+def keys(jwt):
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+
+    return {
+        "RS256": new_rsa_key(),
+        "ES256": ec.generate_private_key(ec.SECP256R1()),
+        "EdDSA": ed25519.Ed25519PrivateKey.generate(),
+    }
+
+
+@pytest.fixture
+def signed(jwt, keys):
+    def signed(algorithm, payload=None, key=None, **headers):
+        key = key or (SECRET if algorithm == "HS256" else keys[algorithm])
+        return jwt.encode(payload or claims(), key, algorithm, headers=headers or None)
+
+    return signed
+
+
+@pytest.fixture
+def node(keys, tmp_path):
+    """It knows the secret and each public key."""
+    (tmp_path / "keys").write_bytes(b"".join(map(public, keys.values())))
+    with Node("--token-keys", str(tmp_path / "keys"), JWT_SECRET=SECRET) as started:
+        yield started
+
+
+def new_rsa_key():
+    from cryptography.hazmat.primitives.asymmetric import rsa
+
+    return rsa.generate_private_key(65537, 2048)
 
 
 def public(key):
+    from cryptography.hazmat.primitives import serialization
+
     return key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def key_set(names):
+def key_set(jwt, names):
     rows = []
     for kid, (algorithm, key) in names.items():
         row = json.loads(jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key()))
@@ -40,41 +79,25 @@ def claims(subject="alice", **others):
     return {"sub": subject, "exp": int(time.time()) + 600, **others}
 
 
-def signed(algorithm, payload=None, key=None, **headers):
-    key = key or (SECRET if algorithm == "HS256" else keys[algorithm])
-    return jwt.encode(payload or claims(), key, algorithm, headers=headers or None)
-
-
-def owner(there, token):
+def owner(node, token):
     """Whom a record written with the token belongs to; None where it is refused."""
-    status, answer = there.ask("PUT", f"/t/key/k{time.monotonic_ns()}", {"value": 1}, token)
+    status, answer = node.ask("PUT", f"/t/key/k{time.monotonic_ns()}", {"value": 1}, token)
     return answer["owner"] if status == 201 else None
 
 
-def with_file(content):
-    file = tempfile.NamedTemporaryFile(delete=False)
-    file.write(content)
-    file.close()
-    return file.name
+def test_tokens_of_each_algorithm_work(node, keys, signed):
+    for algorithm in ["HS256", *keys]:
+        assert owner(node, signed(algorithm)) == "app:alice", algorithm
+        assert owner(node, signed(algorithm, claims("auth0|65f1"))) == "app:auth0|65f1"
+    account = node.token("alice")
+    assert owner(node, account) == "alice"
+    status, _ = node.ask("PUT", "/t/key/hers", {"value": 1}, account)
+    assert status == 201
+    status, _ = node.ask("PUT", "/t/key/hers", {"value": 2}, signed("HS256"))
+    assert status == 401, "the application's alice took the account's record"
 
 
-def test_tokens_of_each_algorithm_work():
-    there = Node("--token-keys", with_file(b"".join(map(public, keys.values()))), JWT_SECRET=SECRET)
-    try:
-        for algorithm in ["HS256", *keys]:
-            assert owner(there, signed(algorithm)) == "app:alice", algorithm
-            assert owner(there, signed(algorithm, claims("auth0|65f1"))) == "app:auth0|65f1"
-        account = there.token("alice")
-        assert owner(there, account) == "alice"
-        status, _ = there.ask("PUT", "/t/key/hers", {"value": 1}, account)
-        assert status == 201
-        status, _ = there.ask("PUT", "/t/key/hers", {"value": 2}, signed("HS256"))
-        assert status == 401, "the application's alice took the account's record"
-    finally:
-        there.remove()
-
-
-def test_claims_of_login_services_work():
+def test_claims_of_login_services_work(jwt, keys, signed, tmp_path):
     now = int(time.time())
     keycloak = claims(
         "f2b0b9c3-4d5b-4c7e",
@@ -111,18 +134,16 @@ def test_claims_of_login_services_work():
         is_anonymous=False,
         aal="aal1",
     )
-    file = with_file(key_set({"r1": ("RS256", keys["RS256"]), "e1": ("ES256", keys["ES256"])}))
-    there = Node("--token-keys", file, "--token-audience", "app", JWT_SECRET=SECRET)
-    try:
+    file = tmp_path / "keys"
+    file.write_bytes(key_set(jwt, {"r1": ("RS256", keys["RS256"]), "e1": ("ES256", keys["ES256"])}))
+    with Node("--token-keys", str(file), "--token-audience", "app", JWT_SECRET=SECRET) as node:
         for payload in keycloak, auth0, supabase:
             for kid, algorithm in ("r1", "RS256"), ("e1", "ES256"):
                 token = signed(algorithm, payload, kid=kid)
                 for _ in range(3):
-                    assert owner(there, token) == "app:" + payload["sub"], payload
-        assert owner(there, signed("RS256", {**auth0, "aud": "other"}, kid="r1")) is None
-        assert owner(there, signed("RS256", claims(), kid="r1")) is None, "without an audience"
-    finally:
-        there.remove()
+                    assert owner(node, token) == "app:" + payload["sub"], payload
+        assert owner(node, signed("RS256", {**auth0, "aud": "other"}, kid="r1")) is None
+        assert owner(node, signed("RS256", claims(), kid="r1")) is None, "without an audience"
 
 
 def part(value):
@@ -130,19 +151,15 @@ def part(value):
     return base64.urlsafe_b64encode(text).rstrip(b"=").decode()
 
 
-def test_forgeries_do_not():
+def test_forgeries_do_not(node, jwt, keys, signed):
     rsa_public = public(keys["RS256"])
-    there = Node("--token-keys", with_file(b"".join(map(public, keys.values()))), JWT_SECRET=SECRET)
     good = signed("HS256").split(".")
     es = signed("ES256").split(".")
-    other = rsa.generate_private_key(65537, 2048)
+    other = new_rsa_key()
     body = part(claims())
 
-    def hs256(secret, header={"alg": "HS256"}):
-        import hashlib
-        import hmac
-
-        text = f"{part(header)}.{body}"
+    def hs256(secret, **header):
+        text = f"{part({'alg': 'HS256', **header})}.{body}"
         return f"{text}.{part(hmac.new(secret, text.encode(), hashlib.sha256).digest())}"
 
     forged = {
@@ -169,7 +186,7 @@ def test_forgeries_do_not():
         "a signature of zeros": f"{es[0]}.{es[1]}.{part(bytes(64))}",
         "HS512": jwt.encode(claims(), SECRET * 2, "HS512"),
         "PS256": jwt.encode(claims(), keys["RS256"], "PS256"),
-        "an extension that has to be understood": hs256(SECRET.encode(), {"alg": "HS256", "crit": ["exp"], "exp": 1}),
+        "an extension that has to be understood": hs256(SECRET.encode(), crit=["exp"], exp=1),
         "expired": signed("HS256", claims() | {"exp": int(time.time()) - 1}),
         "not yet in force": signed("HS256", claims(nbf=int(time.time()) + 600)),
         "without an end": signed("HS256", {"sub": "alice"}),
@@ -179,49 +196,24 @@ def test_forgeries_do_not():
         ),
         "an admin by a public key": signed("RS256", claims(needletail="admin")),
     }
-    try:
-        for name, token in forged.items():
-            if name != "an admin by a public key":
-                assert owner(there, token) is None, name
-            status, _ = there.ask("PUT", "/t", {"read": "admin"}, token)
-            assert status in (401, 403), name
-        assert (
-            there.ask("POST", "/token/revoke", {"sub": "alice"}, signed("RS256", claims(needletail="backend")))[0]
-            == 403
-        )
-        assert owner(there, ".".join(good)) == "app:alice"
-        status, _ = there.ask("PUT", "/t", {"read": "public"}, signed("HS256", claims(needletail="admin")))
-        assert status == 200
-    finally:
-        there.remove()
+    for name, token in forged.items():
+        if name != "an admin by a public key":
+            assert owner(node, token) is None, name
+        status, _ = node.ask("PUT", "/t", {"read": "admin"}, token)
+        assert status in (401, 403), name
+    assert node.ask("POST", "/token/revoke", {"sub": "alice"}, signed("RS256", claims(needletail="backend")))[0] == 403
+    assert owner(node, ".".join(good)) == "app:alice"
+    status, _ = node.ask("PUT", "/t", {"read": "public"}, signed("HS256", claims(needletail="admin")))
+    assert status == 200
 
 
-def test_keys_from_an_address_are_read_and_kept():
-    folder = tempfile.mkdtemp()
-    certificate, key = folder + "/c.pem", folder + "/k.pem"
-    subprocess.run(
-        [
-            "openssl",
-            "req",
-            "-x509",
-            "-newkey",
-            "rsa:2048",
-            "-nodes",
-            "-keyout",
-            key,
-            "-out",
-            certificate,
-            "-days",
-            "2",
-            "-subj",
-            "/CN=localhost",
-            "-addext",
-            "subjectAltName=DNS:localhost",
-        ],
-        check=True,
-        capture_output=True,
-    )
-    served = {"document": key_set({"r1": ("RS256", keys["RS256"])}), "count": 0}
+@pytest.mark.needs("openssl")
+def test_keys_from_an_address_are_read_and_kept(jwt, keys, signed, home, request):
+    certificate, key = home + "/c.pem", home + "/k.pem"
+    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", certificate]
+    command += ["-days", "2", "-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost"]
+    subprocess.run(command, check=True, capture_output=True)
+    served = {"document": key_set(jwt, {"r1": ("RS256", keys["RS256"])}), "count": 0}
 
     class Answer(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
@@ -239,21 +231,19 @@ def test_keys_from_an_address_are_read_and_kept():
     context.load_cert_chain(certificate, key)
     server.socket = context.wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    there = Node(
+    request.addfinalizer(server.server_close)
+    request.addfinalizer(server.shutdown)
+    with Node(
         "--token-keys",
         f"https://localhost:{server.server_port}/jwks",
         "--token-audience",
         "app",
         JWT_SECRET=SECRET,
         SSL_CERT_FILE=certificate,
-    )
-    try:
-        assert owner(there, signed("RS256", claims(aud="app"), kid="r1")) == "app:alice"
+    ) as node:
+        assert owner(node, signed("RS256", claims(aud="app"), kid="r1")) == "app:alice"
         served["document"] = b""
         for number in range(20):
-            assert owner(there, signed("RS256", claims(aud="app"), kid=f"new{number}")) is None
+            assert owner(node, signed("RS256", claims(aud="app"), kid=f"new{number}")) is None
         assert served["count"] == 1, "an unknown key is asked for at most once a minute"
-        assert owner(there, signed("RS256", claims("bob", aud="app"), kid="r1")) == "app:bob"
-    finally:
-        there.remove()
-        server.shutdown()
+        assert owner(node, signed("RS256", claims("bob", aud="app"), kid="r1")) == "app:bob"

@@ -1,23 +1,40 @@
 """Caches and sessions of Python's web frameworks, with nothing changed but the port."""
 
-import django
-from django.conf import settings
-from flask import Flask
-from flask_caching import Cache
+import pytest
 
 from clients.node import Node
 
-node = Node("--shards", "2")
-settings.configure(
-    CACHES={
-        "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": f"redis://{node.address}"}
-    },
-    SESSION_ENGINE="django.contrib.sessions.backends.cache",
-    INSTALLED_APPS=["django.contrib.sessions"],
-    SECRET_KEY="of no worth",
-)
+pytestmark = pytest.mark.all
 
 
+@pytest.fixture
+def node():
+    with Node("--shards", "2") as started:
+        yield started
+
+
+@pytest.fixture
+def django_site(node):
+    """A process can configure Django only once, so each test overrides empty settings."""
+    django = pytest.importorskip("django")
+    from django.conf import settings
+    from django.test import override_settings
+
+    if not settings.configured:
+        settings.configure(LOGGING_CONFIG=None)
+        django.setup()
+    with override_settings(
+        CACHES={
+            "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": f"redis://{node.address}"}
+        },
+        SESSION_ENGINE="django.contrib.sessions.backends.cache",
+        INSTALLED_APPS=["django.contrib.sessions"],
+        SECRET_KEY="of no worth",
+    ):
+        yield
+
+
+@pytest.mark.usefixtures("django_site")
 def test_django_caches():
     from django.core.cache import cache
 
@@ -33,7 +50,8 @@ def test_django_caches():
     assert cache.get_many(["p", "q", "b", "g"]) == {}
 
 
-def test_django_keeps_sessions_over_a_restart():
+@pytest.mark.usefixtures("django_site")
+def test_django_keeps_sessions_over_a_restart(node):
     from django.contrib.sessions.backends.cache import SessionStore
 
     session = SessionStore()
@@ -46,15 +64,12 @@ def test_django_keeps_sessions_over_a_restart():
     assert "user" not in SessionStore(session_key=session.session_key)
 
 
-def test_flask_caches():
-    app = Flask("app")
-    cache = Cache(app, config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_PORT": node.port})
+def test_flask_caches(node):
+    app = pytest.importorskip("flask").Flask("app")
+    cache = pytest.importorskip("flask_caching").Cache(
+        app, config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_PORT": node.port}
+    )
     with app.app_context():
         assert cache.set("f", [1, 2], timeout=5) and cache.get("f") == [1, 2]
         assert cache.cache.inc("i") == 1 and cache.cache.inc("i") == 2
         assert cache.delete("f") and cache.get("f") is None
-
-
-django.setup()
-with node:
-    main()

@@ -4,18 +4,18 @@ import asyncio
 import base64
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 import tempfile
 
 import httpx
+import pytest
 
 from harness import until
 from harness.browser import LIMIT, SHOTS, Page
-from harness.machine import need
 from harness.ports import free_port
 
+needs_webkit = pytest.mark.needs("WebKitWebDriver", "xvfb-run", "xauth")
 #: WebDriver runs the body of a function. This one evaluates a script as Chromium's console does.
 EVALUATE = """const [script, done] = arguments
     Promise.resolve(script).then(eval).then((value) => done({ value }), (error) => done({ thrown: String(error) }))"""
@@ -48,7 +48,6 @@ class WebKitPage(Page):
 @contextlib.contextmanager
 def webkit(url):
     """A new browser that shows this address."""
-    need(all(map(shutil.which, ["WebKitWebDriver", "xvfb-run", "xauth"])), "webkit2gtk-driver, xvfb and xauth")
     port = free_port()
     with (
         tempfile.TemporaryDirectory(prefix="needletail-webkit-", ignore_cleanup_errors=True) as home,
