@@ -6,7 +6,7 @@ import Testing
 import FoundationNetworking
 #endif
 
-/// The node that `Tests/System/clients/own_clients.py swift` has started, and the faults that it causes on request.
+/// The node that `Tests/System/clients/test_own_clients.py` has started, and the faults that it causes on request.
 enum Node {
     static let address = URL(string: ProcessInfo.processInfo.environment["NODE"] ?? "")
     /// A stand-in that fails the first attempts of appends. Its offsets describe the attempts.
