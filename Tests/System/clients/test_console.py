@@ -31,7 +31,6 @@ from harness.websocket import frame
 
 pytestmark = [pytest.mark.all, pytest.mark.needs("chromium", "curl", "redis-cli")]
 
-
 ATTACKS = [
     "<script>window.owned=1</script>",
     "<img src=x onerror=window.owned=1>",
@@ -204,6 +203,8 @@ async def test_the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, nod
         await console.click("Edit")
         await console.fill("textarea", '"mine"')
         redis_cli(node, "set", "orders/7", "theirs")
+        # The shorter value moves the form, and a click at that moment would miss.
+        await console.sees('"theirs"', ".one pre")
         await console.click("Save")
         await console.sees("Somebody changed this key")
         assert redis_cli(node, "get", "orders/7") == "theirs"

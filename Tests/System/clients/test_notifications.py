@@ -30,7 +30,6 @@ from needletail import Client, sign_token
 
 pytestmark = pytest.mark.all
 
-
 SECRET = "0123456789abcdef" * 2
 js = json.dumps
 
@@ -522,6 +521,8 @@ async def test_alice_signs_out_and_bob_signs_in_on_three_nodes(browser, members)
         pushes,
     ):
         bob, phone = await tab("bob", "desk"), await tab("alice", "phone")
+        # The button works only after the inbox has loaded.
+        await phone.until("Boolean(push.onclick)")
         await phone.run("push.click()")
         await phone.until("push.hidden")
         await phone.run(REPORT_NOTHING)
