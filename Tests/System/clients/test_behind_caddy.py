@@ -13,7 +13,6 @@ from harness.ports import free_port
 
 pytestmark = [pytest.mark.all, pytest.mark.needs("chromium", "caddy")]
 
-
 OUTAGE_S = 3
 WORDS = [f"word{number} " for number in range(200)]
 # The debug log names each failed attempt to reach the node.

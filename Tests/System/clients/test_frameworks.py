@@ -23,7 +23,6 @@ from needletail import Client, sign_token
 
 pytestmark = pytest.mark.all
 
-
 SECRET = "0123456789abcdef" * 2
 MODULES = pathlib.Path("/usr/share/nodejs")
 needs_react = pytest.mark.needs(f"{MODULES}/react/umd", f"{MODULES}/react-dom/umd")

@@ -12,7 +12,6 @@ from harness.node import binary
 
 pytestmark = pytest.mark.all
 
-
 LIMIT = 120
 SECRET = "alice's secret"
 CONTENT = os.urandom(3_000_017)

@@ -12,7 +12,6 @@ from harness import TOP
 
 pytestmark = pytest.mark.all
 
-
 #: The generator needs an older httpx than the tests, so it has an environment of its own.
 GENERATOR = TOP + "/.build/openapi-generator"
 

@@ -15,7 +15,6 @@ from harness.receiver import Receiver
 
 pytestmark = [pytest.mark.all, pytest.mark.needs("openssl")]
 
-
 CONTACT = "mailto:ops@example.org"
 
 

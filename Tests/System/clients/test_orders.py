@@ -10,7 +10,6 @@ from harness.listeners import Stream
 
 pytestmark = [pytest.mark.all, pytest.mark.needs("chromium")]
 
-
 TOKEN = "fetch('/me').then((answer) => answer.json()).then((me) => me.token)"
 
 

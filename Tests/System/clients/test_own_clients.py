@@ -29,7 +29,6 @@ from needletail import Client, Refused
 
 pytestmark = pytest.mark.all
 
-
 HERE = pathlib.Path(__file__).resolve().parent
 #: How long a test in JavaScript may take, and how long a test in Python waits for one thing.
 REPORT_LIMIT_S = 240
@@ -178,6 +177,8 @@ def test_in_webkit(scene, subtests):
 def kind(request, scene):
     with clients_of(request.param) as make:
         yield make
+    # A watch on a silenced connection would notice nothing.
+    scene.relay.cut()
     for listener in [thread for thread in threading.enumerate() if isinstance(thread, Listener)]:
         listener.join(LIMIT_S)
         assert not listener.is_alive(), "a watch goes on after its client was closed"

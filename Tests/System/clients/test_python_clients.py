@@ -12,7 +12,6 @@ from clients.node import Node
 
 pytestmark = pytest.mark.all
 
-
 LIMIT = 10
 
 

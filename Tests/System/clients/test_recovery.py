@@ -18,7 +18,6 @@ from harness.node import binary
 
 pytestmark = [pytest.mark.all, pytest.mark.alone, pytest.mark.needs("chromium")]
 
-
 AFTER_EVENT_S = 2
 AFTER_READY_S = 6
 

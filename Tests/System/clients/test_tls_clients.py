@@ -17,7 +17,6 @@ from harness.node import binary
 
 pytestmark = pytest.mark.all
 
-
 LIMIT = 20
 
 

@@ -17,7 +17,6 @@ from clients.node import Node
 
 pytestmark = pytest.mark.all
 
-
 SECRET = "the secret that the application's backend signs with"
 
 

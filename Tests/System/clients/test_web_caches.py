@@ -21,7 +21,7 @@ def django_site(node):
     from django.test import override_settings
 
     if not settings.configured:
-        settings.configure(LOGGING_CONFIG=None)
+        settings.configure(LOGGING_CONFIG=None, SECRET_KEY="of no worth")
         django.setup()
     with override_settings(
         CACHES={
@@ -29,7 +29,6 @@ def django_site(node):
         },
         SESSION_ENGINE="django.contrib.sessions.backends.cache",
         INSTALLED_APPS=["django.contrib.sessions"],
-        SECRET_KEY="of no worth",
     ):
         yield
 
