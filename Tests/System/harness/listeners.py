@@ -41,6 +41,9 @@ def blocks(lines):
             fields = {}
         elif name:
             fields[name] = f"{fields[name]}\n{value}" if name == "data" and name in fields else value
+        else:
+            # The node sends a heartbeat as a comment, without an empty line after it.
+            yield {}
 
 
 class EventReader:
