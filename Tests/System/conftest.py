@@ -1,5 +1,7 @@
 """The fixtures that tests of any folder can use."""
 
+import signal
+
 import pytest
 
 from cluster.clusters import members
@@ -17,9 +19,10 @@ def home(tmp_path):
 
 @pytest.fixture
 def node(home):
-    """A ready node with the default options. For other options, start a `Node` in `home`."""
-    with Node(binary(), home + "/data") as started:
+    """A ready node whose clock a test can advance. For other options, start a `Node` in `home`."""
+    with Node(binary(), home + "/data", "--test-routes") as started:
         yield started.wait_ready()
+        assert started.process.poll() in (None, 0, -signal.SIGKILL), "the node has crashed"
 
 
 @pytest.fixture

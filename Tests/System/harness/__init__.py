@@ -1,8 +1,9 @@
-"""What the tests and the benchmarks share. Benchmarks run without pytest, so only `machine` imports it.
+"""What the tests and the benchmarks share. Benchmarks run without pytest, so they can't use `machine` or its importers.
 
 `node` starts servers, and `members` and `spread` start clusters. `http1`, `resp` and `listeners` talk to them, and
 `receiver` takes their hooks. `ports` finds free ports. `limits` confines a node, `scarcity` makes its pools tiny, and
-`slow_link` makes it look far away. `bystander` is the honest client beside an attack.
+`slow_link` makes it look far away. `bystander` is the honest client beside an attack. `browser` drives Chromium, and
+`postgres` starts PostgreSQL.
 """
 
 import os

@@ -120,9 +120,6 @@ class Member(Server):
         if (code := self.process.wait(PATIENCE_S)) != 1 or words not in self.log()[self.run_start :]:
             raise AssertionError(f"{self.name} ended with {code}, and should end with 1 and say: {words}")
 
-    def print_log(self):
-        print(f"--- {self.name}", *self.log().splitlines()[-12:], sep="\n")
-
     def signal(self, number):
         """Sends a signal to the node and its engine, as if it hit their machine. Returns the engine's pid."""
         if not self.process:

@@ -23,6 +23,13 @@ def use_test_settings():
         test_settings["NEEDLETAIL_TEST_TURN"] = "1s"
 
 
+def kill_launched():
+    while launched:
+        server = launched.pop()
+        if server.process.poll() is None:
+            server.kill()
+
+
 class Server:
     """A program that listens on `port`. Without a port, it is read from the node's log."""
 

@@ -14,7 +14,7 @@ from harness import SEED
 from harness.node import launched
 
 from .options import given_options
-from .suites import LEFT_OUT
+from .suites import LEFT_OUT, OTHER_SUITE, skip_reason, suites_of
 
 #: The variables that choose what a test does.
 VARIABLES = [f"NEEDLETAIL_{name}" for name in ("MEASURE", "SEED", "BINARY", "IO", "SOAK", "VIA")]
@@ -37,7 +37,7 @@ def repeat_test(item, *options):
     """The command that runs this test again, with those that it builds on."""
     choice = [item.nodeid]
     if item.get_closest_marker("in_order"):
-        choice = [item.parent.nodeid, "-m", f"in_order and ({item.config.option.markexpr or 'gate'})"]
+        choice = [item.parent.nodeid, "-m", f"in_order and ({item.config.option.markexpr or suites_of(item)[0]})"]
     return repeat_command(["pytest", *choice, *given_options(item.config), *options])
 
 
@@ -50,6 +50,8 @@ def ends_of_logs():
 def reason_of(report):
     crash = getattr(report.longrepr, "reprcrash", None)
     text = crash.message if crash else str(report.longrepr)
+    if report.when == "collect":
+        text = text.strip().rpartition("\n")[2].removeprefix("E ")
     return text.strip().removeprefix("Failed: ").partition("\n")[0][:400]
 
 
@@ -66,17 +68,44 @@ def pytest_runtest_makereport(item, call):
 
 def pytest_configure(config):
     if not hasattr(config, "workerinput") and not config.option.collectonly and not config.option.help:
-        config.pluginmanager.register(Summary())
+        config.pluginmanager.register(Summary(config))
 
 
 class Summary:
-    """A test with subtests counts once for each of them."""
+    """A test with subtests counts once for each of them. A run is green only if each chosen test has ended."""
 
-    def __init__(self):
+    def __init__(self, config):
+        self.config = config
         self.counts = Counter()
         self.lines = []
+        self.left_out_by_suite = Counter()
         self.tests_with_subtests = set()
-        self.exit_status = None
+        self.chosen_count = self.ended_count = 0
+        self.has_run = False
+
+    def pytest_collection_finish(self, session):
+        self.chosen_count = len(session.items)
+
+    def pytest_xdist_node_collection_finished(self, ids):
+        self.chosen_count = len(ids)
+
+    def pytest_collectreport(self, report):
+        if not report.passed:
+            self.count(report, test=report.nodeid, name=report.nodeid)
+
+    def pytest_runtest_logreport(self, report):
+        test = report.nodeid
+        if isinstance(report, pytest.SubtestReport):
+            self.tests_with_subtests.add(test)
+            self.count(report, test=test, name=f"{test} ({report.context.msg})")
+            return
+        # This is xdist's report of a worker that has crashed. The name has the test's group at its end.
+        if report.when == "???":
+            test = re.sub(r"@(alone|\S+\.py\b.*)$", "", test)
+        if report.when in ("teardown", "???"):
+            self.ended_count += 1
+        if self.is_counted(report):
+            self.count(report, test=test, name=test)
 
     def is_counted(self, report):
         if report.when != "call":
@@ -85,29 +114,33 @@ class Summary:
             return not report.passed and not SUBTESTS_FAILED.fullmatch(str(report.longrepr))
         return True
 
-    def pytest_runtest_logreport(self, report):
-        # If a worker crashes, xdist adds the test's group to its name.
-        test = name = re.sub(r"@(alone|\S+\.py\b.*)$", "", report.nodeid)
-        if isinstance(report, pytest.SubtestReport):
-            self.tests_with_subtests.add(name)
-            name += f" ({report.context.msg})"
-        elif not self.is_counted(report):
-            return
+    def count(self, report, test, name):
         self.counts[report.outcome] += 1
         if report.failed:
             repeat = getattr(report, "repeat", repeat_command(["pytest", test]))
             self.lines += [f"FAILED {name}: {reason_of(report)}", f"repeat: {repeat}"]
-        elif report.skipped and LEFT_OUT not in report.longrepr[2]:
-            self.lines.append(f"skipped {name}: {report.longrepr[2].removeprefix('Skipped: ')}")
+            # The end of the run may be an hour away.
+            self.config.get_terminal_writer().line(f"\nfailed: {name}: {reason_of(report)}")
+        elif report.skipped:
+            reason = skip_reason(report)
+            if reason.startswith(OTHER_SUITE):
+                self.left_out_by_suite[reason.removeprefix(OTHER_SUITE)] += 1
+            elif not reason.startswith(LEFT_OUT):
+                self.lines.append(f"skipped {name}: {reason}")
 
-    def pytest_sessionfinish(self, exitstatus):
-        self.exit_status = exitstatus
+    def pytest_sessionfinish(self, session):
+        self.has_run = True
+        for suite, count in self.left_out_by_suite.items():
+            self.lines.append(f"{count} of these tests run only with -m {suite}")
+        if missing_count := self.chosen_count - self.ended_count:
+            self.lines.append(f"FAILED the run itself: it ended early, and {missing_count} tests did not run")
+            session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
+        elif session.exitstatus and not self.counts["failed"]:
+            self.lines.append(f"FAILED the run itself: {pytest.ExitCode(session.exitstatus).name}; see above")
+        if session.exitstatus:
+            self.counts["failed"] = max(1, self.counts["failed"])
 
     def pytest_unconfigure(self):
-        if self.exit_status is None:
-            return
-        if self.exit_status != pytest.ExitCode.OK and not self.counts["failed"]:
-            self.counts["failed"] = 1
-            self.lines.append(f"FAILED the run itself: {pytest.ExitCode(self.exit_status).name}; see above")
-        totals = ", ".join(f"{self.counts[outcome]} {outcome}" for outcome in ("passed", "failed", "skipped"))
-        print(*self.lines, totals, sep="\n")
+        if self.has_run:
+            totals = ", ".join(f"{self.counts[outcome]} {outcome}" for outcome in ("passed", "failed", "skipped"))
+            print(*self.lines, totals, sep="\n", flush=True)

@@ -13,6 +13,7 @@ from harness import MEASURING
 TIMEOUT_S_BY_SUITE = {"gate": 600, "all": 3600, "measure": 3600, "soak": 6 * 3600, "manual": 6 * 3600}
 #: The reason of a skip begins with this if the machine lacks nothing. In CI, any other skip is a failure.
 LEFT_OUT = "left out: "
+OTHER_SUITE = LEFT_OUT + "choose it with -m "
 #: During the run, it stands for the variable CI.
 CI_VARIABLE = "NEEDLETAIL_CI"
 
@@ -22,6 +23,10 @@ first_failures = {}
 
 def suites_of(item):
     return [suite for suite in TIMEOUT_S_BY_SUITE if item.get_closest_marker(suite)]
+
+
+def function_of(item):
+    return item.nodeid.partition("[")[0]
 
 
 def parameter_of(item, fixture):
@@ -55,12 +60,16 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if not suites_of(item):
             item.add_marker("gate")
+    gate_functions = {function_of(item) for item in items if item.get_closest_marker("gate")}
+    # The name of a function means its forms in the gate, if it has any.
+    named = set(config.args) - gate_functions
+    for item in items:
         suites = suites_of(item)
-        if not item.get_closest_marker("timeout"):
+        if config.option.timeout is None and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(max(TIMEOUT_S_BY_SUITE[suite] for suite in suites)))
-        is_chosen = config.option.markexpr or item.nodeid in config.args
+        is_chosen = config.option.markexpr or item.nodeid in named or function_of(item) in named
         if "gate" not in suites and not is_chosen:
-            item.add_marker(pytest.mark.skip(reason=f"{LEFT_OUT}choose it with -m {suites[0]}"))
+            item.add_marker(pytest.mark.skip(reason=OTHER_SUITE + suites[0]))
 
 
 def missing_for(item):
@@ -81,16 +90,31 @@ def pytest_runtest_setup(item):
         pytest.skip(f"{LEFT_OUT}it builds on {failed}, which has failed")
 
 
-@pytest.hookimpl(wrapper=True, trylast=True)
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
     report = yield
     if report.failed and item.get_closest_marker("in_order"):
         first_failures.setdefault(row_of(item), item.name)
-    if report.skipped and os.environ.get(CI_VARIABLE):
-        reason = report.longrepr[2].removeprefix("Skipped: ")
-        if not reason.startswith(LEFT_OUT):
-            report.outcome = "failed"
-            report.longrepr = f"CI skips no test, but {reason}"
+    return refuse_skip_in_ci(report)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    """A whole file can skip itself."""
+    return refuse_skip_in_ci((yield))
+
+
+def skip_reason(report):
+    if hasattr(report, "wasxfail"):
+        return "it is expected to fail"
+    return report.longrepr[2].removeprefix("Skipped: ")
+
+
+def refuse_skip_in_ci(report):
+    if report.skipped and os.environ.get(CI_VARIABLE) and not skip_reason(report).startswith(LEFT_OUT):
+        report.longrepr = f"CI skips no test, but {skip_reason(report)}"
+        report.outcome = "failed"
+        vars(report).pop("wasxfail", None)
     return report
 
 

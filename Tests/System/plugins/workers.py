@@ -1,24 +1,18 @@
 """Keeps tests apart: those that pytest-xdist runs side by side, and those that follow each other in one process."""
 
-import faulthandler
 import fcntl
 import gc
-import os
 import resource
 import signal
-import threading
 import zlib
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from harness.node import launched, use_test_settings
+from harness.node import kill_launched, launched, use_test_settings
 
 from .suites import row_of
-
-#: The time that a test gets to unwind after pytest-timeout has interrupted it.
-UNWIND_S = 120
 
 
 def pytest_configure(config):
@@ -26,7 +20,9 @@ def pytest_configure(config):
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     # The fixtures must end their nodes too.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for number in signal.SIGTERM, signal.SIGHUP:
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
     config.pluginmanager.register(Cleaner())
     if hasattr(config, "workerinput"):
         config.pluginmanager.register(Schedule(Path(config.option.basetemp).parent / "processors.lock"))
@@ -73,38 +69,21 @@ class Schedule:
 
 
 class Cleaner:
-    """Ends what a file's tests have left running, and a test that pytest-timeout can't end."""
+    """Ends the servers that a file's tests have left running."""
 
-    @pytest.hookimpl(wrapper=True, trylast=True)
+    @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item, nextitem):
         launched[:] = [server for server in launched if server.process.poll() is None]
-        timeout_s = item.get_closest_marker("timeout").args[0]
-        last_resort = threading.Timer(timeout_s + UNWIND_S, self.give_up, [item])
-        last_resort.daemon = True
-        last_resort.start()
-        try:
-            return (yield)
-        finally:
-            last_resort.cancel()
-            if nextitem is None or nextitem.path != item.path:
-                self.end_servers()
-                # This closes forgotten sockets.
-                gc.collect()
+        result = yield
+        if nextitem is None or nextitem.path != item.path:
+            kill_launched()
+            # This closes forgotten sockets.
+            gc.collect()
+        return result
 
     def pytest_collection_finish(self):
         # The collected tests live for ever, so the collector need not look at them again.
         gc.freeze()
 
-    def end_servers(self):
-        while launched:
-            server = launched.pop()
-            if server.process.poll() is None:
-                server.kill()
-
-    def give_up(self, item):
-        """The interrupted test waits for a thread that hangs too. xdist reports the end of a worker as a failure."""
-        item.config.pluginmanager.getplugin("capturemanager").suspend_global_capture()
-        os.write(2, f"\n{item.nodeid} hangs, and does not end after its timeout:\n".encode())
-        faulthandler.dump_traceback(2)
-        self.end_servers()
-        os._exit(1)
+    def pytest_unconfigure(self):
+        kill_launched()

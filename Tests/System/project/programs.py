@@ -27,7 +27,7 @@ def tail(log):
 
 @contextmanager
 def running(command, **options):
-    """If the test ends first, as after a timeout, the program ends with all its children."""
+    """Neither the program nor its children outlive the test, also after a timeout."""
     process = subprocess.Popen(command, cwd=TOP, stdin=subprocess.DEVNULL, process_group=0, **options)
     try:
         yield process
@@ -36,6 +36,6 @@ def running(command, **options):
             os.killpg(process.pid, signal.SIGTERM)
             with suppress(subprocess.TimeoutExpired):
                 process.wait(CLEANUP_S)
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()

@@ -39,6 +39,7 @@ class Run:
         self.tests = {}
         #: The events `issueRecorded`, by the id of their test.
         self.issues = defaultdict(list)
+        #: The ids of the tests that have started and not ended.
         self.unfinished = set()
 
     def __iter__(self):

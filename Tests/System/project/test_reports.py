@@ -2,10 +2,12 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import textwrap
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -61,7 +63,7 @@ def plant(tmp_path, run_pytest):
     """Runs these tests before one that passes."""
 
     def run(source, *arguments, **variables):
-        source = f"import os, time, pytest\n{textwrap.dedent(source)}\ndef test_good(): pass\n"
+        source = f"import contextlib, os, pytest, signal, threading, time\n{textwrap.dedent(source)}\ndef test_good(): pass\n"
         (tmp_path / "test_planted.py").write_text(source)
         fixtures = ["-p", "conftest", "-p", "project.conftest"]
         return run_pytest(*fixtures, "--rootdir=.", "test_planted.py", *arguments, **variables)
@@ -98,10 +100,65 @@ def test_a_hang_fails_and_shows_its_step_the_seed_and_the_nodes_log(plant):
         assert part in outcome.output
 
 
-def test_a_test_that_ends_its_worker_has_failed(plant):
-    outcome = plant("def test_crash(): os._exit(0)", "-n1", "-k", "crash")
+def test_the_timeout_holds_after_a_failed_subtest(plant):
+    outcome = plant("""
+        @pytest.mark.timeout(timeout=2)
+        def test_hang(subtests):
+            with subtests.test("first"):
+                pytest.fail("no", pytrace=False)
+            time.sleep(1000)
+        """)
+    assert outcome.status == 1
+    assert "Timeout" in outcome.last_lines(3)[0]
+
+
+def test_a_test_that_goes_wrong_in_silence_has_failed(plant):
+    outcome = plant("""
+        @pytest.mark.timeout(0.1, func_only=True)
+        def test_that_swallows_its_timeout():
+            with contextlib.suppress(BaseException):
+                time.sleep(1000)
+
+        def test_with_a_failed_thread():
+            thread = threading.Thread(target=lambda: 1 / 0)
+            thread.start()
+            thread.join()
+
+        def test_that_returns_its_verdict():
+            return False
+
+        def test_with_a_crashed_node(node):
+            node.process.send_signal(signal.SIGABRT)
+            node.process.wait()
+        """)
+    assert outcome.status == 1
+    assert outcome.output.count("\nFAILED test_planted.py::") == 4
+
+
+def test_a_test_that_ends_its_worker_has_failed_and_the_rest_is_named(plant):
+    outcome = plant("@pytest.mark.early\ndef test_crash(): os._exit(0)", "-n1")
     assert outcome.has_counts(passed=0, failed=1, skipped=0)
-    assert outcome.last_lines(2)[0] == "repeat: ./dev pytest test_planted.py::test_crash"
+    assert outcome.last_lines(3)[:2] == [
+        "repeat: ./dev pytest test_planted.py::test_crash",
+        "FAILED the run itself: it ended early, and 1 tests did not run",
+    ]
+
+
+def test_a_file_that_skips_itself_fails_in_ci(plant):
+    outcome = plant('pytest.importorskip("no_such_module")', "-n1", CI="1")
+    assert outcome.has_counts(passed=0, failed=1, skipped=0)
+    assert "FAILED test_planted.py: CI skips no test, but could not import" in outcome.output
+
+
+def test_an_expected_failure_fails_in_ci(plant):
+    outcome = plant("@pytest.mark.xfail\ndef test_it(): assert False", CI="1")
+    assert outcome.has_counts(passed=1, failed=1, skipped=0)
+
+
+def test_pytest_finds_each_file_with_tests():
+    files = Path(TOP, "Tests/System").rglob("*.py")
+    with_tests = [file for file in files if re.search(r"^ *(async )?def test_\w+\((?!self\))", file.read_text(), re.M)]
+    assert [file for file in with_tests if not file.name.startswith("test_")] == []
 
 
 @pytest.mark.parametrize(
@@ -140,7 +197,7 @@ def test_a_test_is_in_the_gate_unless_it_names_another_suite(plant):
         def test_long(): assert False
         """
     assert plant(source, "-m", "gate").has_counts(passed=1, failed=0, skipped=0)
-    assert plant(source).has_counts(passed=1, failed=0, skipped=1)
+    assert plant(source).last_lines(2) == ["1 of these tests run only with -m soak", "1 passed, 0 failed, 1 skipped"]
     assert plant(source, "-m", "soak").has_counts(passed=0, failed=1, skipped=0)
 
 
@@ -173,9 +230,9 @@ def test_a_program_is_counted(plant, tmp_path, script, ci, failed, skipped):
 
 @pytest.fixture
 def plant_swift(tmp_path, run_pytest):
-    """Runs a stand-in for the Swift tests. Its one test uses a node and has these events, and then it ends with 1."""
+    """Runs a stand-in for the Swift tests. Its one test uses a node and has these events, and then it ends."""
 
-    def run(*events):
+    def run(*events, status=1):
         location = {"fileID": "SaveTests/SaveTests.swift", "line": 12}
         test = {"kind": "function", "id": SWIFT_ID, "name": "a key stays", "sourceLocation": location}
         common = {"testID": SWIFT_ID, "instant": {"absolute": 2}}
@@ -188,7 +245,7 @@ def plant_swift(tmp_path, run_pytest):
             echo '{json.dumps(use)}' >"$NEEDLETAIL_TEST_LOGS/index.jsonl"
             echo "the node's last line" >"$NEEDLETAIL_TEST_LOGS/node.log"
             cat {tmp_path}/events >"$6"
-            exit 1""")
+            exit {status}""")
         bundle.chmod(0o755)
         chosen = f"{TOP}/Tests/System/project/test_swift.py::test_chosen"
         return run_pytest(chosen, "-s", "-m", "manual", f"--swift-build={tmp_path}", "--swift-filter=SaveTests")
@@ -212,3 +269,9 @@ def test_swift_tests_that_crash_have_failed(plant_swift):
     assert outcome.last_lines(2)[0].endswith(" --swift-filter=SaveTests")
     assert f"unfinished: {SWIFT_ID}" in outcome.output
     assert "the node's last line" in outcome.output
+
+
+def test_swift_tests_that_end_before_a_test_has_run_have_failed(plant_swift):
+    outcome = plant_swift(status=0)
+    assert outcome.has_counts(passed=0, failed=1, skipped=0)
+    assert "the Swift tests ended with 0, after 0 of 1" in outcome.output

@@ -77,10 +77,12 @@ def run_swift(request, subtests, tmp_path):
             # After a crash or a timeout, one of these is the cause.
             for test_id in sorted(swift.unfinished):
                 print(f"unfinished: {test_id}", *swift.node_logs(test_id), sep="\n")
-        if swift.unfinished or (swift.status != 0 and not any(result.failure for result in results)):
-            fail(f"the Swift tests ended with {swift.status}\n{tail(log) if log else ''}", test_filter, variables)
-        if not results:
-            fail(f"no Swift test matches {test_filter}", test_filter, variables)
+        if not swift.tests and swift.status >= 0:
+            fail(f"no Swift test matches {test_filter}\n{tail(log) if log else ''}", test_filter, variables)
+        expected_status = 1 if any(result.failure for result in results) else 0
+        if swift.status != expected_status or len(results) < len(swift.tests):
+            ending = f"the Swift tests ended with {swift.status}, after {len(results)} of {len(swift.tests)}"
+            fail(f"{ending}\n{tail(log) if log else ''}", test_filter, variables)
 
     return run
 
