@@ -14,6 +14,7 @@ import subprocess
 import threading
 import time
 import urllib.request
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
@@ -110,8 +111,8 @@ class Control(Files):
         self.wfile.write(answer)
 
 
-@pytest.fixture(scope="module")
-def scene():
+@contextmanager
+def new_scene():
     with (
         Node("--shards", "2", "--heartbeat", "0.5s", JWT_EXPIRATION="3s") as node,
         Relay(node.port) as relay,
@@ -120,23 +121,37 @@ def scene():
         yield Scene(node, relay, control)
 
 
+@pytest.fixture(scope="module")
+def scene():
+    """The tests in Python share it."""
+    with new_scene() as started:
+        yield started
+
+
 @pytest.fixture
-def play(scene, subtests, tmp_path):
+def own_scene():
+    """The other tests count the node's connections, so no watch of a test in Python may be open there."""
+    with new_scene() as started:
+        yield started
+
+
+@pytest.fixture
+def play(own_scene, subtests, tmp_path):
     """A function that runs a program until it has reported all its tests."""
 
     def play(*command):
         with running(command, cwd=tmp_path):
-            scene.collect(subtests)
+            own_scene.collect(subtests)
 
     return play
 
 
 @pytest.fixture
-def play_in_node(scene, play, tmp_path):
+def play_in_node(own_scene, play, tmp_path):
     def play_in_node(load_client):
-        with urllib.request.urlopen(f"{scene.url}/needletail.js") as answer:
+        with urllib.request.urlopen(f"{own_scene.url}/needletail.js") as answer:
             (tmp_path / "needletail.mjs").write_bytes(answer.read())
-        (tmp_path / "main.mjs").write_text(scene.script(load_client, (HERE / "own_client.mjs").as_uri()))
+        (tmp_path / "main.mjs").write_text(own_scene.script(load_client, (HERE / "own_client.mjs").as_uri()))
         play("node", "main.mjs")
 
     return play_in_node
@@ -148,29 +163,29 @@ def test_in_node(play_in_node):
 
 
 @pytest.mark.needs("node")
-def test_in_react_native(scene, play_in_node):
+def test_in_react_native(own_scene, play_in_node):
     play_in_node(f"""
         import {{ readFileSync }} from 'node:fs'
         import {{ loadInReactNative }} from '{(HERE / "react_native.mjs").as_uri()}'
         const app = loadInReactNative(readFileSync('needletail.mjs', 'utf8'))
-        const client = app.client.createClient('{scene.url}', {{ fetch: app.streamingFetch }})""")
+        const client = app.client.createClient('{own_scene.url}', {{ fetch: app.streamingFetch }})""")
 
 
 @pytest.mark.needs("chromium")
-def test_in_chromium(scene, play, home):
+def test_in_chromium(own_scene, play, home):
     flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run", "--disable-dev-shm-usage"]
-    play("chromium", *flags, f"--user-data-dir={home}", scene.control.url)
+    play("chromium", *flags, f"--user-data-dir={home}", own_scene.control.url)
 
 
 @pytest.mark.needs("firefox-esr")
-def test_in_firefox(scene, play, home):
-    play("firefox-esr", "--headless", "--no-remote", "--profile", home, scene.control.url)
+def test_in_firefox(own_scene, play, home):
+    play("firefox-esr", "--headless", "--no-remote", "--profile", home, own_scene.control.url)
 
 
 @needs_webkit
-def test_in_webkit(scene, subtests):
-    with webkit(scene.control.url):
-        scene.collect(subtests)
+def test_in_webkit(own_scene, subtests):
+    with webkit(own_scene.control.url):
+        own_scene.collect(subtests)
 
 
 @pytest.fixture(scope="module", params=KINDS)
@@ -355,15 +370,15 @@ def unsteady_node():
 
 
 @pytest.mark.needs("swift")
-def test_in_swift(scene, subtests):
+def test_in_swift(own_scene, subtests):
     top = HERE.parents[2]
     with unsteady_node() as unsteady:
         done = subprocess.run(
             ["swift", "test", "--package-path", top / "clients/swift", "--scratch-path", top / ".build/swift-client"],
             env={
                 **os.environ,
-                "NODE": scene.url,
-                "CONTROL": scene.control.url,
+                "NODE": own_scene.url,
+                "CONTROL": own_scene.control.url,
                 "UNSTEADY": unsteady.url,
                 "NO_COLOR": "1",
             },
