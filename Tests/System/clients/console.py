@@ -67,7 +67,8 @@ class Console:
             "Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=False
         )
         await self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
-        await self.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+        # The page may be on its way to the login.
+        await self.page.until("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
     async def shoot(self, name):
         """At each size the page fits its window, and each control has a name for screen readers."""
