@@ -61,8 +61,10 @@ class Watchdog:
         self.deadline = self.last_resort = None
 
     @pytest.hookimpl(trylast=True)
-    def pytest_unconfigure(self):
-        faulthandler.dump_traceback_later(EXIT_S, exit=True)
+    def pytest_unconfigure(self, config):
+        # A worker waits for the others, and xdist ends it.
+        if not hasattr(config, "workerinput"):
+            faulthandler.dump_traceback_later(EXIT_S, exit=True)
 
 
 def give_up(item):
