@@ -16,10 +16,10 @@ import time
 from contextlib import ExitStack, closing
 
 import nacl.secret
+import pusher
 import pysher
 import pytest
 
-import pusher
 from harness import MEASURING, SEED, TIMEOUT_S, TOP, until
 from harness.listeners import Socket, Stream
 from harness.machine import need

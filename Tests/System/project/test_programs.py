@@ -12,7 +12,7 @@ import pytest
             "swift format lint --strict --recursive Package.swift Sources Tests Benchmarks", id="swift-format"
         ),
         pytest.param(f"{sys.executable} -m ruff format --diff", id="ruff-format"),
-        pytest.param(f"{sys.executable} -m ruff check", id="ruff-check"),
+        pytest.param(f"{sys.executable} -m ruff check --no-cache", id="ruff-check"),
     ],
 )
 def test_the_code_has_our_style(run_program, command_line):
