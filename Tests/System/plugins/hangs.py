@@ -31,12 +31,13 @@ class Watchdog:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_timeout_set_timer(self, item, settings):
-        result = yield
-        self.deadline = time.monotonic() + settings.timeout
-        signal.setitimer(signal.ITIMER_REAL, settings.timeout, INTERRUPT_AGAIN_S)
+        # A busy machine starts a thread slowly, so that comes before the test's time begins.
         self.last_resort = threading.Timer(settings.timeout + GIVE_UP_S, give_up, [item])
         self.last_resort.daemon = True
         self.last_resort.start()
+        result = yield
+        self.deadline = time.monotonic() + settings.timeout
+        signal.setitimer(signal.ITIMER_REAL, settings.timeout, INTERRUPT_AGAIN_S)
         return result
 
     @pytest.hookimpl(wrapper=True)

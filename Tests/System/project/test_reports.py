@@ -91,7 +91,7 @@ def test_a_red_run_goes_on_and_ends_with_each_failure_and_its_command(plant):
 
 def test_a_hang_fails_and_shows_its_step_the_seed_and_the_nodes_log(plant):
     outcome = plant("""
-        @pytest.mark.timeout(0.1, func_only=True)
+        @pytest.mark.timeout(2, func_only=True)
         def test_hang(node):
             time.sleep(1000)
         """)
@@ -114,7 +114,7 @@ def test_the_timeout_holds_after_a_failed_subtest(plant):
 
 def test_a_test_that_goes_wrong_in_silence_has_failed(plant):
     outcome = plant("""
-        @pytest.mark.timeout(0.1, func_only=True)
+        @pytest.mark.timeout(2, func_only=True)
         def test_that_swallows_its_timeout():
             with contextlib.suppress(BaseException):
                 time.sleep(1000)
