@@ -175,11 +175,11 @@ class RedisServer(Server):
     wait_ready = Server.wait_listening
 
 
-def find_binary(given, build="release"):
-    """The binary to test: the given one, or a build of this tree."""
-    path = given or f"{TOP}/.build/{build}/needletail"
+def find_binary(given):
+    """The binary to test: the given one, or the release build of this tree."""
+    path = given or f"{TOP}/.build/release/needletail"
     if not os.access(path, os.X_OK):
-        raise SystemExit(f"{path} is missing; run ./dev build{' --debug' * (build == 'debug')}")
+        raise SystemExit(f"{path} is missing; run ./dev build")
     return os.path.abspath(path)
 
 
