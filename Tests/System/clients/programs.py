@@ -1,28 +1,16 @@
 """Runs tests that are written in other languages, and reports their results as subtests."""
 
 import contextlib
-import os
 import re
-import signal
 import subprocess
 import tempfile
 
 import pytest
 
+from harness.programs import running
+
 #: A line with a result, and the lines up to the next one, which explain a failure.
 RESULT = re.compile(r"^(ok|skipped|FAIL|FAILED) ([^\n]*)(.*?)(?=^(?:ok|skipped|FAIL|FAILED) |\Z)", re.M | re.S)
-
-
-@contextlib.contextmanager
-def running(command, **more):
-    """Afterwards it kills the program and all its children."""
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, **more)
-    try:
-        yield process
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
 
 
 def report_results(subtests, command, timeout_s, **more):

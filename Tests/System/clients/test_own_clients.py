@@ -22,9 +22,9 @@ import pytest
 from clients.node import ADMIN, Node
 from clients.origin import Files, Origin
 from clients.own_client import KINDS, clients_of, refusal
-from clients.programs import running
 from clients.relay import Relay
 from clients.webkit import needs_webkit, webkit
+from harness.programs import running
 from harness.receiver import Receiver
 from needletail import Client, Refused
 

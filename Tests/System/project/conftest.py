@@ -5,8 +5,9 @@ import subprocess
 
 import pytest
 
+from harness.programs import running
 from plugins.suites import CI_VARIABLE
-from project.programs import log_path, running, tail
+from project.outputs import log_path, tail
 
 #: With this status, a script says that it can't run on this machine.
 CANNOT_RUN = 77

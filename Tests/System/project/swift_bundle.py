@@ -11,8 +11,8 @@ import subprocess
 from collections import defaultdict
 from contextlib import nullcontext
 
+from harness.programs import running
 from plugins.reports import LOG_LINES
-from project.programs import running
 
 #: A test with parameters starts a node for each. The last ones are those of the failure.
 NODE_LOGS_MAX = 4

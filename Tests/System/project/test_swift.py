@@ -10,7 +10,7 @@ from harness import MEASURING, TOP
 from plugins.reports import repeat_command, repeat_test
 from plugins.suites import LEFT_OUT
 from project import swift_bundle
-from project.programs import log_path, tail
+from project.outputs import log_path, tail
 
 #: Tests that wait block the threads of their process, so the longest targets get a process each.
 LONG_TARGETS = ["RedisServer", "NodeServer", "HTTPServer", "LiveServer", "Keyspace", "Bench", "Engine"]
