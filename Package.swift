@@ -89,6 +89,11 @@ func serverTests(_ name: String, also: [Target.Dependency] = []) -> Target {
 
 let openSSL = ["ssl", "crypto"]
 
+/// The modules that plug into `Node`. Sources/Server/needletail/Features.swift lists them too.
+let features = [
+    module("Sources/Features/OutboxRunner", ["Node", "Outbox"], small)
+]
+
 let package = Package(
     name: "needletail",
     products: [
@@ -96,7 +101,7 @@ let package = Package(
         .executable(name: "needletail-cli", targets: ["needletail-cli"]),
         .executable(name: "needletail-bench", targets: ["needletail-bench"]),
     ],
-    targets: [
+    targets: features + [
         // C: the system's libraries, and our own.
         systemLibrary("CLiburing", package: "liburing-dev"),
         systemLibrary("COpenSSL", package: "libssl-dev"),
@@ -165,13 +170,15 @@ let package = Package(
             "Sources/Server/Node",
             [
                 "RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "CConsole",
-                "HookDelivery", "Files", "Monitoring", "Pusher", "Outbox",
+                "HookDelivery", "Files", "Monitoring", "Pusher",
             ]),
         module(
             "Sources/Server/Subcommands",
             ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
         shipped(
-            "needletail", ["Node", "Subcommands", "Machine", "Options", "CGlibc", "CConsoleFiles"],
+            "needletail",
+            ["Node", "Subcommands", "Machine", "Options", "CGlibc", "CConsoleFiles"]
+                + features.map { .byName(name: $0.name) },
             path: "Sources/Server/needletail"),
 
         // The other two programs.

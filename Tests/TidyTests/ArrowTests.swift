@@ -58,7 +58,7 @@ private let arrows: [String: Set<String>] = [
         "Wire", "Glibc", "Synchronization",
     ],
     "Node": [
-        "Pools", "Replication", "Files", "Monitoring", "Outbox",
+        "Pools", "Replication", "Files", "Monitoring",
         "RedisCommands",
         "Storage",
         "Buffers",
@@ -67,6 +67,10 @@ private let arrows: [String: Set<String>] = [
         "HookDelivery", "Pusher",
         "Glibc", "Synchronization",
     ],
+    "OutboxRunner": [
+        "Cluster", "HTTPAPI", "Keyspace", "Machine", "Monitoring", "Node", "Options", "Outbox",
+        "Replication", "Storage", "Wire",
+    ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
         "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
@@ -74,7 +78,7 @@ private let arrows: [String: Set<String>] = [
     "needletail": [
         "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
         "CScripts", "CZlib",
-        "CZstd", "NodeAccess",
+        "CZstd", "NodeAccess", "OutboxRunner",
     ],
     "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],

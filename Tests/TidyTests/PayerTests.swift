@@ -10,7 +10,10 @@ private let filesWithBuffers = """
 
 @Suite("Who pays") struct PayerTests {
     @Test func `only the listed files count client memory without naming a payer`() {
-        let paths = Tree.files(below: "Sources/Server", endingIn: [".swift"]).filter { path in
+        let sources = ["Sources/Server", "Sources/Features"].flatMap {
+            Tree.files(below: $0, endingIn: [".swift"])
+        }
+        let paths = sources.filter { path in
             !path.hasPrefix("Sources/Server/Buffers/")
                 && Tree.lines(path).contains {
                     Tree.has($0, "holdBuffer(") || Tree.has($0, "SharedBytes(")

@@ -40,7 +40,8 @@ enum Command {
         case .print(let text):
             print(text, terminator: "")
             return 0
-        case .serve(let configuration): return try Node.run(configuration, Logger(configuration))
+        case .serve(let configuration):
+            return try Node.run(configuration, features: features, log: Logger(configuration))
         case .importDump(let file, let configuration):
             return try DumpCommand.importDump(file, configuration, Logger(configuration))
         case .exportDump(let file, let configuration):

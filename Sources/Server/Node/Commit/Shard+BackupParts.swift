@@ -166,7 +166,7 @@ extension Shard {
 
     private mutating func takeSnapshot(for backup: LiveBackup) {
         backup.heldFiles = fileStore.holdAll(
-            then: fileInbox.later { shard, lost in
+            then: inbox.later { shard, lost in
                 if lost > 0 {
                     shard.log.warn("backup lacks files that no living node has", ("files", lost))
                 }

@@ -83,7 +83,7 @@ extension Shard {
         guard let memory = reserveTransfer(of: range.count, for: client.payer, then) else {
             return
         }
-        let held = fileInbox.later { (shard, result: Result<HeldVersion, FileFailure>) in
+        let held = inbox.later { (shard, result: Result<HeldVersion, FileFailure>) in
             let replaced = FileFailure.unavailable("The file has just changed: try again")
             let download = result.flatMap { version -> Result<Download, FileFailure> in
                 memory.reserve(min(version.bufferBytes, entry.size)).map { .failure($0) }
@@ -117,7 +117,7 @@ extension Shard {
         download.range = download.range.dropFirst(count)
         download.moved = download.moved + count
         download.isReading = true
-        let done = fileInbox.later { (shard, isRead: Bool) in
+        let done = inbox.later { (shard, isRead: Bool) in
             download.isReading = false
             download.hasFailed = !isRead
             download.ready = LongPart(piece, 0..<count)

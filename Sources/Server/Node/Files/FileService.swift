@@ -7,57 +7,8 @@ import Safety
 import Storage
 import Synchronization
 
-/// The node's `FileStore`, and for each shard the way back from its threads.
-final class FileService: Sendable {
-    let store: FileStore
-    let inboxes: [FileInbox]
-
-    init(_ store: FileStore, wakers: [Waker]) {
-        self.store = store
-        inboxes = wakers.map(FileInbox.init)
-    }
-}
-
-/// Steps that other threads hand to one shard.
-final class FileInbox: Sendable {
-    /// Only the shard calls it, and touches what it captures.
-    private struct Step<Value>: @unchecked Sendable { let run: (inout Shard, Value) -> Void }
-
-    private let steps = Guarded<[@Sendable (inout Shard) -> Void]>([])
-    fileprivate let hasSteps = Atomic(false)
-    private let waker: Waker
-
-    init(_ waker: Waker) { self.waker = waker }
-
-    /// A closure for any thread, which has `step` run on the shard.
-    func later<Value: Sendable>(_ step: @escaping (inout Shard, Value) -> Void)
-        -> @Sendable (Value) -> Void
-    {
-        let step = Step(run: step)
-        return { [self] value in
-            steps.withLock { $0.append { step.run(&$0, value) } }
-            if !hasSteps.exchange(true, ordering: .sequentiallyConsistent) { waker.wake() }
-        }
-    }
-
-    fileprivate func take() -> [@Sendable (inout Shard) -> Void] {
-        hasSteps.store(false, ordering: .sequentiallyConsistent)
-        return steps.withLock { steps in
-            defer { steps = [] }
-            return steps
-        }
-    }
-}
-
 extension Shard {
-    var fileStore: FileStore { nodeState.files.store }
-    var fileInbox: FileInbox { nodeState.files.inboxes[number] }
-
-    @inline(never)
-    mutating func resumeFiles() {
-        guard fileInbox.hasSteps.load(ordering: .sequentiallyConsistent) else { return }
-        for step in fileInbox.take() { step(&self) }
-    }
+    var fileStore: FileStore { nodeState.files }
 
     /// Starts the store if there are files. A node without any has neither the table nor the threads.
     @inline(never)
@@ -87,7 +38,7 @@ extension Shard {
         guard let table = store.table(Tables.filesName, adding: true) else { return nil }
         let files = fileStore
         guard !files.hasStarted else { return table }
-        let sync = fileInbox.later { (shard, reply: @escaping @Sendable (Bool) -> Void) in
+        let sync = inbox.later { (shard, reply: @escaping @Sendable (Bool) -> Void) in
             shard.runOnAllShards(JournalSync()) { _, answers in reply(!answers.contains(false)) }
         }
         if files.start(source: Members(port: filePort), isInCluster: store.isInCluster, sync: sync)

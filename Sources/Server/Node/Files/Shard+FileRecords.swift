@@ -58,7 +58,7 @@ extension Shard {
     mutating func beginCall<Value>(as who: Credential, _ then: @escaping FileReply<Value>)
         -> FileCall<Value>?
     {
-        let reply = fileInbox.later(then)
+        let reply = inbox.later(then)
         if turn.wallMs >= who.endsAtMs {
             reply(.failure(.signedOut))
         } else if isLoading {
@@ -124,7 +124,7 @@ extension Shard {
     mutating func apply<Value>(
         _ change: FileChange, _ call: FileCall<Value>, then: @escaping FileReply<(UInt64, Stamp)?>
     ) {
-        let reply = fileInbox.later(then)
+        let reply = inbox.later(then)
         if let why = unsafe writeRefusal?.error { return reply(.failure(.unavailable(why.string))) }
         let isStrong = store.isStrong(call.table)
         guard !isStrong, change.ifMatch != nil || change.ifNoneMatch != nil else {

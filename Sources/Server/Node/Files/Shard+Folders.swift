@@ -59,7 +59,7 @@ extension Shard {
         guard turn.wallMs < who.endsAtMs else { return call.fail(.signedOut) }
         let scan = FolderScan(
             table: call.table, caller: call.caller, prefix: prefix, isDeep: false, after: after)
-        let next = fileInbox.later { (shard, parts: [FolderScan.Found]) in
+        let next = inbox.later { (shard, parts: [FolderScan.Found]) in
             var page = page
             let found = FolderScan.merge(parts)
             let taken = found.records.prefix(limit - page.entries.count)
@@ -194,7 +194,7 @@ extension Shard {
             table: call.table, caller: call.caller, prefix: from.folderKey, isDeep: true,
             after: after
         )
-        let next = fileInbox.later { (shard, parts: [FolderScan.Found]) in
+        let next = inbox.later { (shard, parts: [FolderScan.Found]) in
             let found = FolderScan.merge(parts)
             // So many moves share one sync, and fit one turn.
             let records = found.records.prefix(64)

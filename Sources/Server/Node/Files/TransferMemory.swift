@@ -62,7 +62,7 @@ extension Shard {
         replyMemory.dropUnusedTexts(for: 2 * memory.pieceBytes + extra)
         guard let refusal = memory.reserve(2 * memory.pieceBytes + extra) else { return memory }
         if !memory.own.isOverShare { replyMemory.callForRoom() }
-        fileInbox.later { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
+        inbox.later { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
         return nil
     }
 }

@@ -16,7 +16,7 @@ final class Upload {
     fileprivate let options: UploadOptions
     fileprivate var client: TransferClient
     private let files: FileStore
-    private let inbox: FileInbox
+    private let inbox: ShardInbox
     private let memory: TransferMemory
     private var filling: SharedBytes?
     private var filled = 0
@@ -35,7 +35,7 @@ final class Upload {
         self.options = options
         self.client = client
         files = shard.fileStore
-        inbox = shard.fileInbox
+        inbox = shard.inbox
         self.memory = memory
     }
 
@@ -185,7 +185,7 @@ extension Shard {
                 return call.fail(failure)
             }
             upload.file.publish(
-                then: shard.fileInbox.later { $0.writeRecord(of: upload, $1, call) })
+                then: shard.inbox.later { $0.writeRecord(of: upload, $1, call) })
         }
     }
 

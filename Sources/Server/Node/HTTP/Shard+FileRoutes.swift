@@ -234,7 +234,7 @@ extension Shard {
         }
         let exchange = FileExchange(connection, shape)
         beginExchange(exchange, on: connection)
-        let reply = fileInbox.later(
+        let reply = inbox.later(
             Self.replying(exchange) { (shard, connection, sealed: [UInt8]) in
                 shard.endExchange(
                     exchange, connection, .ok, sealed, type: "application/octet-stream")

@@ -1,9 +1,9 @@
 import Buffers
-import HTTPAPI
+public import HTTPAPI
 import Keyspace
 import Machine
 import Safety
-import Wire
+public import Wire
 
 /// A slot in the order of a connection's replies. It is reserved for a reply that has not arrived
 /// yet, or that arrived before its turn.
@@ -78,8 +78,8 @@ enum Recipient {
 /// The answer to work on a key. Its body is valid only during the call that it is passed to.
 ///
 /// It is safe because only code marked `unsafe` can read the bytes that it borrows.
-@safe struct WorkAnswer {
-    let status: HTTPStatus
+@safe public struct WorkAnswer {
+    public let status: HTTPStatus
     let tag: (version: UInt64, stamp: Stamp)?
     let reason: Outcome.Reason
     let extras: AnswerExtras
@@ -87,7 +87,10 @@ enum Recipient {
     /// For an error: what the body says.
     var message: UnsafeRawBufferPointer? = nil
 
-    @unsafe var error: ErrorText? { unsafe message.map { unsafe ErrorText(copying: $0.bytes) } }
+    /// A copy of what the body says, if it is an error.
+    @unsafe public var error: ErrorText? {
+        unsafe message.map { unsafe ErrorText(copying: $0.bytes) }
+    }
 }
 
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a

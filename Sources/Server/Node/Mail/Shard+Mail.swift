@@ -26,7 +26,7 @@ extension Shard {
 
     /// Whether the mailboxes to all other shards have room for one more request.
     @inline(__always)
-    mutating func hasMailRoom() -> Bool {
+    public mutating func hasMailRoom() -> Bool {
         nodeState.shardCount == 1 || hasRoomInMailboxes()
     }
 

@@ -3,7 +3,7 @@ import Keyspace
 import RedisCommands
 import Replication
 import Safety
-import Storage
+public import Storage
 import Wire
 
 /// One shard's view of the groups' leases, and its work that waits for them.
@@ -54,7 +54,8 @@ extension Shard {
         store.isSpread(table) ? store.group(of: key, in: table) : nil
     }
 
-    mutating func leaseGroup(of name: RecordName) -> Int? {
+    /// The group whose lease covers a record; nil if its table is not spread.
+    public mutating func leaseGroup(of name: RecordName) -> Int? {
         let key = name.key
         return leaseGroup(of: key.bytes, in: name.table)
     }

@@ -1,9 +1,9 @@
-import HTTPAPI
-import Replication
-import Storage
 import Cluster
+import HTTPAPI
 import Keyspace
 import Machine
+public import Replication
+import Storage
 import Synchronization
 import Wire
 
@@ -12,7 +12,7 @@ extension Shard {
     var filePort: FilePort { FilePort(peers.exchange) }
 
     /// All members; empty: the node is alone.
-    var clusterNodes: [ClusterView.Node] {
+    public var clusterNodes: [ClusterView.Node] {
         mutating get { peers.exchange.view.withLock { $0?.nodes ?? [] } }
     }
 

@@ -1,4 +1,4 @@
-import Keyspace
+public import Keyspace
 import Machine
 import Options
 import Replication
@@ -71,7 +71,7 @@ extension Shard {
     }
 
     /// Whether an eventual write to a log of this table has to wait for the end of a change.
-    mutating func awaitsLogRules(in table: TableNumber) -> Bool {
+    public mutating func awaitsLogRules(in table: TableNumber) -> Bool {
         guard peers.logRules.waiting != nil else { return false }
         store.learn(table)
         // The logs of such a database were never strong.

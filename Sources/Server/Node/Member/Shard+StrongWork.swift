@@ -28,7 +28,7 @@ extension Shard {
     }
 
     /// Requests can wait for other nodes for seconds.
-    var mayWaitForCluster: Bool {
+    public var mayWaitForCluster: Bool {
         mutating get { replySlots.admits(.clusterRequest) }
     }
 

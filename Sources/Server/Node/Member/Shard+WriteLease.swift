@@ -1,10 +1,10 @@
+public import Cluster
 import HTTPAPI
-import Replication
-import Safety
-import Storage
-import Cluster
 import Keyspace
 import Machine
+public import Replication
+import Safety
+import Storage
 import Synchronization
 import Wire
 
@@ -59,7 +59,8 @@ extension Shard {
     /// What `Outcome.Body.moved` is in RESP.
     static var notHereReply: String { "-TRYAGAIN \(WriteBlock.moved.message)\r\n" }
     static var noMajority: StaticString { WriteBlock.noMajority.message }
-    static var unconfirmed: StaticString {
+    /// The error for a write that no majority has confirmed.
+    public static var unconfirmed: StaticString {
         "No majority of the nodes confirmed the change: it may still take effect"
     }
 
@@ -100,10 +101,27 @@ extension Shard {
     }
 
     /// The reply to a client's write while this node takes none at all.
-    var writeRefusal: Outcome? {
+    public var writeRefusal: Outcome? {
         guard let block = peers.leaseWaiters.block, block.refusesAll else { return nil }
         return .refused(block)
     }
+
+    /// Calls `then` once this node has the write lease, perhaps at once. Otherwise `then` learns why
+    /// it can't have it.
+    public mutating func withLease(
+        of group: Int? = nil, _ then: @escaping (inout Shard, WriteBlock?) -> Void
+    ) {
+        switch requestLease(group) {
+        case .here: then(&self, nil)
+        case .refused(let block):
+            Self.reportRefusal(block)
+            then(&self, block)
+        case .waits: asLeader(group, then)
+        }
+    }
+
+    /// How often the other members went on without this node's writes. No receipt confirms those.
+    public var overtakenCount: Int { peers.overtakenCount }
 
     /// Call after `requestLease` has failed. Calls `then` once this node is the write leader, or
     /// with the reason why it cannot be.
@@ -201,7 +219,7 @@ extension Shard {
 
     /// Calls `step` once all living members, or `count` members, have applied the changes that this
     /// node has made so far, or when the time is over. With `groups`, only their replicas count.
-    mutating func afterReceipts(
+    public mutating func afterReceipts(
         count: Int? = nil, of groups: GroupSet = [], timeoutMs: Int64? = nil,
         _ step: @escaping (inout Shard, Receipts) -> Void
     ) {

@@ -26,8 +26,8 @@ extension Shard {
         snapshot.certificateEndsS = transport.certificates?.endsS
         snapshot.hooks = hooks.currentMetrics
         snapshot.files = fileStore.metrics
-        snapshot.outboxLagMs = nodeState.outboxReader?.lagMs
         snapshot.cluster = peers.exchange.view.withLock { $0 }
+        for feature in nodeState.features { feature.addMetrics(to: &snapshot) }
         return snapshot
     }
 

@@ -3,7 +3,6 @@ import Files
 import HookDelivery
 import Machine
 import Monitoring
-import Outbox
 import Pools
 import Pusher
 import RedisCommands
@@ -76,8 +75,7 @@ import Synchronization
     /// With `bandwidth`: the numbers of owners who have published a message as a backend.
     let publishingBackends = Guarded(Set<UInt32>())
     var problemCheck: ProblemCheck! = nil
-    /// Set with `OUTBOX_URL`.
-    var outboxReader: OutboxReader? = nil
+    var features: [any Feature] = []
     /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
     let redisAdmin = RedisAdminState()
     /// The counters at the last CONFIG RESETSTAT. INFO counts from there.
@@ -90,11 +88,13 @@ import Synchronization
     let mailboxes: ImmortalArray<Mailbox>
     let wakeFlags: ImmortalArray<WakeFlag>
     let wakers: ImmortalArray<Waker>
+    let inboxes: [ShardInbox]
     /// The metrics of each shard. Any shard may read them.
     let metrics: [ShardMetrics]
     let facts: NodeFacts
     let backendAddresses: BackendAddresses
-    let files: FileService
+    /// The bytes of files. A backup has them, whether or not a feature serves them.
+    let files: FileStore
     let stores = Immortal(SharedStoreState())
     /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
     let loaded = Guarded([MoveBox<LoadedShard>]())
@@ -115,7 +115,7 @@ import Synchronization
             NodeState(
                 shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
                 wakeFlags: flags, wakers: wakers, facts: facts,
-                files: FileService(files, wakers: (0..<shardCount).map { wakers[$0] }),
+                files: files,
                 socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax,
                 valueBytesMax: valueBytesMax,
                 limitBytes: limitBytes))
@@ -126,7 +126,7 @@ import Synchronization
         shardConnections: ImmortalArray<Atomic<Int>>, shardCount: Int,
         mailboxes: ImmortalArray<Mailbox>, wakeFlags: ImmortalArray<WakeFlag>,
         wakers: ImmortalArray<Waker>,
-        facts: NodeFacts, files: FileService, socketsMax: Int, clientBytesMax: Int,
+        facts: NodeFacts, files: FileStore, socketsMax: Int, clientBytesMax: Int,
         bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
     ) {
         self.shardConnections = shardConnections
@@ -135,6 +135,7 @@ import Synchronization
         self.mailboxes = mailboxes
         self.wakeFlags = wakeFlags
         self.wakers = wakers
+        inboxes = (0..<shardCount).map { ShardInbox(wakers[$0]) }
         metrics = (0..<shardCount).map { _ in .make() }
         self.facts = facts
         backendAddresses = BackendAddresses(directory: facts.directory)

@@ -5,7 +5,7 @@ import Storage
 /// Work that goes on after some time, or after a commit. It allocates, so it is for cold paths.
 extension Shard {
     /// Calls `step` after `ms` milliseconds, and never before this call has returned.
-    mutating func after(ms: UInt64, _ step: @escaping (inout Shard) -> Void) {
+    public mutating func after(ms: UInt64, _ step: @escaping (inout Shard) -> Void) {
         mail.timers.append((turn.nowMs + ms, step))
         mail.timersDueMs = min(mail.timersDueMs, turn.nowMs + ms)
     }

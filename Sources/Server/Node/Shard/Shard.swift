@@ -9,7 +9,7 @@ import Pools
 import RedisCommands
 import Replication
 import Safety
-import Storage
+public import Storage
 import Synchronization
 import Wire
 
@@ -19,13 +19,13 @@ import Wire
 /// registries. In each turn of its loop a shard waits for a batch of completions and handles each,
 /// resumes work that has waited for its turn, checks the timers, and sends the output that was
 /// gathered.
-struct Shard: ~Copyable {
+public struct Shard: ~Copyable {
     let number: Int
     let settings: ShardSettings
     /// The state that all shards share.
     let sharedState: Immortal<NodeState>
     /// The clock of this turn.
-    var turn: Turn
+    public internal(set) var turn: Turn
     /// Work that waits for its payer's turn, or for the CPU quota.
     var scheduling = Scheduling()
     /// Sockets, their input and their output.
@@ -53,10 +53,14 @@ struct Shard: ~Copyable {
     /// The state of each RESP connection.
     var sessions = Slab<RESPSession>(countMax: Int(Int32.max))
     var metrics: Metrics
+    /// The handlers of the features.
+    private(set) var extensions = ExtensionPoints()
+    /// Other threads hand steps to this shard through it.
+    public let inbox: ShardInbox
 
     var nodeState: NodeState { @_transparent _read { yield sharedState.value } }
-    /// The store lies outside the shard, so that a command can use it alone.
-    var store: Store {
+    /// The records of this shard. They lie outside the shard, so that a command can use them alone.
+    public var store: Store {
         unsafeAddress { unsafe UnsafePointer(storePlace.address) }
         nonmutating unsafeMutableAddress { unsafe storePlace.address }
     }
@@ -137,7 +141,9 @@ struct Shard: ~Copyable {
                 shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
                 admin: start.state.value.redisAdmin, countedIn: start.state.value.clientMemory))
         metrics = Metrics(shown: start.state.value.metrics[start.number])
+        inbox = start.state.value.inboxes[start.number]
         if let ns = start.settings.testTurnNs { metrics.checks.time.turnNsMax = ns }
+        for feature in start.state.value.features { feature.attach(to: &extensions) }
     }
 
     // MARK: The loop
@@ -327,7 +333,7 @@ struct Shard: ~Copyable {
             store.readDiskWork()
             answerSnapshotWaiters()
             resumeBackups()
-            resumeFiles()
+            inbox.run(on: &self)
             answerSaves()
         }
     }

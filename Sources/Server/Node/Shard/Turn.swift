@@ -3,7 +3,7 @@ import Wire
 
 /// The clock of one turn of a shard's loop: read once, so that everything in the turn agrees on the
 /// time.
-struct Turn {
+public struct Turn {
     /// Counts turns, to tell whether something happened in this one.
     var number: UInt32 = 0
     var startNs: UInt64 = 0
@@ -24,9 +24,10 @@ struct Turn {
     var stepStartNs: UInt64 = 0
     /// New work is refused for memory (see `Checks`), or the node is not fit to serve.
     var isRestricted = false
-    var nowMs: UInt64
+    /// Milliseconds on the monotonic clock.
+    public internal(set) var nowMs: UInt64
     /// Milliseconds since 1970.
-    var wallMs: Int64
+    public internal(set) var wallMs: Int64
     /// The current second as an HTTP date, renewed when the second changes.
     var date: HTTPDate
     var dateSecond: Int64

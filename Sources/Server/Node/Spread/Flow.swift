@@ -4,7 +4,7 @@ import Keyspace
 import Replication
 
 /// What a flow is for. The numbers travel between nodes.
-enum FlowKind: UInt8 {
+public enum FlowKind: UInt8, Sendable {
     case feed = 20
     case presence = 21
     case work = 1
@@ -26,7 +26,8 @@ enum FlowEvent {
     case ended(FlowEnd)
 }
 
-enum FlowEnd: Error {
+/// Why a flow has ended.
+public enum FlowEnd: Error {
     /// The other end has closed the flow, after all its messages.
     case closed
     /// The other end has carried out nothing that it has not answered.
@@ -37,7 +38,7 @@ enum FlowEnd: Error {
 
 /// One end of an ordered, two-way sequence of messages between this shard and a shard of any node.
 /// Messages arrive whole, in order and once, or the flow ends at both ends.
-final class Flow {
+public final class Flow {
     typealias Handler = (inout Shard, Flow, FlowEvent) -> Void
 
     struct Name: Hashable {
@@ -53,7 +54,8 @@ final class Flow {
 
     let name: Name
     var handler: Handler = { _, _, _ in }
-    private(set) var isOpen = true
+    /// False once either end has ended the flow.
+    public private(set) var isOpen = true
     /// The receiver gives no credit while this is set.
     var isPaused = false { didSet { giveCredit() } }
     /// The topic lists of the callers that have come with this flow.

@@ -1,7 +1,7 @@
 import Accounts
 import Cluster
 import Identity
-import Keyspace
+public import Keyspace
 import Safety
 import Storage
 
@@ -69,7 +69,8 @@ extension Shard {
         return from.isWhole ? table(name, in: space, adding: adding) : nil
     }
 
-    mutating func table(_ name: [UInt8], in space: Space, adding: Bool) -> TableNumber? {
+    /// The number of a table, by its name. nil: it does not exist, or the node has too many tables.
+    public mutating func table(_ name: [UInt8], in space: Space, adding: Bool) -> TableNumber? {
         if let known = store.tables.number(of: name.bytes, in: space),
             !store.tables[known].isAwaited
         {

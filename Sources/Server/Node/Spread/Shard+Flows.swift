@@ -1,4 +1,4 @@
-import Cluster
+public import Cluster
 import Keyspace
 import Machine
 import Replication
@@ -27,7 +27,9 @@ extension Shard {
         case .sight: serve(SightCheck.self, flow, first)
         case .restore: serve(RestoreJob.self, flow, first)
         case .backup: serveBackupPart(flow, first)
-        case .outbox: acceptOutboxRuns(flow, first)
+        default:
+            guard let handler = extensions.flows[kind] else { return refuse(flow) }
+            handler(flow, first, &self)
         }
     }
 
@@ -48,7 +50,7 @@ extension Shard {
     }
 
     /// Sends one message, and calls `then` with the first message that comes back.
-    mutating func call(
+    public mutating func call(
         _ peer: Origin, shard: Int, kind: FlowKind, _ bytes: [UInt8],
         then: @escaping (inout Shard, Result<[UInt8], FlowEnd>) -> Void
     ) {
@@ -64,7 +66,7 @@ extension Shard {
     }
 
     /// Never refuses a message. The caller bounds what it sends by `hasRoom`.
-    mutating func send(_ bytes: [UInt8], tag: UInt8 = 0, on flow: Flow) {
+    public mutating func send(_ bytes: [UInt8], tag: UInt8 = 0, on flow: Flow) {
         flow.post(message: bytes, tag: tag)
         flushFlowsLater()
     }
@@ -76,7 +78,7 @@ extension Shard {
     }
 
     /// Like `close`, but promises that no unanswered request of the flow has run or will run.
-    mutating func refuse(_ flow: Flow) {
+    public mutating func refuse(_ flow: Flow) {
         flow.post(.refuse)
         end(flow)
     }

@@ -1,5 +1,5 @@
 import Buffers
-import Cluster
+public import Cluster
 import HTTPAPI
 import Keyspace
 import Monitoring
@@ -132,7 +132,9 @@ extension Shard {
     }
 
     /// The same for a group of any spread table. The `failed` nodes are asked last.
-    mutating func replica(of group: Int, attempts: Int = 0, failed: Set<Origin> = []) -> Origin? {
+    public mutating func replica(of group: Int, attempts: Int = 0, failed: Set<Origin> = [])
+        -> Origin?
+    {
         guard let mapView = store.mapView else { return store.pendingChanges.origin }
         let stopping = peers.passing.stopping
         let nowMs = turn.nowMs

@@ -7,7 +7,6 @@ import Keyspace
 public import Machine
 import Monitoring
 public import Options
-import Outbox
 import Pusher
 import RedisCommands
 import Replication
@@ -29,14 +28,16 @@ public struct Node {
     private var state: Immortal<NodeState> { parts.state }
 
     /// Serves until a signal ends it. The result is the process's exit status.
-    public static func run(_ configuration: Configuration, _ log: Logger) throws -> Int32 {
+    public static func run(
+        _ configuration: Configuration, features: [any Feature.Type], log: Logger
+    ) throws -> Int32 {
         CrashReport.install(program: "needletail", version: OptionsText.number)
         Clock.advance(ms: UInt64(configuration.testClockMs))
         problems.start(log)
         Memory.returnLongBlocks()
         let signals = Signals.block()
         do {
-            return try serve(configuration, signals, log)
+            return try serve(configuration, features, signals, log)
         } catch {
             // systemd may retry for hours. Meanwhile clients must be refused, and not hang.
             for fd in Systemd.storedListeners { Systemd.discard(listener: fd) }
@@ -44,32 +45,34 @@ public struct Node {
         }
     }
 
-    private static func serve(_ configuration: Configuration, _ signals: Signals, _ log: Logger)
-        throws -> Int32
-    {
+    private static func serve(
+        _ configuration: Configuration, _ features: [any Feature.Type], _ signals: Signals,
+        _ log: Logger
+    ) throws -> Int32 {
         let shardCount = try ShardMemory.shardCount(configuration)
         let descriptors = Descriptors.raise(shards: shardCount)
         let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
         let setup = try Setup(configuration, directory, shardCount: shardCount, descriptors, log)
-        let node = try Node(setup, postgres)
+        let node = try Node(setup, features, postgres)
         try node.startShards()
         try node.load(signals)
         try node.open()
-        try node.startOutboxReader()
+        try node.startFeatures()
         node.notifySystemd()
         let signal = node.releaseClients(signals) ?? node.wait(signals)
         return node.stop(after: signal, signals)
     }
 
     /// Makes what the shards share.
-    private init(_ setup: Setup, _ postgres: Postgres?) throws {
+    private init(_ setup: Setup, _ features: [any Feature.Type], _ postgres: Postgres?) throws {
         let configuration = setup.configuration
         let keyspace = setup.keyspace
         let log = setup.log
         let shardCount = setup.shardCount
         let limits = setup.limits
         let settings = try setup.settings()
+        let features = try features.map { try $0.init(configuration, log: log) }
         let files = FileStore(
             directory: setup.facts.directory, fileBytesMax: configuration.fileBytesMax,
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
@@ -111,9 +114,7 @@ public struct Node {
         state.value.redisAdmin.set(.cluster, setup.cluster != nil)
         state.value.hooks = HookExchange(configuration, accounts.shared, exchange, log)
         state.value.problemCheck = ProblemCheck(state, durability, exchange)
-        state.value.outboxReader = try configuration.outboxURL.map {
-            try OutboxReader($0, valueBytesMax: limits.valueBytesMax, log)
-        }
+        state.value.features = features
         durability.lastBackup.expectNext()
 
         self.setup = setup
@@ -161,7 +162,7 @@ public struct Node {
             stampMin: (setup.cluster ?? setup.bootstrap.alone)?.reserved ?? Stamp(rawValue: 0))
         parts.accounts.shared.adopt(loaded)
         if adminPassword.revokeLoginsIfChanged(nowS: Clock.wallMs() / 1000) {
-            let store = state.value.files.inboxes[0].later { (shard, revocation: AdminRevocation) in
+            let store = state.value.inboxes[0].later { (shard, revocation: AdminRevocation) in
                 revocation.store(on: &shard)
             }
             store(AdminRevocation(password: adminPassword))
@@ -199,18 +200,16 @@ public struct Node {
         setup.logListeners()
     }
 
-    private func startOutboxReader() throws(SystemError) {
-        guard let reader = state.value.outboxReader, let lineage = setup.bootstrap.lineage
-        else { return }
+    private func startFeatures() throws {
         let check: ProblemCheck = state.value.problemCheck
-        let inbox = state.value.files.inboxes[0]
         let exchange = parts.exchange
         let wasMember = setup.cluster != nil
-        let host = OutboxReader.Host(
-            lineage: lineage, isReady: { check.whyNotReady == nil },
+        let node = RunningNode(
+            id: setup.facts.nodeID, lineage: setup.bootstrap.lineage,
+            isReady: { check.whyNotReady == nil },
             isInCluster: { wasMember || exchange.view.withLock { $0 != nil } },
-            apply: inbox.later { (shard, round: OutboxRound) in shard.apply(round) })
-        try reader.start(nodeID: setup.facts.nodeID, host)
+            inbox: state.value.inboxes[0])
+        for feature in state.value.features { try feature.start(in: node) }
     }
 
     private func notifySystemd() {
@@ -256,7 +255,7 @@ public struct Node {
         if exchange.isRemoved.load(ordering: .sequentiallyConsistent) {
             drainMs = min(drainMs, Self.finishingMsMax)
         }
-        state.value.outboxReader?.stop()
+        for feature in state.value.features { feature.stop() }
         drain(signals, timeoutMs: drainMs)
         exchange.stop(withinMs: ClusterBootstrap.stopMs)
         state.value.hooks.stop()

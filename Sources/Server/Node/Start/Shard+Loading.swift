@@ -9,7 +9,7 @@ import Keyspace
 /// records. Until then it replies that the node is loading.
 extension Shard {
     /// Also while a node that has joined a cluster waits for the first copy of its records.
-    var isLoading: Bool { store.journal == nil || peers.isNew }
+    public var isLoading: Bool { store.journal == nil || peers.isNew }
 
     /// Takes over this shard's loaded records and its journal, once those of all shards are loaded.
     ///

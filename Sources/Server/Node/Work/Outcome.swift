@@ -1,9 +1,9 @@
 import Cluster
-import HTTPAPI
+public import HTTPAPI
+import Keyspace
 import Safety
 import Storage
-import Keyspace
-import Wire
+public import Wire
 
 /// The result of a request at the key's shard: a status, and a JSON body that can be measured and
 /// then written. It is the same whether the client is on this shard or another.
@@ -13,7 +13,7 @@ import Wire
 /// out.
 ///
 /// It is safe because each call that reads its borrowed body needs an `unsafe` mark.
-@safe struct Outcome {
+@safe public struct Outcome {
     /// It is safe because it only keeps pointers and records, and reads through none of them.
     @safe enum Body {
         case none
@@ -54,7 +54,8 @@ import Wire
     /// Why work has failed, as far as the node itself acts on it. The sentence is for the client.
     enum Reason: UInt8 { case none, error, moved }
 
-    var status: HTTPStatus
+    /// The status of the reply.
+    public internal(set) var status: HTTPStatus
     var body: Body
     /// Version and stamp of the record in the reply, for its ETag.
     var tag: (version: UInt64, stamp: Stamp)? = nil
@@ -86,7 +87,8 @@ import Wire
         Outcome(status: .serviceUnavailable, body: block == .moved ? .moved : .error(block.message))
     }
 
-    @unsafe var error: ErrorText? {
+    /// A copy of the error's text, if the outcome is an error.
+    @unsafe public var error: ErrorText? {
         switch body {
         case .error(let message): ErrorText(message)
         case .message(let message): unsafe ErrorText(copying: message.bytes)

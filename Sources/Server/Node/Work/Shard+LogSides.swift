@@ -1,17 +1,17 @@
-import HTTPAPI
-import Keyspace
+public import HTTPAPI
+public import Keyspace
 import Safety
 import Storage
 import Wire
 
 /// A side record that remembers an append. `isCharged`: the quota may refuse a new one.
-typealias AppendNote = (name: [UInt8], last: LastAppend, isCharged: Bool)
+public typealias AppendNote = (name: [UInt8], last: LastAppend, isCharged: Bool)
 
 /// Writes to a log inside a step, and the side records by which it knows a repeated append.
 extension Shard {
     /// Writes a log, with the entries at `places` of `body`. Returns its end.
     @unsafe @discardableResult
-    mutating func change(
+    public mutating func change(
         _ write: LogWrite, _ places: [Range<Int>] = [], of body: RawSpan = RawSpan()
     ) throws(DurableReply) -> LogOffset {
         let limit = store.limits.valueBytesMax
@@ -52,7 +52,7 @@ extension Shard {
     }
 
     /// Appends, and notes the log's new end in the sides, as one transaction.
-    @unsafe mutating func change(
+    @unsafe public mutating func change(
         _ write: LogWrite, _ places: [Range<Int>], of body: RawSpan, noting sides: [AppendNote]
     ) throws(DurableReply) -> LogOffset {
         // Nothing can undo the append, so the sides get their memory and journal room before it.
@@ -94,7 +94,8 @@ extension Shard {
             name, of: key, to: value, isSequel: old != nil || !isCharged, chargesGuest: isCharged)
     }
 
-    mutating func lastAppend(_ name: [UInt8], of record: Record) -> LastAppend? {
+    /// The append that a side record of this log remembers.
+    public mutating func lastAppend(_ name: [UInt8], of record: Record) -> LastAppend? {
         guard var last = unsafe side(name, of: record).flatMap(LastAppend.init(stored:)) else {
             return nil
         }

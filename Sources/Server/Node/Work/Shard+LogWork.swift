@@ -1,5 +1,5 @@
 import HTTPAPI
-import Keyspace
+public import Keyspace
 import Storage
 import Wire
 
@@ -7,11 +7,14 @@ import Wire
 /// Only one shard touches it at a time, and the mailboxes order them.
 ///
 /// It is safe because it stores no pointer, and a call of `run` needs an `unsafe` mark.
-@safe final class LogStep {
+@safe public final class LogStep {
     /// False: the step must wait, and runs again.
     let run: (inout Shard, TableWork, Key) -> Bool
 
-    init(_ run: @escaping (inout Shard, TableWork, Key) -> Bool) { unsafe self.run = unsafe run }
+    /// The shard of the key calls `run` with the work and its key.
+    public init(_ run: @escaping (inout Shard, TableWork, Key) -> Bool) {
+        unsafe self.run = unsafe run
+    }
 }
 
 /// Work on a log: an append, a step, and the offset at which a reader would begin.

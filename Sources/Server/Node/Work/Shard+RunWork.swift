@@ -1,6 +1,6 @@
 import Buffers
 import HTTPAPI
-import Keyspace
+public import Keyspace
 import Pools
 import Safety
 import Storage
@@ -304,7 +304,8 @@ extension Shard {
         }
     }
 
-    @unsafe mutating func outcome(of command: borrowing Command) -> Outcome {
+    /// Runs a command on a key of this shard, without a look at the table's rules.
+    @unsafe public mutating func outcome(of command: borrowing Command) -> Outcome {
         let reply = unsafe store.change(command)
         switch reply.status {
         case .created, .updated, .found:

@@ -56,7 +56,9 @@ extension Shard {
     ///
     /// Work on a key of this node that has no `then` is never refused, because nobody would notice.
     @discardableResult
-    mutating func submit(_ work: TableWork, then: ((inout Shard, WorkAnswer?) -> Void)?) -> Bool {
+    public mutating func submit(_ work: TableWork, then: ((inout Shard, WorkAnswer?) -> Void)?)
+        -> Bool
+    {
         var ticket = PendingReplies.noTicket
         if let then {
             guard let slot = replySlots.reserveOrSpare(for: .request) else {
@@ -81,7 +83,9 @@ extension Shard {
     }
 
     /// The same for work that needs the cluster's consensus.
-    mutating func propose(_ work: TableWork, then: @escaping (inout Shard, WorkAnswer?) -> Void) {
+    public mutating func propose(
+        _ work: TableWork, then: @escaping (inout Shard, WorkAnswer?) -> Void
+    ) {
         guard let slot = replySlots.reserve(for: .clusterRequest) else { return then(&self, nil) }
         let ticket = mail.pending.ticket(in: slot, then: then)
         unsafe propose(work, ticket: ticket)

@@ -1,6 +1,6 @@
 import Compression
 import HTTPAPI
-import Keyspace
+public import Keyspace
 import Storage
 
 /// A request to the shard that owns a key: a command and its conditions. Only that shard can check
@@ -8,9 +8,9 @@ import Storage
 ///
 /// The bytes belong to the caller and are valid during the call. For another shard, they are copied
 /// into the message. If they are many, they get memory of their own that the message carries.
-@unsafe struct TableWork {
-    /// The numbers of kinds and forms travel between nodes.
-    enum Kind: UInt8 {
+@unsafe public struct TableWork {
+    /// What the work does. The numbers of kinds and forms travel between nodes.
+    public enum Kind: UInt8, Sendable, BitwiseCopyable {
         case get, put, patch, delete
         /// Whether a put would be allowed: the first step of a put of many keys.
         case check
@@ -30,7 +30,7 @@ import Storage
     }
 
     /// The format of the request's body and of the reply.
-    enum Form: UInt8 {
+    public enum Form: UInt8, Sendable, BitwiseCopyable {
         /// The record, as JSON.
         case record
         /// The value alone, as bytes: `/v1/kv`.
@@ -81,7 +81,7 @@ import Storage
     @safe var ttlMs: Int64 = 0
     var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
-    var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public internal(set) var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The header field as it was sent; nil if it is absent.
     var ifMatch: UnsafeRawBufferPointer? = nil
     var argument = Argument()
@@ -118,7 +118,7 @@ extension TableWork {
 
 extension Shard {
     /// Lends complete work on a key to `body`.
-    mutating func withWork<Value>(
+    public mutating func withWork<Value>(
         _ kind: TableWork.Kind, form: TableWork.Form = .record, as caller: Caller,
         in table: TableNumber,
         key: [UInt8], value: RawSpan = RawSpan(), _ body: (inout Shard, inout TableWork) -> Value
@@ -169,7 +169,7 @@ extension TableWork {
     }
 
     /// The caller keeps the step alive until the work is answered.
-    func with<Value>(_ step: LogStep, _ body: (TableWork) -> Value) -> Value {
+    public func with<Value>(_ step: LogStep, _ body: (TableWork) -> Value) -> Value {
         unsafe lend(Unmanaged.passUnretained(step), as: .logStep, body)
     }
 

@@ -1,6 +1,7 @@
 import HTTPAPI
 import Keyspace
 import Machine
+import Node
 import Outbox
 import Storage
 import Wire
@@ -11,12 +12,12 @@ extension HTTPStatus {
 }
 
 /// Carries out the stored calls from PostgreSQL on the shard of their key. No rule of a table binds them.
-extension Shard {
+extension CallRun {
     /// No client's `Producer-Id` gives a side record of this name.
     private static var outboxSide: [UInt8] { Array("outbox".utf8) }
 
     /// `work.value` has the run's values. A draft may call this twice.
-    mutating func carryOut(_ run: CallRun, _ work: TableWork, _ key: Key, deadlineMs: UInt64)
+    func carryOut(_ work: TableWork, _ key: Key, deadlineMs: UInt64, on shard: inout Shard)
         -> RunResult
     {
         // The clock is read after the turn's, which makes the stamps. So a process that freezes
@@ -24,22 +25,22 @@ extension Shard {
         guard Clock.monotonicMs() < deadlineMs else {
             return RunResult(delay: "The write did not begin in time")
         }
-        store.keyspace.sparesReserve = true
-        defer { store.keyspace.sparesReserve = false }
+        shard.store.keyspace.sparesReserve = true
+        defer { shard.store.keyspace.sparesReserve = false }
         var result = RunResult()
-        if run.kind == .entries {
+        if kind == .entries {
             do throws(DurableReply) {
                 result.failures = unsafe Array(
-                    repeating: nil, count: try appendOnce(run, work, key))
+                    repeating: nil, count: try appendOnce(work, key, on: &shard))
             } catch {
                 let why = error.error?.string ?? ""
                 guard error.status.isFinal else { return RunResult(delay: why) }
-                result.failures = Array(repeating: why, count: run.calls.count)
+                result.failures = Array(repeating: why, count: calls.count)
             }
             return result
         }
-        for call in run.calls {
-            let outcome = unsafe write(call, work, key)
+        for call in calls {
+            let outcome = unsafe Self.write(call, work, key, on: &shard)
             let isApplied = outcome.status.rawValue < 300 || outcome.status == .notFound
             guard isApplied || outcome.status.isFinal else {
                 result.delay = unsafe outcome.error?.string ?? ""
@@ -50,29 +51,31 @@ extension Shard {
         return result
     }
 
-    private mutating func write(_ call: CallRun.Call, _ work: TableWork, _ key: Key) -> Outcome {
+    private static func write(
+        _ call: CallRun.Call, _ work: TableWork, _ key: Key, on shard: inout Shard
+    ) -> Outcome {
         var command = unsafe Command(
             call.place.isEmpty ? .delete : .put, key, by: .postgres, reach: .all,
             value: Value(.json, UnsafeRawBufferPointer(rebasing: work.value[call.place])))
-        if call.ttlMs > 0 { command.expiry = .at(turn.wallMs + call.ttlMs) }
-        return unsafe outcome(of: command)
+        if call.ttlMs > 0 { command.expiry = .at(shard.turn.wallMs + call.ttlMs) }
+        return unsafe shard.outcome(of: command)
     }
 
     /// Appends as an idempotent producer, and returns how many calls are in the log.
-    private mutating func appendOnce(_ run: CallRun, _ work: TableWork, _ key: Key)
+    private func appendOnce(_ work: TableWork, _ key: Key, on shard: inout Shard)
         throws(DurableReply) -> Int
     {
-        let record = try unsafe outboxLog(key)
+        let record = try unsafe Self.outboxLog(key, on: &shard)
         // The side has the last number, and as its epoch the one before that run.
-        let last = unsafe lastAppend(Self.outboxSide, of: record)
+        let last = unsafe shard.lastAppend(Self.outboxSide, of: record)
         let applied = last.map { $0.isLost ? $0.epoch : $0.sequence } ?? 0
         // Repeated calls are confirmed before new ones follow, so only the last run can be lost.
-        let repeatedCount = run.calls.prefix { $0.number <= applied }.count
+        let repeatedCount = calls.prefix { $0.number <= applied }.count
         guard repeatedCount == 0 else { return repeatedCount }
 
         // A log keeps its owner. Where that decides who reads, a user who made the log first
         // would see entries that are not meant for them.
-        let rules = store.rules(of: key.table)
+        let rules = shard.store.rules(of: key.table)
         let goesByOwner =
             rules.read == .owner
             || !rules.isReadSet && (rules.read == .open || rules.read == .authenticated)
@@ -85,21 +88,22 @@ extension Shard {
         let log = unsafe Log(record)
         guard unsafe log.holdsJSON else { throw .error(.conflict, "This is not a JSON log") }
         var options = AppendOptions()
-        options.count = run.keep
+        options.count = keep
         var write = unsafe LogWrite(key, by: .postgres, reach: .all)
         write.retention = unsafe options.retention(replacing: log.retention)
         var next = unsafe LastAppend(end: log.end, closes: false, nil)
         next.epoch = applied
-        next.sequence = run.calls.last?.number ?? applied
-        _ = try unsafe change(
-            write, run.calls.map(\.place), of: work.value.bytes,
+        next.sequence = calls.last?.number ?? applied
+        _ = try unsafe shard.change(
+            write, calls.map(\.place), of: work.value.bytes,
             noting: [(Self.outboxSide, next, isCharged: false)])
-        return run.calls.count
+        return calls.count
     }
 
     /// The log at a key, which is made if there is none.
-    private mutating func outboxLog(_ key: Key) throws(DurableReply) -> Record {
-        if let record = unsafe store.keyspace.get(key, at: turn.wallMs) {
+    private static func outboxLog(_ key: Key, on shard: inout Shard) throws(DurableReply) -> Record
+    {
+        if let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs) {
             guard unsafe record.kind == .log else {
                 throw .error(.conflict, "The key holds a value that is not a log")
             }
@@ -109,8 +113,8 @@ extension Shard {
         var write = unsafe LogWrite(key, by: .postgres, reach: .all)
         unsafe write.contentType = UnsafeRawBufferPointer(
             start: type.utf8Start, count: type.utf8CodeUnitCount)
-        try unsafe change(write)
-        guard let record = unsafe store.keyspace.get(key, at: turn.wallMs) else {
+        try unsafe shard.change(write)
+        guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs) else {
             throw .incomplete
         }
         return unsafe record

@@ -1,0 +1,33 @@
+public import Machine
+public import Monitoring
+public import Node
+public import Options
+import Outbox
+
+/// Carries out the calls that an application has committed in PostgreSQL.
+public struct OutboxFeature: Feature {
+    /// Set with `OUTBOX_URL`. A node without it still runs the calls that other nodes send.
+    private let reader: OutboxReader?
+
+    public init(_ configuration: Configuration, log: Logger) throws {
+        reader = try configuration.outboxURL.map {
+            try OutboxReader($0, valueBytesMax: configuration.valueBytesMax, log)
+        }
+    }
+
+    public func attach(to extensions: inout ExtensionPoints) {
+        extensions.acceptFlows(of: .outbox, with: RunRouter.accept)
+    }
+
+    public func start(in node: RunningNode) throws {
+        guard let reader, let lineage = node.lineage else { return }
+        let host = OutboxReader.Host(
+            lineage: lineage, isReady: node.isReady, isInCluster: node.isInCluster,
+            apply: node.inbox.later { RunRouter.apply($1, on: &$0) })
+        try reader.start(nodeID: node.id, host)
+    }
+
+    public func stop() { reader?.stop() }
+
+    public func addMetrics(to snapshot: inout NodeSnapshot) { snapshot.outboxLagMs = reader?.lagMs }
+}

@@ -1,0 +1,172 @@
+import Cluster
+import HTTPAPI
+import Keyspace
+import Node
+import Outbox
+import Replication
+import Safety
+import Storage
+import Wire
+
+/// Runs with the same route. They are confirmed together, and wait for no others.
+///
+/// Each run is a step of the write leader or of a draft, so it follows all earlier writes of its key,
+/// on whichever node.
+final class Parcel {
+    typealias Reply = (inout Shard, [RunResult]) -> Void
+
+    private static let runsPerTurnMax = 128
+    private static let confirmationMs: Int64 = 2000
+    /// A busy topic answers a message up to this much later, and that must be before the deadline.
+    private static let busyTopicMs: UInt64 = 1000
+    /// Messages begin only in this first part of a round, because they hold the other keys up.
+    private static let messagesMs: UInt64 = 100
+
+    private let route: RunRoute
+    private let runs: [CallRun]
+    private let beganMs: UInt64
+    private let deadlineMs: UInt64
+    private let reply: Reply
+    private var results: [RunResult]
+    private var startedCount = 0
+    private var answeredCount = 0
+    private let overtakenCount: Int
+
+    init(
+        _ runs: [CallRun], by route: RunRoute, deadlineMs: UInt64, on shard: borrowing Shard,
+        reply: @escaping Reply
+    ) {
+        self.route = route
+        self.runs = runs
+        self.deadlineMs = deadlineMs
+        self.reply = reply
+        beganMs = shard.turn.nowMs
+        overtakenCount = shard.overtakenCount
+        results = Array(repeating: RunResult(), count: runs.count)
+    }
+
+    func proceed(on shard: inout Shard) {
+        if shard.turn.nowMs >= deadlineMs { return delayRest("The node is too busy", on: &shard) }
+        if let why = unsafe shard.writeRefusal?.error { return delayRest(why.string, on: &shard) }
+        guard route.isStored, !route.isStrong else { return startRuns(on: &shard) }
+        shard.withLease(of: route.group) { shard, block in
+            guard let block else { return self.startRuns(on: &shard) }
+            self.delayRest("\(block.message)", on: &shard)
+        }
+    }
+
+    private func startRuns(on shard: inout Shard) {
+        for place in runs.indices[startedCount...].prefix(Self.runsPerTurnMax) {
+            guard shard.mayWaitForCluster, shard.hasMailRoom() else {
+                return shard.after(ms: 1) { self.proceed(on: &$0) }
+            }
+            startedCount += 1
+            start(place, on: &shard)
+        }
+        if startedCount < runs.count { shard.after(ms: 0) { self.proceed(on: &$0) } }
+    }
+
+    private func delayRest(_ why: String, on shard: inout Shard) {
+        for place in runs.indices[startedCount...] {
+            answered(place, RunResult(delay: why), on: &shard)
+        }
+    }
+
+    private func start(_ place: Int, on shard: inout Shard) {
+        let run = runs[place]
+        let deadlineMs = self.deadlineMs
+        let output = StepOutput()
+        guard let table = shard.table(run.table, in: .shared, adding: false) else {
+            return answered(place, RunResult(delay: "The table is not there yet"), on: &shard)
+        }
+        guard route.isStored else { return publishNext(place, in: table, on: &shard) }
+        if run.kind == .entries,
+            shard.awaitsLogRules(in: table) || RunRouter.route(of: run, on: &shard) != route
+        {
+            return answered(
+                place, RunResult(delay: "The table's rule logs is changing"), on: &shard)
+        }
+        let step = unsafe LogStep { shard, work, key in
+            output.result = unsafe run.carryOut(work, key, deadlineMs: deadlineMs, on: &shard)
+            return true
+        }
+        let then = { (shard: inout Shard, answer: WorkAnswer?) in
+            withExtendedLifetime(step) {}
+            var result = output.result
+            // Any other status is the node's: the step did not run, or its writes are not safe.
+            if answer?.status != .ok {
+                result = unsafe RunResult(delay: answer?.error?.string ?? "The node is too busy")
+                if answer?.status == .contentTooLarge {
+                    result.failures = [result.delay]
+                    result.delay = ""
+                }
+            }
+            self.answered(place, result, on: &shard)
+        }
+        unsafe shard.withWork(
+            .logStep, form: run.kind == .entries ? .log : .record, as: .node(.postgres), in: table,
+            key: run.key, value: run.values.bytes
+        ) { shard, work in
+            unsafe work.with(step) { work in
+                if route.isStrong {
+                    unsafe shard.propose(work, then: then)
+                } else {
+                    _ = unsafe shard.submit(work, then: then)
+                }
+            }
+        }
+    }
+
+    /// Messages go one at a time, so that none overtakes one that is refused.
+    private func publishNext(_ place: Int, in table: TableNumber, on shard: inout Shard) {
+        let run = runs[place]
+        let sentCount = results[place].failures.count
+        guard sentCount < run.calls.count else {
+            return answered(place, results[place], on: &shard)
+        }
+        let isInTime =
+            shard.turn.nowMs < beganMs + Self.messagesMs
+            && shard.turn.nowMs + Self.busyTopicMs < deadlineMs
+        guard sentCount == 0 || isInTime else {
+            results[place].delay = "A topic has more messages than one round can send"
+            return answered(place, results[place], on: &shard)
+        }
+        let value = run.values.bytes.extracting(run.calls[sentCount].place)
+        unsafe shard.withWork(.publish, as: .node(.postgres), in: table, key: run.key, value: value)
+        { shard, work in
+            _ = unsafe shard.submit(work) { (shard: inout Shard, answer: WorkAnswer?) in
+                let why = unsafe answer?.error?.string ?? "The node is too busy"
+                guard let status = answer?.status, status == .accepted || status.isFinal else {
+                    self.results[place].delay = why
+                    return self.answered(place, self.results[place], on: &shard)
+                }
+                self.results[place].failures.append(status == .accepted ? nil : why)
+                self.publishNext(place, in: table, on: &shard)
+            }
+        }
+    }
+
+    /// After the last answer, waits for a majority of the copies, as WAIT does.
+    private func answered(_ place: Int, _ result: RunResult, on shard: inout Shard) {
+        results[place] = result
+        answeredCount += 1
+        guard answeredCount == runs.count else { return }
+        guard shard.store.isInCluster, route.isStored, !route.isStrong,
+            results.contains(where: { !$0.failures.isEmpty })
+        else { return reply(&shard, results) }
+        let copies = route.group.flatMap { shard.store.mapView?.map.groups[$0].roles.count }
+        shard.afterReceipts(
+            count: (copies ?? shard.clusterNodes.count) / 2, of: GroupSet { $0 == route.group },
+            timeoutMs: Self.confirmationMs
+        ) { shard, receipts in
+            let isSafe = receipts.isMajority && shard.overtakenCount == self.overtakenCount
+            let unsafeResult = RunResult(delay: "\(Shard.unconfirmed)")
+            self.reply(&shard, self.results.map { isSafe ? $0 : unsafeResult })
+        }
+    }
+}
+
+/// The key's shard writes it, and the asking shard reads it after the answer.
+private final class StepOutput {
+    var result = RunResult()
+}

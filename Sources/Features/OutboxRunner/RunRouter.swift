@@ -1,0 +1,87 @@
+import Cluster
+import HTTPAPI
+import Keyspace
+import Node
+import Outbox
+import Replication
+import Storage
+import Wire
+
+/// What decides where runs are carried out, and who confirms them.
+struct RunRoute: Hashable {
+    /// nil: the table is not spread.
+    let group: Int?
+    let isStrong: Bool
+    let isStored: Bool
+}
+
+/// Takes calls from PostgreSQL to the node that has their key.
+enum RunRouter {
+    static func apply(_ round: OutboxRound, on shard: inout Shard) {
+        var routes: [RunRoute?: [Int]] = [:]
+        for (place, run) in round.runs.enumerated() {
+            routes[route(of: run, on: &shard), default: []].append(place)
+        }
+        for (route, places) in routes {
+            let runs = places.map { round.runs[$0] }
+            let reply: Parcel.Reply = { _, results in round.finish(places, results) }
+            guard let route else {
+                reply(&shard, runs.map { _ in RunResult(delay: "The node has too many tables") })
+                continue
+            }
+            if let group = route.group, shard.store.mapView?.served.has(group) == false {
+                pass(runs, toReplicaOf: group, deadlineMs: round.deadlineMs, reply, on: &shard)
+            } else {
+                Parcel(runs, by: route, deadlineMs: round.deadlineMs, on: shard, reply: reply)
+                    .proceed(on: &shard)
+            }
+        }
+    }
+
+    static func route(of run: CallRun, on shard: inout Shard) -> RunRoute? {
+        guard !shard.isLoading, let table = shard.table(run.table, in: .shared, adding: true) else {
+            return nil
+        }
+        // `submit` finds the way of a message.
+        if run.kind == .messages { return RunRoute(group: nil, isStrong: false, isStored: false) }
+        return RunRoute(
+            group: shard.leaseGroup(of: RecordName(table: table, key: run.key)),
+            isStrong: shard.store.isStrong(table)
+                || (run.kind == .entries && shard.store.hasStrongLogs(table)),
+            isStored: true)
+    }
+
+    // MARK: On another node
+
+    private static func pass(
+        _ runs: [CallRun], toReplicaOf group: Int, deadlineMs: UInt64,
+        _ reply: @escaping Parcel.Reply, on shard: inout Shard
+    ) {
+        let silent = runs.map { _ in RunResult(delay: "No node that holds the key has answered") }
+        guard let replica = shard.replica(of: group) else { return reply(&shard, silent) }
+        let untilMs = shard.turn.wallMs + Int64(deadlineMs) - Int64(shard.turn.nowMs)
+        shard.call(replica, shard: group, kind: .outbox, CallRun.pack(runs, untilMs: untilMs)) {
+            shard, answer in
+            switch answer {
+            case .success(let bytes):
+                reply(&shard, RunResult.unpack(bytes, count: silent.count) ?? silent)
+            case .failure(.refused): reply(&shard, silent)
+            // The runs may still begin, so the reader has to wait for their deadline.
+            case .failure: break
+            }
+        }
+    }
+
+    static func accept(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
+        guard let (runs, untilMs) = CallRun.unpack(first), untilMs > shard.turn.wallMs,
+            case let routes = Set(runs.map { route(of: $0, on: &shard) }), routes.count == 1,
+            case let route?? = routes.first
+        else { return shard.refuse(flow) }
+        let deadlineMs = shard.turn.nowMs + UInt64(untilMs - shard.turn.wallMs)
+        let parcel = Parcel(runs, by: route, deadlineMs: deadlineMs, on: shard) { shard, results in
+            if flow.isOpen { shard.send(RunResult.pack(results), on: flow) }
+        }
+        parcel.proceed(on: &shard)
+    }
+
+}

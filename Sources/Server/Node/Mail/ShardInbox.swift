@@ -1,0 +1,37 @@
+import Machine
+import Synchronization
+
+/// Steps that other threads hand to one shard.
+public final class ShardInbox: Sendable {
+    /// Only the shard calls it, and touches what it captures.
+    private struct Step<Value>: @unchecked Sendable { let run: (inout Shard, Value) -> Void }
+
+    private let steps = Guarded<[@Sendable (inout Shard) -> Void]>([])
+    private let hasSteps = Atomic(false)
+    private let waker: Waker
+
+    init(_ waker: Waker) { self.waker = waker }
+
+    /// A closure for any thread, which has `step` run on the shard.
+    public func later<Value: Sendable>(_ step: @escaping (inout Shard, Value) -> Void)
+        -> @Sendable (Value) -> Void
+    {
+        let step = Step(run: step)
+        return { [self] value in
+            steps.withLock { $0.append { step.run(&$0, value) } }
+            if !hasSteps.exchange(true, ordering: .sequentiallyConsistent) { waker.wake() }
+        }
+    }
+
+    /// Runs the steps that have arrived.
+    @inline(never)
+    func run(on shard: inout Shard) {
+        guard hasSteps.load(ordering: .sequentiallyConsistent) else { return }
+        hasSteps.store(false, ordering: .sequentiallyConsistent)
+        let arrived = steps.withLock { steps in
+            defer { steps = [] }
+            return steps
+        }
+        for step in arrived { step(&shard) }
+    }
+}

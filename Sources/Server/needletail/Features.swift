@@ -1,0 +1,7 @@
+import Node
+import OutboxRunner
+
+/// The features of this server. To build it without one, delete its lines here and in Package.swift.
+let features: [any Feature.Type] = [
+    OutboxFeature.self
+]
