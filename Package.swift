@@ -91,7 +91,8 @@ let openSSL = ["ssl", "crypto"]
 
 /// The modules that plug into `Node`. Sources/Server/needletail/Features.swift lists them too.
 let features = [
-    module("Sources/Features/OutboxRunner", ["Node", "Outbox"], small)
+    module("Sources/Features/OutboxRunner", ["Node", "Outbox"], small),
+    module("Sources/Features/FileServer", ["Node", "Files"]),
 ]
 
 let package = Package(

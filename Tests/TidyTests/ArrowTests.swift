@@ -71,6 +71,11 @@ private let arrows: [String: Set<String>] = [
         "Cluster", "HTTPAPI", "Keyspace", "Machine", "Monitoring", "Node", "Options", "Outbox",
         "Replication", "Storage", "Wire",
     ],
+    "FileServer": [
+        "Accounts", "Buffers", "Cluster", "Files", "Glibc", "HTTPAPI", "Identity", "Keyspace",
+        "Machine", "Monitoring", "Node", "Options", "Pools", "Replication", "Storage",
+        "Synchronization", "TLS", "Wire",
+    ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
         "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
@@ -78,7 +83,7 @@ private let arrows: [String: Set<String>] = [
     "needletail": [
         "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
         "CScripts", "CZlib",
-        "CZstd", "NodeAccess", "OutboxRunner",
+        "CZstd", "NodeAccess", "FileServer", "OutboxRunner",
     ],
     "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],

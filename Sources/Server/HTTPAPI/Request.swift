@@ -25,6 +25,7 @@ public import Wire
     @inlinable public var method: HTTPMethod { unsafe head.pointee.method }
     @inlinable public var target: HTTPRequestHead.TargetForm { unsafe head.pointee.target }
     @inlinable public var keepAlive: Bool { unsafe head.pointee.keepAlive }
+    @inlinable public var expectsContinue: Bool { unsafe head.pointee.expectsContinue }
     /// What the reply needs to know about this request, if it is written later. `ofPage` is called
     /// for a request with an `Origin`.
     @inlinable @inline(__always)

@@ -1,7 +1,9 @@
+import FileServer
 import Node
 import OutboxRunner
 
 /// The features of this server. To build it without one, delete its lines here and in Package.swift.
 let features: [any Feature.Type] = [
-    OutboxFeature.self
+    OutboxFeature.self,
+    FileFeature.self,
 ]

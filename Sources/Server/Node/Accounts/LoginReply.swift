@@ -2,11 +2,12 @@ import Accounts
 import HTTPAPI
 import Identity
 import Monitoring
-import Wire
+public import Wire
 
 /// The reply to a login. RESP and FTP use its status and its token.
-struct LoginReply {
-    let status: HTTPStatus
+public struct LoginReply {
+    /// 200 if the login has succeeded.
+    public let status: HTTPStatus
     let extras: AnswerExtras
     let body: ReplyBody
     /// Identifies the user, if the login has succeeded.

@@ -1,12 +1,12 @@
 import Accounts
-import HTTPAPI
+import Glibc
+public import HTTPAPI
+public import Identity
+import Keyspace
+import Machine
 import Monitoring
 import Safety
 import Storage
-import Glibc
-import Identity
-import Keyspace
-import Machine
 import Synchronization
 import Wire
 
@@ -73,6 +73,9 @@ extension Shard {
     /// The most login answers sent at a time: about a millisecond of work.
     private static var loginsAnsweredMax: Int { 128 }
 
+    /// The longest secret that a login may have.
+    public static var secretBytesMax: Int { 1024 }
+
     var signup: Signup {
         nodeState.options.signup(isLocalMode: settings.isLocalMode)
     }
@@ -86,7 +89,10 @@ extension Shard {
         return request.client(behind: peer, trusted: accounts.trustedProxies)
     }
 
-    mutating func client(of request: borrowing Request, on connection: Connection) -> IPAddress {
+    /// The same for the peer of a connection.
+    public mutating func client(of request: borrowing Request, on connection: Connection)
+        -> IPAddress
+    {
         client(of: request, from: PeerAddress.of(transport.fd(of: connection)))
     }
 
@@ -109,6 +115,20 @@ extension Shard {
         return post(
             name, secret, from: address, ticket: ticket, onlyKnown: onlyKnown, isLocal: isLocal,
             newSecret: newSecret, email: email, form: form)
+    }
+
+    /// Checks the secret of a known user for a connection's handler, which gets the answer. False:
+    /// too many logins are pending.
+    public mutating func logIn(
+        _ name: RawSpan, _ secret: RawSpan, from address: IPAddress, on connection: Connection
+    ) -> Bool {
+        guard let slot = replySlots.reserve(for: .request) else { return false }
+        let ticket = awaitAnswer(connection, [], in: slot)
+        if !sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
+            let busy = LoginReply(.busy)
+            deliverInOrder(ticket) { $0.loginAnswered($1, $2, busy) }
+        }
+        return true
     }
 
     /// Cancels the login of a closed connection, so that its password need not be hashed.

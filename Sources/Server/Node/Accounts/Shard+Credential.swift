@@ -1,9 +1,9 @@
-import Accounts
+public import Accounts
 import HTTPAPI
-import Safety
-import Storage
 import Identity
 import Keyspace
+import Safety
+import Storage
 import Wire
 
 extension Shard {
@@ -18,7 +18,8 @@ extension Shard {
             owners: store.owners)
     }
 
-    mutating func authenticate(token: RawSpan) -> Authentication {
+    /// Who a token or an API key names.
+    public mutating func authenticate(token: RawSpan) -> Authentication {
         accounts.authenticator.authenticate(
             token: token, nowS: turn.wallMs / 1000, owners: store.owners)
     }
@@ -49,12 +50,13 @@ extension Shard {
     }
 
     /// The user who has just logged in.
-    mutating func authenticate(of reply: LoginReply) -> Authentication {
+    public mutating func authenticate(of reply: LoginReply) -> Authentication {
         let token = reply.token
         return authenticate(token: token.bytes)
     }
 
-    mutating func credential(of authentication: Authentication) -> Credential {
+    /// What a connection remembers of an authentication. It is anonymous unless that names a user.
+    public mutating func credential(of authentication: Authentication) -> Credential {
         guard case .user(let principal) = authentication else { return Credential() }
         if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
         let endsAtS = Int64(clamping: principal.expiresAtS)

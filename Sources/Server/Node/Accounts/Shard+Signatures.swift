@@ -7,7 +7,7 @@ import Wire
 
 extension Shard {
     /// Whether a connection has to wait until a worker has checked this token's signature.
-    mutating func awaitsSignature(_ connection: Connection, ofToken token: RawSpan) -> Bool {
+    public mutating func awaitsSignature(_ connection: Connection, ofToken token: RawSpan) -> Bool {
         // More input has arrived, but the check is still in flight.
         if connection.flags.contains(.awaitsSignature) { return true }
         // The request has already waited for the worker. If the worker's result was lost, the shard

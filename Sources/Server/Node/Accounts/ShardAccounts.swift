@@ -1,12 +1,13 @@
-import Accounts
+public import Accounts
 import Identity
 import Machine
 import Safety
 import Storage
 
 /// Identifies who sends a request, and limits how many requests they may send.
-struct ShardAccounts: ~Copyable {
-    var authenticator: TokenAuthenticator
+public struct ShardAccounts: ~Copyable {
+    /// Checks tokens and API keys, and knows which logins have ended.
+    public internal(set) var authenticator: TokenAuthenticator
     let keyRing: KeyRing
     let grants: GrantRegistry
     let usage: UsageCounters

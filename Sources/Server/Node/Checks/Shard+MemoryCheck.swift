@@ -2,7 +2,7 @@ import Accounts
 import Buffers
 import Files
 import HTTPAPI
-import Keyspace
+public import Keyspace
 import Machine
 import Monitoring
 import RedisCommands
@@ -57,7 +57,8 @@ extension Shard {
     mutating func countSpareSlots() {
         sessions.shrinkIfEmpty()
         http.sockets.shrinkIfEmpty()
-        let bytes = sessions.spareBytes + http.sockets.spareBytes
+        handlers.shrinkIfEmpty()
+        let bytes = sessions.spareBytes + http.sockets.spareBytes + handlers.spareBytes
         nodeState.spareSlotBytes.add(bytes - metrics.checks.spareSlotBytes, ordering: .relaxed)
         metrics.checks.spareSlotBytes = bytes
     }
@@ -89,7 +90,8 @@ extension Shard {
 
     // MARK: Refusals
 
-    func refusesForMemory(_ caller: Caller) -> Bool {
+    /// Whether this caller's new work must be refused, with `unexplainedMemory`.
+    public func refusesForMemory(_ caller: Caller) -> Bool {
         nodeState.checks.refusesForMemory.load(ordering: .relaxed) && !caller.hasNoUserLimits
     }
 }

@@ -1,7 +1,7 @@
 import Accounts
 import HTTPAPI
-import Identity
-import Keyspace
+public import Identity
+public import Keyspace
 import Machine
 import Monitoring
 import Pools
@@ -52,6 +52,17 @@ extension Shard {
 
     @inline(__always)
     func tookLong(since start: UInt64) -> Bool { Clock.ticks() &- start > TimeCheck.longTicksMin }
+
+    /// If an operation of a connection has taken long since these `Clock.ticks`, charges it to its caller
+    /// and to the connection's share of the turn.
+    public mutating func chargeIfLong(
+        _ operation: @autoclosure () -> String, of connection: Connection, since start: UInt64,
+        to caller: Caller, at address: IPAddress
+    ) {
+        guard tookLong(since: start) else { return }
+        charge(caller, since: start, for: operation(), at: address)
+        watchShare(connection)
+    }
 
     /// The processor time since `start`; nil: too little to count.
     private mutating func measure(since start: UInt64) -> ClosedRange<UInt64>? {

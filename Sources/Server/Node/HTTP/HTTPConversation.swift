@@ -43,7 +43,7 @@ enum HTTPConversation: Conversation {
         case .idle:
             // A backup's client waits for a snapshot, however long that takes.
             if case .backup = connection.stream { return rest(connection, in: &shard) }
-            if case .file = connection.stream { return rest(connection, in: &shard) }
+            if case .produced = connection.stream { return rest(connection, in: &shard) }
             if case .passed = connection.stream { return rest(connection, in: &shard) }
             shard.close(connection)
         case .send, .linger: shard.close(connection)
@@ -62,7 +62,7 @@ enum HTTPConversation: Conversation {
                     return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
                 }
             }
-            if shard.keepsUploading(connection) {
+            if shard.upload(on: connection)?.checkProgress(of: connection, on: &shard) == true {
                 return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
             }
             shard.refuseRequest(
@@ -84,7 +84,7 @@ enum HTTPConversation: Conversation {
         shard.dropListing(connection)
         shard.dropBackup(connection)
         shard.dropArriving(connection)
-        shard.dropFile(connection)
+        shard.producer(of: connection)?.cancel(for: connection, on: &shard)
         if case .passed = connection.stream { shard.dropPassedLog(connection) }
     }
 }

@@ -1,7 +1,7 @@
 import HTTPAPI
 import Pusher
 import Safety
-import Wire
+public import Wire
 
 /// One shard's HTTP buffers and caches, allocated once and reused for every request.
 ///
@@ -29,7 +29,7 @@ import Wire
     var listingSerial: UInt32 = 0
     var socketSerial: UInt32 = 0
     var arriving = Slab<ArrivingRequest>(countMax: slotsMax)
-    var fileExchanges = Slab<FileExchange>(countMax: slotsMax)
+    var producers = Slab<any ResponseProducer>(countMax: slotsMax)
     var listings = Slab<Listing>(countMax: slotsMax)
     /// A request about many keys has one slot for each key whose answer is pending.
     var awaitedKeys = Slab<ManyKeysRequest>(countMax: slotsMax)
@@ -89,6 +89,14 @@ import Wire
     @unsafe @inline(always)
     mutating func request(_ bytes: RawSpan, body: RawSpan = RawSpan()) -> Request {
         unsafe Request(head: headMemory, bytes: bytes.unsafeBuffer, body: body.unsafeBuffer)
+    }
+}
+
+extension Shard {
+    /// Room to decode a request's target. Each writer begins at the start, and overwrites what the
+    /// last one wrote.
+    public var requestScratch: ByteWriter {
+        @_lifetime(immortal) get { http.scratch }
     }
 }
 

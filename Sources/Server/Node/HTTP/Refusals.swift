@@ -1,5 +1,5 @@
-import Accounts
-import HTTPAPI
+public import Accounts
+public import HTTPAPI
 import Machine
 import Safety
 import Wire
@@ -40,7 +40,7 @@ extension ErrorText {
 extension Shard {
     /// Why the request is not authenticated. Computed only after a refusal. `token` is the value of
     /// `?access_token=`, on routes that accept it.
-    mutating func tokenRefusal(
+    public mutating func tokenRefusal(
         _ request: borrowing Request, _ token: [UInt8]? = nil
     ) -> ErrorText {
         let authorization = request.value(of: .authorization)
@@ -56,7 +56,7 @@ extension Shard {
     }
 
     /// `accessToken` is the value of `?access_token=`, if the request has one.
-    mutating func credential(
+    public mutating func credential(
         _ connection: Connection, _ request: borrowing Request, accessToken: [UInt8]?
     )
         -> Credential

@@ -50,7 +50,8 @@ extension Shard {
         return replyMemory.payer
     }
 
-    static var unexplainedMemory: StaticString {
+    /// The error for work that `refusesForMemory`.
+    public static var unexplainedMemory: StaticString {
         "The node uses more memory than it can account for: try again soon"
     }
 

@@ -1,10 +1,10 @@
 import Accounts
 import Buffers
-import HTTPAPI
+public import HTTPAPI
 import Monitoring
 import Safety
 import Storage
-import Wire
+public import Wire
 
 /// The HTTP/1.1 session of a connection: parses a request, sends it to its route, and writes the
 /// head of the reply.
@@ -221,7 +221,8 @@ extension Shard {
         commit(connection, writer)
     }
 
-    mutating func replyError(
+    /// Sends a complete reply with an error as JSON.
+    public mutating func replyError(
         _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText
     ) {
         let writer = unsafe beginReply(connection, shape, status)
@@ -230,7 +231,7 @@ extension Shard {
 
     /// Writes the status line and the fields that every reply has. The caller adds its own.
     @unsafe @_lifetime(immortal)
-    mutating func beginReply(
+    public mutating func beginReply(
         _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus
     ) -> ByteWriter {
         metrics.counters.countAnswer(status)
@@ -245,7 +246,8 @@ extension Shard {
         return writer
     }
 
-    mutating func finishError(
+    /// Completes a reply that `beginReply` has begun, with an error as JSON.
+    public mutating func finishError(
         _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ message: ErrorText,
         _ begun: ByteWriter
     ) {
@@ -260,7 +262,7 @@ extension Shard {
 
     /// Replies to a request that can't be served, and closes the connection. A reply to HEAD never
     /// has a body, even if the request was malformed.
-    mutating func refuseRequest(
+    public mutating func refuseRequest(
         _ connection: Connection, _ status: HTTPStatus, _ message: ErrorText, toHead: Bool = false
     ) {
         refuseRequest(connection, status, message, toHead: toHead, raw: nil)
@@ -325,7 +327,7 @@ extension Shard {
         }
         if case .filler = connection.stream { produceFiller(connection) }
         if case .backup = connection.stream { continueBackup(connection) }
-        if case .file = connection.stream { continueFile(connection) }
+        producer(of: connection)?.produce(for: connection, on: &self)
         if case .passed = connection.stream { continuePassedLog(connection) }
     }
 }

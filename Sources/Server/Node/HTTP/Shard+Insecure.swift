@@ -18,7 +18,7 @@ extension Shard {
             return routeJoin(connection, request, shape)
         }
         if request.method == .post, request.rawTarget.equals("/cluster/file") {
-            return routePiece(connection, request, shape)
+            return serveByFeature(.filePiece, connection, request, shape)
         }
         let reads = request.method == .get || request.method == .head
         var hasSecret =

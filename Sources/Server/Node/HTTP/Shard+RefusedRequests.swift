@@ -1,9 +1,9 @@
 import Accounts
-import HTTPAPI
+public import HTTPAPI
 import Identity
 import Keyspace
 import Machine
-import Monitoring
+public import Monitoring
 import Safety
 import Storage
 import Synchronization
@@ -29,7 +29,9 @@ extension Shard {
         recordPendingRefusal(of: isProbe ? nil : describe(connection, request))
     }
 
-    mutating func describe(_ connection: Connection, _ request: borrowing Request) -> ActivityEvent
+    /// Who sent a request and what it is about, for the record of its refusal.
+    public mutating func describe(_ connection: Connection, _ request: borrowing Request)
+        -> ActivityEvent
     {
         var event = ActivityEvent(from: client(of: request, on: connection))
         event.request = "\(request.method.name) " + RequestNote.shown(Array(request.path))

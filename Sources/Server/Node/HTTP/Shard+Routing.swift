@@ -1,10 +1,10 @@
-import HTTPAPI
+public import HTTPAPI
+import Keyspace
 import Machine
 import Monitoring
 import Replication
 import Safety
 import Storage
-import Keyspace
 import Synchronization
 import Wire
 
@@ -183,9 +183,8 @@ extension Shard {
         case .backup: routeBackup(connection, request, shape)
         case .restore: routeRestore(connection, request, shape)
         case .snapshot: takeSnapshot(connection, shape)
-        case .file: routeFile(connection, request, shape)
-        case .filePiece: routePiece(connection, request, shape)
         case .join: routeJoin(connection, request, shape)
+        default: serveByFeature(route, connection, request, shape)
         }
     }
 
@@ -211,7 +210,7 @@ extension Shard {
 
     /// While the node loads, a record that is not there yet may still appear. So the reply is 503
     /// and not 404.
-    mutating func replyLoading(_ connection: Connection, _ shape: ReplyShape) {
+    public mutating func replyLoading(_ connection: Connection, _ shape: ReplyShape) {
         var writer = unsafe beginReply(connection, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &writer)
         finishError(connection, shape, .serviceUnavailable, "The node is still loading", writer)
@@ -261,6 +260,8 @@ extension Shard {
         replyError(connection, shape, .notFound, Self.nothingAt(request.path, path))
     }
 
+    static var notInThisVersion: ErrorText { "This version of the node has nothing at this path" }
+
     /// The text of a 404. It suggests the path with `/key/`, because leaving that out is the usual mistake.
     private static func nothingAt(_ path: RawSpan, _ parsed: TablePath) -> ErrorText {
         let parts = Array(path).dropFirst()
@@ -269,7 +270,7 @@ extension Shard {
             TableName.judge($0.bytes)
         }
         if parsed.isReserved || name == .reserved {
-            return "This version of the node has nothing at this path"
+            return notInThisVersion
         }
         guard parts.count == 2, name == .good, !parts[1].isEmpty else {
             return "There is nothing at this path: a record is at /TABLE/key/KEY"

@@ -59,8 +59,10 @@ extension Shard {
                     askForNewToken(connection, stream)
                 }
             }
-            if let session = connection.ftp, isEnded(session.credential, ends) {
-                endFTP(session, because: .revoked)
+            if let handler = handler(of: connection),
+                isEnded(handler.client(of: connection).credential, ends)
+            {
+                handler.loginDidEnd(on: &self)
             }
             if let session = connection.resp {
                 let credential = Credential(

@@ -1,6 +1,6 @@
 import Buffers
 public import HTTPAPI
-import Keyspace
+public import Keyspace
 import Machine
 import Safety
 public import Wire
@@ -80,7 +80,8 @@ enum Recipient {
 /// It is safe because only code marked `unsafe` can read the bytes that it borrows.
 @safe public struct WorkAnswer {
     public let status: HTTPStatus
-    let tag: (version: UInt64, stamp: Stamp)?
+    /// The version of the record, if the answer is about one.
+    public let tag: (version: UInt64, stamp: Stamp)?
     let reason: Outcome.Reason
     let extras: AnswerExtras
     var body: UnsafeRawBufferPointer

@@ -27,13 +27,14 @@ private final class ShardSurvey: @unchecked Sendable {
 }
 
 /// Long work that every shard does for itself, in short steps between other requests.
-protocol ShardJob: Sendable {
+public protocol ShardJob: Sendable {
     associatedtype Output: Sendable
 
     mutating func step(on shard: inout Shard) -> JobStep<Output>
 }
 
-enum JobStep<Output> {
+/// How a step of a `ShardJob` has ended.
+public enum JobStep<Output> {
     case more
     /// Nothing can be done before the next turn.
     case waits
@@ -55,7 +56,7 @@ extension Shard {
     }
 
     /// Like `askAllShards`. Each shard runs a copy of the job.
-    mutating func runOnAllShards<Job: ShardJob>(
+    public mutating func runOnAllShards<Job: ShardJob>(
         _ job: Job, then: @escaping (inout Shard, [Job.Output]) -> Void
     ) {
         let served = metrics.refusal.servedConnection

@@ -89,7 +89,7 @@ extension Shard {
         }
         peers.parcels.removeFirst(done)
         announceChanges()
-        noticeFiles()
+        notifyObservers(of: .recordsArrived)
         serveWaiting()
         passAccountsOn()
     }
@@ -183,7 +183,7 @@ extension Shard {
         case .topology:
             reviewLogRules()
             publishTopology()
-            placeFiles()
+            notifyObservers(of: .membersChanged)
         case .placement(let mapView): adopt(mapView)
         case .countSubscribers(let table, let key, let id, let caller):
             sendSubscriberCount(table, key, id: id, to: caller)

@@ -35,7 +35,7 @@ extension Shard {
     /// Calls `step` once all shards have every strong write that was acknowledged before this call,
     /// or with false if no majority confirms that. Returns false, and never calls it, if too many
     /// requests wait.
-    mutating func afterAgreement(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
+    public mutating func afterAgreement(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
         guard peers.requests.count < Self.strongRequestsMax else { return false }
         enqueue(StrongRequest(then: step))
         return true

@@ -9,7 +9,8 @@ import Wire
 
 /// Requests about the cluster, from clients and from other nodes.
 extension Shard {
-    var filePort: FilePort { FilePort(peers.exchange) }
+    /// The way to the files of the other members.
+    public var filePort: FilePort { FilePort(peers.exchange) }
 
     /// All members; empty: the node is alone.
     public var clusterNodes: [ClusterView.Node] {

@@ -1,5 +1,5 @@
+public import Cluster
 import Machine
-import Cluster
 import Replication
 import Storage
 import Synchronization
@@ -10,7 +10,7 @@ extension Shard {
     private static var queuedMessageBytesMax: Int { 32 << 20 }
 
     /// Why the node is not fit to serve; nil: it is.
-    var unfitness: Unfitness? {
+    public var unfitness: Unfitness? {
         @inline(never) mutating get { peers.exchange.unfitness }
     }
 

@@ -58,7 +58,8 @@ extension Shard {
 
     /// What `Outcome.Body.moved` is in RESP.
     static var notHereReply: String { "-TRYAGAIN \(WriteBlock.moved.message)\r\n" }
-    static var noMajority: StaticString { WriteBlock.noMajority.message }
+    /// The error for work that needs a majority of the nodes, and has none.
+    public static var noMajority: StaticString { WriteBlock.noMajority.message }
     /// The error for a write that no majority has confirmed.
     public static var unconfirmed: StaticString {
         "No majority of the nodes confirmed the change: it may still take effect"

@@ -3,14 +3,14 @@ import HTTP2
 import HTTPAPI
 import Identity
 import Keyspace
-import Monitoring
 import Machine
+public import Monitoring
 import Pools
 import Pusher
 import RedisCommands
 import Safety
 import Storage
-import Wire
+public import Wire
 
 /// Brings a refusal together with its request. The code that writes an error does not have the
 /// request, and an accepted request must not pay for a description.
@@ -57,7 +57,8 @@ extension Shard {
         recordRefusal(of: event, status, reason)
     }
 
-    mutating func expectRefusal(of event: ActivityEvent, on connection: Connection) {
+    /// Describes the request whose error the connection gets next in this turn.
+    public mutating func expectRefusal(of event: ActivityEvent, on connection: Connection) {
         metrics.refusal.expected = (connection.number, UInt64(turn.number), event)
     }
 
@@ -202,7 +203,7 @@ extension Shard {
         if let session = connection.resp {
             return Credential(caller: sessions[session].context.caller)
         }
-        return connection.ftp?.credential
+        return handler(of: connection)?.client(of: connection).credential
     }
 
     /// Who has signed in on the connection, even if the token has expired since.
@@ -269,6 +270,6 @@ extension HTTPStatus {
     var isRefusal: Bool { rawValue >= 400 && self != .notFound }
     /// A 412 is a step of every read-modify-write that meets another.
     @inline(__always)
-    var isTrouble: Bool { isRefusal && self != .preconditionFailed }
+    public var isTrouble: Bool { isRefusal && self != .preconditionFailed }
 
 }

@@ -47,8 +47,19 @@ extension Shard {
     }
 
     private mutating func isClient(_ connection: Connection) -> Bool {
-        connection.state == .open && connection.ftp?.passive != connection.number
+        connection.state == .open && protocolName(of: connection) != nil
             && transport.flow(of: connection) == nil
+    }
+
+    private func protocolName(of connection: Connection) -> String? {
+        switch connection.session {
+        case .unknown, .http: "http"
+        case .http2: "http2"
+        case .resp: "resp"
+        case .webSocket(let session):
+            http.sockets[session].purpose == .pusher ? "pusher" : "websocket"
+        case .handler(let id): handlers[id].handler.client(of: connection).protocolName
+        }
     }
 
     private mutating func address(of connection: Connection) -> String {
@@ -99,7 +110,7 @@ extension Shard {
         -> [UInt8]
     {
         var text =
-            "{\"address\":\"\(address(of: connection))\",\"protocol\":\"\(connection.protocolName(in: http))\""
+            "{\"address\":\"\(address(of: connection))\",\"protocol\":\"\(protocolName(of: connection) ?? "")\""
         text += ",\"user\":\(userName(of: connection).map(Logger.quoted) ?? "null")"
         text += ",\"node\":\(Logger.quoted(node))"
         var topicCount: UInt16 = 0
@@ -137,19 +148,6 @@ private struct ConnectionListJob: ShardJob {
         shard.addConnections(connections, search, to: &rows)
         next = connections.upperBound
         return .more
-    }
-}
-
-extension Connection {
-    fileprivate func protocolName(in http: borrowing HTTPState) -> String {
-        switch session {
-        case .unknown, .http: "http"
-        case .http2: "http2"
-        case .ftp: ftp?.control == number ? "ftp" : "ftp-data"
-        case .resp: "resp"
-        case .webSocket(let session):
-            http.sockets[session].purpose == .pusher ? "pusher" : "websocket"
-        }
     }
 }
 

@@ -120,8 +120,6 @@ extension Shard {
     }
 
     private static var adminName: StaticString { "admin" }
-    static var secretBytesMax: Int { 1024 }
-
     /// Sends a name and a secret to shard 0, which handles logins. Later commands on the connection
     /// wait for the answer, because they may depend on who the client is.
     private mutating func logIn(

@@ -1,9 +1,5 @@
-/// The interface between a shard and the protocol of a connection.
-///
-/// To add a protocol: a folder with a type that conforms to this, a case in `ConnectionSlot.Session`,
-/// and a row in each switch of `Shard+Sessions`, where `beginSession` chooses the protocol by the
-/// first bytes or by the listener. The switches call the type directly, so this costs
-/// nothing.
+/// The interface between a shard and HTTP, HTTP/2 or RESP. The switches of `Shard+Sessions` call the
+/// type directly, so this costs nothing. A feature's protocol is a `ConnectionHandler` instead.
 protocol Conversation {
     /// Consumes the first request, command or frame, and returns how many bytes it was; 0 when more
     /// bytes are needed.

@@ -5,7 +5,7 @@ import Safety
 import Wire
 
 /// Detects a connection's protocol and dispatches to it. This is the only place that knows all
-/// protocols.
+/// of the node's own protocols.
 extension Shard {
     /// Serves as many of the bytes as this turn allows and returns how many were used.
     ///
@@ -56,7 +56,7 @@ extension Shard {
             case .resp: step = RESPConversation.receive(connection, rest, in: &self)
             case .webSocket: step = WebSocketConversation.receive(connection, rest, in: &self)
             case .http2: step = HTTP2Conversation.receive(connection, rest, in: &self)
-            case .ftp: step = FTPConversation.receive(connection, rest, in: &self)
+            case .handler(let id): step = passToHandler(id, rest, from: connection)
             }
             // Once a turn has worked on a long value, the clock is read after every request.
             if replyMemory.bytesMade > 0 { watchShare(connection) }
@@ -113,7 +113,7 @@ extension Shard {
         case .resp: RESPConversation.rest(connection, in: &self)
         case .webSocket: WebSocketConversation.rest(connection, in: &self)
         case .http2: HTTP2Conversation.rest(connection, in: &self)
-        case .ftp: FTPConversation.rest(connection, in: &self)
+        case .handler(let id): restHandler(id, of: connection)
         case .unknown:
             // A TLS handshake has the same timeout as a request's head.
             guard isInHandshake(connection) else {
@@ -131,7 +131,9 @@ extension Shard {
             connection.flags.insert(.holdsEnd)
             return
         }
-        if case .ftp = connection.session, takeFTPEnd(connection, result: result) { return }
+        if handler(of: connection)?.inputDidEnd(of: connection, result: result, on: &self) == true {
+            return
+        }
         peerEnded(connection, result: result)
     }
 
@@ -139,7 +141,7 @@ extension Shard {
     {
         switch connection.session {
         case .resp: logInAnswered(connection, reply)
-        case .ftp: ftpLoginAnswered(connection, reply)
+        case .handler: handler(of: connection)?.loginWasAnswered(reply, on: &self)
         default: replyBody(connection, shape, reply.status, reply.extras, reply.body)
         }
     }
@@ -150,7 +152,7 @@ extension Shard {
         case .resp: RESPConversation.expire(connection, in: &self)
         case .webSocket: WebSocketConversation.expire(connection, in: &self)
         case .http2: HTTP2Conversation.expire(connection, in: &self)
-        case .ftp: FTPConversation.expire(connection, in: &self)
+        case .handler: handler(of: connection)?.expire(connection, on: &self)
         }
     }
 
@@ -161,7 +163,7 @@ extension Shard {
         case .resp: RESPConversation.drain(connection, in: &self)
         case .webSocket: WebSocketConversation.drain(connection, in: &self)
         case .http2: HTTP2Conversation.drain(connection, in: &self)
-        case .ftp: FTPConversation.drain(connection, in: &self)
+        case .handler: handler(of: connection)?.drain(connection, on: &self)
         }
     }
 
@@ -171,7 +173,7 @@ extension Shard {
         case .resp: RESPConversation.close(connection, in: &self)
         case .webSocket: WebSocketConversation.close(connection, in: &self)
         case .http2: HTTP2Conversation.close(connection, in: &self)
-        case .ftp: FTPConversation.close(connection, in: &self)
+        case .handler(let id): removeHandler(id, from: connection)
         }
     }
 

@@ -1,10 +1,12 @@
 import Accounts
 import Buffers
+public import Files
 import HTTPAPI
 import HookDelivery
 import Keyspace
 import Machine
-import Monitoring
+public import Monitoring
+public import Options
 import Pools
 import RedisCommands
 import Replication
@@ -21,7 +23,8 @@ import Wire
 /// gathered.
 public struct Shard: ~Copyable {
     let number: Int
-    let settings: ShardSettings
+    /// The limits and timeouts that were fixed at the start.
+    public let settings: ShardSettings
     /// The state that all shards share.
     let sharedState: Immortal<NodeState>
     /// The clock of this turn.
@@ -29,7 +32,7 @@ public struct Shard: ~Copyable {
     /// Work that waits for its payer's turn, or for the CPU quota.
     var scheduling = Scheduling()
     /// Sockets, their input and their output.
-    var transport: Transport
+    public var transport: Transport
     /// The records, the journal, and the commit point.
     let storePlace: Immortal<Store>
     /// Locked keys, and the transactions that hold them.
@@ -45,13 +48,15 @@ public struct Shard: ~Copyable {
     /// The changes that are still to be published, and what only some subscribers need.
     var live: Live
     /// Identifies who sends a request, and limits how many requests they may send.
-    var accounts: ShardAccounts
+    public internal(set) var accounts: ShardAccounts
     /// State that all HTTP connections share.
     var http: HTTPState
     /// State that all RESP connections share.
     let respState: Immortal<RESPState>
     /// The state of each RESP connection.
     var sessions = Slab<RESPSession>(countMax: Int(Int32.max))
+    /// The handler of each connection that a feature serves.
+    var handlers = Slab<HandlerSlot>(countMax: Int(Int32.max))
     var metrics: Metrics
     /// The handlers of the features.
     private(set) var extensions = ExtensionPoints()
@@ -72,9 +77,18 @@ public struct Shard: ~Copyable {
 
     var log: Logger { store.log }
 
-    static let respListener: UInt32 = 1
-    static let operationsListener: UInt32 = 2
-    static let ftpListener: UInt32 = 3
+    /// What this shard counts for `/metrics`.
+    public var counters: ShardCounters {
+        _read { yield metrics.counters }
+        _modify { yield &metrics.counters }
+    }
+
+    /// A copy of the node's options, as they are now.
+    public var configuration: Configuration { nodeState.options.current }
+
+    /// The bytes of the node's files.
+    public var fileStore: FileStore { nodeState.files }
+
     /// How soon a shard tries again when a mailbox was too full for its answers.
     private static let backlogRetryMs: UInt64 = 1
     /// Changes are sent before replies if they go to at most this many subscribers.
@@ -447,5 +461,6 @@ public struct Shard: ~Copyable {
         if !transport.undrained.isEmpty { nodeState.wakers[number].wake() }
     }
 
-    var acceptsNoMoreRequests: Bool { transport.isDraining }
+    /// Whether the shard drains: it finishes what is in progress, and begins nothing.
+    public var acceptsNoMoreRequests: Bool { transport.isDraining }
 }

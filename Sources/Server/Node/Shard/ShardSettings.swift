@@ -7,14 +7,17 @@ import Wire
 /// memory.
 ///
 /// It is safe because the bytes of `nodeAddress` are never freed.
-@safe struct ShardSettings {
+@safe public struct ShardSettings {
     var http2 = HTTP2Limits()
     var limits = HTTPLimits()
-    var idleTimeoutMs: UInt64 = 75_000
+    /// How long a connection may be silent between two requests.
+    public internal(set) var idleTimeoutMs: UInt64 = 75_000
     /// How long a stream or WebSocket may be silent before it gets a heartbeat.
     var heartbeatMs: UInt64 = 15_000
-    var headerTimeoutMs: UInt64 = 10_000
-    var bodyTimeoutMs: UInt64 = 30_000
+    /// How long the head of a request may take to arrive.
+    public internal(set) var headerTimeoutMs: UInt64 = 10_000
+    /// The period in which `bodyBytesDue` must arrive.
+    public internal(set) var bodyTimeoutMs: UInt64 = 30_000
     var turnRequestsMax: Int32 = 64
     var turnBytesMax: Int32 = 64 * 1024
     var bodyBudgetBytes = 64 << 20
@@ -41,8 +44,6 @@ import Wire
     var isLocalMode = false
     /// Whether there is an `ADMIN_PASSWORD`.
     var hasAdmin = false
-    var ftp = FTPSettings()
-    var fileTTLMs: Int64 = 0
 
     /// After a connection has used its whole share of a turn, its share of the next turn is divided
     /// by this.
@@ -50,11 +51,11 @@ import Wire
     /// Extra body bytes allowed for the JSON around the largest value.
     static let bodyBytesBeyondValue = 64 * 1024
     /// A peer that accepts no bytes of a pending send for this long is gone or hostile.
-    static let sendStallMs: UInt64 = 30_000
+    public static let sendStallMs: UInt64 = 30_000
     /// How long a request for a stream waits for the node to finish loading.
     static let loadingWaitMs: UInt64 = 600_000
     /// How long a peer may take to read our last reply and close (RFC 9112 9.6).
-    static let lingerMs: UInt64 = 2_000
+    public static let lingerMs: UInt64 = 2_000
     /// The same for a listener while the node stops. pusher-js tries again after 1 s, and then only
     /// after 15 s. So a sleeping phone must not keep the next process from listening by then.
     static let hurriedLingerMs: UInt64 = 200
@@ -67,7 +68,7 @@ import Wire
     private static let bodyBytesPerSecondMin = 1024
     /// If fewer bytes of a body than this arrive within `bodyTimeoutMs`, the client is a
     /// slow-loris.
-    var bodyBytesDue: Int { max(1, Self.bodyBytesPerSecondMin * Int(bodyTimeoutMs) / 1000) }
+    public var bodyBytesDue: Int { max(1, Self.bodyBytesPerSecondMin * Int(bodyTimeoutMs) / 1000) }
     /// A refused connection's request is answered if it comes within this time.
     static let refusedMs: UInt64 = 1_000
     /// `refusalsMax` for all shards together. This many descriptors are reserved for them.

@@ -10,7 +10,7 @@ extension Shard {
         adoptSources(after: former)
         reviewGroupWaiters()
         placeHooks()
-        placeFiles()
+        notifyObservers(of: .mapChanged)
         placeBackups()
         adoptForRedis(replacing: former)
     }

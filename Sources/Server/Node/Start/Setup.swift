@@ -126,10 +126,8 @@ struct Setup {
         settings.operationsListenerIsLoopback =
             settings.listenerIsLoopback && listeners.operations?.address.isLoopback == true
         settings.hasOperationsListener = listeners.operations != nil
-        settings.fileTTLMs = Int64(configuration.fileTTLMs)
         settings.hasAdmin = configuration.adminPassword != nil
         settings.isLocalMode = listeners.areLoopback && !settings.hasAdmin
-        settings.ftp = try FTPSettings(configuration)
         settings.capacities = capacities
         settings.capacities.blockPoolBytes = min(
             capacities.blockPoolBytes, clientBytes / ShardSettings.poolsPart / shardCount)

@@ -30,6 +30,6 @@ extension Shard {
         store.durability.countTakenOver()
         if store.keyspace.count(of: ReservedTable.hooks) > 0 || hooks.isInUse { hooks.call() }
         if !isLoading { resumeAwaitingStreams() }
-        noticeFiles()
+        notifyObservers(of: .recordsArrived)
     }
 }

@@ -18,7 +18,7 @@ import Synchronization
     let choice: IOProbe.Choice
     let slotCount: Int
     let healthBody: UnsafeRawBufferPointer
-    /// The listening sockets by their numbers: main, RESP, operations, FTP. Only the shard that accepts
+    /// The listening sockets by their `ListenerKind`. Only the shard that accepts
     /// connections has any.
     var listenerFDs: [Int32?] = []
     let log: Logger

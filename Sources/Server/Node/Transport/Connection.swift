@@ -3,8 +3,9 @@
 ///
 /// It is valid while the slot is taken. Code that needs a connection after the call keeps its
 /// `number` and calls `Transport.connection` again.
-struct Connection: BitwiseCopyable {
-    let number: UInt32
+public struct Connection: BitwiseCopyable {
+    /// Names the connection on its shard, until it is closed.
+    public let number: UInt32
     private let slot: ZeroedTable<ConnectionSlot>.Entry
 
     @inline(__always)
@@ -24,10 +25,10 @@ struct Connection: BitwiseCopyable {
         return session
     }
 
-    /// The session, if the socket belongs to one of FTP.
-    var ftp: FTPSession? {
-        guard case .ftp(let session) = session else { return nil }
-        return unsafe session.takeUnretainedValue()
+    /// The slot of its handler, if a feature serves the connection.
+    var handlerID: HandlerID? {
+        guard case .handler(let id) = session else { return nil }
+        return id
     }
 
     /// Whether the connection is an HTTP event stream. Further input from its client is ignored.
@@ -44,7 +45,7 @@ struct Connection: BitwiseCopyable {
     var isRequestReply: Bool {
         @inline(__always) get {
             switch session {
-            case .webSocket, .http2, .ftp: false
+            case .webSocket, .http2, .handler: false
             case .unknown, .http, .resp: true
             }
         }
@@ -66,7 +67,8 @@ struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.state }
         @inline(__always) nonmutating set { slot.value.state = newValue }
     }
-    var phase: ConnectionSlot.Phase {
+    /// No input is served while it is `streaming`.
+    public var phase: ConnectionSlot.Phase {
         @inline(__always) get { slot.value.phase }
         @inline(__always) nonmutating set { slot.value.phase = newValue }
     }
@@ -74,7 +76,8 @@ struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.session }
         @inline(__always) nonmutating set { slot.value.session = newValue }
     }
-    var deadlineMeaning: ConnectionSlot.Deadline {
+    /// What the present deadline is for.
+    public var deadlineMeaning: ConnectionSlot.Deadline {
         @inline(__always) get { slot.value.deadlineMeaning }
         @inline(__always) nonmutating set { slot.value.deadlineMeaning = newValue }
     }
@@ -157,6 +160,7 @@ struct Connection: BitwiseCopyable {
 }
 
 extension Transport {
+    /// The connection that has this number now.
     @inline(__always)
-    func connection(_ number: UInt32) -> Connection { Connection(connections, number) }
+    public func connection(_ number: UInt32) -> Connection { Connection(connections, number) }
 }

@@ -7,7 +7,7 @@ internal import Wire
 ///
 /// An idle connection is this slot and nothing else: input, output and body memory are borrowed
 /// while something is in flight and given back after.
-struct ConnectionSlot {
+public struct ConnectionSlot {
     enum State: UInt8 {
         case free
         case open
@@ -20,7 +20,7 @@ struct ConnectionSlot {
     }
 
     /// How far the connection is with its current request.
-    enum Phase: UInt8 {
+    public enum Phase: UInt8 {
         case head
         case body
         /// The reply is produced while the peer reads it; the next request waits.
@@ -29,7 +29,7 @@ struct ConnectionSlot {
 
     /// The connection's protocol, and the state of a protocol other than HTTP.
     ///
-    /// It is safe because only code marked `unsafe` can use the sessions of HTTP/2 and FTP.
+    /// It is safe because only code marked `unsafe` can use a session of HTTP/2.
     @safe enum Session {
         /// Nothing has arrived yet.
         case unknown
@@ -38,12 +38,12 @@ struct ConnectionSlot {
         case webSocket(WebSocketID)
         /// An HTTP/2 connection. Each of its streams has a `Connection` of its own.
         case http2(HTTP2Session)
-        /// One of the sockets of an FTP session. Each holds a reference.
-        case ftp(Unmanaged<FTPSession>)
+        /// The protocol of a feature.
+        case handler(HandlerID)
     }
 
     /// What the deadline is for.
-    enum Deadline: UInt8 {
+    public enum Deadline: UInt8 {
         case idle, head, body, send, linger
         /// For a stream or a WebSocket: its next heartbeat, or the end of its token.
         case beat
@@ -104,8 +104,8 @@ struct ConnectionSlot {
         /// A pending reply may be that of a write to a strong log. More such writes can follow at
         /// once, but any other request would overtake it.
         static let writesStrongLog = Flags(rawValue: 1 << 21)
-        /// Input waits, and the connection stays open, until work on a file goes on.
-        static let awaitsFile = Flags(rawValue: 1 << 27)
+        /// Input waits, and the connection stays open, until a feature goes on.
+        static let inputHeld = Flags(rawValue: 1 << 27)
         /// The next request may say who pays for the connection.
         static let needsPayer = Flags(rawValue: 1 << 28)
         /// Accepted by the listener of `--operations`.
@@ -182,7 +182,8 @@ enum AnswerStream {
     case filler(UInt64)
     case listing(ListingID)
     case backup
-    case file(SlotID<FileExchange>)
+    /// A feature produces it.
+    case produced(SlotID<any ResponseProducer>)
     /// Another node makes the reply: see `PassedLogRequest`.
     case passed
     /// A long poll that waits among the `EndedPolls`.

@@ -1,7 +1,7 @@
 import HTTP2
 import Machine
 import Safety
-import TLS
+public import TLS
 
 /// The layer between a connection and its socket: a TLS session, an HTTP/2 stream or a flow.
 ///
@@ -100,7 +100,8 @@ extension Transport {
         driver.pause(connection.number)
     }
 
-    mutating func receive(_ connection: Connection) {
+    /// Begins to read from a connection, or resumes that.
+    public mutating func receive(_ connection: Connection) {
         if let stream = unsafe stream(of: connection) {
             unsafe stream.receive()
             return unsafe awaitFrames(of: stream.carrier)
@@ -113,7 +114,7 @@ extension Transport {
     }
 
     /// For the connection of a listening socket; see `Driver.awaitClient`.
-    func awaitClient(_ connection: Connection) { driver.awaitClient(connection.number) }
+    public func awaitClient(_ connection: Connection) { driver.awaitClient(connection.number) }
 
     mutating func close(_ connection: Connection) {
         if let stream = unsafe stream(of: connection) {
@@ -141,7 +142,7 @@ extension Transport {
 
     /// The socket of a connection, for asking the kernel about addresses and buffers. For an HTTP/2
     /// stream this is its carrier's socket, and for a guest -1.
-    func fd(of connection: Connection) -> Int32 {
+    public func fd(of connection: Connection) -> Int32 {
         if let stream = unsafe stream(of: connection) {
             return unsafe driver.fd(of: stream.carrier)
         }
@@ -165,8 +166,10 @@ extension Transport {
 
     // MARK: TLS
 
-    var hasTLS: Bool { certificates != nil }
-    var requiresTLS: Bool { certificates?.isRequired == true }
+    /// Whether the node has a certificate.
+    public var hasTLS: Bool { certificates != nil }
+    /// Whether the node runs with `--tls-only`.
+    public var requiresTLS: Bool { certificates?.isRequired == true }
 
     /// Sends the buffered encrypted bytes, unless a send is in flight. True: this completed the
     /// connection's own send.
@@ -239,14 +242,14 @@ extension Transport {
     }
 
     /// The state of the connection's own TLS session; nil if it has none.
-    func tlsPhase(of connection: Connection) -> TLSSession.Phase? {
+    public func tlsPhase(of connection: Connection) -> TLSSession.Phase? {
         guard let layer = connection.layer, case .secure(let session) = layers[layer].kind
         else { return nil }
         return session.phase
     }
 
     /// Whether the connection's bytes travel in TLS.
-    func isSecure(_ connection: Connection) -> Bool {
+    public func isSecure(_ connection: Connection) -> Bool {
         (carrier(of: connection) ?? connection).layer != nil
     }
 }

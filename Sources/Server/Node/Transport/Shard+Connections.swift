@@ -33,19 +33,21 @@ extension Shard {
             Glibc.close(fd)
             return
         }
-        if listener == Self.respListener {
+        if listener == ListenerKind.resp.rawValue {
             connection.flags.insert(.respListener)
         }
-        if listener == Self.operationsListener { connection.flags.insert(.operations) }
+        if listener == ListenerKind.operations.rawValue { connection.flags.insert(.operations) }
         if logsRefusals { connection.flags.insert(.logsRefusals) }
         transport.driver.open(connection.number, fd: fd)
         transport.driver.receive(connection.number)
-        if listener == Self.ftpListener { beginFTP(connection) }
+        guard let kind = ListenerKind(rawValue: listener), kind.belongsToFeature else { return }
+        guard let begin = extensions.listeners[kind] else { return close(connection) }
+        begin(connection, &self)
     }
 
     /// A connection for a socket that this shard has made itself. nil: the node has no room for it, and
     /// the socket is closed.
-    mutating func adopt(_ fd: Int32) -> Connection? {
+    public mutating func adopt(_ fd: Int32) -> Connection? {
         nodeState.shardConnections[number].add(1, ordering: .relaxed)
         guard let connection = admit(on: fd) else {
             Glibc.close(fd)
@@ -145,7 +147,7 @@ extension Shard {
         let hasOutput =
             connection.firstBlock != ConnectionSlot.noBlock
             || connection.pendingCount > 0 || holdsEvents(connection)
-            || !flags.isDisjoint(with: [.awaitsCluster, .awaitsFile])
+            || !flags.isDisjoint(with: [.awaitsCluster, .inputHeld])
 
         if !hasOutput, connection.phase != .streaming, !flags.contains(.runnable) {
             if flags.contains(.closeAfterReply) { return linger(connection) }
@@ -205,7 +207,7 @@ extension Shard {
     /// The timer wheel gets a new entry only if the new deadline is earlier than the present entry.
     /// For a later deadline, the entry is moved when it expires. So a busy connection costs the
     /// wheel nothing.
-    mutating func setDeadline(
+    public mutating func setDeadline(
         _ connection: Connection, _ meaning: ConnectionSlot.Deadline, after delayMs: UInt64
     ) {
         connection.deadlineMeaning = meaning
@@ -292,7 +294,9 @@ extension Shard {
 
     /// Everything has been sent: closes the sending direction and waits a while for the peer to
     /// close.
-    mutating func linger(_ connection: Connection, forMs waitMs: UInt64 = ShardSettings.lingerMs) {
+    public mutating func linger(
+        _ connection: Connection, forMs waitMs: UInt64 = ShardSettings.lingerMs
+    ) {
         if connection.flags.contains(.peerEnded) { return close(connection) }
         releaseInput(connection)
         connection.state = .lingering
@@ -317,7 +321,7 @@ extension Shard {
     }
 
     /// The kernel still sends what it holds, for as long as the client reads.
-    mutating func close(_ connection: Connection) {
+    public mutating func close(_ connection: Connection) {
         guard connection.state == .open || connection.state == .lingering else { return }
         if transport.hasSocket(connection) {
             KernelBuffers.limitStall(

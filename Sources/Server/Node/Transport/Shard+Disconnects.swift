@@ -88,8 +88,9 @@ extension Shard {
                 connection.resp.map { shard.sessions[$0].subscriptionCount } ?? 0
             }
         case .ftpPorts:
-            disconnect(settings.ftp.ports.withLock { $0.excess }, in: name) { _, connection in
-                connection.ftp?.passive == connection.number ? 1 : 0
+            disconnect(extensions.pools[name]?.withLock { $0.excess }, in: name) {
+                shard, connection in
+                shard.handler(of: connection)?.share(of: name, heldBy: connection) ?? 0
             }
         // The shard counts these when they run short: see `makeRoomForReplies`.
         case .replyBlocks, .pendingReplies: break

@@ -84,20 +84,27 @@ extension Shard {
         settle(connection)
     }
 
-    /// A fast upload by FTP fills its input again at once, and new memory would cost it a page
+    /// A fast upload fills its input again at once, and new memory would cost it a page
     /// fault for every 4 KiB. So it keeps its memory while there is plenty.
     private mutating func endInput(_ connection: Connection) {
-        guard case .ftp = connection.session, connection.input.block == ConnectionSlot.noBlock,
-            clientMemory.hasRoom(8 * Int(connection.input.capacity))
-        else { return releaseInput(connection) }
+        guard case .handler = connection.session, keepsInputMemory(connection) else {
+            return releaseInput(connection)
+        }
         connection.input.start = 0
         connection.input.end = 0
+    }
+
+    @inline(never)
+    private mutating func keepsInputMemory(_ connection: Connection) -> Bool {
+        connection.input.block == ConnectionSlot.noBlock
+            && handler(of: connection)?.keepsInputMemory == true
+            && clientMemory.hasRoom(8 * Int(connection.input.capacity))
     }
 
     /// Whether the connection's next request may be parsed now.
     mutating func mayServe(_ connection: Connection) -> Bool {
         return connection.flags.isDisjoint(with: [
-            .closeAfterReply, .runnable, .awaitsReply, .awaitsCluster, .awaitsFile,
+            .closeAfterReply, .runnable, .awaitsReply, .awaitsCluster, .inputHeld,
         ])
             && connection.phase != .streaming
             && hasOutputRoom(connection)
@@ -114,7 +121,8 @@ extension Shard {
         return connection.blockCount < ShardSettings.outputBlocksMax
     }
 
-    mutating func makeRunnable(_ connection: Connection) {
+    /// Lets the connection go on later: with its input, and with a response that is being produced.
+    public mutating func makeRunnable(_ connection: Connection) {
         guard !connection.flags.contains(.runnable) else { return }
         connection.flags.insert(.runnable)
         transport.runnable.append(connection.number)

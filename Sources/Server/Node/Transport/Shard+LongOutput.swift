@@ -1,9 +1,9 @@
-import Safety
-import Storage
-import Buffers
+public import Buffers
 import Compression
 import Keyspace
 import Machine
+import Safety
+import Storage
 import Wire
 
 /// A part of a reply that is sent from shared memory. Like a block, it has a link in its
@@ -42,7 +42,7 @@ extension Shard {
     // MARK: Adding
 
     /// Adds a part to the output by reference. False: there are too many parts.
-    mutating func append(_ connection: Connection, _ part: LongPart) -> Bool {
+    public mutating func append(_ connection: Connection, _ part: LongPart) -> Bool {
         if part.range.isEmpty { return true }
         if connection.flags.contains(.defersReplies) {
             deferReply(connection, part)
@@ -115,7 +115,7 @@ extension Shard {
 
     /// Adds text and the long values in it. Memory for the text was reserved while it was put
     /// together.
-    mutating func append(_ connection: Connection, _ text: LongText) -> Bool {
+    public mutating func append(_ connection: Connection, _ text: LongText) -> Bool {
         let plain = text.text
         return append(connection, plain.bytes, text.parts)
     }

@@ -1,10 +1,10 @@
+import Buffers
+import Machine
 import Monitoring
 import Pools
 import Safety
 import Storage
-import Buffers
-import Machine
-import Wire
+public import Wire
 
 /// Replies on their way out: collected in a chain of blocks, and sent one block at a time. A part
 /// that is too long for a block has a link in the chain, and its bytes are elsewhere
@@ -17,7 +17,7 @@ import Wire
 extension Shard {
     /// Whether a reply would find a block, or needs none yet. Work that can wait does not begin
     /// otherwise. That bounds the replies without a block to the work that is in progress.
-    mutating func hasReplyRoom(_ connection: Connection) -> Bool {
+    public mutating func hasReplyRoom(_ connection: Connection) -> Bool {
         connection.flags.contains(.defersReplies) || hasBlockRoom(connection)
     }
 
@@ -82,7 +82,7 @@ extension Shard {
     /// Usually it writes into the last block. If no block is free, or earlier requests still wait
     /// for their answers, it uses a buffer of the shard, and `commit` makes a copy.
     @unsafe @_lifetime(immortal)
-    mutating func writer(_ connection: Connection) -> ByteWriter {
+    public mutating func writer(_ connection: Connection) -> ByteWriter {
         let isDeferred = connection.flags.contains(.defersReplies)
         if !isDeferred, prepareLastBlock(connection) { return unsafe restOfLastBlock(connection) }
         // Client memory can't refuse the copy, so a longer body has to ask for itself.
@@ -101,7 +101,7 @@ extension Shard {
 
     /// Adds what was written to the reply.
     @inline(__always)
-    mutating func commit(_ connection: Connection, _ writer: ByteWriter) {
+    public mutating func commit(_ connection: Connection, _ writer: ByteWriter) {
         if connection.flags.contains(.defersReplies) || !lastBlockHasRoom(connection) {
             return commitCopy(connection, writer.bytes())
         }
@@ -152,7 +152,7 @@ extension Shard {
     ///
     /// `isNeeded`: allocate even beyond the limit, because memory was checked before the reply
     /// began.
-    mutating func append(
+    public mutating func append(
         _ connection: Connection, _ bytes: RawSpan, isNeeded: Bool = false
     ) -> Bool {
         if connection.flags.contains(.defersReplies) {
@@ -233,7 +233,7 @@ extension Shard {
             !connection.flags.contains(.sendInFlight)
         else { return false }
         switch connection.session {
-        case .http, .webSocket, .ftp: return true
+        case .http, .webSocket, .handler: return true
         case .resp(let session): return !sessions[session].isSubscribed
         case .unknown, .http2: return false
         }

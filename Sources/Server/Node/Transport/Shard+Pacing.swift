@@ -17,7 +17,7 @@ extension Shard {
 
     /// For a connection that has closed, or whose peer has turned out to be another node.
     @inline(never)
-    mutating func endPacing(_ connection: Connection) {
+    public mutating func endPacing(_ connection: Connection) {
         guard connection.flags.contains(.paced) else { return }
         if connection.state == .open, connection.flags.contains(.awaitsBandwidth) {
             makeDirty(connection)

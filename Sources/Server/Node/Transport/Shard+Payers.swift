@@ -3,7 +3,7 @@ import Buffers
 import Identity
 import Machine
 import Monitoring
-import Pools
+public import Pools
 import Storage
 
 /// Charges each connection to its payer, in the node's `ConnectionLimit`s.
@@ -70,7 +70,7 @@ extension Shard {
     }
 
     /// The client of a connection has said who it is.
-    mutating func setPayer(_ payer: Payer, of connection: Connection) {
+    public mutating func setPayer(_ payer: Payer, of connection: Connection) {
         let bill = transport.bills[Int(connection.number)]
         guard payer != bill.payer, bill.isCounted else { return }
         if payer == .backend, transport.hasSocket(connection), transport.isSecure(connection) {

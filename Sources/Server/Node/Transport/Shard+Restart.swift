@@ -28,7 +28,7 @@ extension Shard {
     @inline(never)
     mutating func accepted(_ fd: Int32, listener: UInt32) {
         guard nodeState.holdsClients.load(ordering: .relaxed),
-            listener != Self.operationsListener
+            listener != ListenerKind.operations.rawValue
         else { return assignToShard(fd, listener: listener) }
         transport.restart.held.append((fd, listener))
         // Only the usual limits share the connections fairly, though clients then get 503.

@@ -1,11 +1,11 @@
 import Accounts
-import Buffers
+public import Buffers
 import Keyspace
 import Machine
 import Pools
 import RedisCommands
-import Safety
-import Storage
+public import Safety
+public import Storage
 import Synchronization
 
 /// Handles the exhaustion of client memory.
@@ -14,9 +14,11 @@ import Synchronization
 /// its first record until its client leaves. Nobody waits behind another payer who has no room.
 /// Meanwhile connections with long replies that have stopped reading are closed.
 extension Shard {
-    var clientMemory: ClientMemory { nodeState.clientMemory }
+    /// The account of the memory that the node holds for clients.
+    public var clientMemory: ClientMemory { nodeState.clientMemory }
 
-    var replyMemory: ReplyMemory {
+    /// This shard's part of that account, and the long texts that its replies share.
+    public var replyMemory: ReplyMemory {
         @_transparent _read { yield store.replyMemoryPlace.value }
         @_transparent nonmutating _modify { yield &store.replyMemoryPlace.value }
     }

@@ -3,7 +3,7 @@ import Machine
 import Monitoring
 import Pools
 import Safety
-import TLS
+public import TLS
 
 /// Receives and decrypts TLS input.
 ///
@@ -23,7 +23,8 @@ extension Shard {
     }
 
     /// The connection's next bytes are a handshake. False: there is no certificate, or no memory.
-    mutating func addTLS(to connection: Connection, for purpose: TLSSession.Purpose) -> Bool {
+    public mutating func addTLS(to connection: Connection, for purpose: TLSSession.Purpose) -> Bool
+    {
         guard let context = transport.certificates?.context,
             mayBeginSession(connection, bytes: MemoryCheck.Allowance.tlsSession),
             let session = TLSSession(context, for: purpose)
@@ -79,7 +80,7 @@ extension Shard {
     }
 
     /// Works on handshake bytes at once. A connection without TLS gets it.
-    mutating func continueHandshake(_ connection: Connection, with bytes: RawSpan) {
+    public mutating func continueHandshake(_ connection: Connection, with bytes: RawSpan) {
         let payer = handshakePayer(of: connection)
         beginStep()
         defer { endStep(of: payer) }
@@ -131,7 +132,7 @@ extension Shard {
     }
 
     /// Whether the TLS handshake is still in progress.
-    mutating func isInHandshake(_ connection: Connection) -> Bool {
+    public mutating func isInHandshake(_ connection: Connection) -> Bool {
         transport.tlsPhase(of: connection) == .handshake
     }
 }

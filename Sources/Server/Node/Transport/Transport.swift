@@ -13,7 +13,7 @@ import Synchronization
 ///
 /// It is safe because only code marked `unsafe` can add an HTTP/2 stream or let its session free
 /// one. That code must then end the stream's connection at once, which removes it from `streams`.
-@safe struct Transport: ~Copyable {
+@safe public struct Transport: ~Copyable {
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     let driver: Driver

@@ -72,7 +72,8 @@ public import Wire
     /// The length of a long record's text, once it is measured; else 0.
     var knownCount: UInt32 = 0
 
-    static let tooMuchHeld: StaticString =
+    /// The error when client memory is used up.
+    public static let tooMuchHeld: StaticString =
         "The node is out of client memory (--client-memory): try again"
 
     static func record(_ status: HTTPStatus, _ record: Record) -> Outcome {

@@ -1,6 +1,7 @@
 import Compression
 import HTTPAPI
 public import Keyspace
+import Safety
 import Storage
 
 /// A request to the shard that owns a key: a command and its conditions. Only that shard can check
@@ -65,7 +66,7 @@ import Storage
     /// The content type of the value, if the value is raw bytes.
     @safe var contentType = ContentTypes.unknown
     /// The write is on the disk before the answer leaves, whatever `--fsync` says.
-    @safe var needsSync = false
+    @safe public var needsSync = false
     /// What `X-Consistency` asks for.
     @safe var consistency = TableConsistency.inherited
     /// The work is a draft of a strong operation and may run again. So its usage is counted only
@@ -78,12 +79,12 @@ import Storage
     @safe var table: TableNumber = 0
     @safe var hash: UInt64 = 0
     /// 0: the record does not expire.
-    @safe var ttlMs: Int64 = 0
+    @safe public var ttlMs: Int64 = 0
     var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
-    public internal(set) var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The header field as it was sent; nil if it is absent.
-    var ifMatch: UnsafeRawBufferPointer? = nil
+    public var ifMatch: UnsafeRawBufferPointer? = nil
     var argument = Argument()
 
     /// It is safe because it reads no bytes.
@@ -108,6 +109,16 @@ import Storage
 }
 
 extension TableWork {
+    /// Work that has no table yet. It borrows the key's bytes.
+    public init(_ kind: Kind, as caller: Caller, key: RawSpan) {
+        unsafe self.init(kind: kind, caller: caller, key: key.unsafeBuffer)
+    }
+
+    /// Sets the table, and the hash by which the shards find the key.
+    public mutating func address(to table: TableNumber, on shard: borrowing Shard) {
+        unsafe address(to: table, shard.store.keyspace.hashing)
+    }
+
     /// Sets the table, and the hash that depends on it.
     @inline(always)
     mutating func address(to table: TableNumber, _ hashing: KeyHash) {
@@ -137,7 +148,7 @@ extension Shard {
 /// The arguments by their names. Work refers to its argument, so a value is lent for one call.
 extension TableWork {
     /// The header field as it was sent; nil if it is absent.
-    var ifNoneMatch: UnsafeRawBufferPointer? {
+    public var ifNoneMatch: UnsafeRawBufferPointer? {
         get { unsafe bytes(of: .ifNoneMatch) }
         set { unsafe set(.ifNoneMatch, to: newValue) }
     }

@@ -1,12 +1,12 @@
 import Accounts
-import HTTPAPI
+import Buffers
+import Compression
+public import HTTPAPI
+import Keyspace
 import Monitoring
 import Safety
 import Storage
-import Buffers
-import Compression
-import Keyspace
-import Wire
+public import Wire
 
 /// The table API for one key: turns a request into work for the key's shard, and its outcome into a
 /// reply.
@@ -240,7 +240,7 @@ extension Shard {
     /// node, so it covers the write. For a strong write it is the strong log's stamp, with origin
     /// 0.
     @inline(never)
-    mutating func writeToken(_ shape: ReplyShape, into writer: inout ByteWriter) {
+    public mutating func writeToken(_ shape: ReplyShape, into writer: inout ByteWriter) {
         let stamp = peers.passing.replyToken ?? newestWriteStamp(isAgreed: shape.contains(.agreed))
         HTTPReplyHead.field("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
     }

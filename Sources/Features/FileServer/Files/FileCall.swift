@@ -3,6 +3,7 @@ import Cluster
 import Files
 import HTTPAPI
 import Keyspace
+import Node
 import Pools
 import Safety
 import Storage
@@ -53,19 +54,19 @@ struct FileChange {
 }
 
 /// The records of files: who may touch them, finding them, and the only way to write them.
-extension Shard {
+extension FileCall {
     /// Begins an operation. nil: it is refused, and `then` will be told.
-    mutating func beginCall<Value>(as who: Credential, _ then: @escaping FileReply<Value>)
+    static func begin(as who: Credential, _ then: @escaping FileReply<Value>, on shard: inout Shard)
         -> FileCall<Value>?
     {
-        let reply = inbox.later(then)
-        if turn.wallMs >= who.endsAtMs {
+        let reply = shard.inbox.later(then)
+        if shard.turn.wallMs >= who.endsAtMs {
             reply(.failure(.signedOut))
-        } else if isLoading {
+        } else if shard.isLoading {
             reply(.failure(.unavailable("The node is still loading")))
-        } else if let table = openFiles(), !fileStore.hasFailed {
+        } else if let table = FileTable.open(on: &shard), !shard.fileStore.hasFailed {
             return FileCall(
-                table: table, caller: who.caller(atMs: turn.wallMs).adding(.writesFiles),
+                table: table, caller: who.caller(atMs: shard.turn.wallMs).adding(.writesFiles),
                 reply: reply
             )
         } else {
@@ -78,77 +79,69 @@ extension Shard {
     }
 
     /// Whether the caller may use a key or, with `isPrefix`, some key that begins with it.
-    mutating func admits<Value>(
-        _ call: FileCall<Value>, _ use: Grants.Use, _ key: [UInt8], isPrefix: Bool = false
-    ) -> Bool {
+    func admits(_ use: Grants.Use, _ key: [UInt8], isPrefix: Bool = false, on shard: inout Shard)
+        -> Bool
+    {
         let access =
             use == .read
-            ? store.reading(call.table, call.caller) : store.writing(call.table, call.caller)
+            ? shard.store.reading(table, caller) : shard.store.writing(table, caller)
         return unsafe isPrefix ? access.admits(prefix: key.bytes) : access.admits(key.bytes)
     }
 
     /// `admits`, and fails the call if it does not.
-    mutating func require<Value>(
-        _ call: FileCall<Value>, _ use: Grants.Use, _ key: [UInt8], isPrefix: Bool = false
-    ) -> Bool {
-        if admits(call, use, key, isPrefix: isPrefix) { return true }
-        let rules = store.rules(of: call.table)
+    func require(_ use: Grants.Use, _ key: [UInt8], isPrefix: Bool = false, on shard: inout Shard)
+        -> Bool
+    {
+        if admits(use, key, isPrefix: isPrefix, on: &shard) { return true }
+        let rules = shard.store.rules(of: table)
         let why =
             use == .read
-            ? Store.mayNotRead(rules, call.caller) : Store.mayNotWrite(rules, call.caller)
-        call.fail(call.caller.isSignedIn ? .forbidden("\(why)") : .signedOut)
+            ? Store.mayNotRead(rules, caller) : Store.mayNotWrite(rules, caller)
+        fail(caller.isSignedIn ? .forbidden("\(why)") : .signedOut)
         return false
     }
 
     /// Runs `step` once this node has every write that a strong table has acknowledged.
-    mutating func whenCurrent<Value>(
-        _ call: FileCall<Value>, _ step: @escaping (inout Shard) -> Void
-    ) {
-        guard store.isStrong(call.table) else { return step(&self) }
-        let refusal = FileFailure.unavailable("\(Self.noMajority)")
-        if !afterAgreement({ $1 ? step(&$0) : call.fail(refusal) }) { call.fail(refusal) }
+    func whenCurrent(on shard: inout Shard, _ step: @escaping (inout Shard) -> Void) {
+        guard shard.store.isStrong(table) else { return step(&shard) }
+        let refusal = FileFailure.unavailable("\(Shard.noMajority)")
+        if !shard.afterAgreement({ $1 ? step(&$0) : fail(refusal) }) { fail(refusal) }
     }
 
-    mutating func lookUp<Value>(
-        _ path: FilePath, _ call: FileCall<Value>,
-        _ step: @escaping (inout Shard, FilePlace) -> Void
+    func lookUp(
+        _ path: FilePath, on shard: inout Shard, _ step: @escaping (inout Shard, FilePlace) -> Void
     ) {
-        whenCurrent(call) { shard in
-            shard.runOnAllShards(FileLookup(call.table, path)) { shard, parts in
+        whenCurrent(on: &shard) { shard in
+            shard.runOnAllShards(FileLookup(table, path)) { shard, parts in
                 step(&shard, parts.reduce(FilePlace()) { $0.joined(with: $1) })
             }
         }
     }
 
     /// Carries out a change wherever its key lives. `then` gets the version and stamp of a new record.
-    mutating func apply<Value>(
-        _ change: FileChange, _ call: FileCall<Value>, then: @escaping FileReply<(UInt64, Stamp)?>
+    func apply(
+        _ change: FileChange, on shard: inout Shard, then: @escaping FileReply<(UInt64, Stamp)?>
     ) {
-        let reply = inbox.later(then)
-        if let why = unsafe writeRefusal?.error { return reply(.failure(.unavailable(why.string))) }
-        let isStrong = store.isStrong(call.table)
-        guard !isStrong, change.ifMatch != nil || change.ifNoneMatch != nil else {
-            return submit(change, call, isStrong: isStrong, reply)
+        let reply = shard.inbox.later(then)
+        if let why = unsafe shard.writeRefusal?.error {
+            return reply(.failure(.unavailable(why.string)))
         }
-        switch requestLease() {
-        case .here: submit(change, call, isStrong: false, reply)
-        case .refused(let block):
-            Self.reportRefusal(block)
-            reply(.failure(.unavailable("\(block.message)")))
-        case .waits:
-            asLeader { shard, block in
-                if let block { return reply(.failure(.unavailable("\(block.message)"))) }
-                shard.submit(change, call, isStrong: false, reply)
-            }
+        let isStrong = shard.store.isStrong(table)
+        guard !isStrong, change.ifMatch != nil || change.ifNoneMatch != nil else {
+            return submit(change, isStrong: isStrong, reply, on: &shard)
+        }
+        shard.withLease { shard, block in
+            if let block { return reply(.failure(.unavailable("\(block.message)"))) }
+            submit(change, isStrong: false, reply, on: &shard)
         }
     }
 
-    private mutating func submit<Value>(
-        _ change: FileChange, _ call: FileCall<Value>, isStrong: Bool,
-        _ reply: @escaping FileStore.Reply<(UInt64, Stamp)?>
+    private func submit(
+        _ change: FileChange, isStrong: Bool, _ reply: @escaping FileStore.Reply<(UInt64, Stamp)?>,
+        on shard: inout Shard
     ) {
         let busy = FileFailure.unavailable("The node is too busy: try again")
-        guard mayWaitForCluster else { return reply(.failure(busy)) }
+        guard shard.mayWaitForCluster else { return reply(.failure(busy)) }
         let then = { (_: inout Shard, answer: WorkAnswer?) in
             guard let answer else { return reply(.failure(busy)) }
             unsafe reply(Self.failure(answer).map { .failure($0) } ?? .success(answer.tag))
@@ -163,16 +156,17 @@ extension Shard {
                     rebasing: all[start..<start + parts[index].count])
             }
             var work = unsafe TableWork(
-                kind: change.entry == nil ? .delete : .put, caller: call.caller, table: call.table,
-                hash: store.keyspace.hashing.hash(call.table, part(0).bytes), key: part(0),
-                value: part(1)
-            )
+                change.entry == nil ? .delete : .put, as: caller, key: part(0).bytes)
+            unsafe work.address(to: table, on: shard)
+            unsafe work.value = part(1)
             if change.ifMatch != nil { unsafe work.ifMatch = part(2) }
             if change.ifNoneMatch != nil { unsafe work.ifNoneMatch = part(3) }
-            if change.expiresAtMs > 0 { work.ttlMs = max(1, change.expiresAtMs - turn.wallMs) }
+            if change.expiresAtMs > 0 {
+                work.ttlMs = max(1, change.expiresAtMs - shard.turn.wallMs)
+            }
             work.needsSync = change.needsSync
-            if isStrong { return unsafe propose(work, then: then) }
-            unsafe submit(work, then: then)
+            if isStrong { return unsafe shard.propose(work, then: then) }
+            unsafe shard.submit(work, then: then)
         }
     }
 

@@ -2,30 +2,30 @@ import Cluster
 import Files
 import Keyspace
 import Machine
+import Node
 import Replication
 import Safety
 import Storage
 import Synchronization
 
-extension Shard {
-    var fileStore: FileStore { nodeState.files }
-
+/// The table `files`, and its ties to the node's `FileStore`.
+enum FileTable {
     /// Starts the store if there are files. A node without any has neither the table nor the threads.
-    @inline(never)
-    mutating func noticeFiles() {
-        guard !fileStore.hasStarted, !isLoading else { return }
-        if fileStore.hasDirectory || store.table(Tables.filesName, adding: false) != nil {
-            _ = openFiles()
+    static func openIfUsed(on shard: inout Shard) {
+        guard !shard.fileStore.hasStarted, !shard.isLoading else { return }
+        if shard.fileStore.hasDirectory || shard.store.table(Tables.filesName, adding: false) != nil
+        {
+            _ = open(on: &shard)
         }
     }
 
     /// The map or the living members have changed.
-    mutating func placeFiles() {
-        if fileStore.hasStarted { tellFiles(of: store.mapView) }
+    static func updateReplicas(on shard: inout Shard) {
+        if shard.fileStore.hasStarted { reportMap(of: shard.store.mapView, on: &shard) }
     }
 
-    private func tellFiles(of mapView: MapView?) {
-        fileStore.place(
+    private static func reportMap(of mapView: MapView?, on shard: inout Shard) {
+        shard.fileStore.place(
             map: mapView?.map.number, keeping: (mapView?.kept ?? .all).rawValue,
             replicas: mapView?.map.groups.map {
                 Array($0.roles.filter { $0.value != .leaves }.keys)
@@ -34,17 +34,18 @@ extension Shard {
     }
 
     /// The table `files`; nil: the node has too many tables.
-    mutating func openFiles() -> TableNumber? {
-        guard let table = store.table(Tables.filesName, adding: true) else { return nil }
-        let files = fileStore
+    static func open(on shard: inout Shard) -> TableNumber? {
+        guard let table = shard.store.table(Tables.filesName, adding: true) else { return nil }
+        let files = shard.fileStore
         guard !files.hasStarted else { return table }
-        let sync = inbox.later { (shard, reply: @escaping @Sendable (Bool) -> Void) in
+        let sync = shard.inbox.later { (shard, reply: @escaping @Sendable (Bool) -> Void) in
             shard.runOnAllShards(JournalSync()) { _, answers in reply(!answers.contains(false)) }
         }
-        if files.start(source: Members(port: filePort), isInCluster: store.isInCluster, sync: sync)
+        if files.start(
+            source: Members(port: shard.filePort), isInCluster: shard.store.isInCluster, sync: sync)
         {
-            tellFiles(of: store.mapView)
-            runOnAllShards(FileScan(walk: PrefixWalk(table))) { _, _ in files.open() }
+            reportMap(of: shard.store.mapView, on: &shard)
+            shard.runOnAllShards(FileScan(walk: PrefixWalk(table))) { _, _ in files.open() }
         }
         return table
     }

@@ -1,6 +1,7 @@
 import Files
 import HTTPAPI
 import Keyspace
+import Node
 import Safety
 import Storage
 import Wire

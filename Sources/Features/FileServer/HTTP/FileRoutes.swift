@@ -4,6 +4,7 @@ import Files
 import HTTPAPI
 import Identity
 import Keyspace
+import Node
 import Pools
 import Replication
 import Safety
@@ -11,74 +12,78 @@ import Storage
 import Wire
 
 /// `/file/…`: turns a request into a verb on files, and its result into a reply.
-extension Shard {
+enum FileRoutes {
     private static var entriesMax: Int { 1000 }
 
-    @inline(never)
-    mutating func routeFile(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func serveFile(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
-        guard !isLoading else { return replyLoading(connection, shape) }
-        let scratch = http.scratch
+        guard !shard.isLoading else { return shard.replyLoading(connection, shape) }
+        let scratch = shard.requestScratch
         guard let target = FileTarget(request, scratch: scratch), let path = FilePath(target.path)
         else {
-            return replyError(
+            return shard.replyError(
                 connection, shape, .badRequest, ErrorText(FileFailure.badPath.message))
         }
         if let refusal = target.refusal {
-            return replyError(connection, shape, .badRequest, refusal)
+            return shard.replyError(connection, shape, .badRequest, refusal)
         }
         let token = request.parameter("access_token", scratch: scratch).map { Array($0.utf8) }
-        let who = credential(connection, request, accessToken: token)
+        let who = shard.credential(connection, request, accessToken: token)
         let writes = request.method == .put || request.method == .delete
         let exchange = FileExchange(
-            connection, store.isInCluster && writes ? shape.union(.withToken) : shape)
-        if !who.hasSignedIn { exchange.tokenRefusal = tokenRefusal(request, token) }
-        exchange.request = describe(connection, request)
-        beginExchange(exchange, on: connection)
+            connection, shard.store.isInCluster && writes ? shape.union(.withToken) : shape)
+        if !who.hasSignedIn { exchange.tokenRefusal = shard.tokenRefusal(request, token) }
+        exchange.request = shard.describe(connection, request)
+        shard.beginResponse(exchange, on: connection)
         var address = IPAddress(high: 0, low: 0)
         if !who.hasSignedIn {
-            address = self.client(of: request, on: connection)
+            address = shard.client(of: request, on: connection)
         }
         let client = TransferClient(
-            who, Payer(who.caller(atMs: turn.wallMs), network: address.network), on: &self)
+            who, Payer(who.caller(atMs: shard.turn.wallMs), network: address.network), on: &shard)
         switch (request.method, target.isFolder) {
-        case (.put, false): putFile(path, target, request, for: client, exchange)
+        case (.put, false): putFile(path, target, request, for: client, exchange, on: &shard)
         case (.put, true):
-            makeFolder(path, as: who, then: Self.answering(exchange, .created, "{\"created\":1}"))
+            FileTree.makeFolder(
+                path, as: who, on: &shard, then: answering(exchange, .created, "{\"created\":1}"))
         case (.delete, false):
-            deleteFile(
-                path, ifMatch: target.ifMatch, ifNoneMatch: target.ifNoneMatch, as: who,
-                then: Self.answering(exchange, .ok, "{\"deleted\":1}"))
+            FileTree.deleteFile(
+                path, ifMatch: target.ifMatch, ifNoneMatch: target.ifNoneMatch, as: who, on: &shard,
+                then: answering(exchange, .ok, "{\"deleted\":1}"))
         case (.delete, true):
-            removeFolder(path, as: who, then: Self.answering(exchange, .ok, "{\"deleted\":1}"))
-        case (_, true): getFolder(path, target, for: client, exchange)
-        case (_, false): getFile(path, target, for: client, exchange)
+            FileTree.removeFolder(
+                path, as: who, on: &shard, then: answering(exchange, .ok, "{\"deleted\":1}"))
+        case (_, true): getFolder(path, target, for: client, exchange, on: &shard)
+        case (_, false): getFile(path, target, for: client, exchange, on: &shard)
         }
     }
 
     private static func answering(_ exchange: FileExchange, _ status: HTTPStatus, _ json: String)
         -> FileReply<Void>
     {
-        replying(exchange) { shard, connection, _ in
-            shard.endExchange(exchange, connection, status, Array(json.utf8))
+        exchange.replying { shard, connection, _ in
+            exchange.end(connection, status, Array(json.utf8), on: &shard)
         }
     }
 
-    private mutating func getFolder(
-        _ path: FilePath, _ target: FileTarget, for client: TransferClient, _ exchange: FileExchange
+    private static func getFolder(
+        _ path: FilePath, _ target: FileTarget, for client: TransferClient,
+        _ exchange: FileExchange, on shard: inout Shard
     ) {
-        let fail: FileReply<Void> = Self.replying(exchange) { _, _, _ in }
-        guard let memory = reserveTransfer(of: 16 << 10, for: client.payer, fail) else { return }
-        let limit = min(target.limit, Self.entriesMax)
-        listFolder(
-            path, after: target.after, limit: limit, in: memory, as: client.who,
-            then: Self.replying(exchange) { $0.replyPage($2, limit: limit, memory, $1, exchange) })
+        let fail: FileReply<Void> = exchange.replying { _, _, _ in }
+        guard let memory = TransferMemory.make(of: 16 << 10, for: client.payer, fail, on: &shard)
+        else { return }
+        let limit = min(target.limit, entriesMax)
+        FileTree.listFolder(
+            path, after: target.after, limit: limit, in: memory, as: client.who, on: &shard,
+            then: exchange.replying { replyPage($2, limit: limit, memory, $1, exchange, on: &$0) })
     }
 
-    private mutating func replyPage(
+    private static func replyPage(
         _ page: FolderPage, limit: Int, _ memory: TransferMemory, _ connection: Connection,
-        _ exchange: FileExchange
+        _ exchange: FileExchange, on shard: inout Shard
     ) {
         var json =
             Array("{\"entries\":[".utf8) + page.entries.map(\.json).joined(separator: [0x2C]) + [
@@ -86,7 +91,7 @@ extension Shard {
             ]
         var fields: [(StaticString, String)] = [("Cache-Control", "no-store")]
         if let next = page.next {
-            var writer = http.scratch
+            var writer = shard.requestScratch
             Cursor.write(next.bytes, into: &writer)
             let cursor = String(decoding: writer.bytes())
             json += ",\"cursor\":\"\(cursor)\"".utf8
@@ -94,31 +99,33 @@ extension Shard {
         }
         json.append(0x7D)
         fields.append(("Content-Type", "application/json"))
-        beginHead(exchange, connection, .ok, fields, length: json.count)
+        exchange.beginHead(connection, .ok, fields, length: json.count, on: &shard)
         let text = memory.makePiece(json.count)
         unsafe UnsafeMutableRawBufferPointer(mutating: text.bytes).copyBytes(from: json)
-        if !exchange.shape.contains(.headOnly), !append(connection, LongPart(text, 0..<json.count))
+        if !exchange.shape.contains(.headOnly),
+            !shard.append(connection, LongPart(text, 0..<json.count))
         {
-            close(connection)
+            shard.close(connection)
         }
-        endExchange(exchange, connection)
+        exchange.end(connection, on: &shard)
     }
 
     // MARK: Reading
 
-    private mutating func getFile(
-        _ path: FilePath, _ target: FileTarget, for client: TransferClient, _ exchange: FileExchange
+    private static func getFile(
+        _ path: FilePath, _ target: FileTarget, for client: TransferClient,
+        _ exchange: FileExchange, on shard: inout Shard
     ) {
         let who = client.who
         let find = { (shard: inout Shard) in
-            shard.findFile(
-                path, as: who,
-                then: Self.replying(exchange) {
-                    $0.replyFile($2, at: path, target, for: client, $1, exchange)
+            FileTree.findFile(
+                path, as: who, on: &shard,
+                then: exchange.replying {
+                    replyFile($2, at: path, target, for: client, $1, exchange, on: &$0)
                 })
         }
-        guard exchange.shape.contains(.headOnly) else { return find(&self) }
-        partialSize(path, as: who) { shard, result in
+        guard exchange.shape.contains(.headOnly) else { return find(&shard) }
+        Upload.partialSize(path, as: who, on: &shard) { shard, result in
             if case .success(let size?) = result {
                 exchange.fields = [("Upload-Offset", "\(size)")]
             }
@@ -126,9 +133,9 @@ extension Shard {
         }
     }
 
-    private mutating func replyFile(
+    private static func replyFile(
         _ file: FileRecord, at path: FilePath, _ target: FileTarget, for client: TransferClient,
-        _ connection: Connection, _ exchange: FileExchange
+        _ connection: Connection, _ exchange: FileExchange, on shard: inout Shard
     ) {
         let entry = file.entry
         let tag = String(decoding: file.tag, as: UTF8.self)
@@ -142,13 +149,13 @@ extension Shard {
             ("Content-Security-Policy", "sandbox; default-src 'none'"), ("Accept-Ranges", "bytes"),
         ]
         switch verdict {
-        case .failed: return refuse(exchange, connection, .changed)
+        case .failed: return exchange.refuse(connection, .changed, on: &shard)
         case .notModified:
-            beginHead(exchange, connection, .notModified, fields, length: nil)
-            return endExchange(exchange, connection)
+            exchange.beginHead(connection, .notModified, fields, length: nil, on: &shard)
+            return exchange.end(connection, on: &shard)
         case .beyondEnd:
             exchange.fields.append(("Content-Range", "bytes */\(entry.size)"))
-            return refuse(exchange, connection, .badOffset)
+            return exchange.refuse(connection, .badOffset, on: &shard)
         case .whole:
             status = .ok
             range = 0..<entry.size
@@ -160,23 +167,23 @@ extension Shard {
         }
         fields.append(("Content-Type", entry.type))
         guard !exchange.shape.contains(.headOnly) else {
-            beginHead(exchange, connection, status, fields, length: range.count)
-            return endExchange(exchange, connection)
+            exchange.beginHead(connection, status, fields, length: range.count, on: &shard)
+            return exchange.end(connection, on: &shard)
         }
-        beginDownload(
-            entry, range, at: path, for: client,
-            then: Self.replying(exchange) { shard, connection, download in
-                shard.beginHead(exchange, connection, status, fields, length: range.count)
-                download.onReady = { $0.resume(exchange) }
+        Download.begin(
+            entry, range, at: path, for: client, on: &shard,
+            then: exchange.replying { shard, connection, download in
+                exchange.beginHead(connection, status, fields, length: range.count, on: &shard)
+                download.onReady = { exchange.resume(on: &$0) }
                 exchange.download = download
             })
     }
 
     // MARK: Writing
 
-    private mutating func putFile(
+    private static func putFile(
         _ path: FilePath, _ target: FileTarget, _ request: borrowing Request,
-        for client: TransferClient, _ exchange: FileExchange
+        for client: TransferClient, _ exchange: FileExchange, on shard: inout Shard
     ) {
         var options = UploadOptions()
         options.start = .at(target.offset)
@@ -188,17 +195,17 @@ extension Shard {
         exchange.early = Array(request.bodySpan)[...]
         exchange.remaining = (target.length ?? 0) - exchange.early.count
         if target.length == nil { exchange.chunks = HTTPChunkedDecoder() }
-        let asks = http.head.expectsContinue && !exchange.hasWholeBody
-        let proceed: FileReply<Upload> = Self.replying(exchange) { shard, connection, upload in
-            upload.onReady = { $0.resume(exchange) }
+        let asks = request.expectsContinue && !exchange.hasWholeBody
+        let proceed: FileReply<Upload> = exchange.replying { shard, connection, upload in
+            upload.onReady = { exchange.resume(on: &$0) }
             guard asks else { return }
             var writer = unsafe shard.writer(connection)
             writer.write(HTTPReplyHead.continueLine)
             shard.commit(connection, writer)
         }
-        beginUpload(path, options, for: client) { shard, result in
+        Upload.begin(path, options, for: client, on: &shard) { shard, result in
             if case .success(let upload) = result {
-                if exchange.isOver { return shard.abortUpload(upload) }
+                if exchange.isOver { return upload.abort() }
                 exchange.upload = upload
             } else {
                 exchange.early = []
@@ -210,34 +217,33 @@ extension Shard {
     // MARK: Other nodes
 
     /// `POST /cluster/file`: another member asks for a piece.
-    @inline(never)
-    mutating func routePiece(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func servePiece(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
-        let port = filePort
-        let files = fileStore
-        let memory = clientMemory
+        let port = shard.filePort
+        let files = shard.fileStore
+        let memory = shard.clientMemory
         guard let question = port.open(request.bodySpan),
             case let words = question.text.split(separator: " "),
             words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
         else {
-            return replyError(
+            return shard.replyError(
                 connection, shape, .forbidden, "Only nodes of the cluster may request this")
         }
-        endPacing(connection)
+        shard.endPacing(connection)
         guard files.hasStarted, !files.hasFailed else {
-            return replyError(connection, shape, .notFound, "This node has no files")
+            return shard.replyError(connection, shape, .notFound, "This node has no files")
         }
         guard memory.take(FileStore.pieceBytes, for: .backend) else {
-            return replyError(
+            return shard.replyError(
                 connection, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
         let exchange = FileExchange(connection, shape)
-        beginExchange(exchange, on: connection)
-        let reply = inbox.later(
-            Self.replying(exchange) { (shard, connection, sealed: [UInt8]) in
-                shard.endExchange(
-                    exchange, connection, .ok, sealed, type: "application/octet-stream")
+        shard.beginResponse(exchange, on: connection)
+        let reply = shard.inbox.later(
+            exchange.replying { (shard, connection, sealed: [UInt8]) in
+                exchange.end(connection, .ok, sealed, type: "application/octet-stream", on: &shard)
             })
         files.onWorker {
             let piece = files.piece(of: id, at: offset)

@@ -1,6 +1,7 @@
 import Accounts
 import Files
 import Identity
+import Node
 import Pools
 import Safety
 import Storage
@@ -15,6 +16,7 @@ final class FTPSession {
     let peer: IPAddress
     /// Until then the client may log in.
     let loginDueMs: UInt64
+    let settings: FTPSettings
     /// No more commands are served, and the results of work in flight are dropped.
     var isOver = false
 
@@ -46,7 +48,8 @@ final class FTPSession {
     var data: FTPDataConnection?
     var transfer: FTPTransfer?
 
-    init(control: UInt32, peer: IPAddress, loginDueMs: UInt64) {
+    init(control: UInt32, peer: IPAddress, loginDueMs: UInt64, settings: FTPSettings) {
+        self.settings = settings
         self.control = control
         self.peer = peer
         self.loginDueMs = loginDueMs

@@ -1,6 +1,7 @@
 import Glibc
 import Identity
 import Machine
+import Node
 import Options
 import Pools
 
@@ -14,8 +15,6 @@ struct FTPSettings {
     private(set) var address: IPAddress?
     /// The open passive ports of each user, on all shards. Without a range, a part of the kernel's.
     private(set) var ports = Guarded(Pool(.ftpPorts, capacity: 16384))
-
-    init() {}
 
     init(_ configuration: Configuration) throws(SystemError) {
         passivePorts = configuration.ftpPassivePorts

@@ -2,6 +2,8 @@ import Accounts
 import Buffers
 import Files
 import Keyspace
+import Node
+import Options
 import Safety
 import Storage
 
@@ -11,10 +13,10 @@ final class Upload {
     var onReady: ((inout Shard) -> Void)?
     private(set) var failure: FileFailure?
 
-    fileprivate let file: UploadFile
-    fileprivate let path: FilePath
-    fileprivate let options: UploadOptions
-    fileprivate var client: TransferClient
+    private let file: UploadFile
+    private let path: FilePath
+    private let options: UploadOptions
+    private var client: TransferClient
     private let files: FileStore
     private let inbox: ShardInbox
     private let memory: TransferMemory
@@ -26,7 +28,7 @@ final class Upload {
     private var isBlocked = false
     private var onFlushed: ((inout Shard) -> Void)?
 
-    fileprivate init(
+    private init(
         _ file: UploadFile, _ path: FilePath, _ options: UploadOptions, _ client: TransferClient,
         _ memory: TransferMemory, on shard: inout Shard
     ) {
@@ -58,7 +60,7 @@ final class Upload {
     }
 
     /// Runs `step` when all that was taken is written, or has failed.
-    fileprivate func flush(then step: @escaping (inout Shard) -> Void) {
+    private func flush(then step: @escaping (inout Shard) -> Void) {
         onReady = nil
         onFlushed = step
         handOver()
@@ -108,28 +110,29 @@ final class Upload {
         isBlocked = false
         onReady?(&shard)
     }
-}
 
-extension Shard {
-    func uploadTarget(_ path: FilePath, _ who: Credential) -> UploadTarget {
-        UploadTarget(path, by: homeFolder(of: who)?.bytes ?? [])
+    static func target(_ path: FilePath, _ who: Credential, on shard: inout Shard) -> UploadTarget {
+        UploadTarget(path, by: FileTree.homeFolder(of: who, on: &shard)?.bytes ?? [])
     }
 
     /// The length of the caller's broken-off upload of a path.
-    mutating func partialSize(_ path: FilePath, as who: Credential, then: @escaping FileReply<Int?>)
-    {
-        guard let call = beginCall(as: who, then) else { return }
-        guard admits(call, .write, path.bytes) else { return call.reply(.success(nil)) }
-        fileStore.partialSize(uploadTarget(path, who), then: call.reply)
+    static func partialSize(
+        _ path: FilePath, as who: Credential, on shard: inout Shard, then: @escaping FileReply<Int?>
+    ) {
+        guard let call = FileCall.begin(as: who, then, on: &shard) else { return }
+        guard call.admits(.write, path.bytes, on: &shard) else { return call.reply(.success(nil)) }
+        shard.fileStore.partialSize(target(path, who, on: &shard), then: call.reply)
     }
 
     /// The caller must end the upload with `finishUpload` or `abortUpload`.
-    mutating func beginUpload(
+    static func begin(
         _ path: FilePath, _ options: UploadOptions, for client: TransferClient,
-        then: @escaping FileReply<Upload>
+        on shard: inout Shard, then: @escaping FileReply<Upload>
     ) {
         let who = client.who
-        guard let memory = reserveTransfer(of: options.size, for: client.payer, then) else {
+        guard
+            let memory = TransferMemory.make(of: options.size, for: client.payer, then, on: &shard)
+        else {
             return
         }
         var options = options
@@ -140,11 +143,13 @@ extension Shard {
             let upload = result.map { Upload($0, path, options, client, memory, on: &shard) }
             then(&shard, upload)
         }
-        guard let call = beginCall(as: who, begun), require(call, .write, path.bytes) else {
+        guard let call = FileCall.begin(as: who, begun, on: &shard),
+            call.require(.write, path.bytes, on: &shard)
+        else {
             return
         }
         guard path != path.home else { return call.fail(.isFolder) }
-        lookUp(path, call) { shard, place in
+        call.lookUp(path, on: &shard) { shard, place in
             if place.isBelowFile { return call.fail(.notFolder) }
             if place.isFolder, place.file == nil { return call.fail(.isFolder) }
             // The write of the record decides. This spares the client a transfer in vain.
@@ -154,68 +159,68 @@ extension Shard {
             else { return call.fail(.changed) }
             presentTag = place.file?.tag
             shard.fileStore.beginUpload(
-                shard.uploadTarget(path, who), options, present: place.file?.entry,
+                target(path, who, on: &shard), options, present: place.file?.entry,
                 hasQuota: !call.caller.isPrivileged, then: call.reply)
         }
     }
 
     /// Keeps what has arrived, so that the client can resume.
-    mutating func abortUpload(_ upload: Upload) {
-        upload.file.beginEnding()
-        upload.flush { _ in Self.endUnfinished(upload) }
+    func abort() {
+        file.beginEnding()
+        flush { _ in self.endUnfinished() }
     }
 
-    private static func endUnfinished(_ upload: Upload) {
-        upload.file.end(keeping: upload.failure == nil || upload.failure == .diskFull)
+    private func endUnfinished() {
+        file.end(keeping: failure == nil || failure == .diskFull)
     }
 
-    mutating func finishUpload(_ upload: Upload, then: @escaping FileReply<FileEntry>) {
-        storeUpload(upload) { then(&$0, $1.map(\.entry)) }
+    func finish(then: @escaping FileReply<FileEntry>) {
+        store { then(&$0, $1.map(\.entry)) }
     }
 
     /// `finishUpload`, for a caller that needs the new ETag.
-    mutating func storeUpload(_ upload: Upload, then: @escaping FileReply<FileRecord>) {
-        upload.flush { shard in
-            upload.client.refresh(on: &shard)
-            guard let call = shard.beginCall(as: upload.client.who, then) else {
-                return Self.endUnfinished(upload)
+    func store(then: @escaping FileReply<FileRecord>) {
+        flush { shard in
+            self.client.refresh(on: &shard)
+            guard let call = FileCall.begin(as: self.client.who, then, on: &shard) else {
+                return self.endUnfinished()
             }
-            if let failure = upload.failure {
-                Self.endUnfinished(upload)
+            if let failure = self.failure {
+                self.endUnfinished()
                 return call.fail(failure)
             }
-            upload.file.publish(
-                then: shard.inbox.later { $0.writeRecord(of: upload, $1, call) })
+            self.file.publish(
+                then: shard.inbox.later { self.writeRecord($1, call, on: &$0) })
         }
     }
 
-    private mutating func writeRecord(
-        of upload: Upload, _ published: Result<(FileEntry, HeldVersion), FileFailure>,
-        _ call: FileCall<FileRecord>
+    private func writeRecord(
+        _ published: Result<(FileEntry, HeldVersion), FileFailure>, _ call: FileCall<FileRecord>,
+        on shard: inout Shard
     ) {
         guard case .success(let (bytes, held)) = published else {
-            upload.file.end(keeping: false)
+            file.end(keeping: false)
             return call.reply(published.map { FileRecord(key: [], $0.0) })
         }
-        var record = FileRecord(key: upload.path.bytes, bytes)
-        record.entry.name = upload.path.name
-        record.entry.timeMs = turn.wallMs
-        record.entry.type = MediaType.of(upload.path.name, given: upload.options.type)
-        let ttlMs = upload.options.ttlMs > 0 ? upload.options.ttlMs : settings.fileTTLMs
+        var record = FileRecord(key: path.bytes, bytes)
+        record.entry.name = path.name
+        record.entry.timeMs = shard.turn.wallMs
+        record.entry.type = MediaType.of(path.name, given: options.type)
+        let ttlMs = options.ttlMs > 0 ? options.ttlMs : Int64(shard.configuration.fileTTLMs)
         let change = FileChange(
             key: record.key, entry: record.entry,
-            expiresAtMs: ttlMs > 0 ? turn.wallMs + ttlMs : 0,
-            ifMatch: upload.options.ifMatch, ifNoneMatch: upload.options.ifNoneMatch)
-        apply(change, call) { shard, result in
+            expiresAtMs: ttlMs > 0 ? shard.turn.wallMs + ttlMs : 0,
+            ifMatch: options.ifMatch, ifNoneMatch: options.ifNoneMatch)
+        call.apply(change, on: &shard) { shard, result in
             if case .failure(.unavailable) = result, shard.store.isStrong(call.table) {
                 held.linger()
             }
             var isStored = false
             if case .success = result { isStored = true }
-            upload.file.end(keeping: false, isStored: isStored)
+            self.file.end(keeping: false, isStored: isStored)
             if case .success(let tag?) = result { (record.version, record.stamp) = tag }
             // The checksums of ever shorter beginnings of a file would spell it out.
-            if upload.options.start != .at(0), !shard.admits(call, .read, record.key) {
+            if self.options.start != .at(0), !call.admits(.read, record.key, on: &shard) {
                 record.entry.sha256 = ""
             }
             call.reply(result.map { _ in record })

@@ -1,5 +1,6 @@
 import Buffers
 import Files
+import Node
 import Pools
 import Storage
 
@@ -9,14 +10,14 @@ import Storage
 /// one holds little.
 final class TransferMemory {
     private let memory: ClientMemory
-    fileprivate let own: HeldBytes
+    private let own: HeldBytes
     /// No transfer needs larger pieces, so they grow only while most client memory is free.
     private let growth: HeldBytes
-    fileprivate var pieceBytes: Int
+    private var pieceBytes: Int
     /// Reserved bytes that have become pieces. `SharedBytes` counts those itself.
     private var madeBytes = 0
 
-    fileprivate init(size: Int?, for payer: Payer, in memory: ClientMemory) {
+    private init(size: Int?, for payer: Payer, in memory: ClientMemory) {
         self.memory = memory
         pieceBytes = max(1, min(size ?? .max, 64 << 10))
         own = HeldBytes(countedIn: memory, keptBy: payer)
@@ -50,19 +51,17 @@ final class TransferMemory {
         piece.source = self
         return piece
     }
-}
 
-extension Shard {
     /// Reserves two pieces, and `extra` bytes for the path and other state. nil: `then` will be told why not.
-    mutating func reserveTransfer<Value>(
-        of size: Int?, extra: Int = 4096, for payer: Payer,
-        _ then: @escaping FileReply<Value>
+    static func make<Value>(
+        of size: Int?, extra: Int = 4096, for payer: Payer, _ then: @escaping FileReply<Value>,
+        on shard: inout Shard
     ) -> TransferMemory? {
-        let memory = TransferMemory(size: size, for: payer, in: clientMemory)
-        replyMemory.dropUnusedTexts(for: 2 * memory.pieceBytes + extra)
+        let memory = TransferMemory(size: size, for: payer, in: shard.clientMemory)
+        shard.replyMemory.dropUnusedTexts(for: 2 * memory.pieceBytes + extra)
         guard let refusal = memory.reserve(2 * memory.pieceBytes + extra) else { return memory }
-        if !memory.own.isOverShare { replyMemory.callForRoom() }
-        inbox.later { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
+        if !memory.own.isOverShare { shard.replyMemory.callForRoom() }
+        shard.inbox.later { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
         return nil
     }
 }

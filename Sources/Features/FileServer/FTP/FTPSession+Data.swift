@@ -1,0 +1,173 @@
+import Accounts
+import Glibc
+import Identity
+import Machine
+import Monitoring
+import Node
+import Pools
+import TLS
+import Wire
+
+/// How FTP's data connections come about. Each is from or to the address of the control connection,
+/// so the node cannot be used to reach a third machine, and a stranger gets no file (RFC 2577).
+extension FTPSession {
+    /// Lower ports belong to the services of the client's machine.
+    private static var activePortMin: UInt16 { 1024 }
+
+    /// PASV, EPSV, PORT and EPRT.
+    func prepareData(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
+        closeData(on: &shard)
+        if command.verb == .epsv, command.word == "all" {
+            usesOnlyEPSV = true
+            return reply(200, "Only EPSV from now on", on: &shard)
+        }
+        if usesOnlyEPSV, command.verb != .epsv { return reply(503, "Use EPSV", on: &shard) }
+        if command.verb == .pasv || command.verb == .epsv {
+            return listen(command, connection, on: &shard)
+        }
+        guard let (host, port) = command.hostAndPort, let address = IPAddress(host) else {
+            return reply(501, "Not an address and a port", on: &shard)
+        }
+        guard address == peer, port >= Self.activePortMin else {
+            shard.counters.ftpStrangers &+= 1
+            return reply(
+                504, "Active mode connects only to your own address, on port 1024 or higher",
+                on: &shard)
+        }
+        activePort = port
+        reply(200, "OK", on: &shard)
+    }
+
+    private func listen(_ command: FTPCommand, _ connection: Connection, on shard: inout Shard) {
+        guard let local = SocketAddress.local(of: shard.transport.fd(of: connection)) else {
+            return shard.close(connection)
+        }
+        let family = peer.isV4 ? "1" : "2"
+        if command.verb == .pasv, !peer.isV4 {
+            return reply(425, "Use EPSV with IPv6", on: &shard)
+        }
+        if command.verb == .epsv, !command.argument.isEmpty, command.word != family {
+            return reply(522, "Network protocol not supported, use (\(family))", on: &shard)
+        }
+        let ports = settings.portsToTry(random: .random(in: 0..<1 << 30))
+        guard let (fd, port) = Machine.Listener.listenBriefly(on: local, ports: ports) else {
+            return reply(
+                425, "No passive port is free: try again, or widen --ftp-passive", on: &shard)
+        }
+        guard let listener = adopt(fd, on: &shard) else {
+            return reply(425, "Too many connections: try again later", on: &shard)
+        }
+        guard settings.ports.withLock({ $0.take(1, for: payer) }) else {
+            shard.close(listener)
+            return reply(425, "You have reached your limit of passive ports: try again", on: &shard)
+        }
+        passive = listener.number
+        shard.transport.awaitClient(listener)
+        if command.verb == .epsv { return reply(.extendedPassive(port: port), on: &shard) }
+        let address = settings.address ?? IPAddress(local)
+        reply(.passive(v4: UInt32(truncatingIfNeeded: address?.low ?? 0), port: port), on: &shard)
+    }
+
+    /// Gives the passive port's share back. Returns the listener's connection, if there was one.
+    @discardableResult
+    func forgetPassive(on shard: inout Shard) -> UInt32? {
+        if passive != nil {
+            settings.ports.withLock { $0.give(1, from: payer) }
+        }
+        return passive.take()
+    }
+
+    private func adopt(_ fd: Int32, on shard: inout Shard) -> Connection? {
+        guard let connection = shard.adopt(fd) else { return nil }
+        shard.setPayer(payer, of: connection)
+        shard.install(self, on: connection)
+        shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
+        return connection
+    }
+
+    /// A client waits at the passive port. A stranger is closed, and the port stays open.
+    private func acceptData(_ listener: Connection, on shard: inout Shard) {
+        for _ in 0...Machine.Listener.briefBacklog {
+            guard let fd = Machine.Listener.accept(from: shard.transport.fd(of: listener)) else {
+                break
+            }
+            guard PeerAddress.of(fd) == peer else {
+                shard.counters.ftpStrangers &+= 1
+                Glibc.close(fd)
+                continue
+            }
+            closeData(on: &shard)
+            return beginData(with: fd, on: &shard)
+        }
+        shard.transport.awaitClient(listener)
+    }
+
+    /// Active mode: connects from the address that the client knows.
+    func connectData(to port: UInt16, on shard: inout Shard) {
+        let control = shard.transport.fd(of: shard.transport.connection(self.control))
+        let source = SocketAddress.local(of: control)?.with(port: 0)
+        guard
+            let fd = try? SocketAddress.peer(of: control)?.with(port: port).beginConnection(
+                from: source)
+        else { return endTransfer(.noDataConnection, on: &shard) }
+        beginData(with: fd, connectingSinceMs: shard.turn.nowMs, on: &shard)
+    }
+
+    private func beginData(with fd: Int32, connectingSinceMs: UInt64? = nil, on shard: inout Shard)
+    {
+        guard let connection = adopt(fd, on: &shard) else {
+            return endTransfer(.noDataConnection, on: &shard)
+        }
+        data = FTPDataConnection(
+            connection: connection.number, connectingSinceMs: connectingSinceMs)
+        // The node is TLS' server in active mode, too (RFC 4217 7).
+        if protectsData, !shard.addTLS(to: connection, for: .ftpData) {
+            return shard.close(connection)
+        }
+        shard.transport.receive(connection)
+        continueTransfer(on: &shard)
+    }
+
+    /// Whether bytes can be sent. The driver does not report the end of a connect, so this looks
+    /// again at growing intervals.
+    func isEstablished(_ connection: Connection, on shard: inout Shard) -> Bool {
+        if let sinceMs = data?.connectingSinceMs {
+            guard SocketAddress.peer(of: shard.transport.fd(of: connection)) != nil else {
+                let waitedMs = shard.turn.nowMs - sinceMs
+                if waitedMs >= shard.settings.bodyTimeoutMs { shard.close(connection) }
+                if connection.isOpen {
+                    shard.setDeadline(connection, .head, after: 1 + waitedMs / 4)
+                }
+                return false
+            }
+            data?.connectingSinceMs = nil
+            shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
+        }
+        return !shard.isInHandshake(connection)
+    }
+
+    /// Forgets what PASV or PORT prepared, and closes the data connection.
+    func closeData(on shard: inout Shard) {
+        activePort = nil
+        if let number = forgetPassive(on: &shard) {
+            shard.close(shard.transport.connection(number))
+        }
+        if let data = self.data.take() { shard.close(shard.transport.connection(data.connection)) }
+    }
+
+    /// A socket of FTP receives no more. False: it ends like any other connection.
+    func inputDidEnd(of connection: Connection, result: Int32, on shard: inout Shard) -> Bool {
+        guard connection.isOpen else { return false }
+        if connection.number == passive, result == -ENOTCONN {
+            acceptData(connection, on: &shard)
+            return true
+        }
+        // After TLS' own end, it does not matter how the socket ends.
+        guard connection.number == data?.connection,
+            result == 0 || shard.transport.tlsPhase(of: connection) == .ended
+        else { return false }
+        data?.ends += 1
+        continueTransfer(on: &shard)
+        return true
+    }
+}

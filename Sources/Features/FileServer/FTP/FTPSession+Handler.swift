@@ -1,0 +1,44 @@
+import Node
+import Pools
+import Safety
+
+/// A session handles its control connection, and its passive listener or its data connection.
+extension FTPSession: ConnectionHandler {
+    var keepsInputMemory: Bool { true }
+
+    func receive(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
+        guard !isOver else { return bytes.count }
+        if connection.number == control { return takeCommand(connection, bytes, on: &shard) }
+        if connection.number == data?.connection { return takeData(connection, bytes) }
+        return bytes.count
+    }
+
+    func rest(_ connection: Connection, on shard: inout Shard) {
+        guard !isOver else { return }
+        if connection.number == control { return settleControl(connection, on: &shard) }
+        if connection.number == data?.connection { continueTransfer(on: &shard) }
+    }
+
+    func expire(_ connection: Connection, on shard: inout Shard) {
+        guard !isOver else { return shard.close(connection) }
+        if connection.number == control { return controlIsDue(connection, on: &shard) }
+        if connection.number == data?.connection { return dataIsDue(connection, on: &shard) }
+        shard.close(connection)
+    }
+
+    func drain(_ connection: Connection, on shard: inout Shard) {
+        if !isOver, connection.number == control { settleControl(connection, on: &shard) }
+    }
+
+    func loginDidEnd(on shard: inout Shard) { end(because: .revoked, on: &shard) }
+
+    func client(of connection: Connection) -> ClientDescription {
+        let name = connection.number == control ? "ftp" : "ftp-data"
+        return ClientDescription(
+            protocolName: connection.number == passive ? nil : name, credential: credential)
+    }
+
+    func share(of pool: PoolName, heldBy connection: Connection) -> Int {
+        pool == .ftpPorts && connection.number == passive ? 1 : 0
+    }
+}

@@ -1,0 +1,124 @@
+import Accounts
+import Buffers
+import Files
+import Keyspace
+import Node
+import Safety
+import Storage
+
+/// One version of a file on its way to a client. A worker reads one piece while the other is sent.
+final class Download {
+    enum Progress { case more, done, failed }
+
+    let entry: FileEntry
+    /// Called when `send` can go on.
+    var onReady: ((inout Shard) -> Void)?
+
+    private let version: HeldVersion
+    /// The bytes that are still to be read.
+    private var range: Range<Int>
+    private var moved = 0
+    private var pieces: [SharedBytes] = []
+    private var ready: LongPart?
+    private var isReading = false
+    private var hasFailed = false
+
+    private let path: FilePath
+    private var client: TransferClient
+    private let memory: TransferMemory
+
+    private init(
+        _ entry: FileEntry, _ version: HeldVersion, _ range: Range<Int>, at path: FilePath,
+        _ client: TransferClient, _ memory: TransferMemory
+    ) {
+        self.entry = entry
+        self.version = version
+        self.range = range
+        self.path = path
+        self.client = client
+        self.memory = memory
+    }
+
+    /// A piece that no output refers to any more, or a new one.
+    private func freePiece(_ size: Int) -> SharedBytes {
+        for index in pieces.indices where isKnownUniquelyReferenced(&pieces[index]) {
+            if pieces[index].count >= size { return pieces[index] }
+        }
+        pieces = pieces.suffix(2) + [memory.makePiece(size)]
+        return pieces[pieces.count - 1]
+    }
+
+    static func begin(
+        _ path: FilePath, from offset: Int, for client: TransferClient, on shard: inout Shard,
+        then: @escaping FileReply<Download>
+    ) {
+        FileTree.findFile(path, as: client.who, on: &shard) { shard, result in
+            switch result {
+            case .failure(let failure): then(&shard, .failure(failure))
+            case .success(let file) where !(0...file.entry.size).contains(offset):
+                then(&shard, .failure(.badOffset))
+            case .success(let file):
+                begin(
+                    file.entry, offset..<file.entry.size, at: path, for: client, on: &shard,
+                    then: then)
+            }
+        }
+    }
+
+    /// For an entry from `findFile`. Waits for bytes that are on their way from another node.
+    static func begin(
+        _ entry: FileEntry, _ range: Range<Int>, at path: FilePath, for client: TransferClient,
+        on shard: inout Shard, then: @escaping FileReply<Download>
+    ) {
+        guard let memory = TransferMemory.make(of: range.count, for: client.payer, then, on: &shard)
+        else {
+            return
+        }
+        let held = shard.inbox.later { (shard, result: Result<HeldVersion, FileFailure>) in
+            let replaced = FileFailure.unavailable("The file has just changed: try again")
+            let download = result.flatMap { version -> Result<Download, FileFailure> in
+                memory.reserve(min(version.bufferBytes, entry.size)).map { .failure($0) }
+                    ?? .success(Download(entry, version, range, at: path, client, memory))
+            }
+            then(&shard, download.mapError { $0 == .changed ? replaced : $0 })
+        }
+        shard.fileStore.hold(entry, then: held)
+    }
+
+    /// A login may end, or a rule change, during a download. A public file needs no login.
+    private func mayGoOn(on shard: inout Shard) -> Bool {
+        client.refresh(on: &shard)
+        guard let table = FileTable.open(on: &shard) else { return false }
+        let access = shard.store.reading(table, client.who.caller(atMs: shard.turn.wallMs))
+        let key = path.bytes
+        return unsafe access.admits(key.bytes)
+    }
+
+    /// Adds the next piece to a connection's output. Call it again when output has left, and from `onReady`.
+    func send(to connection: Connection, on shard: inout Shard) -> Download.Progress {
+        if hasFailed { return .failed }
+        if connection.wantsOutput, let part = ready.take() {
+            guard mayGoOn(on: &shard), shard.append(connection, part) else { return .failed }
+        }
+        guard ready == nil, !isReading else { return .more }
+        if range.isEmpty { return .done }
+        let offset = range.lowerBound
+        let count = min(range.count, memory.pieceSize(after: moved))
+        let piece = freePiece(count)
+        range = range.dropFirst(count)
+        moved = moved + count
+        isReading = true
+        let done = shard.inbox.later { (shard, isRead: Bool) in
+            self.isReading = false
+            self.hasFailed = !isRead
+            self.ready = LongPart(piece, 0..<count)
+            self.onReady?(&shard)
+        }
+        version.onReader { [version = version] in
+            let room = unsafe UnsafeMutableRawBufferPointer(
+                mutating: UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]))
+            done(unsafe (try? version.read(at: offset, into: room)) != nil)
+        }
+        return .more
+    }
+}

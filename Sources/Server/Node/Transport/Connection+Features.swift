@@ -1,0 +1,43 @@
+/// What a feature may know of a connection, and change in it.
+extension Connection {
+    /// False once the connection has begun to close.
+    public var isOpen: Bool { state == .open }
+
+    /// The node has no room for the connection, so its client gets only a refusal.
+    public var isOverLimit: Bool { flags.contains(.refused) }
+
+    /// Whether some output has not left yet.
+    public var hasOutput: Bool { firstBlock != ConnectionSlot.noBlock }
+
+    /// Whether a long reply should go on, because its client has read most of it so far.
+    public var wantsOutput: Bool { blockCount < ShardSettings.streamBlocksMax }
+
+    /// Whether earlier requests still wait for their replies.
+    public var hasPendingReplies: Bool { flags.contains(.defersReplies) }
+
+    /// How many bytes were received and not consumed.
+    public var unreadCount: Int { input.count }
+
+    /// While this is set, the input waits and the connection stays open.
+    public var isInputHeld: Bool {
+        get { flags.contains(.inputHeld) }
+        nonmutating set {
+            if newValue { flags.insert(.inputHeld) } else { flags.remove(.inputHeld) }
+        }
+    }
+
+    /// Serves no more input, and closes the connection once its output has left.
+    public func closeAfterReply() { flags.insert(.closeAfterReply) }
+
+    /// Notes that the client has closed its sending direction.
+    public func notePeerEnded() { flags.insert(.peerEnded) }
+
+    /// Uses up as much of the connection's share of this turn as so many requests do.
+    public func charge(requests count: Int32) { turnRequests &-= count }
+
+    /// Input that was only copied counts for an eighth. Setting it aside for the next turn would cost
+    /// more than copying it now.
+    public func discount(copiedBytes count: Int) {
+        turnBytes &+= Int32(truncatingIfNeeded: count - count / 8)
+    }
+}
