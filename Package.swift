@@ -93,6 +93,7 @@ let openSSL = ["ssl", "crypto"]
 let features = [
     module("Sources/Features/OutboxRunner", ["Node", "Outbox"], small),
     module("Sources/Features/FileServer", ["Node", "Files"]),
+    module("Sources/Features/DurableStreams", ["Node"]),
 ]
 
 let package = Package(

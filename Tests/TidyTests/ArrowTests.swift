@@ -76,6 +76,10 @@ private let arrows: [String: Set<String>] = [
         "Machine", "Monitoring", "Node", "Options", "Pools", "Replication", "Storage",
         "Synchronization", "TLS", "Wire",
     ],
+    "DurableStreams": [
+        "Accounts", "Buffers", "Cluster", "HTTPAPI", "Identity", "Keyspace", "Machine",
+        "Monitoring", "Node", "Options", "Pools", "Replication", "Storage", "Wire",
+    ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
         "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
@@ -83,7 +87,7 @@ private let arrows: [String: Set<String>] = [
     "needletail": [
         "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
         "CScripts", "CZlib",
-        "CZstd", "NodeAccess", "FileServer", "OutboxRunner",
+        "CZstd", "NodeAccess", "DurableStreams", "FileServer", "OutboxRunner",
     ],
     "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],

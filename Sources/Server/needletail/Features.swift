@@ -1,3 +1,4 @@
+import DurableStreams
 import FileServer
 import Node
 import OutboxRunner
@@ -6,4 +7,5 @@ import OutboxRunner
 let features: [any Feature.Type] = [
     OutboxFeature.self,
     FileFeature.self,
+    DurableStreamsFeature.self,
 ]

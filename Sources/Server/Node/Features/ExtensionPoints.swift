@@ -27,6 +27,7 @@ public struct ExtensionPoints {
     private(set) var listeners: [ListenerKind: (Connection, inout Shard) -> Void] = [:]
     private(set) var flows: [FlowKind: FlowHandler] = [:]
     private(set) var pools: [PoolName: Guarded<Pool>] = [:]
+    private(set) var entryRenderer: (any EntryRenderer)?
     fileprivate var observers: [(event: Event, notify: (inout Shard) -> Void)] = []
 
     /// Serves a row of the route table. Without a handler its paths get 404.
@@ -53,6 +54,12 @@ public struct ExtensionPoints {
     public mutating func acceptFlows(of kind: FlowKind, with handler: @escaping FlowHandler) {
         invariant(flows[kind] == nil, "two features accept the flows \(kind)")
         flows[kind] = handler
+    }
+
+    /// Writes the events of streams in the dialect `durable`.
+    public mutating func renderEntries(with renderer: any EntryRenderer) {
+        invariant(entryRenderer == nil, "two features render entries")
+        entryRenderer = renderer
     }
 
     /// Lets the shard take a share of this pool back for another payer, by closing connections.

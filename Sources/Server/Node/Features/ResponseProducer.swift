@@ -23,6 +23,12 @@ public protocol UploadReceiver: ResponseProducer {
     func checkProgress(of connection: Connection, on shard: inout Shard) -> Bool
 }
 
+/// A response that may wait for events, and so may never end by itself.
+public protocol LiveResponse: ResponseProducer {
+    /// Ends the response if it waits for events: its client has left, or the node stops serving.
+    func interrupt(on shard: inout Shard)
+}
+
 extension Shard {
     /// Hands the connection's present request over to a producer.
     public mutating func beginResponse(_ producer: any ResponseProducer, on connection: Connection)
@@ -42,5 +48,10 @@ extension Shard {
     func producer(of connection: Connection) -> (any ResponseProducer)? {
         guard case .produced(let id) = connection.stream else { return nil }
         return http.producers[id]
+    }
+
+    @inline(never)
+    func liveResponse(on connection: Connection) -> (any LiveResponse)? {
+        producer(of: connection) as? any LiveResponse
     }
 }

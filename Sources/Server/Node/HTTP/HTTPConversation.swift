@@ -18,8 +18,8 @@ enum HTTPConversation: Conversation {
         } else if connection.flags.contains(.awaitsLoading) {
             shard.setDeadline(connection, .idle, after: ShardSettings.loadingWaitMs)
         } else if connection.phase == .streaming {
-            if case .passed = connection.stream, connection.flags.contains(.peerEnded) {
-                shard.endPassedLiveRead(connection)
+            if connection.flags.contains(.peerEnded) {
+                shard.liveResponse(on: connection)?.interrupt(on: &shard)
             }
             // The client waits for the node here, so pipelined requests get no header deadline.
             let waitMs =
@@ -44,7 +44,6 @@ enum HTTPConversation: Conversation {
             // A backup's client waits for a snapshot, however long that takes.
             if case .backup = connection.stream { return rest(connection, in: &shard) }
             if case .produced = connection.stream { return rest(connection, in: &shard) }
-            if case .passed = connection.stream { return rest(connection, in: &shard) }
             shard.close(connection)
         case .send, .linger: shard.close(connection)
         case .head:
@@ -73,8 +72,8 @@ enum HTTPConversation: Conversation {
     static func drain(_ connection: Connection, in shard: inout Shard) {
         if case .events = connection.stream {
             shard.endStream(connection, goesAway: true)
-        } else if case .passed = connection.stream {
-            shard.endPassedLiveRead(connection)
+        } else if let response = shard.liveResponse(on: connection) {
+            response.interrupt(on: &shard)
         } else {
             shard.closeIfIdle(connection)
         }
@@ -85,6 +84,5 @@ enum HTTPConversation: Conversation {
         shard.dropBackup(connection)
         shard.dropArriving(connection)
         shard.producer(of: connection)?.cancel(for: connection, on: &shard)
-        if case .passed = connection.stream { shard.dropPassedLog(connection) }
     }
 }

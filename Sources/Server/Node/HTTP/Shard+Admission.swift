@@ -138,6 +138,13 @@ extension Shard {
         return true
     }
 
+    /// What the request whose head was just parsed is about.
+    private func pathKind(_ raw: RawSpan) -> TablePath.Kind {
+        let range = http.head.path
+        let path = raw.slice(range)
+        return TablePath.parse(path, scratch: http.scratch).kind
+    }
+
     /// Whether the request is a strong read of many keys in a table that this node does not know. A
     /// write on another node may have just created the table.
     private mutating func listsUnknownTable(_ raw: RawSpan) -> Bool {

@@ -123,6 +123,19 @@ extension Shard {
         route(connection, request, shape)
     }
 
+    /// Lends a request that another node has forwarded as bytes. False: the head is malformed.
+    public mutating func withRequest(
+        _ head: [UInt8], body: [UInt8], _ use: (inout Shard, borrowing Request) -> Void
+    ) -> Bool {
+        guard
+            case .head = HTTPRequestParser.parse(
+                head.bytes, limits: settings.limits, into: &http.head)
+        else { return false }
+        let request = unsafe http.request(head.bytes, body: body.bytes)
+        withExtendedLifetime((head, body)) { use(&self, request) }
+        return true
+    }
+
     @inline(never)
     private mutating func answerUnusual(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
@@ -168,7 +181,8 @@ extension Shard {
 
     /// What the reply needs to know about the request, and whether it is the connection's last one.
     @inline(__always)
-    mutating func shape(_ connection: Connection, _ request: borrowing Request) -> ReplyShape {
+    public mutating func shape(_ connection: Connection, _ request: borrowing Request) -> ReplyShape
+    {
         var shape = request.shape { pageShape(connection, request) }
         if !request.keepAlive || acceptsNoMoreRequests || connection.flags.contains(.refused) {
             connection.flags.insert(.closeAfterReply)
@@ -328,6 +342,5 @@ extension Shard {
         if case .filler = connection.stream { produceFiller(connection) }
         if case .backup = connection.stream { continueBackup(connection) }
         producer(of: connection)?.produce(for: connection, on: &self)
-        if case .passed = connection.stream { continuePassedLog(connection) }
     }
 }

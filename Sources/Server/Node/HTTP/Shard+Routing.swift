@@ -128,7 +128,6 @@ extension Shard {
             BatchAppend.serve(request, table: path.table, to: connection, shape: shape, on: &self)
         case .entries:
             EntryRoute.serve(request, at: path, to: connection, shape: shape, on: &self)
-        case .log: routeLog(connection, request, shape, path)
         case .count: routePrefix(connection, request, shape, path)
         case .keys, .records:
             let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store

@@ -274,7 +274,7 @@ extension Shard {
         _ name: [UInt8], _ key: [UInt8], _ caller: Caller, adding others: Int, ticket: UInt64
     ) -> Submitted {
         let table = store.registry.number(listenedTo: name.bytes, updating: &store.tables)
-        if isForeign(LogName(table: name, key: key)) {
+        if isForeign(KeyName(table: name, key: key)) {
             passCount(KeyName(table: name, key: key), table, caller, adding: others, ticket: ticket)
             return .pending
         }

@@ -1,5 +1,5 @@
-import Cluster
-import HTTPAPI
+public import Cluster
+public import HTTPAPI
 import Wire
 
 /// The requests that a node refuses while it is not fit to serve.
@@ -27,7 +27,8 @@ extension Shard {
     }
 
     /// Ends the connection, so that a load balancer gives the client's next attempt to another node.
-    mutating func replyUnfit(_ why: Unfitness, _ connection: Connection, _ shape: ReplyShape) {
+    public mutating func replyUnfit(_ why: Unfitness, _ connection: Connection, _ shape: ReplyShape)
+    {
         dismissCarrier(of: connection)
         connection.flags.insert(.closeAfterReply)
         let shape = shape.union(.closes)

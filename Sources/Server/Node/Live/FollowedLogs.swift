@@ -5,7 +5,7 @@ import Safety
 import Wire
 
 /// How a stream tells its client of a log.
-enum LogDialect: UInt8, BitwiseCopyable {
+public enum LogDialect: UInt8, Sendable, BitwiseCopyable {
     /// `Appended` and `Closed`, among the events of other topics.
     case events
     /// It sends nothing, and ends when the log has news.

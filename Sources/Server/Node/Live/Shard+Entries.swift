@@ -33,7 +33,7 @@ extension Shard {
         }
         switch logRequest.dialect {
         case .events: break
-        case .durable: return unsafe addDurableEvents(isLog ? record : nil, key, logRequest, &page)
+        case .durable: return unsafe addRendered(isLog ? record : nil, key, logRequest, &page)
         case .poll:
             let log = unsafe isLog ? record.map { unsafe Log($0) } : nil
             page.head.endsStream =
@@ -96,6 +96,35 @@ extension Shard {
         page.head.isLast = false
         let isStuck = page.entries.isEmpty && cursor.state != .ready && cursor.state != .paused
         return isStuck ? lacksWrites(logRequest, &page) : .done
+    }
+
+    private mutating func addRendered(
+        _ record: Record?, _ key: Key, _ logRequest: Message.Ask.OfLog, _ page: inout EventPage
+    ) -> EntriesAdded {
+        guard let renderer = extensions.entryRenderer, let record = unsafe record,
+            let offset = logRequest.from.offset
+        else {
+            page.head.endsStream = true
+            return .done
+        }
+        switch unsafe renderer.render(
+            record, at: key, after: offset, cursor: logRequest.cursor, on: &self)
+        {
+        case .ended: page.head.endsStream = true
+        case .missing: return lacksWrites(logRequest, &page)
+        case .lacksMemory: return .lacksMemory
+        case .page(let text, let end, let isUpToDate, let isFinal):
+            if let text {
+                guard replyMemory.admits(max(text.count, EventPage.bytesMax)) else {
+                    return .lacksMemory
+                }
+                unsafe page.add(Array(record.key), seq: 0, textCount: text.count, text.write)
+            }
+            page.head.logEnd = end
+            page.head.isLast = isUpToDate
+            page.head.endsStream = isFinal
+        }
+        return .done
     }
 
     /// The answer needs writes of other nodes. If they do not come, the client should try elsewhere.

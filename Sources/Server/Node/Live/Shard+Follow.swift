@@ -1,10 +1,10 @@
-import Accounts
+public import Accounts
+import Buffers
 import HTTPAPI
+public import Keyspace
 import Monitoring
 import Safety
 import Storage
-import Buffers
-import Keyspace
 import Wire
 
 /// The subscriber's side of a log.
@@ -68,9 +68,9 @@ extension Shard {
     /// Takes over the connection until the log has entries after `offset`, is closed or is gone,
     /// the time is over, or the node drains. Then `then` is called, unless the client has left.
     /// False: there are too many streams.
-    mutating func awaitEntries(
+    public mutating func awaitEntries(
         _ connection: Connection, _ log: Wanted, after offset: LogOffset, _ listener: Listener,
-        timeoutMs: UInt64, then: @escaping EndedPolls.Reply
+        timeoutMs: UInt64, then: @escaping (inout Shard, Connection, Credential) -> Void
     ) -> Bool {
         var log = log
         var listener = listener

@@ -28,7 +28,8 @@ extension Shard {
         guard let why = unfitness?.message else { return }
         switch (connection.session, connection.stream) {
         case (.resp, _): closeIfSubscribed(connection, because: why)
-        case (.webSocket, _), (.http, .events), (.http, .passed):
+        case (.http, .produced) where liveResponse(on: connection) == nil: break
+        case (.webSocket, _), (.http, .events), (.http, .produced):
             recordEnding(connection, because: "\(why)")
             dismissCarrier(of: connection)
             drainSession(connection)

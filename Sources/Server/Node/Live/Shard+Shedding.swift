@@ -19,7 +19,7 @@ struct Shedding {
 /// A long drain ends streams at an even pace, so that their clients do not reconnect all at once.
 extension Shard {
     /// The node drains or is not fit to serve: it is not ready, and sends new streams elsewhere.
-    var takesNoStreams: Bool {
+    public var takesNoStreams: Bool {
         mutating get {
             nodeState.stage.load(ordering: .relaxed) != .serving || (seemsUnfit && unfitness != nil)
         }

@@ -1,12 +1,12 @@
-import Accounts
+public import Accounts
 import HTTP2
-import HTTPAPI
+public import HTTPAPI
+public import Keyspace
+import Machine
 import Monitoring
 import Pools
 import Safety
 import Storage
-import Keyspace
-import Machine
 import Wire
 
 /// The life of a stream: opened on a connection, kept alive, ended.
@@ -20,19 +20,28 @@ extension Shard {
     private static let retryByeSpreadMs: UInt64 = 1_800
 
     /// A topic that a client wants to subscribe to.
-    struct Wanted {
+    public struct Wanted {
         let table: TableNumber
         let isKey: Bool
         /// The key, or the prefix.
         let key: [UInt8]
         /// Where to begin if the key holds a log; nil if the client does not say.
-        var from: LogFrom? = nil
+        var from: LogFrom?
+
+        /// A key, or else a prefix.
+        public init(table: TableNumber, isKey: Bool, key: [UInt8], from: LogFrom? = nil) {
+            self.table = table
+            self.isKey = isKey
+            self.key = key
+            self.from = from
+        }
     }
 
     /// The credential and options of a subscribing client.
-    struct Listener {
+    public struct Listener {
         var credential = Credential()
-        var needsToken = false
+        /// The stream ends when its token does.
+        public var needsToken = false
         var form = StreamForm()
         var presences: [StreamPresence] = []
         /// The reply's head waits for the keys' shards, which know the owners of the records.
@@ -45,14 +54,22 @@ extension Shard {
         /// The client's network, whose share of the shard's subscriptions is charged: see
         /// `IPAddress.network`.
         var network: UInt64 = 0
-        var dialect = LogDialect.events
-        var cursor: UInt64 = 0
+        /// The form in which the stream follows a log.
+        public var dialect = LogDialect.events
+        /// For the dialect `durable`: the cursor that its events carry at least.
+        public var cursor: UInt64 = 0
+
+        /// A client that has set no options.
+        public init(credential: Credential = Credential(), network: UInt64 = 0) {
+            self.credential = credential
+            self.network = network
+        }
     }
 
     // MARK: Opening
 
     /// Opens a stream on a connection. False: there are too many.
-    mutating func openStream(
+    public mutating func openStream(
         _ connection: Connection, format: Subscriber.Format, _ wanted: [Wanted],
         _ listener: Listener, mayGrow: Bool = false
     ) -> Bool {
@@ -109,7 +126,7 @@ extension Shard {
     }
 
     /// Starts a stream once its head is written, or while the head waits for the keys' shards.
-    mutating func startStream(_ connection: Connection, _ listener: Listener) {
+    public mutating func startStream(_ connection: Connection, _ listener: Listener) {
         guard case .events(let stream) = connection.stream else {
             return
         }

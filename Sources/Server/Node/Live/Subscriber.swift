@@ -10,8 +10,9 @@ typealias SubscriberID = SlotID<Subscriber>
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
 /// be sent to it. An idle stream holds nothing else.
-struct Subscriber {
-    enum Format: UInt8 {
+public struct Subscriber {
+    /// How the events of a stream are framed.
+    public enum Format: UInt8, Sendable, BitwiseCopyable {
         /// Server-Sent Events in the chunks of an HTTP/1.1 answer.
         case chunked
         /// The same without chunks, until the connection ends, for HTTP/1.0.

@@ -1,5 +1,5 @@
 import Buffers
-import HTTPAPI
+public import HTTPAPI
 import Pools
 import Safety
 import Wire
@@ -8,10 +8,15 @@ import Wire
 extension Shard {
     var replySlots: SlotBudget { @_transparent _read { yield mail.pending.budget } }
 
+    /// The right to one pending reply. nil: the work has to wait, or is refused.
+    public func reserveSlot(for purpose: SlotBudget.Purpose) -> SlotReservation? {
+        replySlots.reserve(for: purpose)
+    }
+
     /// Makes the slot the connection's next in the order of replies, and returns its ticket. With
     /// `pauses`, later requests wait for it.
     @inline(__always)
-    mutating func awaitAnswer(
+    public mutating func awaitAnswer(
         _ connection: Connection, _ shape: ReplyShape, in slot: consuming SlotReservation,
         pauses: Bool = false
     ) -> UInt64 {
@@ -48,8 +53,8 @@ extension Shard {
 
     /// A slot for a reply that the client is owed, because its request has run or begun. nil: even
     /// the spare slots are used up, and the connection was closed.
-    @inline(always)
-    mutating func reserveSlot(orDisconnect connection: Connection) -> SlotReservation? {
+    @inline(__always)
+    public mutating func reserveSlot(orDisconnect connection: Connection) -> SlotReservation? {
         if let slot = replySlots.reserveOrSpare(for: .request) { return slot }
         disconnect(connection, forLackOf: .pendingReplies)
         return nil
@@ -85,7 +90,7 @@ extension Shard {
     }
 
     /// The connection that a pending reply is for, if it still exists.
-    mutating func connection(of ticket: UInt64) -> Connection? {
+    public mutating func connection(of ticket: UInt64) -> Connection? {
         guard let place = mail.pending.place(of: ticket) else { return nil }
         let index = mail.pending[place].connection
         return index == ConnectionSlot.noBlock ? nil : transport.connection(index)
@@ -119,7 +124,7 @@ extension Shard {
 
     /// Delivers an answer. If it is next in order, it is sent at once, together with the ready
     /// replies behind it. Otherwise it is buffered. `render` writes it like any other reply.
-    mutating func deliverInOrder(
+    public mutating func deliverInOrder(
         _ ticket: UInt64, _ render: (inout Shard, Connection, ReplyShape) -> Void
     ) {
         guard let place = mail.pending.place(of: ticket) else { return }

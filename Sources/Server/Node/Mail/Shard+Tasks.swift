@@ -1,4 +1,4 @@
-import Pools
+public import Pools
 import Storage
 
 final class ShardTask {
@@ -31,7 +31,7 @@ extension Shard {
     }
 
     /// Like `run`, but never before this call has returned.
-    mutating func runLater(
+    public mutating func runLater(
         on target: Int, for payer: Payer? = nil, _ task: @escaping (inout Shard) -> Void
     ) {
         guard target == number else { return run(on: target, for: payer, task) }

@@ -2,7 +2,7 @@ import Safety
 
 /// The right to one slot of `PendingReplies`. Whatever takes a slot consumes one of these, so it
 /// cannot find the pool full. A reservation that is not used frees its slot by itself.
-struct SlotReservation: ~Copyable {
+public struct SlotReservation: ~Copyable {
     private let usedCount: Immortal<Int>
     /// Whether the slot is one of the spare ones.
     let isSpare: Bool
@@ -28,8 +28,9 @@ struct SlotReservation: ~Copyable {
 ///
 /// Work that has begun can neither wait nor be refused. It has as many spare slots again, so
 /// that it takes none from the transactions.
-struct SlotBudget: ~Copyable {
-    enum Purpose {
+public struct SlotBudget: ~Copyable {
+    /// What a slot is wanted for.
+    public enum Purpose {
         /// A request that may wait for other nodes, and so for seconds.
         case clusterRequest
         case request

@@ -1,9 +1,9 @@
+import Cluster
 import HTTPAPI
+import Keyspace
 import Replication
 import Safety
-import Storage
-import Cluster
-import Keyspace
+public import Storage
 import Synchronization
 import Wire
 
@@ -38,7 +38,7 @@ extension Shard {
 
     /// Calls `step` once this node has every write that a living member has acknowledged, strong
     /// ones too. `hasAll` is false if that cannot be confirmed.
-    mutating func afterAllWrites(_ step: @escaping (inout Shard, _ hasAll: Bool) -> Void) {
+    public mutating func afterAllWrites(_ step: @escaping (inout Shard, _ hasAll: Bool) -> Void) {
         guard store.isInCluster else { return step(&self, true) }
         askPeers(.allWrites) { shard, result in
             if result == nil || !shard.afterAgreement(step) { step(&shard, false) }
@@ -46,7 +46,7 @@ extension Shard {
     }
 
     /// The same for one log. With `hasAll`, an offset that this node does not find is gone.
-    mutating func afterAllEntries(
+    public mutating func afterAllEntries(
         of name: RecordName, _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
         guard store.isInCluster, !store.isStrong(name.table), !store.hasStrongLogs(name.table)

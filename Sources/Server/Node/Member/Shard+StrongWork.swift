@@ -1,18 +1,18 @@
+import Buffers
+import Cluster
 import HTTPAPI
+public import Keyspace
 import Pools
 import Replication
 import Safety
 import Storage
-import Buffers
-import Cluster
-import Keyspace
 import Wire
 
 /// Strong requests of HTTP and WebSocket, and the change of a table's consistency.
 extension Shard {
     /// A request may raise the consistency of its table. Only a read may lower it. nil stands for
     /// a table that this node does not know.
-    mutating func needsAgreement(
+    public mutating func needsAgreement(
         _ table: TableNumber?, _ wanted: TableConsistency, isRead: Bool
     ) -> Bool {
         if wanted == .strong { return store.isInCluster }
@@ -21,8 +21,9 @@ extension Shard {
         return store.isStrong(table)
     }
 
+    /// Whether this work has to go through the strong log.
     @inline(never)
-    mutating func needsAgreement(_ work: TableWork) -> Bool {
+    public mutating func needsAgreement(_ work: TableWork) -> Bool {
         unsafe writesStrongLog(work)
             || needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
     }

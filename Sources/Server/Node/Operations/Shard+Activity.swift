@@ -2,7 +2,7 @@ import Accounts
 import HTTP2
 import HTTPAPI
 import Identity
-import Keyspace
+public import Keyspace
 import Machine
 public import Monitoring
 import Pools
@@ -73,7 +73,9 @@ extension Shard {
         expectRefusal(of: caller, topic: topic, on: connection)
     }
 
-    mutating func expectRefusal(of caller: Caller, topic: String, on connection: Connection) {
+    /// The same, by the request's sender and topic.
+    public mutating func expectRefusal(of caller: Caller, topic: String, on connection: Connection)
+    {
         // A request that is still being served tells more.
         guard metrics.refusal.servedConnection != connection.number else { return }
         var event = describe(connection)
@@ -267,7 +269,7 @@ extension Store {
 extension HTTPStatus {
     /// A 404 is an ordinary answer: the key is absent.
     @inline(__always)
-    var isRefusal: Bool { rawValue >= 400 && self != .notFound }
+    public var isRefusal: Bool { rawValue >= 400 && self != .notFound }
     /// A 412 is a step of every read-modify-write that meets another.
     @inline(__always)
     public var isTrouble: Bool { isRefusal && self != .preconditionFailed }

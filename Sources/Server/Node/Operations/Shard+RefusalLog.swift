@@ -1,12 +1,12 @@
 import Accounts
-import HTTPAPI
+public import HTTPAPI
 import Keyspace
 import Machine
 import Monitoring
 import RedisCommands
 import Safety
 import Storage
-import Wire
+public import Wire
 
 /// Logs refused requests at `debug`.
 ///
@@ -69,8 +69,9 @@ extension Shard {
 
     /// Gives a refusal to the activity, and at `debug` to the log.
     @inline(never)
-    mutating func reportRefusal(_ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?)
-    {
+    public mutating func reportRefusal(
+        _ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?
+    ) {
         recordRefusal(connection, status, error)
         guard connection.flags.contains(.logsRefusals) else { return }
         // A reply that is not next in order is written into its slot. Any other has given its slot

@@ -22,7 +22,8 @@ import Wire
 /// resumes work that has waited for its turn, checks the timers, and sends the output that was
 /// gathered.
 public struct Shard: ~Copyable {
-    let number: Int
+    /// Its index among the node's shards.
+    public let number: Int
     /// The limits and timeouts that were fixed at the start.
     public let settings: ShardSettings
     /// The state that all shards share.

@@ -6,7 +6,8 @@ import Wire
 public struct Turn {
     /// Counts turns, to tell whether something happened in this one.
     var number: UInt32 = 0
-    var startNs: UInt64 = 0
+    /// When the turn began, on the monotonic clock.
+    public internal(set) var startNs: UInt64 = 0
     /// When the connection that is being served began its share of the turn.
     var shareStartNs: UInt64 = 0
     /// The last request may have taken long, so the loop that serves it reads the clock now.

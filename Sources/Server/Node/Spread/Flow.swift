@@ -19,7 +19,8 @@ public enum FlowKind: UInt8, Sendable {
     case outbox = 60
 }
 
-enum FlowEvent {
+/// What arrives at one end of a flow.
+public enum FlowEvent {
     case message([UInt8], tag: UInt8)
     /// `hasRoom` is true again.
     case room
@@ -39,7 +40,8 @@ public enum FlowEnd: Error {
 /// One end of an ordered, two-way sequence of messages between this shard and a shard of any node.
 /// Messages arrive whole, in order and once, or the flow ends at both ends.
 public final class Flow {
-    typealias Handler = (inout Shard, Flow, FlowEvent) -> Void
+    /// Receives the events of a flow.
+    public typealias Handler = (inout Shard, Flow, FlowEvent) -> Void
 
     struct Name: Hashable {
         let peer: Origin
@@ -57,7 +59,7 @@ public final class Flow {
     /// False once either end has ended the flow.
     public private(set) var isOpen = true
     /// The receiver gives no credit while this is set.
-    var isPaused = false { didSet { giveCredit() } }
+    public var isPaused = false { didSet { giveCredit() } }
     /// The topic lists of the callers that have come with this flow.
     var grants: Set<GrantsNumber> = []
 

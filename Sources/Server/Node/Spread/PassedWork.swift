@@ -1,19 +1,29 @@
-import Cluster
+public import Cluster
 import Compression
 import HTTPAPI
 import Identity
-import Keyspace
+public import Keyspace
 import Safety
 import Storage
 import Wire
 
 /// A key as all nodes name it.
-struct KeyName: Hashable {
-    var space = Space.shared
-    let table: [UInt8]
-    let key: [UInt8]
+public struct KeyName: Hashable {
+    let space: Space
+    /// The name of the table.
+    public let table: [UInt8]
+    /// The key itself.
+    public let key: [UInt8]
 
-    var group: Int {
+    /// Unlike a table's number, its name is the same on all nodes.
+    public init(space: Space = .shared, table: [UInt8], key: [UInt8]) {
+        self.space = space
+        self.table = table
+        self.key = key
+    }
+
+    /// The group that the map assigns to replicas.
+    public var group: Int {
         let offset = Slot.offset(space, table: table.bytes)
         return Slot.group(Slot.of(key.bytes, offset: offset))
     }
@@ -85,17 +95,20 @@ struct PassedAnswer {
 }
 
 extension Packer {
-    mutating func put(optional bytes: [UInt8]?) {
+    /// Adds bytes that may be absent.
+    public mutating func put(optional bytes: [UInt8]?) {
         put(bytes != nil)
         if let bytes { put(bytes) }
     }
 
-    mutating func put(stamps: [Stamp]) {
+    /// Adds a list of stamps.
+    public mutating func put(stamps: [Stamp]) {
         put(UInt32(stamps.count))
         for stamp in stamps { put(stamp) }
     }
 
-    mutating func put(_ name: KeyName) {
+    /// Adds a key with its table.
+    public mutating func put(_ name: KeyName) {
         put(name.space.rawValue)
         put(name.table)
         put(name.key)
@@ -103,11 +116,16 @@ extension Packer {
 }
 
 extension Unpacker {
-    mutating func takeOptional() -> [UInt8]? { takeFlag() ? takeBytes() : nil }
+    /// Reads what `put(optional:)` has added.
+    public mutating func takeOptional() -> [UInt8]? { takeFlag() ? takeBytes() : nil }
 
-    mutating func takeStamps() -> [Stamp] { (0..<takeCount(bytesMin: 8)).map { _ in takeStamp() } }
+    /// Reads a list of stamps.
+    public mutating func takeStamps() -> [Stamp] {
+        (0..<takeCount(bytesMin: 8)).map { _ in takeStamp() }
+    }
 
-    mutating func takeKeyName() -> KeyName {
+    /// Reads a key with its table.
+    public mutating func takeKeyName() -> KeyName {
         KeyName(space: Space(rawValue: take(UInt64.self)), table: takeBytes(), key: takeBytes())
     }
 }

@@ -1,5 +1,5 @@
 import Accounts
-import Cluster
+public import Cluster
 import Identity
 public import Keyspace
 import Safety
@@ -27,7 +27,8 @@ extension Shard {
         return number.map { RecordOwner(rawValue: $0) }
     }
 
-    mutating func pack(_ caller: Caller, into packer: inout Packer) {
+    /// Adds a caller in a form that another node reads with `takeCaller`.
+    public mutating func pack(_ caller: Caller, into packer: inout Packer) {
         pack(owner: caller.principal, into: &packer)
         packer.put(caller.rights.rawValue)
         packer.put(caller.grants != 0)
@@ -36,7 +37,7 @@ extension Shard {
     }
 
     /// nil: the bytes are malformed, or this node has too many users or topic lists.
-    mutating func takeCaller(_ from: inout Unpacker, for flow: Flow) -> Caller? {
+    public mutating func takeCaller(_ from: inout Unpacker, for flow: Flow) -> Caller? {
         let principal = takeOwner(&from)
         let rights = Caller.Rights(rawValue: from.take(UInt32.self))
         let topics = from.takeFlag() ? Grants(packed: from.takeBytes()) : nil

@@ -16,7 +16,6 @@ extension Shard {
         case .feed: acceptFeed(flow)
         case .presence: acceptPresenceCall(flow, first)
         case .work: acceptWork(flow, first)
-        case .http: acceptLogRequest(flow, first)
         case .redis: acceptRedisGuest(flow, first)
         case .farewell: noteFarewell(of: flow.peer)
         case .channels: serveChannelCensus(flow, first)
@@ -35,7 +34,7 @@ extension Shard {
 
     /// The flow reaches the shard `shard` modulo the other node's number of shards. The other node
     /// may be this one.
-    mutating func openFlow(
+    public mutating func openFlow(
         to peer: Origin, shard: Int, kind: FlowKind, first: [UInt8], handler: @escaping Flow.Handler
     ) -> Flow {
         let table = peers.flows
@@ -72,7 +71,7 @@ extension Shard {
     }
 
     /// Ends a flow. Its handler is not called again.
-    mutating func close(_ flow: Flow) {
+    public mutating func close(_ flow: Flow) {
         flow.post(.close)
         end(flow)
     }
@@ -86,7 +85,8 @@ extension Shard {
     /// Messages still arrive, but the sender's room does not return until `resume`.
     func pause(_ flow: Flow) { flow.isPaused = true }
 
-    mutating func resume(_ flow: Flow) {
+    /// Lets the other end of a paused flow send again.
+    public mutating func resume(_ flow: Flow) {
         flow.isPaused = false
         flushFlowsLater()
     }

@@ -1,5 +1,5 @@
 import Cluster
-import Keyspace
+public import Keyspace
 import Replication
 import Safety
 import Storage
@@ -17,14 +17,14 @@ extension Shard {
     }
 
     /// A strong write needs no note: every strong read sees it.
-    mutating func noteWrite(_ stamp: Stamp, in group: Int) {
+    public mutating func noteWrite(_ stamp: Stamp, in group: Int) {
         guard stamp.origin != 0, peers.passing.lastWrites[group]?[stamp.origin] ?? stamp <= stamp
         else { return }
         peers.passing.lastWrites[group, default: [:]][stamp.origin] = stamp
     }
 
     /// A dead node's writes are left out. Nobody can confirm them, and its groups must stay readable.
-    func lastWrites(in group: Int) -> [Stamp] {
+    public func lastWrites(in group: Int) -> [Stamp] {
         guard let writes = peers.passing.lastWrites[group], let mapView = store.mapView else {
             return []
         }
@@ -56,8 +56,18 @@ extension Shard {
         }
     }
 
+    /// Whether a key has just come to this node, which may still lack its clients' writes.
+    public mutating func awaitsOwnWrites(_ name: KeyName) -> Bool {
+        let writes = lastWrites(in: name.group)
+        guard isSpread(named: name.table), !writes.allSatisfy({ isConfirmed($0) }) else {
+            return false
+        }
+        afterWrites(writes) { _, _ in }
+        return true
+    }
+
     /// Calls `step` once this node has the writes that other nodes have named, perhaps at once.
-    mutating func afterWrites(
+    public mutating func afterWrites(
         _ stamps: [Stamp], _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
     ) {
         guard let stamp = stamps.first(where: { !isConfirmed($0) }) else {
@@ -71,7 +81,7 @@ extension Shard {
     }
 
     /// The same for a client's `X-Needletail-Token`. It may be forged, so it confirms nothing.
-    mutating func afterWrite(
+    public mutating func afterWrite(
         token: Stamp?, _ step: @escaping (inout Shard, _ hasIt: Bool) -> Void
     ) {
         guard let token, !isConfirmed(token) else { return step(&self, true) }

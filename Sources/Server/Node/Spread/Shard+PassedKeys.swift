@@ -34,11 +34,14 @@ extension Shard {
     private static var guestIdleMs: UInt64 { 60_000 }
 
     /// Whether this node answers for a key.
-    func serves(_ name: KeyName) -> Bool {
+    public func serves(_ name: KeyName) -> Bool {
         guard let mapView = store.mapView else { return false }
         return mapView.served.has(name.group)
             || !mapView.map.isSpread(name.space, table: name.table)
     }
+
+    /// Whether another node must carry out what concerns this key.
+    public func isForeign(_ name: KeyName) -> Bool { store.mapView != nil && !serves(name) }
 
     mutating func acceptWork(_ flow: Flow, _ first: [UInt8]) {
         var from = Unpacker(first)

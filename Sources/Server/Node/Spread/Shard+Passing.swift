@@ -1,7 +1,7 @@
 import Buffers
 public import Cluster
 import HTTPAPI
-import Keyspace
+public import Keyspace
 import Monitoring
 import Pools
 import Safety
@@ -28,8 +28,7 @@ final class Passing {
     }
 
     var keys: [KeyName: Key] = [:]
-    /// The requests of the Durable Streams protocol, by their connections.
-    var logRequests: [UInt32: PassedLogRequest] = [:]
+
     /// For each group, the newest write that each of its replicas has made for this shard's
     /// clients.
     var lastWrites: [Int: [Origin: Stamp]] = [:]
@@ -112,7 +111,8 @@ extension Shard {
         }
     }
 
-    func clientToken(of connection: Connection) -> Stamp? {
+    /// The `X-Needletail-Token` of the connection's present request, under a map.
+    public func clientToken(of connection: Connection) -> Stamp? {
         peers.passing.tokens[connection.number]
     }
 
@@ -123,7 +123,7 @@ extension Shard {
     }
 
     /// nil: no replica of the group is alive.
-    mutating func replica(of name: KeyName, group: Int, attempts: Int) -> Origin? {
+    public mutating func replica(of name: KeyName, group: Int, attempts: Int) -> Origin? {
         guard let mapView = store.mapView, mapView.map.isSpread(name.space, table: name.table)
         else {
             return store.pendingChanges.origin
@@ -232,10 +232,12 @@ extension Shard {
         unsafe sendAnswer(outcome, to: number, ticket: ticket)
     }
 
-    static var noReplica: StaticString {
+    /// The error for a request that no replica has taken.
+    public static var noReplica: StaticString {
         "No replica of this key can be reached: nothing was changed"
     }
-    static var replicaIsSilent: StaticString {
+    /// The error for a write that a replica may or may not have carried out.
+    public static var replicaIsSilent: StaticString {
         "The node that holds this key did not confirm the change: it may still take effect"
     }
 

@@ -20,7 +20,7 @@ public struct ConnectionSlot {
     }
 
     /// How far the connection is with its current request.
-    public enum Phase: UInt8 {
+    public enum Phase: UInt8, Sendable, BitwiseCopyable {
         case head
         case body
         /// The reply is produced while the peer reads it; the next request waits.
@@ -43,7 +43,7 @@ public struct ConnectionSlot {
     }
 
     /// What the deadline is for.
-    public enum Deadline: UInt8 {
+    public enum Deadline: UInt8, Sendable, BitwiseCopyable {
         case idle, head, body, send, linger
         /// For a stream or a WebSocket: its next heartbeat, or the end of its token.
         case beat
@@ -184,8 +184,6 @@ enum AnswerStream {
     case backup
     /// A feature produces it.
     case produced(SlotID<any ResponseProducer>)
-    /// Another node makes the reply: see `PassedLogRequest`.
-    case passed
     /// A long poll that waits among the `EndedPolls`.
     case endedPoll
     /// Live updates: the number of the stream.

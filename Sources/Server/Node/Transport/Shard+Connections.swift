@@ -135,7 +135,7 @@ extension Shard {
 
     /// Called after anything has happened to a connection. Decides whether the connection ends,
     /// whether its peer is read from, and what its timer is for.
-    mutating func settle(_ connection: Connection) {
+    public mutating func settle(_ connection: Connection) {
         guard connection.state == .open else { return }
         if connection.isEventStream { return settleStream(connection) }
         let flags = connection.flags

@@ -1,3 +1,4 @@
+import Cluster
 import Machine
 import Safety
 import Synchronization
@@ -18,6 +19,28 @@ extension Shard {
         connection.flags.insert(.otherUser)
         flow.handler = { shard, _, event in shard.guest(connection, takes: event) }
         return connection
+    }
+
+    /// A guest whose output is a response of HTTP. The flow ends with `endReply`.
+    public mutating func admitHTTPGuest(on flow: Flow) -> Connection? {
+        let connection = admitGuest(on: flow)
+        connection?.session = .http
+        return connection
+    }
+
+    /// Whether the connection serves a client of another node.
+    public mutating func isGuest(_ connection: Connection) -> Bool {
+        transport.flow(of: connection) != nil
+    }
+
+    /// The tag of the message that follows a guest's whole response. It has the replica's newest stamp.
+    public static var endOfReplyTag: UInt8 { 1 }
+
+    /// Tells the first node that the guest's reply is whole.
+    public mutating func endReply(on flow: Flow) {
+        var packer = Packer()
+        packer.put(newestWriteStamp())
+        send(packer.bytes, tag: Self.endOfReplyTag, on: flow)
     }
 
     /// The flow ends before the connection's slot is freed, so its handler may keep the connection.

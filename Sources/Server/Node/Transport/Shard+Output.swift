@@ -26,6 +26,9 @@ extension Shard {
         lastBlockHasRoom(connection) || mayTakeBlock(connection)
     }
 
+    /// Whether only the reserve of the output blocks is left, so that a copy might be refused.
+    public var isShortOfBlocks: Bool { transport.pool.isExhausted }
+
     /// The pool's reserve is for connections that have no block yet. One HTTP/2 client can open a thousand
     /// streams, so streams may use only half of the reserve.
     @inline(__always)

@@ -86,7 +86,7 @@ extension Shard {
     }
 
     /// Whether a connection may stay open to listen. If not, the caller refuses and ends it.
-    mutating func mayListen(_ connection: Connection, as payer: Payer) -> Bool {
+    public mutating func mayListen(_ connection: Connection, as payer: Payer) -> Bool {
         if transport.bills[Int(connection.number)].isListener { return true }
         guard transport.bills[Int(connection.number)].isCounted else { return false }
         setPayer(payer, of: connection)

@@ -1,8 +1,8 @@
 import Cluster
 public import HTTPAPI
-import Keyspace
+public import Keyspace
 import Safety
-import Storage
+public import Storage
 public import Wire
 
 /// The result of a request at the key's shard: a status, and a JSON body that can be measured and
@@ -240,7 +240,7 @@ extension CommitPoint {
 extension Store {
     /// The error for a write whose table could not be created.
     @inline(never)
-    mutating func tableRefusal(_ name: RawSpan, _ caller: Caller) -> Outcome {
+    public mutating func tableRefusal(_ name: RawSpan, _ caller: Caller) -> Outcome {
         guard mayWrite(inNew: name, caller) else {
             return .error(.forbidden, Store.mayNotWrite(registry.inherited, caller))
         }

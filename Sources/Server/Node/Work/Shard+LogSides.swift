@@ -30,12 +30,13 @@ extension Shard {
         }
     }
 
-    mutating func side(_ name: [UInt8], of record: Record) -> [UInt8]? {
+    /// The value of one of a log's side records.
+    public mutating func side(_ name: [UInt8], of record: Record) -> [UInt8]? {
         unsafe store.keyspace.side(named: name, of: Log(record)).map { unsafe Array($0.value) }
     }
 
     /// `isSequel`: it belongs to a write that was made, so no quota refuses it.
-    mutating func setSide(
+    public mutating func setSide(
         _ name: [UInt8], of key: Key, to value: [UInt8], isSequel: Bool = false,
         chargesGuest: Bool = false
     ) throws(DurableReply) {
@@ -110,7 +111,8 @@ extension Shard {
 }
 
 extension DurableReply {
-    @unsafe init(_ outcome: Outcome) {
+    /// The reply for an outcome that is an error.
+    @unsafe public init(_ outcome: Outcome) {
         unsafe self.init(outcome.status, error: outcome.error)
         if status == .serviceUnavailable, error != nil { self = with("Retry-After", "1") }
     }

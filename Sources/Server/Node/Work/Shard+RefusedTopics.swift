@@ -26,7 +26,7 @@ extension Shard {
 
     /// Adds the key to a 403. The result is valid until the next one.
     @inline(never)
-    mutating func namingKey(of work: TableWork, _ outcome: Outcome) -> Outcome {
+    public mutating func namingKey(of work: TableWork, _ outcome: Outcome) -> Outcome {
         unsafe naming(unsafe store.text(in: work.table, key: Array(work.key), isKey: true), outcome)
     }
 

@@ -146,7 +146,7 @@ extension Shard {
 
     /// Why the client may not read the key; nil if it may.
     @inline(__always)
-    mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+    public mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         let access = store.reading(work.table, work.caller)
         if access.reach == .all { return nil }
         let isOpen =
@@ -186,7 +186,7 @@ extension Shard {
     }
 
     /// Why the client may not write the key; nil if it may.
-    mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+    public mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         unsafe accessRefusal(work, record, store.writing(work.table, work.caller))
     }
 

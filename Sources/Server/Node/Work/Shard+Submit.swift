@@ -5,7 +5,7 @@ import Keyspace
 import Wire
 
 /// The result of `submit`.
-enum Submitted {
+public enum Submitted {
     /// It was carried out on this shard, and the outcome may be sent now.
     case done(Outcome)
     /// The outcome will be delivered later, under the ticket.
@@ -89,6 +89,22 @@ extension Shard {
         guard let slot = replySlots.reserve(for: .clusterRequest) else { return then(&self, nil) }
         let ticket = mail.pending.ticket(in: slot, then: then)
         unsafe propose(work, ticket: ticket)
+    }
+
+    /// Submits the work of a client. If its outcome comes later, `willWait` is called now, and `then`
+    /// gets the answer.
+    public mutating func submit(
+        _ work: TableWork, from connection: Connection, willWait: (inout Shard) -> Void,
+        then: @escaping (inout Shard, WorkAnswer) -> Void
+    ) -> Submitted {
+        let submitted = unsafe submit(work, from: connection) { shard, slot in
+            willWait(&shard)
+            return shard.mail.pending.ticket(in: slot, then: then)
+        }
+        if case .done(let outcome) = submitted, outcome.position > 0 {
+            connection.revealedTurn = turn.number
+        }
+        return submitted
     }
 
     /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP

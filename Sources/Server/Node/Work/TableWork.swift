@@ -61,26 +61,30 @@ import Storage
         var kind = Kind.none
     }
 
-    @safe var kind: Kind
-    @safe var form = Form.record
+    /// What the work does.
+    @safe public internal(set) var kind: Kind
+    /// The format of its value and of its answer.
+    @safe public internal(set) var form = Form.record
     /// The content type of the value, if the value is raw bytes.
     @safe var contentType = ContentTypes.unknown
     /// The write is on the disk before the answer leaves, whatever `--fsync` says.
     @safe public var needsSync = false
     /// What `X-Consistency` asks for.
-    @safe var consistency = TableConsistency.inherited
+    @safe public var consistency = TableConsistency.inherited
     /// The work is a draft of a strong operation and may run again. So its usage is counted only
     /// when it is answered.
-    @safe var isDraft = false
+    @safe public internal(set) var isDraft = false
     /// The reply gives the length of its body, but no body.
     @safe var isHead = false
-    @safe var caller = Caller.nobody
+    /// Whose rights the key's shard checks.
+    @safe public internal(set) var caller = Caller.nobody
     /// A route checks its request before it may create a table. It then sets both with `address`.
-    @safe var table: TableNumber = 0
+    @safe public internal(set) var table: TableNumber = 0
     @safe var hash: UInt64 = 0
     /// 0: the record does not expire.
     @safe public var ttlMs: Int64 = 0
-    var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    /// The key that the work is about.
+    public internal(set) var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
     public var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The header field as it was sent; nil if it is absent.
@@ -88,10 +92,10 @@ import Storage
     var argument = Argument()
 
     /// It is safe because it reads no bytes.
-    @safe var valueCount: Int { unsafe value.count }
+    @safe public var valueCount: Int { unsafe value.count }
 
     /// Whether the work may need more memory. It is safe because it reads no bytes.
-    @safe var grows: Bool {
+    @safe public var grows: Bool {
         kind == .put || kind == .patch || kind == .append
             || (kind == .logStep && valueCount > 0)
     }

@@ -1,12 +1,12 @@
-import Storage
 import Keyspace
-import Wire
+import Storage
+public import Wire
 
 /// `--quota-keys` and `--quota-bytes` as clients see them. `Keyspace/Quota` counts, and checks each write.
 extension Shard {
     /// Adds the quota limits and the owner's remaining quota to the head of a reply.
     @inline(never)
-    mutating func writeQuota(of owner: UInt32, into writer: inout ByteWriter) {
+    public mutating func writeQuota(of owner: UInt32, into writer: inout ByteWriter) {
         guard let quota = store.limits.quota,
             let used = peers.passing.replyUsage ?? quota.used(by: RecordOwner(rawValue: owner))
         else { return }

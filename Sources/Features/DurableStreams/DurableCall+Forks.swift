@@ -3,6 +3,7 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
+import Node
 import Safety
 import Storage
 import Wire
@@ -20,7 +21,7 @@ enum ForkStep: UInt8 {
 /// deleted source to answer 410 while it has forks. So a log lists the forks that its owner made, and
 /// whoever wants its name looks whether they still exist. No count can go wrong that way, however a
 /// fork has ended.
-extension Shard {
+extension DurableCall {
     private static var sliceBytesMax: Int { 256 << 10 }
     /// An unfinished fork expires this long after its last slice, in case its client or node is gone.
     private static var unfinishedMs: Int64 { 30_000 }
@@ -30,42 +31,46 @@ extension Shard {
 
     // MARK: Steps on other logs
 
-    mutating func run(
-        _ kind: ForkStep, _ argument: [UInt8] = [], at name: LogName, _ call: DurableCall,
+    func run(
+        _ kind: ForkStep, _ argument: [UInt8] = [], at name: LogName, on shard: inout Shard,
         then: @escaping (inout Shard, Result<[UInt8], DurableReply>) -> Void
     ) {
-        guard !isForeign(name) else { return pass(kind, argument, at: name, call, then: then) }
+        guard !shard.isForeign(KeyName(name)) else {
+            return PassedLogRequest.pass(kind, argument, at: name, self, on: &shard, then: then)
+        }
         // A look counts as a write, so that a cluster's leader answers, which knows the newest
         // forks.
         unsafe step(
-            call, at: name, writes: kind != .read,
+            at: name, writes: kind != .read, on: &shard,
             run: { (shard, work, key) throws(DurableReply) in
                 var from = Unpacker(argument)
-                return try unsafe shard.run(kind, &from, call, work, key)
+                return try unsafe self.run(kind, &from, work, key, on: &shard)
             }, then: then)
     }
 
-    private mutating func run(
-        _ kind: ForkStep, _ from: inout Unpacker, _ call: DurableCall, _ work: TableWork, _ key: Key
+    private func run(
+        _ kind: ForkStep, _ from: inout Unpacker, _ work: TableWork, _ key: Key,
+        on shard: inout Shard
     ) throws(DurableReply) -> [UInt8] {
         var packer = Packer()
-        let log = unsafe store.keyspace.get(key, at: turn.wallMs).flatMap {
+        let log = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs).flatMap {
             unsafe $0.kind == .log ? $0 : nil
         }
         switch kind {
         case .read:
-            guard let point = call.request.fork else { throw .noLog }
+            guard let point = request.fork else { throw .noLog }
             let before = from.left > 0 ? Copy(from: &from) : nil
-            try unsafe readSlice(call, point, before, work, key).pack(into: &packer)
+            try unsafe readSlice(point, before, work, key, on: &shard).pack(into: &packer)
         case .list:
             guard let log = unsafe log, unsafe log.created == from.takeStamp() else { break }
-            var forks = unsafe forks(of: log)
-            forks.add(call.name)
-            try unsafe setSide(Self.forksSide, of: key, to: forks.stored)
+            var forks = unsafe Self.forks(of: log, on: &shard)
+            forks.add(name)
+            try unsafe shard.setSide(Self.forksSide, of: key, to: forks.stored)
         case .look:
             guard let log = unsafe log else { throw .noLog }
-            unsafe kin(of: log).pack(into: &packer)
-        case .remove: try unsafe remove(key, created: from.takeStamp(), if: .deleted)
+            unsafe Self.kin(of: log, on: &shard).pack(into: &packer)
+        case .remove:
+            try unsafe Self.remove(key, created: from.takeStamp(), if: .deleted, on: &shard)
         }
         return packer.bytes
     }
@@ -115,48 +120,49 @@ extension Shard {
         }
     }
 
-    mutating func fork(_ call: DurableCall) { copySlice(call, nil) }
+    func fork(on shard: inout Shard) { copySlice(nil, on: &shard) }
 
-    private mutating func copySlice(_ call: DurableCall, _ before: Copy?) {
-        guard let point = call.request.fork else { return }
+    private func copySlice(_ before: Copy?, on shard: inout Shard) {
+        guard let point = request.fork else { return }
         var packer = Packer()
         before?.pack(into: &packer)
-        run(.read, packer.bytes, at: point.source, call) { shard, result in
+        run(.read, packer.bytes, at: point.source, on: &shard) { shard, result in
             switch result {
-            case .failure(let reply): shard.abandonFork(call, before, reply)
+            case .failure(let reply): self.abandonFork(before, reply, on: &shard)
             case .success(let bytes):
                 var from = Unpacker(bytes)
-                shard.storeSlice(call, point, Copy(from: &from))
+                self.storeSlice(point, Copy(from: &from), on: &shard)
             }
         }
     }
 
-    private mutating func storeSlice(_ call: DurableCall, _ point: ForkPoint, _ copy: Copy) {
+    private func storeSlice(_ point: ForkPoint, _ copy: Copy, on shard: inout Shard) {
         let held = SharedBytes.make(
-            copy.slice.count, countedIn: clientMemory, for: replyMemory.payer
+            copy.slice.count, countedIn: shard.clientMemory, for: shard.replyMemory.payer
         ) {
             $0.write(copy.slice.bytes)
         }
         guard let slice = held else {
-            return abandonFork(call, copy, .later(ErrorText(Outcome.tooMuchHeld)))
+            return abandonFork(copy, .later(ErrorText(Outcome.tooMuchHeld)), on: &shard)
         }
-        unsafe step(call, at: call.name, writes: true, bytes: slice.span) {
+        unsafe step(at: name, writes: true, bytes: slice.span, on: &shard) {
             (shard, work, key) throws(DurableReply) in
             defer { withExtendedLifetime(slice) {} }
-            return try unsafe shard.writeSlice(call, point, copy, work, key)
+            return try unsafe self.writeSlice(point, copy, work, key, on: &shard)
         } then: { (shard, result: Result<Copy, DurableReply>) in
             switch result {
-            case .failure(let reply): shard.abandonFork(call, copy, reply)
-            case .success(let next) where next.reached != next.through: shard.copySlice(call, next)
-            case .success(let last): shard.listFork(call, point, last)
+            case .failure(let reply): self.abandonFork(copy, reply, on: &shard)
+            case .success(let next) where next.reached != next.through:
+                self.copySlice(next, on: &shard)
+            case .success(let last): self.listFork(point, last, on: &shard)
             }
         }
     }
 
-    private mutating func readSlice(
-        _ call: DurableCall, _ point: ForkPoint, _ before: Copy?, _ work: TableWork, _ key: Key
+    private func readSlice(
+        _ point: ForkPoint, _ before: Copy?, _ work: TableWork, _ key: Key, on shard: inout Shard
     ) throws(DurableReply) -> Copy {
-        guard let record = try unsafe log(for: work, key) else {
+        guard let record = try unsafe LogAccess.log(for: work, key, on: &shard) else {
             throw .error(.notFound, "There is no log at the path of Stream-Forked-From")
         }
         let log = unsafe Log(record)
@@ -165,43 +171,45 @@ extension Shard {
         else {
             throw .error(.conflict, "The source of the fork is deleted")
         }
-        var copy = if let before { before } else { try unsafe plan(call, point, record) }
-        var cursor = unsafe store.seek(log, .after(copy.reached))
-        let slice = unsafe store.copyLog(
+        var copy = if let before { before } else { try unsafe plan(point, record, on: &shard) }
+        var cursor = unsafe shard.store.seek(log, .after(copy.reached))
+        let slice = unsafe shard.store.copyLog(
             &cursor, through: copy.through, bytesMax: Self.sliceBytesMax)
-        try Self.check(cursor)
+        try LogAccess.check(cursor)
         copy.reached = cursor.offset
         copy.slice = slice
         guard copy.reached == copy.through, copy.partCount > 0 else { return copy }
-        guard let entry = unsafe store.next(&cursor) else { throw .later("The source has changed") }
+        guard let entry = unsafe shard.store.next(&cursor) else {
+            throw .later("The source has changed")
+        }
         copy.part = unsafe Array(entry.bytes.prefix(copy.partCount))
         return copy
     }
 
-    private mutating func plan(
-        _ call: DurableCall, _ point: ForkPoint, _ source: Record
-    ) throws(DurableReply) -> Copy {
+    private func plan(_ point: ForkPoint, _ source: Record, on shard: inout Shard)
+        throws(DurableReply) -> Copy
+    {
         let log = unsafe Log(source)
-        guard unsafe call.request.contentType ?? log.type == log.type else { throw .otherType }
-        var cursor = unsafe store.seek(log, .after(point.offset ?? log.end))
+        guard unsafe request.contentType ?? log.type == log.type else { throw .otherType }
+        var cursor = unsafe shard.store.seek(log, .after(point.offset ?? log.end))
         guard cursor.state != .ahead else {
             throw .bad("The source ends before Stream-Fork-Offset")
         }
-        try Self.check(cursor)
+        try LogAccess.check(cursor)
         var copy = unsafe Copy(
             sourceCreated: source.created,
-            isOwnersFork: source.owner == call.credential.principal, type: log.type,
-            lifetime: call.request.lifetime ?? Self.lifetime(of: source), start: log.start,
+            isOwnersFork: source.owner == credential.principal, type: log.type,
+            lifetime: request.lifetime ?? LogAccess.lifetime(of: source), start: log.start,
             through: cursor.offset, reached: log.start)
         cursor.holesLeft = LogCursor.holesPerStep
         var left = point.extra
         var append = Stamp?.none
         while left > 0 {
             // The entries of one append share their stamp.
-            guard let entry = unsafe store.next(&cursor),
+            guard let entry = unsafe shard.store.next(&cursor),
                 append ?? entry.offset.stamp == entry.offset.stamp
             else {
-                try Self.check(cursor)
+                try LogAccess.check(cursor)
                 throw .bad("Stream-Fork-Sub-Offset lies beyond the next append")
             }
             append = entry.offset.stamp
@@ -212,21 +220,21 @@ extension Shard {
         return copy
     }
 
-    private mutating func writeSlice(
-        _ call: DurableCall, _ point: ForkPoint, _ copy: Copy, _ work: TableWork, _ key: Key
+    private func writeSlice(
+        _ point: ForkPoint, _ copy: Copy, _ work: TableWork, _ key: Key, on shard: inout Shard
     ) throws(DurableReply) -> Copy {
-        let record = try unsafe record(for: work, key)
+        let record = try unsafe LogAccess.record(for: work, key, on: &shard)
         guard unsafe record?.created == copy.forkCreated,
             unsafe record.map({ unsafe $0.kind == .log && Log($0).end == copy.end }) ?? true
         else { throw .error(.conflict, "Another request has written the fork's key meanwhile") }
-        var write = unsafe logWrite(by: work, key)
+        var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
         write.start = copy.start
         unsafe write.copied = work.value
         var own = [UInt8]()
         var places = [Range<Int>]()
-        if copy.reached == copy.through, let body = call.body {
+        if copy.reached == copy.through, let body = self.body {
             write.status = 0
-            configure(&write, call, copy.lifetime)
+            configure(&write, copy.lifetime, on: &shard)
             let skipped = copy.part.count
             own += copy.part
             own.append(bytes: body.span)
@@ -235,7 +243,7 @@ extension Shard {
             if skipped > 0 { places.insert(0..<skipped, at: 0) }
         } else {
             write.status = DurableStatus.unfinished.rawValue
-            write.expiry = .at(turn.wallMs + Self.unfinishedMs)
+            write.expiry = .at(shard.turn.wallMs + Self.unfinishedMs)
         }
         // One buffer holds the content type, the note and the entries.
         let type = Array(copy.type.text.utf8)
@@ -249,33 +257,33 @@ extension Shard {
                 unsafe write.contentType = .init(rebasing: all[own.count...].prefix(type.count))
                 unsafe write.note = .init(rebasing: all.suffix(note.count))
             }
-            return try unsafe change(write, places, of: all.bytes)
+            return try unsafe shard.change(write, places, of: all.bytes)
         }
-        next.forkCreated = unsafe store.keyspace.get(key, at: turn.wallMs)?.created
+        next.forkCreated = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)?.created
         return next
     }
 
     /// Removes what was copied, so that it takes none of its maker's quota.
-    private mutating func abandonFork(_ call: DurableCall, _ copy: Copy?, _ reply: DurableReply) {
-        guard let created = copy?.forkCreated else { return finish(call, reply) }
-        unsafe step(call, at: call.name, writes: true) { (shard, _, key) throws(DurableReply) in
-            try unsafe shard.remove(key, created: created, if: .unfinished)
+    private func abandonFork(_ copy: Copy?, _ reply: DurableReply, on shard: inout Shard) {
+        guard let created = copy?.forkCreated else { return finish(reply, on: &shard) }
+        unsafe step(at: name, writes: true, on: &shard) { (shard, _, key) throws(DurableReply) in
+            try unsafe Self.remove(key, created: created, if: .unfinished, on: &shard)
         } then: { (shard, _: Result<Void, DurableReply>) in
-            shard.finish(call, reply)
+            self.finish(reply, on: &shard)
         }
     }
 
     /// Notes a finished fork in its source. The fork works even if that fails.
-    private mutating func listFork(_ call: DurableCall, _ point: ForkPoint, _ copy: Copy) {
-        let reply = Self.created(call, copy.type, end: copy.end)
-        guard copy.isOwnersFork else { return finish(call, reply) }
-        run(.list, Self.packed(copy.sourceCreated), at: point.source, call) { shard, _ in
-            shard.finish(call, reply)
+    private func listFork(_ point: ForkPoint, _ copy: Copy, on shard: inout Shard) {
+        let reply = created(copy.type, end: copy.end)
+        guard copy.isOwnersFork else { return finish(reply, on: &shard) }
+        run(.list, Self.packed(copy.sourceCreated), at: point.source, on: &shard) { shard, _ in
+            self.finish(reply, on: &shard)
         }
     }
 
-    private mutating func forks(of record: Record) -> ForkList {
-        unsafe ForkList(stored: side(Self.forksSide, of: record) ?? [])
+    private static func forks(of record: Record, on shard: inout Shard) -> ForkList {
+        unsafe ForkList(stored: shard.side(forksSide, of: record) ?? [])
     }
 
     // MARK: Deleting
@@ -296,111 +304,116 @@ extension Shard {
         }
     }
 
-    private mutating func kin(of record: Record) -> Kin {
+    private static func kin(of record: Record, on shard: inout Shard) -> Kin {
         unsafe Kin(
             created: record.created, isDeleted: Log(record).durableStatus == .deleted,
             source: ForkPoint.source(inNote: unsafe Array(Log(record).note)),
-            forks: forks(of: record).names)
+            forks: forks(of: record, on: &shard).names)
     }
 
-    mutating func delete(_ call: DurableCall) {
-        unsafe step(call, at: call.name, writes: true) { (shard, work, key) throws(DurableReply) in
-            try unsafe shard.delete(work, key)
+    func delete(on shard: inout Shard) {
+        unsafe step(at: name, writes: true, on: &shard) { (shard, work, key) throws(DurableReply) in
+            try unsafe Self.delete(work, key, on: &shard)
         } next: { (shard, kin: Kin) in
             guard kin.isDeleted || !kin.forks.isEmpty else {
-                return shard.releaseSources(kin.source, call, DurableReply(.noContent))
+                return self.releaseSources(kin.source, DurableReply(.noContent), on: &shard)
             }
-            shard.release(call.name, call) { shard, isGone in
+            self.release(self.name, on: &shard) { shard, isGone in
                 let reply =
                     !kin.isDeleted ? DurableReply(.noContent) : isGone ? .noLog : .deleted(.gone)
-                shard.releaseSources(isGone ? kin.source : nil, call, reply)
+                self.releaseSources(isGone ? kin.source : nil, reply, on: &shard)
             }
         }
     }
 
-    private mutating func delete(_ work: TableWork, _ key: Key) throws(DurableReply) -> Kin {
-        guard let record = try unsafe log(for: work, key) else { throw .noLog }
-        let kin = unsafe kin(of: record)
+    private static func delete(_ work: TableWork, _ key: Key, on shard: inout Shard)
+        throws(DurableReply) -> Kin
+    {
+        guard let record = try unsafe LogAccess.log(for: work, key, on: &shard) else {
+            throw .noLog
+        }
+        let kin = unsafe kin(of: record, on: &shard)
         if kin.forks.isEmpty {
-            try unsafe remove(key, created: record.created, if: Log(record).durableStatus)
+            try unsafe remove(
+                key, created: record.created, if: Log(record).durableStatus, on: &shard)
         } else if !kin.isDeleted {
-            var write = unsafe logWrite(by: work, key)
+            var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
             write.status = DurableStatus.deleted.rawValue
             write.closes = true
             // One write trims only so much. The retention takes the rest.
             write.trim = LogTrim(count: 0)
             write.retention = unsafe Log(record).retention
             write.retention?.ageMs = 1
-            try unsafe change(write)
+            try unsafe shard.change(write)
         }
         return kin
     }
 
-    private mutating func remove(_ key: Key, created: Stamp, if status: DurableStatus?)
+    private static func remove(
+        _ key: Key, created: Stamp, if status: DurableStatus?, on shard: inout Shard
+    )
         throws(DurableReply)
     {
-        guard let record = unsafe store.keyspace.get(key, at: turn.wallMs),
+        guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs),
             unsafe record.kind == .log,
             unsafe record.created == created, unsafe Log(record).durableStatus == status
         else { return }
-        let outcome = unsafe outcome(of: Command(.delete, key, by: record.owner, reach: .all))
+        let outcome = unsafe shard.outcome(of: Command(.delete, key, by: record.owner, reach: .all))
         guard outcome.status == .ok else { throw unsafe DurableReply(outcome) }
     }
 
     /// Removes the deleted sources that the deleted fork was the last to keep, and then replies.
-    private mutating func releaseSources(
-        _ name: LogName?, _ call: DurableCall, _ reply: DurableReply
-    ) {
-        guard let name else { return finish(call, reply) }
-        look(at: name, call) { shard, kin in
+    private func releaseSources(_ name: LogName?, _ reply: DurableReply, on shard: inout Shard) {
+        guard let name else { return finish(reply, on: &shard) }
+        look(at: name, on: &shard) { shard, kin in
             guard case .success(let kin?) = kin, kin.isDeleted else {
-                return shard.finish(call, reply)
+                return self.finish(reply, on: &shard)
             }
-            shard.release(name, call) { shard, isGone in
-                shard.releaseSources(isGone ? kin.source : nil, call, reply)
+            self.release(name, on: &shard) { shard, isGone in
+                self.releaseSources(isGone ? kin.source : nil, reply, on: &shard)
             }
         }
     }
 
     /// Removes a deleted log if none of its forks is left. `then` learns whether the log is gone, or
     /// is no fork of `source`. This needs no rights: the owner has deleted the log already.
-    mutating func release(
-        _ name: LogName, forkOf source: LogName? = nil, _ call: DurableCall,
+    func release(
+        _ name: LogName, forkOf source: LogName? = nil, on shard: inout Shard,
         then: @escaping (inout Shard, _ isGone: Bool) -> Void
     ) {
-        look(at: name, call) { shard, result in
+        look(at: name, on: &shard) { shard, result in
             guard case .success(let found) = result else { return then(&shard, false) }
             guard let kin = found, source == nil || source == kin.source else {
                 return then(&shard, true)
             }
             guard kin.isDeleted else { return then(&shard, false) }
-            shard.release(name, kin, forks: kin.forks[...], call, then: then)
+            self.release(name, kin, forks: kin.forks[...], on: &shard, then: then)
         }
     }
 
-    private mutating func release(
-        _ name: LogName, _ kin: Kin, forks: ArraySlice<LogName>, _ call: DurableCall,
+    private func release(
+        _ name: LogName, _ kin: Kin, forks: ArraySlice<LogName>, on shard: inout Shard,
         then: @escaping (inout Shard, _ isGone: Bool) -> Void
     ) {
         if let fork = forks.first {
-            return release(fork, forkOf: name, call) { shard, isGone in
+            return release(fork, forkOf: name, on: &shard) { shard, isGone in
                 guard isGone else { return then(&shard, false) }
-                shard.release(name, kin, forks: forks.dropFirst(), call, then: then)
+                self.release(name, kin, forks: forks.dropFirst(), on: &shard, then: then)
             }
         }
-        run(.remove, Self.packed(kin.created), at: name, call) { shard, result in
+        run(.remove, Self.packed(kin.created), at: name, on: &shard) { shard, result in
             then(&shard, (try? result.get()) != nil)
         }
     }
 
-    private mutating func look(
-        at name: LogName, _ call: DurableCall,
+    private func look(
+        at name: LogName, on shard: inout Shard,
         then: @escaping (inout Shard, Result<Kin?, DurableReply>) -> Void
     ) {
-        guard call.stepCount < Self.releaseStepsMax else {
-            return then(&self, .failure(.later(.tooBusy)))
+        guard stepCount < Self.releaseStepsMax else {
+            return then(&shard, .failure(.later(.tooBusy)))
         }
-        run(.look, at: name, call) { shard, result in
+        run(.look, at: name, on: &shard) { shard, result in
             if case .failure(let reply) = result, reply.status == .notFound {
                 return then(&shard, .success(nil))
             }
@@ -409,7 +422,7 @@ extension Shard {
     }
 }
 
-extension Shard.Copy {
+extension DurableCall.Copy {
     fileprivate init(from: inout Unpacker) {
         sourceCreated = from.takeStamp()
         isOwnersFork = from.takeFlag()
@@ -430,7 +443,7 @@ extension Shard.Copy {
     }
 }
 
-extension Shard.Kin {
+extension DurableCall.Kin {
     fileprivate init(packed bytes: [UInt8]) {
         var from = Unpacker(bytes)
         created = from.takeStamp()

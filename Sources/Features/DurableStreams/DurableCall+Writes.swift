@@ -1,0 +1,163 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Node
+import Safety
+import Storage
+import Wire
+
+/// PUT and POST.
+extension DurableCall {
+    func carryOut(_ request: borrowing Request, on shard: inout Shard) {
+        switch request.method {
+        case .put: create(on: &shard)
+        case .post: append(request.bodySpan, on: &shard)
+        case .delete: delete(on: &shard)
+        default:
+            let isKnown = LogAccess.table(named: name, on: &shard) != nil
+            guard !isKnown, shard.needsAgreement(nil, consistency, isRead: true) else {
+                return read(on: &shard)
+            }
+            // A strong write on another node may have just created the table.
+            wait(on: &shard)
+            let isWaiting = shard.afterAgreement { shard, isAgreed in
+                isAgreed
+                    ? self.read(on: &shard)
+                    : self.finish(.later(ErrorText(Shard.noMajority)), on: &shard)
+            }
+            if !isWaiting { finish(.later(.tooBusy), on: &shard) }
+        }
+    }
+
+    // MARK: PUT
+
+    private enum Creation {
+        case done(DurableReply)
+        /// The name is free, and the fork can be made.
+        case free
+        /// A deleted log has the name.
+        case taken
+    }
+
+    func create(mayRelease: Bool = true, on shard: inout Shard) {
+        guard let body = self.body else { return }
+        unsafe step(at: name, writes: true, bytes: body.span, on: &shard) {
+            (shard, work, key) throws(DurableReply) in
+            try unsafe self.create(work, key, on: &shard)
+        } next: { (shard, creation: Creation) in
+            switch creation {
+            case .done(let reply): self.finish(reply, on: &shard)
+            case .free: self.fork(on: &shard)
+            case .taken:
+                guard mayRelease else { return self.finish(.deleted(.conflict), on: &shard) }
+                self.release(self.name, on: &shard) { shard, _ in
+                    self.create(mayRelease: false, on: &shard)
+                }
+            }
+        }
+    }
+
+    private func create(_ work: TableWork, _ key: Key, on shard: inout Shard) throws(DurableReply)
+        -> Creation
+    {
+        let request = self.request
+        guard let record = try unsafe LogAccess.log(for: work, key, on: &shard) else {
+            if request.fork != nil { return .free }
+            let type = request.contentType ?? .bytes
+            var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
+            configure(&write, request.lifetime, on: &shard)
+            let name = Array(type.text.utf8)
+            let end = try unsafe name.span.withUnsafeBytes {
+                text throws(DurableReply) in
+                unsafe write.contentType = text
+                return try unsafe shard.change(
+                    write, AppendRules.entries(in: work.value.bytes, type), of: work.value.bytes)
+            }
+            return .done(created(type, end: end))
+        }
+        let log = unsafe Log(record)
+        if unsafe log.durableStatus == .deleted { return .taken }
+        // A fork inherits what its request leaves out.
+        let isFork = request.fork != nil
+        let lifetime = unsafe LogAccess.lifetime(of: record)
+        guard unsafe log.type == request.contentType ?? (isFork ? log.type : .bytes),
+            lifetime == request.lifetime ?? (isFork ? lifetime : nil),
+            unsafe log.isClosed == request.closes,
+            unsafe log.note.elementsEqual(request.fork?.stored ?? [])
+        else {
+            throw .error(
+                .conflict, "The log exists with another content type, lifetime, source or state")
+        }
+        let reply = unsafe DurableReply(.ok).with("Content-Type", log.type.text)
+        return unsafe .done(reply.at(log.end, isClosed: log.isClosed))
+    }
+
+    /// Sets what a PUT asks for in the write that completes its log.
+    func configure(
+        _ write: inout LogWrite, _ lifetime: DurableRequest.Lifetime?, on shard: inout Shard
+    ) {
+        write.closes = request.closes
+        write.retention = retention.retention(replacing: LogRetention())
+        switch lifetime {
+        case nil: write.expiry = .never
+        case .sliding(let ms): write.idleMs = ms
+        case .until(let ms): write.expiry = .at(max(ms, shard.turn.wallMs + 1))
+        }
+    }
+
+    func created(_ type: MediaType, end: LogOffset) -> DurableReply {
+        let reply = DurableReply(.created).with("Content-Type", type.text)
+            .at(end, isClosed: request.closes)
+        return location.map { reply.with("Location", $0) } ?? reply
+    }
+
+    // MARK: POST
+
+    private func append(_ body: RawSpan, on shard: inout Shard) {
+        // One step keeps its order among the connection's requests, unless only it is strong.
+        pausesConnection = consistency == .strong
+        unsafe step(at: name, writes: true, bytes: body, on: &shard) {
+            (shard, work, key) throws(DurableReply) in
+            try unsafe self.append(work, key, on: &shard)
+        } next: { (shard, reply: DurableReply) in
+            self.finish(reply, on: &shard)
+        }
+    }
+
+    private func append(_ work: TableWork, _ key: Key, on shard: inout Shard) throws(DurableReply)
+        -> DurableReply
+    {
+        let request = self.request
+        let record = try unsafe LogAccess.livingLog(for: work, key, on: &shard)
+        let log = unsafe Log(record)
+        let hasBody = work.valueCount > 0
+        let producerSide = request.producer.map { Array("producer ".utf8) + $0.id }
+        let sequenceSide = request.sequence.map { _ in Array("sequence".utf8) }
+        var rules = unsafe AppendRules(type: log.type, end: log.end, isClosed: log.isClosed)
+        rules.ofProducer = producerSide.flatMap { unsafe shard.lastAppend($0, of: record) }
+        rules.sequenced = sequenceSide.flatMap { unsafe shard.lastAppend($0, of: record) }
+        if let reply = rules.replyInstead(of: request, hasBody: hasBody) { return reply }
+        let places = try unsafe AppendRules.entries(in: work.value.bytes, log.type)
+        if hasBody, places.isEmpty { throw .bad("The array to append is empty") }
+        var write = unsafe LogAccess.logWrite(by: work, key, on: &shard)
+        write.closes = request.closes
+        write.retention = unsafe retention.retention(replacing: log.retention)
+
+        let before = unsafe log.end
+        let text = request.sequence ?? []
+        var sides: [AppendNote] = []
+        if let producerSide {
+            let last = LastAppend(end: before, closes: request.closes, request.producer)
+            sides.append((producerSide, last, isCharged: true))
+        }
+        if let sequenceSide {
+            let last = LastAppend(end: before, closes: request.closes, nil, text: text)
+            sides.append((sequenceSide, last, isCharged: false))
+        }
+        let end = try unsafe shard.change(write, places, of: work.value.bytes, noting: sides)
+        return AppendRules.reply(to: request, hasBody: hasBody, end: end)
+    }
+}

@@ -1,0 +1,171 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Machine
+import Monitoring
+import Node
+import Pools
+import Safety
+import Storage
+import Wire
+
+/// One request to `/{t}/log/{k}`, from its arrival to its reply. It is carried out in steps, each on
+/// the shard of one log. Most requests take one step; a fork takes two for each slice.
+final class DurableCall {
+    let name: LogName
+    var request: DurableRequest
+    var credential: Credential
+    let consistency: TableConsistency
+    var shape: ReplyShape
+    var retention = AppendOptions()
+    /// The connection, until the call has to wait. Then the ticket of its reply leads to it.
+    var connection: Connection?
+    var ticket: UInt64?
+    var stepCount = 0
+    /// The connection's later requests wait for the reply.
+    var pausesConnection = true
+    /// For PUT: the body, and the URL for `Location`.
+    var body: SharedBytes?
+    var location: String?
+    /// For a live read: the client's network.
+    var network: UInt64 = 0
+    var payer: Payer { Payer(credential.caller(atMs: .min), network: network) }
+    /// Under a map: the request's head, from which a replica makes the same call.
+    var head: [UInt8] = []
+
+    init(
+        _ name: LogName, _ request: DurableRequest, _ credential: Credential,
+        _ consistency: TableConsistency, _ connection: Connection, _ shape: ReplyShape
+    ) {
+        self.name = name
+        self.request = request
+        self.credential = credential
+        self.consistency = consistency
+        self.connection = connection
+        self.shape = shape
+    }
+
+    // MARK: Steps
+
+    /// Calls `run` on the shard of a log (if it writes, at the leader or in a draft), and then
+    /// `then` on this one, once the writes that the result reveals are safe. A draft may call `run`
+    /// twice.
+    ///
+    /// `run` checks access itself. `bytes` become its `work.value`. If the client has left, the call ends.
+    func step<Value>(
+        at name: LogName, writes: Bool, bytes: RawSpan = RawSpan(), on shard: inout Shard,
+        run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
+        then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
+    ) {
+        guard let connection = client(on: &shard) else {
+            return finish(.later(.tooBusy), on: &shard)
+        }
+        guard !shard.isForeign(KeyName(name)) else {
+            return then(&shard, .failure(.later("The log has moved to another node: try again")))
+        }
+        guard let table = LogAccess.table(named: name, on: &shard) else {
+            return then(&shard, .failure(.noLog))
+        }
+        let result = StepResult<Value>()
+        let logStep = unsafe LogStep { shard, work, key in
+            do throws(DurableReply) {
+                result.value = unsafe .success(try run(&shard, work, key))
+                return true
+            } catch {
+                result.value = .failure(error)
+                return !error.mustWait
+            }
+        }
+        stepCount += 1
+        func answered(_ shard: inout Shard, _ status: HTTPStatus, _ error: ErrorText?) {
+            let failure = DurableReply(status, error: error)
+            // Any other status is the node's: the step did not run, or its write is not safe.
+            let value = (status == .ok ? result.value : nil) ?? .failure(failure)
+            guard stepCount > Self.promptStepsMax else { return then(&shard, value) }
+            wait(on: &shard)
+            shard.runLater(on: shard.number) { then(&$0, value) }
+        }
+        let caller = credential.caller(atMs: shard.turn.wallMs)
+        let submitted = unsafe shard.withWork(
+            writes ? .logStep : .get, form: .log, as: caller, in: table, key: name.key, value: bytes
+        ) { shard, work in
+            work.consistency = consistency
+            work.needsSync = writes && consistency == .strong
+            if shard.store.isInCluster, unsafe shard.needsAgreement(work) { shape.insert(.agreed) }
+            return unsafe work.with(logStep) { work in
+                unsafe shard.submit(work, from: connection, willWait: wait) { shard, answer in
+                    withExtendedLifetime(logStep) {}
+                    unsafe answered(&shard, answer.status, answer.error)
+                }
+            }
+        }
+        switch submitted {
+        case .pending: break
+        case .busy: then(&shard, .failure(.later(.tooBusy)))
+        case .done(let outcome):
+            unsafe answered(&shard, outcome.status, outcome.error)
+        }
+        withExtendedLifetime(logStep) {}
+    }
+
+    /// A call's further steps wait for the next turn, so that a long fork delays nobody.
+    private static var promptStepsMax: Int { 2 }
+
+    /// A step whose failure is the call's reply.
+    func step<Value>(
+        at name: LogName, writes: Bool, bytes: RawSpan = RawSpan(), on shard: inout Shard,
+        run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
+        next: @escaping (inout Shard, Value) -> Void
+    ) {
+        unsafe step(
+            at: name, writes: writes, bytes: bytes, on: &shard, run: run,
+            then: { shard, result in
+                switch result {
+                case .success(let value): next(&shard, value)
+                case .failure(let reply): self.finish(reply, on: &shard)
+                }
+            })
+    }
+
+    // MARK: The reply
+
+    private func client(on shard: inout Shard) -> Connection? {
+        guard let ticket = self.ticket else { return connection }
+        return shard.connection(of: ticket)
+    }
+
+    /// Reserves the place of the reply. It must be called before the call is left for later.
+    func wait(on shard: inout Shard) {
+        guard let connection = self.connection.take(),
+            let slot = shard.reserveSlot(orDisconnect: connection)
+        else { return }
+        ticket = shard.awaitAnswer(connection, shape, in: slot, pauses: pausesConnection)
+    }
+
+    /// Gives `body` the connection when it is the call's turn to reply, unless the client has left.
+    func resume(on shard: inout Shard, _ body: (inout Shard, Connection) -> Void) {
+        if let connection = self.connection.take() { return body(&shard, connection) }
+        guard let ticket = self.ticket.take() else { return }
+        shard.deliverInOrder(ticket) { shard, connection, _ in body(&shard, connection) }
+    }
+
+    func finish(_ reply: DurableReply, _ body: SharedBytes? = nil, on shard: inout Shard) {
+        resume(on: &shard) { shard, connection in
+            let caller = credential.caller(atMs: shard.turn.wallMs)
+            if reply.status.isTrouble {
+                let topic = TopicText.of(table: name.table, key: name.key, isKey: true)
+                shard.expectRefusal(of: caller, topic: topic, on: connection)
+            }
+            LogRoute.send(reply, body, to: connection, shape, by: caller, on: &shard)
+        }
+    }
+}
+
+extension Log {
+    var type: MediaType { MediaType(unsafe Array(contentType)) }
+}
+
+private final class StepResult<Value> {
+    var value: Result<Value, DurableReply>?
+}

@@ -1,0 +1,122 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Node
+import Replication
+import Safety
+import Storage
+import Wire
+
+/// Reads a batch of entries on the shard of their log, for a reply or for the events of a stream.
+struct EntryReader: EntryRenderer {
+    /// A read stops after the entry with which it has this much. So it is a short step for its shard.
+    private static var readBytesMax: Int { 256 << 10 }
+    private static var batchEntriesMax: Int { 8192 }
+    /// A longer entry is read alone, so that only itself is refused if its text is too long.
+    private static var aloneFromBytes: Int { 1 << 20 }
+
+    /// Finds the entries of a read, and copies none of them.
+    static func batch(
+        of log: Log, from place: DurableRequest.Place, bytesMax: Int = readBytesMax,
+        on shard: inout Shard
+    ) throws(DurableReply) -> DurableBatch {
+        var cursor =
+            switch place {
+            case .start: unsafe shard.store.seek(log, .start)
+            case .now: unsafe shard.store.seek(log, .end)
+            case .after(let offset): unsafe shard.store.seek(log, .after(offset))
+            }
+        cursor.holesLeft = LogCursor.holesPerStep
+        var batch = unsafe DurableBatch(log.type, from: cursor.offset)
+        while batch.storedBytes < bytesMax, batch.count < batchEntriesMax {
+            let entry = unsafe shard.store.next(&cursor)
+            let count = unsafe entry?.bytes.count ?? 0
+            if count > aloneFromBytes, batch.count > 0 { break }
+            batch.end = cursor.offset
+            guard let entry else { break }
+            batch.entries.append(entry)
+            batch.storedBytes += count + (batch.type.isJSON ? 1 : 0)
+        }
+        if batch.count == 0 { try LogAccess.check(cursor) }
+        batch.isUpToDate = unsafe batch.end == log.end
+        batch.isFinal = unsafe batch.isUpToDate && log.isClosed
+        return batch
+    }
+
+    /// Copies the entries of a batch, and returns the length of its text: as events, if there is a
+    /// `cursor`. nil: a long text must wait for memory or for another turn.
+    @unsafe static func fill(
+        _ batch: inout DurableBatch, _ name: SharedTexts.Name, cursor: UInt64?, mayWait: Bool,
+        on shard: inout Shard
+    ) throws(DurableReply) -> Int? {
+        let most = shard.store.textBytesMax(isCopied: false)
+        var count = batch.isLong ? shard.replyMemory.texts.length(of: name) ?? 0 : 0
+        if batch.isLong, count <= most {
+            guard shard.store.hasRoom(forText: count),
+                !mayWait || !shard.replyMemory.hasMadeEnoughText()
+            else { return nil }
+            shard.replyMemory.countRendering(batch.storedBytes)
+        }
+        for entry in batch.entries where count <= most {
+            guard entry.kind == .fields else {
+                unsafe batch.add(entry.bytes.bytes)
+                continue
+            }
+            let fields = unsafe EntryFields(RawSpan(unsafeBuffer: entry.bytes))
+            count = fields.jsonCount
+            guard count <= most else { break }
+            ByteWriter.withScratch(capacity: count) { writer in
+                fields.writeJSON(into: &writer)
+                batch.add(writer.bytes())
+            }
+        }
+        if count <= most { count = cursor.map(batch.eventsCount) ?? batch.bytes.count }
+        if batch.isLong { shard.replyMemory.texts.note(length: count, of: name) }
+        if count <= most { return count }
+        let why: ErrorText = "The next entry is too large for this format: skip it, or use XRANGE"
+        throw DurableReply.error(.contentTooLarge, why).at(batch.end, isClosed: false)
+    }
+
+    /// The next events of a reader. If it can't go on, its reply ends, and its next request is told why.
+    func render(
+        _ record: Record, at key: Key, after offset: LogOffset, cursor: UInt64,
+        on shard: inout Shard
+    ) -> RenderedEntries {
+        guard unsafe Log(record).durableStatus == nil else { return .ended }
+        guard
+            var batch = try? unsafe Self.batch(
+                of: Log(record), from: .after(offset), bytesMax: 8 << 10, on: &shard)
+        else { return .missing }
+        var text: RenderedEntries.Text?
+        if batch.end != offset || batch.isFinal {
+            let present = DurableBatch.cursor(after: 0, atMs: shard.turn.wallMs, random: 0)
+            let cursor = max(cursor, present)
+            let name = unsafe batch.textName(record, key, cursor: cursor, isChunked: false)
+            let length: Int?
+            do {
+                length = try unsafe Self.fill(
+                    &batch, name, cursor: cursor, mayWait: true, on: &shard)
+            } catch {
+                return .ended
+            }
+            guard let length else { return .lacksMemory }
+            text = (length, { [batch] in batch.writeEvents(cursor: cursor, into: &$0) })
+        }
+        return .page(text, end: batch.end, isUpToDate: batch.isUpToDate, isFinal: batch.isFinal)
+    }
+}
+
+extension DurableBatch {
+    var isLong: Bool { storedBytes > ReplyMemory.inlineBytesMax }
+
+    /// Reads with the same text have the same name. `cursor` is nil unless the text is events.
+    func textName(_ record: Record, _ key: Key, cursor: UInt64?, isChunked: Bool)
+        -> SharedTexts.Name
+    {
+        let form: [UInt64?] = [key.hash, cursor, isChunked ? 1 : 0]
+        let hash = UInt64(truncatingIfNeeded: [start, end].hashValue ^ form.hashValue)
+        return unsafe .init(
+            form: .batch, table: key.table, hash: hash, stamp: record.stamp.rawValue)
+    }
+}

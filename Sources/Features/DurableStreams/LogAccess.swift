@@ -1,0 +1,78 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Machine
+import Monitoring
+import Node
+import Pools
+import Safety
+import Storage
+import Wire
+
+/// Finds a log on its own shard, and checks that the client may use it.
+enum LogAccess {
+    static func table(named name: LogName, on shard: inout Shard) -> TableNumber? {
+        shard.store.table(name.table.bytes, adding: false)
+    }
+
+    /// The record that a client asks for, if it may read or write it.
+    static func record(for work: TableWork, _ key: Key, on shard: inout Shard) throws(DurableReply)
+        -> Record?
+    {
+        let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
+        let refusal =
+            unsafe work.kind == .get
+            ? shard.readRefusal(work, record) : shard.accessRefusal(work, record)
+        if let refusal { throw unsafe DurableReply(shard.namingKey(of: work, refusal)) }
+        if work.grows, !work.isDraft, shard.store.isHeldBack(work.caller) {
+            throw .later("Writes arrive faster than snapshots can compact the journal: try again")
+        }
+        return unsafe record
+    }
+
+    /// The log that a client asks for, if it may; nil if the key is free.
+    static func log(for work: TableWork, _ key: Key, on shard: inout Shard) throws(DurableReply)
+        -> Record?
+    {
+        guard let record = try unsafe record(for: work, key, on: &shard) else { return nil }
+        guard unsafe record.kind == .log else {
+            throw .error(.conflict, "The key does not hold a log")
+        }
+        guard unsafe Log(record).durableStatus != .unfinished else {
+            throw .later("The fork is still being created")
+        }
+        return unsafe record
+    }
+
+    /// The same for a request that needs a log.
+    static func livingLog(for work: TableWork, _ key: Key, on shard: inout Shard)
+        throws(DurableReply) -> Record
+    {
+        guard let record = try unsafe log(for: work, key, on: &shard) else { throw .noLog }
+        guard unsafe Log(record).durableStatus != .deleted else { throw .deleted(.gone) }
+        return unsafe record
+    }
+
+    static func logWrite(by work: TableWork, _ key: Key, on shard: inout Shard) -> LogWrite {
+        unsafe LogWrite(
+            key, by: work.caller.principal,
+            reach: shard.store.writing(work.table, work.caller).reach(at: work.key.bytes))
+    }
+
+    static func lifetime(of record: Record) -> DurableRequest.Lifetime? {
+        let idleMs = unsafe Log(record).idleMs
+        return unsafe idleMs > 0
+            ? .sliding(ms: idleMs) : record.expiresAt > 0 ? .until(ms: record.expiresAt) : nil
+    }
+
+    static func check(_ cursor: LogCursor) throws(DurableReply) {
+        switch cursor.state {
+        case .ready, .paused: return
+        case .missing: throw .incomplete
+        case .gone, .ahead:
+            throw .error(.gone, "This offset is not in the log, or was trimmed: read from -1")
+        }
+    }
+
+}

@@ -1,0 +1,201 @@
+import Accounts
+import Buffers
+import Cluster
+import HTTPAPI
+import Keyspace
+import Node
+import Safety
+import Storage
+import Wire
+
+/// From a request to a `DurableCall`, and from its reply to bytes.
+enum LogRoute {
+    static func serve(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        let path = TablePath.parse(request.path, scratch: shard.requestScratch)
+        let call: DurableCall
+        do throws(DurableReply) {
+            let name = LogName(table: Array(path.table), key: Array(path.key))
+            call = try admit(
+                connection, request, shape, name, credential(connection, request, on: &shard),
+                on: &shard)
+        } catch {
+            return send(error, to: connection, shape, on: &shard)
+        }
+        guard shard.store.mapView != nil,
+            shard.isForeign(KeyName(call.name)) || shard.awaitsOwnWrites(KeyName(call.name))
+        else {
+            return call.carryOut(request, on: &shard)
+        }
+        PassedLogRequest.passLog(call, connection, body: request.bodySpan, on: &shard)
+    }
+
+    private static func credential(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    )
+        -> Credential
+    {
+        let writes = request.method != .get && request.method != .head
+        let scratch = shard.requestScratch
+        let token = writes ? nil : request.parameter("access_token", scratch: scratch)
+        return shard.credential(connection, request, accessToken: token.map { Array($0.utf8) })
+    }
+
+    static func admit(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ name: LogName, _ credential: Credential, makesTable: Bool = true, on shard: inout Shard
+    ) throws(DurableReply) -> DurableCall {
+        let writes = request.method != .get && request.method != .head
+        if writes, !credential.hasSignedIn {
+            throw .error(.unauthorized, shard.tokenRefusal(request))
+        }
+        guard let consistency = request.consistency else { throw .bad(.badConsistency) }
+        let call = DurableCall(
+            name, try DurableRequest(request, table: name.table), credential, consistency,
+            connection, writes && shard.store.isInCluster ? shape.union(.withToken) : shape)
+        if request.method == .put || request.method == .post {
+            guard let options = AppendOptions(request.queryItems, request.span) else {
+                throw .bad(.badRetention)
+            }
+            call.retention = options
+        }
+        // In a cluster another node may know the table, and only the leader can tell about the log.
+        if makesTable, request.method == .put || (writes && shard.store.isInCluster) {
+            let caller = credential.caller(atMs: shard.turn.wallMs)
+            let refusal =
+                unsafe shard.store.table(name.table.bytes, for: caller, writes: true) == nil
+                ? DurableReply(shard.store.tableRefusal(name.table.bytes, caller)) : nil
+            if let refusal { throw refusal }
+        }
+        if shard.store.mapView != nil { call.head = Array(request.headBytes) }
+        if request.method == .put {
+            call.location = request.url(isSecure: shard.transport.isSecure(connection))
+            call.body = SharedBytes.make(
+                request.bodySpan.count, countedIn: shard.clientMemory, for: shard.replyMemory.payer
+            ) {
+                $0.write(request.bodySpan)
+            }
+            guard call.body != nil else { throw .later(ErrorText(Outcome.tooMuchHeld)) }
+        }
+        if call.request.live != .no {
+            call.network = shard.client(of: request, on: connection).network
+        }
+        return call
+    }
+
+    /// `isEndless`: events follow the body, which has its own framing.
+    static func send(
+        _ reply: DurableReply, _ body: SharedBytes? = nil, to connection: Connection,
+        _ shape: ReplyShape, by caller: Caller = .nobody, isEndless: Bool = false,
+        on shard: inout Shard
+    ) {
+        var writer = unsafe shard.beginReply(connection, shape, reply.status)
+        HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
+        HTTPReplyHead.field("Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
+        HTTPReplyHead.field("Cross-Origin-Resource-Policy", "same-origin", into: &writer)
+        if shape.contains(.crossOrigin) {
+            HTTPReplyHead.field(
+                "Access-Control-Expose-Headers", DurableReply.exposedFields, into: &writer)
+        }
+        if shape.contains(.withToken) { shard.writeToken(shape, into: &writer) }
+        if caller.isSignedIn, body == nil {
+            shard.writeQuota(of: caller.principal.rawValue, into: &writer)
+        }
+        let errorBody = reply.error?.body ?? []
+        if let error = reply.error {
+            HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
+            HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
+            if reply.status.isRefusal { shard.reportRefusal(connection, reply.status, error) }
+        }
+        let hasBody = reply.status.allowsBody && !shape.contains(.headOnly)
+        if isEndless {
+            if !shape.contains(.version10) { HTTPReplyHead.framing(.chunked, into: &writer) }
+        } else if hasBody {
+            let count = body?.count ?? errorBody.count
+            HTTPReplyHead.framing(.length(UInt64(count)), into: &writer)
+        }
+        shard.commit(connection, writer)
+        // `Location` can be longer than the room of a head.
+        var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
+        // The body is counted already, and a copy outside the blocks might be refused.
+        let copiedMax = shard.isShortOfBlocks ? 0 : ReplyMemory.inlineBytesMax
+        let long = body.flatMap { hasBody && $0.count > copiedMax ? $0 : nil }
+        if let body, hasBody, long == nil { rest.append(bytes: body.span) }
+        let isSent = shard.append(connection, rest.bytes)
+        if !isSent || long.map({ shard.append(connection, LongPart($0)) }) == false {
+            shard.close(connection)
+        }
+    }
+
+    // MARK: The replica
+
+    static func accept(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
+        var outer = Unpacker(first)
+        let target = outer.takeKeyName()
+        let writes = outer.takeStamps()
+        var from = Unpacker(outer.takeBytes())
+        guard shard.serves(target), let name = LogName(stored: from.takeBytes()[...]),
+            let caller = shard.takeCaller(&from, for: flow),
+            let connection = shard.admitHTTPGuest(on: flow)
+        else { return shard.refuse(flow) }
+        let credential = Credential(
+            caller: caller, endsAtMs: from.take(Int64.self), login: from.take(UInt64.self))
+        let network = from.take(UInt64.self)
+        let location = from.takeOptional()
+        let token = from.takeStamps().first
+        let head = from.takeBytes()
+        let step = ForkStep(rawValue: from.take(UInt8.self))
+        let bytes = from.takeBytes()
+        let begin = { (shard: inout Shard, hasWrites: Bool) in
+            guard flow.isOpen else { return }
+            let isServed =
+                hasWrites && connection.isOpen && shard.serves(target)
+                && shard.hasReplyRoom(connection) && shard.reserveSlot(for: .request) != nil
+                && shard.withRequest(head, body: step == nil ? bytes : []) { shard, request in
+                    let shape = shard.shape(connection, request)
+                    connection.closeAfterReply()
+                    do throws(DurableReply) {
+                        let call = try admit(
+                            connection, request, shape, name, credential, makesTable: step == nil,
+                            on: &shard)
+                        call.network = network
+                        call.location = location.map { String(decoding: $0, as: UTF8.self) }
+                        guard let step else { return call.carryOut(request, on: &shard) }
+                        let other = LogName(table: target.table, key: target.key)
+                        answer(step, bytes, at: other, call, to: flow, on: &shard)
+                    } catch {
+                        if step == nil { send(error, to: connection, shape, on: &shard) }
+                    }
+                }
+            guard !isServed else { return shard.settle(connection) }
+            shard.refuse(flow)
+            shard.close(connection)
+        }
+        shard.afterWrites(writes) { shard, hasAll in
+            hasAll ? shard.afterWrite(token: token, begin) : begin(&shard, false)
+        }
+    }
+
+    private static func answer(
+        _ step: ForkStep, _ argument: [UInt8], at name: LogName, _ call: DurableCall, to flow: Flow,
+        on shard: inout Shard
+    ) {
+        call.run(step, argument, at: name, on: &shard) { shard, result in
+            var packer = Packer()
+            switch result {
+            case .success(let bytes):
+                packer.put(HTTPStatus.ok.rawValue)
+                packer.put(bytes)
+            case .failure(let reply):
+                packer.put(reply.status.rawValue)
+                packer.put(reply.error?.body ?? [])
+            }
+            shard.send(packer.bytes, on: flow)
+            shard.endReply(on: flow)
+            call.resume(on: &shard) { $0.close($1) }
+        }
+    }
+
+}

@@ -1,0 +1,192 @@
+import Accounts
+import Buffers
+import Cluster
+import HTTPAPI
+import Keyspace
+import Node
+import Safety
+import Storage
+import Wire
+
+/// A request, or one step of a request, that a replica of its log carries out.
+///
+/// This node identifies the client and checks the request. A replica then serves the request on a
+/// guest, and the reply's bytes are sent on as they come. So long polls and events work unchanged.
+final class PassedLogRequest: LiveResponse {
+    /// Takes the reply's parts. The flow's end comes as a failure, or as nil if the reply is whole.
+    enum Part {
+        case bytes([UInt8])
+        case end(DurableReply?)
+    }
+
+    private let name: KeyName
+    private let request: [UInt8]
+    private let memory: HeldBytes
+    private let isWrite: Bool
+    private var retry: Retry
+    private var flow: Flow?
+    private var hasBytes = false
+    private var isLive = false
+    /// nil once the reply has ended or the client has left.
+    private var take: ((inout Shard, Part) -> Void)?
+
+    private init(
+        _ name: KeyName, _ request: [UInt8], _ memory: HeldBytes, isWrite: Bool, at nowMs: UInt64
+    ) {
+        self.name = name
+        self.request = request
+        self.memory = memory
+        self.isWrite = isWrite
+        retry = Retry(at: nowMs)
+    }
+
+    // MARK: The first node
+
+    /// Takes over the connection, which must have no pending reply, until the reply has ended.
+    static func passLog(
+        _ call: DurableCall, _ connection: Connection, body: RawSpan, on shard: inout Shard
+    ) {
+        let shape = call.shape
+        let live = call.request.live
+        guard live == .no || (!shard.takesNoStreams && shard.mayListen(connection, as: call.payer)),
+            let passed = passLog(
+                call, at: call.name, step: nil, Array(body),
+                token: shard.clientToken(of: connection), on: &shard)
+        else { return call.finish(.later(.tooBusy), on: &shard) }
+        passed.isLive = live != .no
+        passed.take = { [unowned passed] shard, part in
+            switch part {
+            case .bytes(let bytes):
+                guard shard.append(connection, bytes.bytes) else {
+                    return shard.close(connection)
+                }
+                if !connection.wantsOutput {
+                    passed.flow?.isPaused = true
+                }
+            case .end(let failure):
+                shard.endResponse(on: connection)
+                if let failure, !passed.hasBytes {
+                    LogRoute.send(failure, to: connection, shape, on: &shard)
+                } else if failure != nil || live == .events {
+                    connection.closeAfterReply()
+                }
+                shard.makeRunnable(connection)
+            }
+        }
+        shard.beginResponse(passed, on: connection)
+    }
+
+    /// Runs a step of a fork or a deletion at a replica of another log.
+    static func pass(
+        _ step: ForkStep, _ argument: [UInt8], at name: LogName, _ call: DurableCall,
+        on shard: inout Shard, then: @escaping (inout Shard, Result<[UInt8], DurableReply>) -> Void
+    ) {
+        call.stepCount += 1
+        call.wait(on: &shard)
+        guard let passed = passLog(call, at: name, step: step, argument, token: nil, on: &shard)
+        else {
+            return then(&shard, .failure(.later(.tooBusy)))
+        }
+        var result = Unpacker([])
+        passed.take = { shard, part in
+            switch part {
+            case .bytes(let bytes): result = Unpacker(bytes)
+            case .end(let failure?): then(&shard, .failure(failure))
+            case .end(nil):
+                let status = HTTPStatus(rawValue: result.take(UInt16.self)) ?? .serviceUnavailable
+                let bytes = result.takeBytes()
+                if status == .ok { return then(&shard, .success(bytes)) }
+                then(&shard, .failure(DurableReply(status, error: ErrorText(foreignBody: bytes))))
+            }
+        }
+    }
+
+    /// nil: there is no memory for the request.
+    private static func passLog(
+        _ call: DurableCall, at name: LogName, step: ForkStep?, _ bytes: [UInt8], token: Stamp?,
+        on shard: inout Shard
+    ) -> PassedLogRequest? {
+        var packer = Packer()
+        packer.put(call.name.stored)
+        shard.pack(call.credential.caller(atMs: shard.turn.wallMs), into: &packer)
+        packer.put(call.credential.endsAtMs)
+        packer.put(call.credential.login)
+        packer.put(call.network)
+        packer.put(optional: call.location.map { Array($0.utf8) })
+        packer.put(stamps: token.map { [$0] } ?? [])
+        packer.put(call.head)
+        packer.put(step?.rawValue ?? 0)
+        packer.put(bytes)
+        let memory = HeldBytes(countedIn: shard.clientMemory, for: call.payer)
+        guard memory.grow(by: packer.bytes.count) else { return nil }
+        let isWrite = step.map { $0 != .read && $0 != .look } ?? call.shape.contains(.withToken)
+        let passed = PassedLogRequest(
+            KeyName(table: name.table, key: name.key), packer.bytes, memory, isWrite: isWrite,
+            at: shard.turn.nowMs)
+        passed.open(on: &shard)
+        return passed
+    }
+
+    private func open(on shard: inout Shard) {
+        let group = name.group
+        guard let replica = shard.replica(of: name, group: group, attempts: retry.attempts)
+        else { return shard.after(ms: 0) { self.end(.later(ErrorText(Shard.noReplica)), on: &$0) } }
+        var packer = Packer()
+        packer.put(name)
+        packer.put(stamps: shard.lastWrites(in: group))
+        packer.put(request)
+        flow = shard.openFlow(to: replica, shard: group, kind: .http, first: packer.bytes) {
+            shard, _, event in
+            switch event {
+            case .message(let bytes, tag: Shard.endOfReplyTag):
+                var from = Unpacker(bytes)
+                shard.noteWrite(from.takeStamp(), in: group)
+                self.end(nil, on: &shard)
+            case .message(let bytes, _):
+                self.hasBytes = true
+                self.take?(&shard, .bytes(bytes))
+            case .ended(let end): self.retry(isRefused: end == .refused, on: &shard)
+            case .room: break
+            }
+        }
+    }
+
+    private func retry(isRefused: Bool, on shard: inout Shard) {
+        let verdict = retry.failed(
+            isWrite: isWrite, mayHaveRun: !isRefused, at: shard.turn.nowMs)
+        guard verdict == .again, !hasBytes else {
+            let message = verdict == .unconfirmed ? Shard.replicaIsSilent : Shard.noReplica
+            return end(.later(ErrorText(message)), on: &shard)
+        }
+        shard.after(ms: retry.pauseMs) { if self.take != nil { self.open(on: &$0) } }
+    }
+
+    private func end(_ failure: DurableReply?, on shard: inout Shard) {
+        if let flow = self.flow { shard.close(flow) }
+        let take = self.take
+        self.take = nil
+        withExtendedLifetime(self) { take?(&shard, .end(failure)) }
+    }
+
+    /// The client has read some of the reply.
+    func produce(for connection: Connection, on shard: inout Shard) {
+        guard connection.wantsOutput, let flow, flow.isPaused else { return }
+        shard.resume(flow)
+    }
+
+    func interrupt(on shard: inout Shard) {
+        guard isLive else { return }
+        let why = shard.unfitness?.message ?? "The node is shutting down"
+        end(.later(ErrorText(why)), on: &shard)
+    }
+
+    func cancel(for connection: Connection, on shard: inout Shard) {
+        shard.endResponse(on: connection)
+        take = nil
+        end(nil, on: &shard)
+    }
+}
+
+extension KeyName {
+    init(_ name: LogName) { self.init(table: name.table, key: name.key) }
+}
