@@ -94,6 +94,7 @@ let features = [
     module("Sources/Features/OutboxRunner", ["Node", "Outbox"], small),
     module("Sources/Features/FileServer", ["Node", "Files"]),
     module("Sources/Features/DurableStreams", ["Node"]),
+    module("Sources/Features/Sockets", ["Node", "Pusher"]),
 ]
 
 let package = Package(

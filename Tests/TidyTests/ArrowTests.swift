@@ -80,6 +80,11 @@ private let arrows: [String: Set<String>] = [
         "Accounts", "Buffers", "Cluster", "HTTPAPI", "Identity", "Keyspace", "Machine",
         "Monitoring", "Node", "Options", "Pools", "Replication", "Storage", "Wire",
     ],
+    "Sockets": [
+        "Accounts", "Buffers", "Cluster", "HTTPAPI", "HookDelivery", "Identity", "Keyspace",
+        "Machine", "Monitoring", "Node", "Options", "Pools", "Pusher", "Replication", "Storage",
+        "Wire",
+    ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
         "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
@@ -87,7 +92,7 @@ private let arrows: [String: Set<String>] = [
     "needletail": [
         "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
         "CScripts", "CZlib",
-        "CZstd", "NodeAccess", "DurableStreams", "FileServer", "OutboxRunner",
+        "CZstd", "NodeAccess", "Sockets", "DurableStreams", "FileServer", "OutboxRunner",
     ],
     "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],

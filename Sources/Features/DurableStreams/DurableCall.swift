@@ -94,9 +94,12 @@ final class DurableCall {
             work.needsSync = writes && consistency == .strong
             if shard.store.isInCluster, unsafe shard.needsAgreement(work) { shape.insert(.agreed) }
             return unsafe work.with(logStep) { work in
-                unsafe shard.submit(work, from: connection, willWait: wait) { shard, answer in
-                    withExtendedLifetime(logStep) {}
-                    unsafe answered(&shard, answer.status, answer.error)
+                unsafe shard.submitOperation(work, from: connection) { shard, slot in
+                    wait(on: &shard)
+                    return shard.ticket(in: slot) { shard, answer in
+                        withExtendedLifetime(logStep) {}
+                        unsafe answered(&shard, answer.status, answer.error)
+                    }
                 }
             }
         }
@@ -104,6 +107,7 @@ final class DurableCall {
         case .pending: break
         case .busy: then(&shard, .failure(.later(.tooBusy)))
         case .done(let outcome):
+            shard.noteReply(revealing: outcome, to: connection)
             unsafe answered(&shard, outcome.status, outcome.error)
         }
         withExtendedLifetime(logStep) {}

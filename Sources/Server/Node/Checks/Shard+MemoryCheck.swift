@@ -56,9 +56,8 @@ extension Shard {
     /// Call when a session has begun or ended. The check would take its free slot for a leak.
     mutating func countSpareSlots() {
         sessions.shrinkIfEmpty()
-        http.sockets.shrinkIfEmpty()
         handlers.shrinkIfEmpty()
-        let bytes = sessions.spareBytes + http.sockets.spareBytes + handlers.spareBytes
+        let bytes = sessions.spareBytes + handlers.spareBytes
         nodeState.spareSlotBytes.add(bytes - metrics.checks.spareSlotBytes, ordering: .relaxed)
         metrics.checks.spareSlotBytes = bytes
     }

@@ -1,4 +1,5 @@
 public import Accounts
+public import Identity
 public import Pools
 import Safety
 
@@ -57,11 +58,19 @@ extension ConnectionHandler {
 public struct ClientDescription {
     let protocolName: String?
     let credential: Credential
+    let address: IPAddress?
+    let userName: String?
 
-    /// `protocolName` is nil for a socket that has no client, such as a listener.
-    public init(protocolName: String?, credential: Credential) {
+    /// `protocolName` is nil for a socket that has no client, such as a listener. Without `address` and
+    /// `userName`, the socket's peer and the credential's user are shown.
+    public init(
+        protocolName: String?, credential: Credential, address: IPAddress? = nil,
+        userName: String? = nil
+    ) {
         self.protocolName = protocolName
         self.credential = credential
+        self.address = address
+        self.userName = userName
     }
 }
 
@@ -70,6 +79,9 @@ typealias HandlerID = SlotID<HandlerSlot>
 /// What the shard keeps for a connection that has a handler. The connection has only its number.
 struct HandlerSlot {
     let handler: any ConnectionHandler
+    var translator: (any StreamTranslator)? = nil
+    /// A page of keys that is being collected.
+    var listing: ListingID? = nil
 }
 
 extension Shard {
@@ -77,11 +89,13 @@ extension Shard {
     public mutating func install(_ handler: any ConnectionHandler, on connection: Connection) {
         invariant(connection.handlerID == nil, "a connection gets a second handler")
         connection.session = .handler(handlers.insertWithinLimit(HandlerSlot(handler: handler)))
+        // `Connection: close` applied only to HTTP.
+        connection.flags.remove(.closeAfterReply)
         countSpareSlots()
     }
 
     /// The connection's handler; nil if it speaks one of the node's own protocols.
-    func handler(of connection: Connection) -> (any ConnectionHandler)? {
+    public func handler(of connection: Connection) -> (any ConnectionHandler)? {
         connection.handlerID.map { handlers[$0].handler }
     }
 
@@ -102,6 +116,7 @@ extension Shard {
 
     @inline(never)
     mutating func removeHandler(_ id: HandlerID, from connection: Connection) {
+        dropListing(connection)
         connection.session = .unknown
         let slot = handlers.remove(id)
         countSpareSlots()

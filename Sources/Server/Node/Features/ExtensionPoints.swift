@@ -11,6 +11,12 @@ public struct ExtensionPoints {
     public typealias FlowHandler = (Flow, _ first: [UInt8], inout Shard) -> Void
     /// Serves a request that has passed the checks of its row in the route table.
     public typealias RouteHandler = (Connection, borrowing Request, ReplyShape, inout Shard) -> Void
+    /// Serves a subscribe URL that asks for a WebSocket, after its topics were admitted. They are nil if
+    /// the node has too many tables.
+    public typealias UpgradeHandler = (
+        Connection, borrowing Request, ReplyShape, _ topics: [Shard.Wanted]?, Shard.Listener,
+        inout Shard
+    ) -> Void
 
     /// What a shard tells its observers.
     public enum Event {
@@ -23,6 +29,8 @@ public struct ExtensionPoints {
     }
 
     private(set) var routes: [Route: RouteHandler] = [:]
+    private(set) var pathHandlers: [any PathHandler] = []
+    private(set) var upgrade: UpgradeHandler?
     private(set) var uploadPrefix: StaticString?
     private(set) var listeners: [ListenerKind: (Connection, inout Shard) -> Void] = [:]
     private(set) var flows: [FlowKind: FlowHandler] = [:]
@@ -34,6 +42,15 @@ public struct ExtensionPoints {
     public mutating func serve(_ route: Route, with handler: @escaping RouteHandler) {
         invariant(routes[route] == nil, "two features serve the route \(route)")
         routes[route] = handler
+    }
+
+    /// Offers the handler each request that no route and no table has taken.
+    public mutating func servePaths(with handler: any PathHandler) { pathHandlers.append(handler) }
+
+    /// Takes the subscriptions that ask for a WebSocket. Without a handler they get Server-Sent Events.
+    public mutating func upgradeSubscriptions(with handler: @escaping UpgradeHandler) {
+        invariant(upgrade == nil, "two features upgrade subscriptions")
+        upgrade = handler
     }
 
     /// Routes each PUT below this path before its body has arrived. See `UploadReceiver`.

@@ -1,5 +1,4 @@
 import HTTPAPI
-import Pusher
 import Safety
 public import Wire
 
@@ -24,20 +23,13 @@ public import Wire
     /// changes, so that each reply needs one copy instead of ten.
     var okHead: ReplyTemplate
     var createdHead: ReplyTemplate
-    /// Serial numbers that distinguish successive listings, or WebSocket sessions, in one
-    /// connection slot.
+    /// Distinguishes successive listings in one connection slot.
     var listingSerial: UInt32 = 0
-    var socketSerial: UInt32 = 0
     var arriving = Slab<ArrivingRequest>(countMax: slotsMax)
     var producers = Slab<any ResponseProducer>(countMax: slotsMax)
     var listings = Slab<Listing>(countMax: slotsMax)
     /// A request about many keys has one slot for each key whose answer is pending.
     var awaitedKeys = Slab<ManyKeysRequest>(countMax: slotsMax)
-    var sockets = Slab<WebSocketSession>(countMax: slotsMax)
-    /// Operations on `/ws` whose answers are pending.
-    var socketQuestions = Slab<SocketQuestion>(countMax: slotsMax)
-    /// The members of the presence channels that Pusher's sockets have joined.
-    let rosters = Rosters()
     /// Requests that wait for a snapshot, and how many snapshots had ended when they asked.
     var snapshotWaiters: [UInt64] = []
     var snapshotsEnded: UInt64 = 0

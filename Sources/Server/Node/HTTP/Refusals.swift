@@ -5,12 +5,13 @@ import Safety
 import Wire
 
 extension ErrorText {
-    static var noRoomForStream: ErrorText {
+    /// The error for a stream that the node has no room for.
+    public static var noRoomForStream: ErrorText {
         "The node has no room for this stream: see --max-connections and --client-memory"
     }
 
     /// For 401. The token itself is never repeated.
-    init(_ fault: TokenFault) {
+    public init(_ fault: TokenFault) {
         switch fault {
         case .missing:
             self =

@@ -39,7 +39,7 @@ extension Shard {
             if sender.isSignedIn { replyMemory.payer = Payer(sender) }
             return replyMemory.payer
         }
-        if sender.isSignedIn || isFromPusherBackend(request) {
+        if sender.isSignedIn || isFromBackend(request) {
             setPayer(sender.isSignedIn ? Payer(sender) : .backend, of: connection)
             if !isProxied(connection) { connection.flags.remove(.needsPayer) }
         } else if isProxied(connection) || !payer(of: connection).isAddress {

@@ -161,7 +161,7 @@ extension Shard {
     }
 
     /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
-    mutating func replyFull(_ connection: Connection, _ shape: ReplyShape) {
+    public mutating func replyFull(_ connection: Connection, _ shape: ReplyShape) {
         connection.flags.insert(.closeAfterReply)
         var reply = unsafe beginReply(connection, shape.union(.closes), .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &reply)
@@ -336,7 +336,7 @@ extension Shard {
     /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
     mutating func produce(_ connection: Connection) {
         replyMemory.payer = payer(of: connection)
-        if let listing = http.listing(of: connection) {
+        if let listing = self.listing(of: connection) {
             return continueListing(connection, listing)
         }
         if case .filler = connection.stream { produceFiller(connection) }

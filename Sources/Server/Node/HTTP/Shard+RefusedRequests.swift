@@ -70,7 +70,7 @@ extension Shard {
     // MARK: Origins
 
     /// Whether a page has sent the request that is neither the node's own nor in `--cors-origin`.
-    mutating func hasForeignOrigin(_ request: borrowing Request) -> Bool {
+    public mutating func hasForeignOrigin(_ request: borrowing Request) -> Bool {
         guard !settings.origins.allowsAny, let origin = request.value(of: .origin) else {
             return false
         }
@@ -91,7 +91,7 @@ extension Shard {
     }
 
     /// Returns the reason. Browsers show it to no script, so the log gets it once a minute.
-    mutating func refuseOrigin(of request: borrowing Request) -> String {
+    public mutating func refuseOrigin(of request: borrowing Request) -> String {
         let field = request.copiedValue(of: .origin) ?? []
         let origin = RequestNote.shown(Array(field.prefix { $0 != UInt8(ascii: " ") }))
         let minute = turn.nowMs / 60_000 + 1

@@ -155,7 +155,6 @@ extension Shard {
         case .apiKey: routeKeyDeletion(connection, request, shape)
         case .subscribe: routeSubscribe(connection, request, shape, nil)
         case .subscribers: routeSubscribers(connection, request, shape, path)
-        case .socket: routeSocket(connection, request, shape)
         case .publish: routePublish(connection, request, shape, path)
         case .login: routeLogin(connection, request, shape)
         case .logout: routeLogout(connection, request, shape)
@@ -177,7 +176,6 @@ extension Shard {
         case .tables: routeTables(connection, shape)
         case .activity: routeActivity(connection, request, shape)
         case .problems: routeProblems(connection, shape)
-        case .channels: routeChannels(connection, request, shape)
         case .connections, .connection: routeConnections(connection, request, shape)
         case .backup: routeBackup(connection, request, shape)
         case .restore: routeRestore(connection, request, shape)
@@ -232,8 +230,7 @@ extension Shard {
         if let route = Route.fixed(request.path) {
             return serveFixed(route, connection, request, shape)
         }
-        if isPusherAPI(request.path) { return routePusherAPI(connection, request, shape) }
-        if routePusherSocket(connection, request, shape) { return }
+        if serveByPathHandler(connection, request, shape) { return }
         if Self.hasPage(at: request.path) { return serve(.page, connection, request, shape) }
         if !Percent.isPlain(request.path, as: .path) {
             var writer = http.scratch
@@ -287,7 +284,9 @@ extension Shard {
         let raw = bytes.slice(head.path)
         if settings.testRoutes, raw.equals("/_test/echo") { return true }
         let path = TablePath.parse(raw, scratch: http.scratch)
-        if path.kind == .none, isPusherAPI(raw) { return true }
+        if path.kind == .none, extensions.pathHandlers.contains(where: { $0.takesBody(at: raw) }) {
+            return true
+        }
         let route: Route? =
             switch path.kind {
             case .key: .record

@@ -32,11 +32,8 @@ extension Shard {
         } catch {
             return replyError(connection, shape, error.status, error.message)
         }
-        switch request.opening {
-        case .none: break
-        case .refused(let refusal): return refuseOpening(connection, shape, refusal)
-        case .open(let key):
-            return openEvents(connection, request, shape, key: key, wanted, listener)
+        if request.opening != .none, let upgrade = extensions.upgrade {
+            return upgrade(connection, request, shape, wanted, listener, &self)
         }
         guard !takesNoStreams else { return replyFarewell(connection, shape) }
         guard let wanted else {

@@ -26,7 +26,6 @@ extension Shard {
             return replyStream(connection, shape, count: number(request, "n"))
         }
         if request.path.equals("/_test/echo") { return replyEcho(connection, request, shape) }
-        if request.path.equals("/_test/ws") { return openSocket(connection, request, shape, .echo) }
         if request.path.equals("/_test/shard") {
             let body = Array("{\"shard\":\(number)}".utf8)
             return reply(connection, shape, .ok, contentType: "application/json", body.bytes)
@@ -55,6 +54,7 @@ extension Shard {
             return replyFiller(connection, shape, count: UInt64(beyond))
         }
         if request.path.equals("/_test/crash") { Glibc.abort() }
+        if serveByPathHandler(connection, request, shape) { return }
         replyError(connection, shape, .notFound, "There is no such test route")
     }
 

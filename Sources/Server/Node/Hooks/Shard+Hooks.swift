@@ -1,5 +1,5 @@
 import Cluster
-import HookDelivery
+public import HookDelivery
 import Hooks
 import Keyspace
 import Machine
@@ -8,7 +8,8 @@ import Storage
 import Synchronization
 
 extension HookScan: ShardJob {
-    mutating func step(on shard: inout Shard) -> JobStep<Bool> {
+    /// Scans on, as far as the backlog of the hooks allows.
+    public mutating func step(on shard: inout Shard) -> JobStep<Bool> {
         guard let bytes = backlogBytes(in: shard.hooks, &shard.store) else { return .done(false) }
         shard.forwardHooked()
         if isAtEnd {
@@ -44,7 +45,8 @@ struct SightCheck: GatherJob {
 /// The way of a change to its hooks. The key's shard notes it, shard 0 decides what is sent and
 /// when, the key's shard reads the value, and the sender thread posts it.
 extension Shard {
-    var hooks: HookExchange { nodeState.hooks }
+    /// The way to the hooks, which shard 0 manages.
+    public var hooks: HookExchange { nodeState.hooks }
 
     /// The time that each kind of hooks' work may take of a turn.
     private static var hookSliceNs: UInt64 { 200_000 }

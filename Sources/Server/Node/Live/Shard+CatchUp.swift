@@ -1,10 +1,10 @@
 import Accounts
-import HTTPAPI
-import Safety
-import Storage
 import Buffers
 import Cluster
+import HTTPAPI
 import Keyspace
+public import Safety
+import Storage
 import Wire
 
 /// Brings a subscription up to date: requests the missing data from the shards of its topic, and
@@ -23,7 +23,7 @@ extension Shard {
     // MARK: Requesting
 
     /// Requests a stream's catch-up data, as far as its buffer has room for the answers.
-    mutating func askNext(_ stream: SubscriberID) {
+    public mutating func askNext(_ stream: SubscriberID) {
         guard !subscribers[stream].flags.contains(.ended),
             transport.connection(subscribers[stream].connection).state == .open
         else { return }
@@ -227,12 +227,11 @@ extension Shard {
             subscribers.topics[subscription].state = next
             if head.isLast { subscribers[stream].pending -= 1 }
         }
-        if head.isRefused, case .webSocket(let session) = connection.session,
-            http.sockets[session].purpose == .events
+        if head.isRefused, !subscribers[stream].mayGrow, let handler = streamHandler(of: connection)
         {
             let reason: StaticString = "Only its owner may read this"
             recordEnding(connection, because: "\(reason)")
-            return end(connection, session, .policyViolation, reason)
+            return handler.endStream(because: reason, mayRetry: false, on: &self)
         }
         sendHeadIfChecked(stream)
         sendPage(page, to: stream, isSingleReplay: isSingleReplay)

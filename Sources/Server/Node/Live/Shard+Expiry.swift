@@ -1,7 +1,7 @@
-import Accounts
+public import Accounts
 import Keyspace
 import RedisCommands
-import Safety
+public import Safety
 import Storage
 
 /// Ends streams whose credential is no longer valid. An expiry is announced 30 seconds ahead. A
@@ -9,13 +9,33 @@ import Storage
 extension Shard {
     /// When the stream's client must be asked for a new token, or when the token expires. nil: the
     /// stream is public and needs no token.
-    mutating func tokenIsDueMs(_ connection: Connection) -> Int64? {
+    public mutating func tokenIsDueMs(_ connection: Connection) -> Int64? {
         guard case .events(let stream) = connection.stream else { return nil }
         guard subscribers[stream].flags.contains(.needsToken),
             subscribers[stream].credential.endsAtMs < Int64.max
         else { return nil }
         let isAsked = subscribers[stream].flags.contains(.isExpiring)
         return subscribers[stream].credential.endsAtMs - (isAsked ? 0 : Credential.noticeMs)
+    }
+
+    /// Asks for a new token, or ends the stream, if `tokenIsDueMs` has come. True: the stream has ended.
+    public mutating func endIfTokenHasExpired(_ connection: Connection) -> Bool {
+        guard let stream = connection.subscriber, let dueMs = tokenIsDueMs(connection),
+            dueMs <= turn.wallMs
+        else { return false }
+        if subscribers[stream].credential.endsAtMs <= turn.wallMs {
+            expireStream(connection, stream)
+            return true
+        }
+        subscribers[stream].flags.insert(.isExpiring)
+        sendControl(stream, "expiring")
+        return false
+    }
+
+    /// From now on the stream gets only events that this credential may read.
+    public mutating func renew(_ stream: SubscriberID, with credential: Credential) {
+        subscribers[stream].credential = credential
+        subscribers[stream].flags.remove(.isExpiring)
     }
 
     mutating func expireStream(_ connection: Connection, _ stream: SubscriberID) {
@@ -29,7 +49,7 @@ extension Shard {
         endStream(connection)
     }
 
-    /// Ends the streams, listings, WebSockets, and sessions of Redis and FTP of revoked logins.
+    /// Ends the streams, listings and sessions of revoked logins.
     mutating func endSessions() {
         let ends = accounts.authenticator.takeEnds()
         let owners = store.owners
@@ -38,7 +58,7 @@ extension Shard {
             let connection = transport.connection(index)
             // A listing's reply has begun, so only closing the connection can signal that it is
             // incomplete.
-            if let listing = http.listing(of: connection), isEnded(listing.credential, ends) {
+            if let listing = self.listing(of: connection), isEnded(listing.credential, ends) {
                 close(connection)
                 continue
             }
@@ -48,9 +68,9 @@ extension Shard {
             {
                 recordEnding(connection, because: "The token was revoked, or its login has ended")
             }
-            if case .webSocket(let session) = connection.session {
-                guard isEnded(http.sockets[session].credential, ends) else { continue }
-                http.sockets[session].credential = Credential()
+            if let handler = handler(of: connection) {
+                guard isEnded(handler.client(of: connection).credential, ends) else { continue }
+                handler.loginDidEnd(on: &self)
             }
             if case .events(let stream) = connection.stream {
                 guard isEnded(subscribers[stream].credential, ends) else { continue }
@@ -59,11 +79,7 @@ extension Shard {
                     askForNewToken(connection, stream)
                 }
             }
-            if let handler = handler(of: connection),
-                isEnded(handler.client(of: connection).credential, ends)
-            {
-                handler.loginDidEnd(on: &self)
-            }
+
             if let session = connection.resp {
                 let credential = Credential(
                     caller: sessions[session].context.caller, login: sessions[session].apiKey)

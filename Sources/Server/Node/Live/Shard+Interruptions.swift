@@ -20,7 +20,7 @@ extension Shard {
 
     /// A load balancer chooses another node only for a new connection. So an HTTP/2 connection has
     /// to end with its stream.
-    mutating func dismissCarrier(of connection: Connection) {
+    public mutating func dismissCarrier(of connection: Connection) {
         if let carrier = transport.carrier(of: connection) { drainSession(carrier) }
     }
 
@@ -29,7 +29,8 @@ extension Shard {
         switch (connection.session, connection.stream) {
         case (.resp, _): closeIfSubscribed(connection, because: why)
         case (.http, .produced) where liveResponse(on: connection) == nil: break
-        case (.webSocket, _), (.http, .events), (.http, .produced):
+        case (.handler, _) where streamHandler(of: connection) == nil: break
+        case (.handler, _), (.http, .events), (.http, .produced):
             recordEnding(connection, because: "\(why)")
             dismissCarrier(of: connection)
             drainSession(connection)

@@ -1,14 +1,15 @@
 import Accounts
 import Buffers
-import HTTPAPI
-import Keyspace
-import Safety
-import Storage
+public import HTTPAPI
+public import Keyspace
+public import Safety
+public import Storage
 import Wire
 
 /// A stream's presence at a key.
-struct StreamPresence {
-    let name: RecordName
+public struct StreamPresence {
+    /// The key that is held.
+    public let name: RecordName
     let terms: PresenceMarker.Terms
     /// Until the key's shard has counted the client: the number by which its answer finds this
     /// presence.
@@ -19,10 +20,17 @@ struct StreamPresence {
     static let ownBytes = 192
 }
 
+extension StreamPresence {
+    /// A presence whose rules the caller has checked.
+    public init(at name: RecordName, terms: PresenceMarker.Terms) {
+        self.init(name: name, terms: terms)
+    }
+}
+
 /// Present keys on the shard of the connection: from a request to a presence, and back.
 extension Shard {
     /// Checks the rules of a presence. The key's shard checks the record's owner later.
-    mutating func admitPresence(
+    public mutating func admitPresence(
         table: RawSpan, key: RawSpan, _ caller: Caller, lingerMs: Int64
     ) throws(RequestRefusal) -> StreamPresence {
         guard let number = store.table(table, for: caller, writes: true) else {
@@ -56,18 +64,16 @@ extension Shard {
 
     private mutating func refusePresence(_ stream: SubscriberID, _ refusal: RequestRefusal) {
         let connection = transport.connection(subscribers[stream].connection)
-        guard case .webSocket(let session) = connection.session else {
+        guard let handler = streamHandler(of: connection) else {
             return refuseStream(stream, refusal)
         }
         recordEnding(connection, because: refusal.message.string)
         let isPassing = refusal.status == .serviceUnavailable
-        end(
-            connection, session, isPassing ? .tryAgainLater : .policyViolation,
-            "The key can't be held")
+        handler.endStream(because: "The key can't be held", mayRetry: isPassing, on: &self)
     }
 
     /// `then` gets the refusal, if any, and whether the stream still wants the presence.
-    mutating func beginPresence(
+    public mutating func beginPresence(
         _ stream: SubscriberID, _ wanted: StreamPresence,
         then: @escaping (inout Shard, Outcome?, _ isWanted: Bool) -> Void
     ) {
@@ -125,7 +131,9 @@ extension Shard {
 
     /// Returns whether there was such a presence.
     @inline(never) @discardableResult
-    mutating func releasePresences(of stream: SubscriberID, where ends: (StreamPresence) -> Bool)
+    public mutating func releasePresences(
+        of stream: SubscriberID, where ends: (StreamPresence) -> Bool
+    )
         -> Bool
     {
         let all = presences(of: stream)
@@ -139,13 +147,16 @@ extension Shard {
         return kept.count < all.count
     }
 
-    mutating func presences(of stream: SubscriberID) -> [StreamPresence] {
+    /// The keys that a stream holds, or has asked to hold.
+    public mutating func presences(of stream: SubscriberID) -> [StreamPresence] {
         live.presences[stream] ?? []
     }
 
     /// Ends a stream whose presences its new token, or a table's new rule, does not allow. True: it
     /// has ended.
-    mutating func endIfPresenceIsLost(_ connection: Connection, _ stream: SubscriberID) -> Bool {
+    public mutating func endIfPresenceIsLost(_ connection: Connection, _ stream: SubscriberID)
+        -> Bool
+    {
         let caller = subscribers[stream].credential.caller(atMs: turn.wallMs)
         for presence in presences(of: stream) {
             let access = store.writing(presence.name.table, caller)

@@ -1,9 +1,9 @@
 import Accounts
-import Buffers
+public import Buffers
 import HookDelivery
 import Keyspace
 import Pools
-import Safety
+public import Safety
 import Storage
 
 /// Counts what a stream keeps as client memory, in the share of its user or address.
@@ -24,7 +24,7 @@ extension Shard {
     }
 
     /// An empty reservation in the share of a stream's client.
-    mutating func memory(for stream: SubscriberID) -> HeldBytes {
+    public mutating func memory(for stream: SubscriberID) -> HeldBytes {
         let subscriber = subscribers[stream]
         return HeldBytes(
             countedIn: clientMemory, keptBy: payer(of: transport.connection(subscriber.connection)))
@@ -50,7 +50,7 @@ extension Shard {
     }
 
     /// Charges a stream's topics to its new payer, if that one has room for them.
-    mutating func moveTopicMemory(of stream: SubscriberID) {
+    public mutating func moveTopicMemory(of stream: SubscriberID) {
         guard let old = live.topicMemory[stream] else { return }
         let held = memory(for: stream)
         if held.grow(by: old.count) { live.topicMemory[stream] = held }

@@ -1,11 +1,11 @@
 import Accounts
+import Buffers
 import HTTPAPI
+import Keyspace
 import Monitoring
 import Pools
-import Safety
+public import Safety
 import Storage
-import Buffers
-import Keyspace
 import Wire
 
 /// The output of a stream: a queue of parts of frames. Subscribers that get the same bytes share
@@ -252,7 +252,7 @@ extension Shard {
     }
 
     /// Sends a message that is not an event: `reset`, `bye`.
-    mutating func sendControl(_ stream: SubscriberID, _ name: StaticString) {
+    public mutating func sendControl(_ stream: SubscriberID, _ name: StaticString) {
         if subscribers[stream].isTranslated { return }
         if subscribers[stream].format == .webSocket {
             return sendMessage(stream, capacity: 64) { writer in

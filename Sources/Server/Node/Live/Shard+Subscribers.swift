@@ -4,10 +4,10 @@ public import HTTPAPI
 public import Keyspace
 import Machine
 import Monitoring
-import Pools
-import Safety
+public import Pools
+public import Safety
 import Storage
-import Wire
+public import Wire
 
 /// The life of a stream: opened on a connection, kept alive, ended.
 extension Shard {
@@ -21,10 +21,12 @@ extension Shard {
 
     /// A topic that a client wants to subscribe to.
     public struct Wanted {
-        let table: TableNumber
-        let isKey: Bool
+        /// The table, which need not exist yet.
+        public let table: TableNumber
+        /// False for a prefix.
+        public let isKey: Bool
         /// The key, or the prefix.
-        let key: [UInt8]
+        public let key: [UInt8]
         /// Where to begin if the key holds a log; nil if the client does not say.
         var from: LogFrom?
 
@@ -39,18 +41,20 @@ extension Shard {
 
     /// The credential and options of a subscribing client.
     public struct Listener {
-        var credential = Credential()
+        /// Decides which events the client gets.
+        public internal(set) var credential = Credential()
         /// The stream ends when its token does.
         public var needsToken = false
         var form = StreamForm()
         var presences: [StreamPresence] = []
         /// The reply's head waits for the keys' shards, which know the owners of the records.
-        var mustAsk = false
-        var skipsInitial = false
+        public var mustAsk = false
+        /// The client wants no records that exist already, only changes.
+        public var skipsInitial = false
         /// The last event id that the client has received.
-        var lastID: EventID.Parsed? = nil
+        public var lastID: EventID.Parsed? = nil
         /// The client sent a last id that is not valid.
-        var hasForeignID = false
+        public var hasForeignID = false
         /// The client's network, whose share of the shard's subscriptions is charged: see
         /// `IPAddress.network`.
         var network: UInt64 = 0
@@ -274,7 +278,7 @@ extension Shard {
     }
 
     /// The number of a table that need not exist yet: a subscription can wait for it.
-    mutating func awaitedTable(_ name: RawSpan, for payer: Payer) -> TableNumber? {
+    public mutating func awaitedTable(_ name: RawSpan, for payer: Payer) -> TableNumber? {
         if let known = store.tables.number(of: name, in: .shared), !store.tables[known].isAwaited {
             return known
         }
@@ -291,7 +295,7 @@ extension Shard {
     }
 
     /// Whether events are waiting to be sent to the client.
-    mutating func holdsEvents(_ connection: Connection) -> Bool {
+    public mutating func holdsEvents(_ connection: Connection) -> Bool {
         guard case .events(let stream) = connection.stream else {
             return false
         }
@@ -352,16 +356,7 @@ extension Shard {
         if subscribers[stream].flags.contains(.ended) { return close(connection) }
         let isDue = subscribers[stream].beatDueMs(nowMs: turn.nowMs) == turn.nowMs
         if isDue, endPoll(connection, stream) { return }
-        if subscribers[stream].flags.contains(.needsToken) {
-            let endsAtMs = subscribers[stream].credential.endsAtMs
-            if endsAtMs <= turn.wallMs { return expireStream(connection, stream) }
-            if endsAtMs - Credential.noticeMs <= turn.wallMs,
-                !subscribers[stream].flags.contains(.isExpiring)
-            {
-                subscribers[stream].flags.insert(.isExpiring)
-                sendControl(stream, "expiring")
-            }
-        }
+        if endIfTokenHasExpired(connection) { return }
         if isDue {
             subscribers[stream].scheduleBeat(atMs: turn.nowMs + settings.heartbeatMs)
             // A heartbeat tells the client that the present state is complete. The client then
@@ -405,12 +400,10 @@ extension Shard {
             return
         }
         if endPoll(connection, stream) { return }
-        if case .webSocket(let session) = connection.session {
-            return goesAway
-                ? sendGoodbye(to: connection, session)
-                : end(
-                    connection, session, .policyViolation,
-                    "A valid token is needed to continue reading")
+        if let handler = streamHandler(of: connection) {
+            if goesAway { return handler.drain(connection, on: &self) }
+            let reason: StaticString = "A valid token is needed to continue reading"
+            return handler.endStream(because: reason, mayRetry: false, on: &self)
         }
         guard !subscribers[stream].flags.contains(.ended) else { return }
         if subscribers[stream].flags.contains(.headWaits) { sendWaitingHead(stream) }
@@ -429,6 +422,16 @@ extension Shard {
         makeDirty(connection)
         // A client that does not even read the goodbye must not hold up a drain.
         setDeadline(connection, .send, after: ShardSettings.lingerMs)
+    }
+
+    /// Sends a stream its last bytes, behind all events that are on their way.
+    public mutating func sendLast(
+        to stream: SubscriberID, capacity: Int, _ write: (inout ByteWriter) -> Void
+    ) {
+        sendEvent(stream, capacity: capacity) { _, writer in write(&writer) }
+        subscribers[stream].flags.insert(.ended)
+        stopListening(stream)
+        makeDirty(transport.connection(subscribers[stream].connection))
     }
 
     /// All output of an ended stream is sent.

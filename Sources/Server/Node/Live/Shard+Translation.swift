@@ -1,10 +1,10 @@
 import Keyspace
-import Safety
+public import Safety
 import Wire
 
 /// Speaks another protocol on a WebSocket's stream. Its client gets no ids, no control messages and
 /// no event as it is. Its keys carry messages, and its prefixes records.
-protocol StreamTranslator: AnyObject {
+public protocol StreamTranslator: AnyObject {
 
     /// Not nil while the client may get what `translate` returns, unless that is `except` this.
     var sharingID: UInt64? { get }
@@ -29,26 +29,31 @@ extension Subscriber {
 }
 
 extension Shard {
-    /// Opens a stream without topics for a WebSocket that has a translator.
-    mutating func openTranslatedStream(_ connection: Connection, _ listener: Listener) -> Bool {
-        guard openStream(connection, format: .webSocket, [], listener, mayGrow: true),
-            case .events(let stream) = connection.stream
+    /// Opens a stream without topics on a connection that has a handler. False: there are too many.
+    public mutating func openStream(
+        _ connection: Connection, translatedBy translator: any StreamTranslator,
+        _ listener: Listener
+    ) -> Bool {
+        guard let id = connection.handlerID,
+            openStream(connection, format: .webSocket, [], listener, mayGrow: true),
+            let stream = connection.subscriber
         else { return false }
+        handlers[id].translator = translator
         subscribers[stream].flags.insert(.hasForm)
         return true
     }
 
     mutating func translator(of stream: SubscriberID) -> (any StreamTranslator)? {
         guard subscribers[stream].isTranslated else { return nil }
-        guard let socket = transport.connection(subscribers[stream].connection).webSocket else {
+        guard let id = transport.connection(subscribers[stream].connection).handlerID else {
             return nil
         }
-        return http.sockets[socket].translator
+        return handlers[id].translator
     }
 
     /// Sends a translator's own message, and returns the memory of its frame. nil: the client has
     /// not read the earlier ones.
-    mutating func sendTranslated(_ text: [UInt8], to stream: SubscriberID) -> Int? {
+    public mutating func sendTranslated(_ text: [UInt8], to stream: SubscriberID) -> Int? {
         guard canHold(stream, 0) || canHoldMessages(stream, text.count) else { return nil }
         let before = subscribers.frames.value.bytesInUse
         sendMessage(stream, capacity: text.count) { writer in

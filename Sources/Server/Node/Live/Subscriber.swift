@@ -1,12 +1,13 @@
-import HTTPAPI
 import Accounts
 import Buffers
 import Cluster
+import HTTPAPI
 import Keyspace
 import Pools
-import Safety
+public import Safety
 
-typealias SubscriberID = SlotID<Subscriber>
+/// Names a stream of events on its shard.
+public typealias SubscriberID = SlotID<Subscriber>
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
 /// be sent to it. An idle stream holds nothing else.

@@ -1,4 +1,4 @@
-import Keyspace
+public import Keyspace
 import Pools
 import Storage
 
@@ -58,5 +58,5 @@ struct WaitingMessages {
 
 extension Caller {
     /// Publishes the events of Pusher's clients, which together wait as one user.
-    static var pusherClient: Caller { Caller(.pusher, [.admin, .ownerless]) }
+    public static var pusherClient: Caller { Caller(.pusher, [.admin, .ownerless]) }
 }

@@ -12,6 +12,8 @@ import Storage
 @safe struct Mail: ~Copyable {
     /// Replies that are pending, or that wait for earlier ones.
     var pending: PendingReplies
+    /// Each has a slot in `pending`, which bounds them.
+    var operations = Slab<PendingOperation>(countMax: Int(Int32.max))
     /// The buffer for a reply that must wait for earlier ones, or that finds no free block.
     let deferBuffer: UnsafeMutablePointer<UInt8>
     /// The slot of the deferred reply that is being written; `none` means the connection's last

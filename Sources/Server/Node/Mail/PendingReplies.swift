@@ -65,8 +65,8 @@ enum Recipient {
     case connection
     /// Like `connection`, but for a login, which is cancelled if its client disconnects.
     case login
-    /// An operation on `/ws`, whose answers come in any order.
-    case question(SlotID<SocketQuestion>)
+    /// An operation of a `StreamHandler`, whose answers come in any order.
+    case operation(SlotID<PendingOperation>)
     /// A request about many keys, of which this is one part.
     case manyKeys(SlotID<ManyKeysRequest>, slot: UInt32)
     /// A transaction over several shards, of which this is one part.
@@ -84,7 +84,8 @@ enum Recipient {
     public let tag: (version: UInt64, stamp: Stamp)?
     let reason: Outcome.Reason
     let extras: AnswerExtras
-    var body: UnsafeRawBufferPointer
+    /// The text of the answer.
+    public internal(set) var body: UnsafeRawBufferPointer
     /// For an error: what the body says.
     var message: UnsafeRawBufferPointer? = nil
 

@@ -1,14 +1,14 @@
+import Buffers
+import Cluster
+public import HTTPAPI
+import Keyspace
+import Machine
 import Monitoring
 import Pools
 import RedisCommands
 import Safety
 import Storage
-import Buffers
-import Cluster
-import HTTPAPI
-import Keyspace
-import Machine
-import Wire
+public import Wire
 
 /// Requests for keys of other shards, and their answers.
 ///
@@ -173,14 +173,14 @@ extension Shard {
     }
 
     /// Replies to the HTTP client of this shard that has the ticket.
-    mutating func sendAnswer(
+    public mutating func sendAnswer(
         _ status: HTTPStatus, _ extras: AnswerExtras, _ body: ReplyBody, ticket: UInt64
     ) {
         deliverInOrder(ticket) { $0.replyBody($1, $2, status, extras, body) }
     }
 
     /// Sends an outcome that need not wait for this shard's journal to the shard of its client.
-    @unsafe mutating func sendAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
+    @unsafe public mutating func sendAnswer(_ outcome: Outcome, to target: Int, ticket: UInt64) {
         let count = unsafe outcome.mailedCount(store.owners)
         unsafe release(keep(outcome, count: count, nil, ticket: ticket), to: target)
     }
@@ -521,9 +521,9 @@ extension Shard {
         case .manyKeys(let request, let slot):
             mail.pending.give(place)
             unsafe manyKeysReplied(request, Int(slot), answer, long)
-        case .question(let question):
+        case .operation(let id):
             mail.pending.give(place)
-            unsafe questionAnswered(question, answer, long)
+            answerOperation(id, answer, long)
         case .closure:
             let then = mail.pending.takeClosure(place)
             then(&self, answer)

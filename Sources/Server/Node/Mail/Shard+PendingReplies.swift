@@ -28,7 +28,7 @@ extension Shard {
 
     /// Like `awaitAnswer`, for an HTTP request that has had no effect yet. nil: no slot is free, and
     /// the client has got 503.
-    mutating func awaitAnswerOrRefuse(
+    public mutating func awaitAnswerOrRefuse(
         _ connection: Connection, _ shape: ReplyShape, pauses: Bool = false
     ) -> UInt64? {
         guard let slot = replySlots.reserve(for: .request) else {
@@ -96,11 +96,11 @@ extension Shard {
         return index == ConnectionSlot.noBlock ? nil : transport.connection(index)
     }
 
-    /// The same, also if the answer goes to an operation on `/ws` or to a request about many keys.
+    /// The same, also if the answer goes to a handler's operation or to a request about many keys.
     mutating func client(awaiting ticket: UInt64) -> Connection? {
         guard let place = mail.pending.place(of: ticket) else { return nil }
         switch mail.pending.recipient(place) {
-        case .question(let id): return transport.connection(http.socketQuestions[id].connection)
+        case .operation(let id): return transport.connection(mail.operations[id].connection)
         case .manyKeys(let id, _): return connection(of: http.awaitedKeys[id].ticket)
         default: return connection(of: ticket)
         }

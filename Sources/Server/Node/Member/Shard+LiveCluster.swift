@@ -15,7 +15,7 @@ extension Shard {
     }
 
     /// Cheaper than `unfitness`, and up to a turn late.
-    var seemsUnfit: Bool { peers.isUnfit }
+    public var seemsUnfit: Bool { peers.isUnfit }
 
     /// A node without a majority ends no presence: the clients may well be on the other side. Of
     /// two nodes, each decides by itself.

@@ -1,6 +1,6 @@
 import Accounts
 import HTTP2
-import HTTPAPI
+public import HTTPAPI
 import Identity
 public import Keyspace
 import Machine
@@ -40,19 +40,19 @@ extension Shard {
 
     /// Call `wasRefused` after the request's handler.
     @inline(__always)
-    mutating func beginServing(_ connection: Connection) {
+    public mutating func beginServing(_ connection: Connection) {
         metrics.refusal.servedConnection = connection.number
     }
 
     /// True: the caller describes the request, for `recordPendingRefusal`.
     @inline(__always)
-    mutating func wasRefused(_ connection: Connection) -> Bool {
+    public mutating func wasRefused(_ connection: Connection) -> Bool {
         metrics.refusal.servedConnection = RefusalContext.noConnection
         return metrics.refusal.pending?.connection == connection.number
     }
 
     /// `event` is nil for a request whose refusal is no news.
-    mutating func recordPendingRefusal(of event: ActivityEvent?) {
+    public mutating func recordPendingRefusal(of event: ActivityEvent?) {
         guard let (_, status, reason) = metrics.refusal.pending.take(), let event else { return }
         recordRefusal(of: event, status, reason)
     }
@@ -66,8 +66,8 @@ extension Shard {
     mutating func expectRefusal(of caller: Caller, topic: String, ticket: UInt64) {
         guard let place = mail.pending.place(of: ticket) else { return }
         var connection = connection(of: ticket)
-        if case .question(let question) = mail.pending.recipient(place) {
-            connection = transport.connection(http.socketQuestions[question].connection)
+        if case .operation(let id) = mail.pending.recipient(place) {
+            connection = transport.connection(mail.operations[id].connection)
         }
         guard let connection, connection.state == .open else { return }
         expectRefusal(of: caller, topic: topic, on: connection)
@@ -86,8 +86,9 @@ extension Shard {
 
     /// Every error of HTTP and `/ws` passes here.
     @inline(never)
-    mutating func recordRefusal(_ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?)
-    {
+    public mutating func recordRefusal(
+        _ connection: Connection, _ status: HTTPStatus, _ error: ErrorText?
+    ) {
         guard status.isTrouble else { return }
         chargeRefusal(to: connection)
         let reason = error?.string ?? (unsafe String(decoding: status.reason, as: UTF8.self))
@@ -113,19 +114,30 @@ extension Shard {
         record(.refused, event, because: RequestNote.withoutQuotes(message))
     }
 
+    /// Records a refusal that a protocol has sent in a form of its own.
+    public mutating func recordRefusal(
+        _ connection: Connection, of topic: String?, status: Int?, because reason: String
+    ) {
+        chargeRefusal(to: connection)
+        var event = describe(connection)
+        event.status = status
+        if let topic { event.topics = [topic] }
+        record(.refused, event, because: reason)
+    }
+
     // MARK: Streams
 
     /// Call before the node ends a connection against its client's will. Only listeners are recorded.
     @inline(never)
-    mutating func recordEnding(_ connection: Connection, because reason: String) {
+    public mutating func recordEnding(_ connection: Connection, because reason: String) {
         guard connection.state == .open else { return }
         if case .http2(let session) = connection.session {
             return unsafe session.forEachStream {
                 recordEnding(transport.connection($1), because: reason)
             }
         }
-        if let socket = connection.webSocket {
-            guard http.sockets[socket].ending.stage == .open else { return }
+        if let handler = streamHandler(of: connection) {
+            guard !handler.isEnding else { return }
         } else if case .events(let stream) = connection.stream {
             guard !subscribers[stream].flags.contains(.ended) else { return }
         } else {
@@ -161,10 +173,10 @@ extension Shard {
 
     /// The client of a connection, as far as it is known without a request. The connection's payer does not
     /// count: a proxy or a backend sends the requests of many users on one connection.
-    mutating func describe(_ connection: Connection) -> ActivityEvent {
+    public mutating func describe(_ connection: Connection) -> ActivityEvent {
         var event: ActivityEvent
-        if let socket = connection.webSocket {
-            event = ActivityEvent(from: http.sockets[socket].address)
+        if let address = handler(of: connection)?.client(of: connection).address {
+            event = ActivityEvent(from: address)
         } else if case .events(let stream) = connection.stream {
             event = ActivityEvent(network: subscribers[stream].network)
         } else {
@@ -192,7 +204,7 @@ extension Shard {
     }
 
     /// Names the subject of a token that was refused, if its signature is good.
-    mutating func identify(refusedToken token: RawSpan, in event: inout ActivityEvent) {
+    public mutating func identify(refusedToken token: RawSpan, in event: inout ActivityEvent) {
         guard let subject = accounts.authenticator.subject(of: token) else { return }
         event.user = String(decoding: subject.name, as: UTF8.self)
         event.lists = subject.lists.map { TokenLists(read: $0.read, write: $0.write) }
@@ -200,19 +212,19 @@ extension Shard {
 
     /// nil: each request on the connection brings its own.
     mutating func credential(of connection: Connection) -> Credential? {
-        if let socket = connection.webSocket { return http.sockets[socket].credential }
+        if let handler = handler(of: connection) {
+            return handler.client(of: connection).credential
+        }
         if case .events(let stream) = connection.stream { return subscribers[stream].credential }
         if let session = connection.resp {
             return Credential(caller: sessions[session].context.caller)
         }
-        return handler(of: connection)?.client(of: connection).credential
+        return nil
     }
 
     /// Who has signed in on the connection, even if the token has expired since.
     mutating func userName(of connection: Connection) -> String? {
-        if let id = http.pusherConnection(of: connection)?.client.userID {
-            return "pusher:" + String(decoding: id, as: UTF8.self)
-        }
+        if let name = handler(of: connection)?.client(of: connection).userName { return name }
         guard let credential = credential(of: connection), credential.hasSignedIn else {
             return nil
         }

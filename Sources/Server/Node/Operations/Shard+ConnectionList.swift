@@ -56,8 +56,6 @@ extension Shard {
         case .unknown, .http: "http"
         case .http2: "http2"
         case .resp: "resp"
-        case .webSocket(let session):
-            http.sockets[session].purpose == .pusher ? "pusher" : "websocket"
         case .handler(let id): handlers[id].handler.client(of: connection).protocolName
         }
     }

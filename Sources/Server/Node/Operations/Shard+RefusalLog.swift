@@ -1,8 +1,8 @@
 import Accounts
 public import HTTPAPI
-import Keyspace
+public import Keyspace
 import Machine
-import Monitoring
+public import Monitoring
 import RedisCommands
 import Safety
 import Storage
@@ -83,38 +83,32 @@ extension Shard {
         write(note ?? RequestNote(), connection, status, error)
     }
 
-    // MARK: WebSocket
+    // MARK: Operations whose answers come in any order
 
-    /// `request` is nil for a message that is no operation.
-    @inline(never)
-    mutating func note(
-        _ connection: Connection, _ session: WebSocketID, _ id: RawSpan, _ request: SocketRequest?
+    /// Notes an operation by its id, if the connection `logsRefusals`. `isAlone`: no other is pending.
+    public mutating func noteOperation(
+        _ note: RequestNote, by caller: Caller, on connection: Connection, isAlone: Bool
     ) {
-        var note = RequestNote(method: "ws", id: Array(id))
-        note.principal = principalName(http.sockets[session].credential.caller(atMs: turn.wallMs))
-        if let request {
-            note.method = "ws:\(request.operation.name)"
-        }
-        if let request, request.operation != .auth, request.operation != .ping {
-            let parts = [Array(request.table), Array(request.key)].filter { !$0.isEmpty }
-            note.path = RequestNote.shown(Array(parts.joined(separator: "/".utf8)))
-        }
-        // Answers come in any order, and a page of keys leaves its note behind.
+        var note = note
+        note.principal = principalName(caller)
+        // A page of keys leaves its note behind.
         var all = metrics.notes.byConnection.removeValue(forKey: connection.number) ?? []
-        if http.sockets[session].pendingCount == 0 { all = [] }
+        if isAlone { all = [] }
         if all.count >= Int(settings.pipelineDepthMax) { all.removeFirst() }
         all.append(note)
         metrics.notes.byConnection[connection.number] = all
     }
 
-    @inline(never)
-    mutating func logRefusal(_ connection: Connection, _ answer: SocketAnswer, _ error: ErrorText?)
-    {
-        let id = Array(answer.id)
+    /// Forgets the note of an operation that is answered, and logs it if it is refused.
+    public mutating func endNote(
+        ofOperation id: RawSpan, on connection: Connection, _ status: HTTPStatus,
+        _ error: ErrorText?
+    ) {
+        let id = Array(id)
         let index = metrics.notes.byConnection[connection.number]?.lastIndex { $0.id == id }
         let note = index.flatMap { metrics.notes.byConnection[connection.number]?.remove(at: $0) }
-        guard answer.status.isRefusal else { return }
-        write(note ?? RequestNote(method: "ws"), connection, answer.status, error)
+        guard status.isRefusal else { return }
+        write(note ?? RequestNote(method: "ws"), connection, status, error)
     }
 
     // MARK: Notes and lines

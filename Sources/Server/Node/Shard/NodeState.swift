@@ -4,7 +4,6 @@ import HookDelivery
 import Machine
 import Monitoring
 import Pools
-import Pusher
 import RedisCommands
 import Safety
 import Storage
@@ -70,7 +69,6 @@ import Synchronization
     let options = LiveOptions()
     /// Set before the shards start.
     var hooks: HookExchange! = nil
-    var pusherApp: PusherApp? = nil
     var bandwidth: Bandwidth? = nil
     /// With `bandwidth`: the numbers of owners who have published a message as a backend.
     let publishingBackends = Guarded(Set<UInt32>())

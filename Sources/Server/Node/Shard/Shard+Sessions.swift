@@ -54,7 +54,6 @@ extension Shard {
             switch connection.session {
             case .http, .unknown: step = HTTPConversation.receive(connection, rest, in: &self)
             case .resp: step = RESPConversation.receive(connection, rest, in: &self)
-            case .webSocket: step = WebSocketConversation.receive(connection, rest, in: &self)
             case .http2: step = HTTP2Conversation.receive(connection, rest, in: &self)
             case .handler(let id): step = passToHandler(id, rest, from: connection)
             }
@@ -111,7 +110,6 @@ extension Shard {
         switch connection.session {
         case .http: HTTPConversation.rest(connection, in: &self)
         case .resp: RESPConversation.rest(connection, in: &self)
-        case .webSocket: WebSocketConversation.rest(connection, in: &self)
         case .http2: HTTP2Conversation.rest(connection, in: &self)
         case .handler(let id): restHandler(id, of: connection)
         case .unknown:
@@ -150,7 +148,6 @@ extension Shard {
         switch connection.session {
         case .http, .unknown: HTTPConversation.expire(connection, in: &self)
         case .resp: RESPConversation.expire(connection, in: &self)
-        case .webSocket: WebSocketConversation.expire(connection, in: &self)
         case .http2: HTTP2Conversation.expire(connection, in: &self)
         case .handler: handler(of: connection)?.expire(connection, on: &self)
         }
@@ -161,7 +158,6 @@ extension Shard {
         switch connection.session {
         case .http, .unknown: HTTPConversation.drain(connection, in: &self)
         case .resp: RESPConversation.drain(connection, in: &self)
-        case .webSocket: WebSocketConversation.drain(connection, in: &self)
         case .http2: HTTP2Conversation.drain(connection, in: &self)
         case .handler: handler(of: connection)?.drain(connection, on: &self)
         }
@@ -171,7 +167,6 @@ extension Shard {
         switch connection.session {
         case .http, .unknown: HTTPConversation.close(connection, in: &self)
         case .resp: RESPConversation.close(connection, in: &self)
-        case .webSocket: WebSocketConversation.close(connection, in: &self)
         case .http2: HTTP2Conversation.close(connection, in: &self)
         case .handler(let id): removeHandler(id, from: connection)
         }

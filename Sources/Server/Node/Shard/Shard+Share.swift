@@ -29,6 +29,12 @@ extension Shard {
         connection.turnRequests = min(connection.turnRequests, 0)
     }
 
+    /// Counts a request in the connection's share of the turn, and now and then reads the clock.
+    public mutating func countRequest(of connection: Connection) {
+        connection.turnRequests &-= 1
+        if connection.turnRequests & (Self.clockedRequests / 4 - 1) == 0 { watchShare(connection) }
+    }
+
     /// Whether a loop over queued messages must leave the rest for the next turn. Call it after
     /// each message. `count` and `endNs` are the loop's own, and begin at 0.
     @inline(__always)

@@ -1,7 +1,7 @@
-import HTTPAPI
 import HTTP2
+import HTTPAPI
 import Keyspace
-import Wire
+public import Wire
 
 /// Settings that are fixed at start. Each shard has a copy, so that the hot path reads only its own
 /// memory.
@@ -9,11 +9,12 @@ import Wire
 /// It is safe because the bytes of `nodeAddress` are never freed.
 @safe public struct ShardSettings {
     var http2 = HTTP2Limits()
-    var limits = HTTPLimits()
+    /// The most that a request may have.
+    public internal(set) var limits = HTTPLimits()
     /// How long a connection may be silent between two requests.
     public internal(set) var idleTimeoutMs: UInt64 = 75_000
     /// How long a stream or WebSocket may be silent before it gets a heartbeat.
-    var heartbeatMs: UInt64 = 15_000
+    public internal(set) var heartbeatMs: UInt64 = 15_000
     /// How long the head of a request may take to arrive.
     public internal(set) var headerTimeoutMs: UInt64 = 10_000
     /// The period in which `bodyBytesDue` must arrive.
@@ -58,7 +59,7 @@ import Wire
     public static let lingerMs: UInt64 = 2_000
     /// The same for a listener while the node stops. pusher-js tries again after 1 s, and then only
     /// after 15 s. So a sleeping phone must not keep the next process from listening by then.
-    static let hurriedLingerMs: UInt64 = 200
+    public static let hurriedLingerMs: UInt64 = 200
     /// The most bytes that are read and discarded from a stream, or a connection that is turned away.
     static let lingerBytesMax: Int32 = 1 << 20
     /// A client still gets its refusal if its body is this much longer than `--max-value`.

@@ -1,5 +1,5 @@
 import Machine
-import Wire
+public import Wire
 
 /// The clock of one turn of a shard's loop: read once, so that everything in the turn agrees on the
 /// time.
@@ -24,13 +24,13 @@ public struct Turn {
     /// In a busy turn: the start of the time that no payer has been charged for yet.
     var stepStartNs: UInt64 = 0
     /// New work is refused for memory (see `Checks`), or the node is not fit to serve.
-    var isRestricted = false
+    public internal(set) var isRestricted = false
     /// Milliseconds on the monotonic clock.
     public internal(set) var nowMs: UInt64
     /// Milliseconds since 1970.
     public internal(set) var wallMs: Int64
     /// The current second as an HTTP date, renewed when the second changes.
-    var date: HTTPDate
+    public internal(set) var date: HTTPDate
     var dateSecond: Int64
 
     init(nowMs: UInt64) {

@@ -1,6 +1,6 @@
-import Cluster
-import Keyspace
-import Storage
+public import Cluster
+public import Keyspace
+public import Storage
 import Wire
 
 /// A job about many groups. One replica of each group runs it, and the answers are joined.
@@ -64,7 +64,7 @@ extension Store {
     }
 
     /// Whether a record is in one of the groups. nil stands for all.
-    mutating func filter(_ groups: GroupSet?, in table: TableNumber) -> (Record) -> Bool {
+    public mutating func filter(_ groups: GroupSet?, in table: TableNumber) -> (Record) -> Bool {
         guard let groups else { return { _ in true } }
         learn(table)
         let offset = tables[table].slotOffset

@@ -18,7 +18,6 @@ extension Shard {
         case .work: acceptWork(flow, first)
         case .redis: acceptRedisGuest(flow, first)
         case .farewell: noteFarewell(of: flow.peer)
-        case .channels: serveChannelCensus(flow, first)
         case .page: serve(PageJob.self, flow, first)
         case .count: serve(PrefixCount.self, flow, first)
         case .deletion: serve(PrefixDeletion.self, flow, first)

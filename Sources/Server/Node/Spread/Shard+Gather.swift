@@ -211,7 +211,7 @@ extension Shard {
     }
 
     /// A node that has just returned lacks the writes of its absence.
-    var isCatchingUp: Bool {
+    public var isCatchingUp: Bool {
         hooks.cluster.view.withLock { $0.map { !$0.isCaughtUp } ?? false }
     }
 

@@ -67,12 +67,13 @@ extension Shard {
     }
 
     /// Whether a table may have records on other nodes alone. This node need not know it.
-    func isSpread(named table: [UInt8]) -> Bool {
+    public func isSpread(named table: [UInt8]) -> Bool {
         store.mapView?.map.isSpread(.shared, table: table) == true
     }
 
+    /// Like `submitOperation`, for a spread table that this node does not know.
     @inline(never)
-    mutating func pass(
+    public mutating func pass(
         _ work: TableWork, inUnknown table: [UInt8]? = nil, from connection: Connection?,
         ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {

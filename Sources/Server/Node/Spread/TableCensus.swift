@@ -141,7 +141,7 @@ extension Shard {
     }
 
     /// Whether other nodes may have records in a shared table that this node does not know.
-    mutating func mayBeElsewhere(_ name: RawSpan) -> Bool {
+    public mutating func mayBeElsewhere(_ name: RawSpan) -> Bool {
         unsafe store.mapView?.map.isSpread(.shared, table: name.unsafeBuffer) == true
     }
 

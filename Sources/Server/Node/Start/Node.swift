@@ -93,7 +93,6 @@ public struct Node {
                 bitsPerS: $0,
                 drainMs: min(UInt64(configuration.drainTimeoutMs), Self.finishingMsMax))
         }
-        state.value.pusherApp = PusherApp(configuration)
         // Also without an app: the table may hold private events from an earlier start, and nobody
         // may put false members into it for a later one.
         registry.addChannels(named: ChannelKey.table)

@@ -18,6 +18,18 @@ extension Connection {
     /// How many bytes were received and not consumed.
     public var unreadCount: Int { input.count }
 
+    /// The connection's stream of events, if it has one.
+    public var subscriber: SubscriberID? {
+        guard case .events(let stream) = stream else { return nil }
+        return stream
+    }
+
+    /// Whether the listener of `--operations` has accepted it.
+    public var isOfOperators: Bool { flags.contains(.operations) }
+
+    /// Whether its requests are noted, so that their refusals can be logged.
+    public var logsRefusals: Bool { flags.contains(.logsRefusals) }
+
     /// While this is set, the input waits and the connection stays open.
     public var isInputHeld: Bool {
         get { flags.contains(.inputHeld) }

@@ -19,12 +19,6 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.resp }
     }
 
-    /// The session, if the connection is a WebSocket.
-    var webSocket: WebSocketID? {
-        guard case .webSocket(let session) = session else { return nil }
-        return session
-    }
-
     /// The slot of its handler, if a feature serves the connection.
     var handlerID: HandlerID? {
         guard case .handler(let id) = session else { return nil }
@@ -40,12 +34,12 @@ public struct Connection: BitwiseCopyable {
         }
     }
 
-    /// False for a WebSocket, where either side may send at any time. Other connections can be closed
+    /// False where either side may send at any time. Other connections can be closed
     /// between a reply and the next request.
     var isRequestReply: Bool {
         @inline(__always) get {
             switch session {
-            case .webSocket, .http2, .handler: false
+            case .http2, .handler: false
             case .unknown, .http, .resp: true
             }
         }

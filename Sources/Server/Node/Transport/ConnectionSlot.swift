@@ -35,7 +35,6 @@ public struct ConnectionSlot {
         case unknown
         case http
         case resp(RESPSessionID)
-        case webSocket(WebSocketID)
         /// An HTTP/2 connection. Each of its streams has a `Connection` of its own.
         case http2(HTTP2Session)
         /// The protocol of a feature.

@@ -312,7 +312,7 @@ extension Shard {
 
     /// Closes, and discards what the kernel has not sent. Use it for a client that does not read.
     /// An HTTP/2 stream ends alone: its socket belongs to its carrier.
-    mutating func abort(_ connection: Connection) {
+    public mutating func abort(_ connection: Connection) {
         guard connection.state == .open || connection.state == .lingering else { return }
         if transport.hasSocket(connection) {
             KernelBuffers.discardAtClose(of: transport.fd(of: connection))

@@ -75,7 +75,9 @@ extension Shard {
         case .requestBodies:
             disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { shard, connection in
                 if let id = connection.arriving { return 1 + shard.http.arriving[id].bodyCapacity }
-                if let id = connection.webSocket { return shard.http.sockets[id].messageCapacity }
+                if let handler = shard.handler(of: connection) {
+                    return handler.share(of: name, heldBy: connection)
+                }
                 guard let session = connection.resp else { return 0 }
                 return shard.sessions[session].arriving?.capacity ?? 0
             }
@@ -291,7 +293,7 @@ extension Shard {
         if connection.input.block == ConnectionSlot.noBlock {
             own += Int(connection.input.capacity)
         }
-        if let listing = http.listing(of: connection) { own += listing.bufferBytes }
+        if let listing = self.listing(of: connection) { own += listing.bufferBytes }
         var block = connection.firstBlock
         while block != ConnectionSlot.noBlock {
             if Int(block) >= transport.pool.capacity {

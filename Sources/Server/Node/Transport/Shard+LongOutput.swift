@@ -243,6 +243,24 @@ extension Shard {
             unsafe outcome.writeBody(owners, into: &$0)
         }
     }
+
+    /// Lends the text of an outcome to `use`, with the shared memory that holds it if it is a long
+    /// record. It overwrites `requestScratch`.
+    @unsafe public mutating func withBody(
+        of outcome: Outcome, _ use: (inout Shard, _ body: RawSpan, _ long: SharedBytes?) -> Void
+    ) {
+        let count = unsafe outcome.bodyCount(store.owners)
+        if count <= HTTPState.scratchBytes {
+            var writer = http.scratch
+            unsafe outcome.writeBody(store.owners, into: &writer)
+            use(&self, writer.bytes(), nil)
+        } else if let long = unsafe sharedText(outcome, count: count) {
+            use(&self, long.span, long)
+        } else {
+            let body = unsafe outcome.copyBody(store.owners, count: count)
+            use(&self, body.bytes, nil)
+        }
+    }
 }
 
 extension Outcome {

@@ -236,7 +236,7 @@ extension Shard {
             !connection.flags.contains(.sendInFlight)
         else { return false }
         switch connection.session {
-        case .http, .webSocket, .handler: return true
+        case .http, .handler: return true
         case .resp(let session): return !sessions[session].isSubscribed
         case .unknown, .http2: return false
         }
@@ -296,7 +296,7 @@ extension Shard {
     mutating func outputLeft(_ connection: Connection) {
         if connection.flags.contains(.defersReplies) { sendReady(connection) }
         if case .http2 = connection.session { transport.awaitFrames(of: connection.number) }
-        if connection.phase == .streaming || http.listingID(of: connection) != nil {
+        if connection.phase == .streaming || listingID(of: connection) != nil {
             produceInTurn(connection)
         }
         if connection.input.count > 0 {

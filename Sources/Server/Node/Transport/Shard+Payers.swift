@@ -8,8 +8,9 @@ import Storage
 
 /// Charges each connection to its payer, in the node's `ConnectionLimit`s.
 extension Shard {
+    /// Who is charged for what the connection holds.
     @inline(__always)
-    mutating func payer(of connection: Connection) -> Payer {
+    public mutating func payer(of connection: Connection) -> Payer {
         transport.bills[Int(connection.number)].payer
     }
 

@@ -2,7 +2,7 @@ import Accounts
 public import Buffers
 import Keyspace
 import Machine
-import Pools
+public import Pools
 import RedisCommands
 public import Safety
 public import Storage
@@ -161,7 +161,7 @@ extension Shard {
 
     /// Counts memory for a request that is still arriving. Such requests also have a pool of their
     /// own, so that they leave memory for replies.
-    mutating func reserveBody(_ bytes: Int, for payer: Payer) -> Bool {
+    public mutating func reserveBody(_ bytes: Int, for payer: Payer) -> Bool {
         guard admitsInput(bytes, for: payer) else { return false }
         // A buffer grows by doubling. The longest value must fit even if the budget is small.
         let oneBodyMax = min(2 * (store.limits.valueBytesMax + 64 * 1024), settings.bodyBudgetBytes)
@@ -172,6 +172,11 @@ extension Shard {
         }
         if isTaken { clientMemory.hold(bytes, for: payer) }
         return isTaken
+    }
+
+    /// Gives back what `reserveBody` has counted.
+    public func releaseBody(_ bytes: Int, of payer: Payer) {
+        nodeState.releaseBody(bytes, of: payer)
     }
 
     /// Closes a connection that is stuck with a long reply, so that others can be answered: at most one

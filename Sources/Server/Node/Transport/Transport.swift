@@ -163,5 +163,5 @@ import Synchronization
 
     /// Every slot that was ever taken: connections that are open, and free ones between them. Check a
     /// connection's `state` first: a slot of `streamRun` is all zeros, which reads as a RESP session.
-    var connectionNumbers: Range<UInt32> { 0..<UInt32(untouchedSlots) }
+    public var connectionNumbers: Range<UInt32> { 0..<UInt32(untouchedSlots) }
 }

@@ -58,7 +58,7 @@ public import Wire
     public internal(set) var status: HTTPStatus
     var body: Body
     /// Version and stamp of the record in the reply, for its ETag.
-    var tag: (version: UInt64, stamp: Stamp)? = nil
+    public internal(set) var tag: (version: UInt64, stamp: Stamp)? = nil
     /// The table of that record.
     var table: TableNumber = 0
     /// Additional fields for the head of the reply.
@@ -80,7 +80,8 @@ public import Wire
         unsafe Outcome(status: status, body: .record(record), tag: (record.version, record.stamp))
     }
 
-    static func error(_ status: HTTPStatus, _ message: StaticString) -> Outcome {
+    /// An outcome that is an error.
+    public static func error(_ status: HTTPStatus, _ message: StaticString) -> Outcome {
         Outcome(status: status, body: .error(message))
     }
 
@@ -112,7 +113,10 @@ public import Wire
 
     var mustWait: Bool { if case .later = body { true } else { false } }
 
-    static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
+    /// Success, without a body.
+    public static var ok: Outcome { Outcome(status: .ok, body: .none) }
+    /// The outcome for a key without a record.
+    public static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
 
     static var outOfMemory: Outcome {
         .error(

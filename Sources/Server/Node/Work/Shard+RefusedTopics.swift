@@ -1,6 +1,6 @@
 import Buffers
-import HTTPAPI
-import Keyspace
+public import HTTPAPI
+public import Keyspace
 import Monitoring
 import Safety
 import Storage
@@ -9,7 +9,9 @@ import Wire
 /// A 403 names the topic that was refused.
 extension Shard {
     /// Why a client that has signed in may not read a topic.
-    mutating func mayNotRead(_ table: TableNumber, key: [UInt8], isKey: Bool, _ caller: Caller)
+    public mutating func mayNotRead(
+        _ table: TableNumber, key: [UInt8], isKey: Bool, _ caller: Caller
+    )
         -> ErrorText
     {
         let reason = ErrorText(Store.mayNotRead(store.rules(of: table), caller))
@@ -18,7 +20,7 @@ extension Shard {
 
     /// The error for a write whose table could not be created.
     @inline(never)
-    mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
+    public mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
         let outcome = store.tableRefusal(name.bytes, work.caller)
         return unsafe naming(
             unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)

@@ -41,7 +41,7 @@ extension Shard {
         case .busy: return false
         case .pending: break
         case .done(let outcome):
-            if outcome.position > 0 { connection.revealedTurn = turn.number }
+            noteReply(revealing: outcome, to: connection)
             let owners = store.owners
             let isSuccess = outcome.status.rawValue < 300
             let body =
@@ -91,20 +91,25 @@ extension Shard {
         unsafe propose(work, ticket: ticket)
     }
 
-    /// Submits the work of a client. If its outcome comes later, `willWait` is called now, and `then`
-    /// gets the answer.
-    public mutating func submit(
-        _ work: TableWork, from connection: Connection, willWait: (inout Shard) -> Void,
-        then: @escaping (inout Shard, WorkAnswer) -> Void
+    /// Carries out a client's work wherever its key lives. `ticket` is called only if the outcome comes
+    /// later. The caller passes an outcome that it sends at once to `noteReply`.
+    public mutating func submitOperation(
+        _ work: TableWork, from connection: Connection?,
+        ticket: (inout Shard, consuming SlotReservation) -> UInt64
     ) -> Submitted {
-        let submitted = unsafe submit(work, from: connection) { shard, slot in
-            willWait(&shard)
-            return shard.mail.pending.ticket(in: slot, then: then)
-        }
-        if case .done(let outcome) = submitted, outcome.position > 0 {
-            connection.revealedTurn = turn.number
-        }
-        return submitted
+        unsafe submit(work, from: connection, ticket: ticket)
+    }
+
+    /// A ticket whose answer goes to `then`, once, even if its client has left.
+    public mutating func ticket(
+        in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkAnswer) -> Void
+    ) -> UInt64 {
+        mail.pending.ticket(in: slot, then: then)
+    }
+
+    /// Notes that a reply of this turn shows the outcome. If the journal then fails, it is withheld.
+    public func noteReply(revealing outcome: Outcome, to connection: Connection) {
+        if outcome.position > 0 { connection.revealedTurn = turn.number }
     }
 
     /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP

@@ -1,5 +1,5 @@
 import Compression
-import HTTPAPI
+public import HTTPAPI
 public import Keyspace
 import Safety
 import Storage
@@ -62,7 +62,7 @@ import Storage
     }
 
     /// What the work does.
-    @safe public internal(set) var kind: Kind
+    @safe public var kind: Kind
     /// The format of its value and of its answer.
     @safe public internal(set) var form = Form.record
     /// The content type of the value, if the value is raw bytes.
@@ -175,7 +175,8 @@ extension TableWork {
     /// The subscribers that were counted before the work reached the key's shard.
     var subscribersCounted: Int { unsafe load(.subscribers) ?? 0 }
 
-    func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
+    /// Lends an append with its options.
+    public func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
         unsafe lend(options, as: .appendOptions, body)
     }
 
@@ -220,8 +221,13 @@ extension TableWork {
 }
 
 /// The optional header fields of a reply.
-struct AnswerExtras {
-    static var none: AnswerExtras { AnswerExtras() }
+public struct AnswerExtras {
+    /// No further fields.
+    public static var none: AnswerExtras { AnswerExtras() }
+    /// No cache may store the reply.
+    public static var uncached: AnswerExtras { AnswerExtras(noStore: true) }
+    /// The client should try again in a second.
+    public static var retrySoon: AnswerExtras { AnswerExtras(retryAfterS: 1) }
 
     /// 0: the reply has no Retry-After field.
     var retryAfterS: UInt32 = 0

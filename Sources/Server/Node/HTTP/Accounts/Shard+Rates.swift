@@ -1,10 +1,10 @@
 import Accounts
 import HTTPAPI
+public import Identity
+public import Keyspace
+import Machine
 import Safety
 import Storage
-import Identity
-import Keyspace
-import Machine
 import Wire
 
 /// Enforces `--rate` before a request causes any other work.
@@ -59,13 +59,13 @@ extension Shard {
             == UInt32(littleEndian: 0x2F31_762F)
     }
 
-    /// Health probes, a browser's preflight requests and those of a Pusher app's backend are not
+    /// Health probes, a browser's preflight requests and those that a backend has signed are not
     /// counted.
     mutating func isCounted(_ request: borrowing Request) -> Bool {
         let path = request.path
         return request.method != .options
             && !(path.equals("/health") || path.equals("/ready") || path.equals("/metrics"))
-            && !path.equals("/cluster/file") && !isFromPusherBackend(request)
+            && !path.equals("/cluster/file") && !isFromBackend(request)
     }
 
     mutating func countRefusal(of subject: RateSubject) {
@@ -77,6 +77,17 @@ extension Shard {
             user = RecordOwner(rawValue: number)
         }
         store.countRefusal(at: .rate, of: user)
+    }
+
+    /// Counts an operation that is no HTTP request. False: it exceeds `--rate`.
+    public mutating func isWithinRate(_ caller: Caller, at address: IPAddress) -> Bool {
+        guard accounts.rates.countsAll, !caller.hasNoUserLimits else { return true }
+        let subject: RateSubject =
+            caller.isSignedIn
+            ? .user(store.owners.identifier(of: caller.principal.rawValue)) : .address(address)
+        if accounts.rates.buckets.take(subject, nowNs: turn.startNs).allowed { return true }
+        store.countRefusal(at: .rate, of: caller.principal)
+        return false
     }
 
     /// nil: no rate applies to the sender.

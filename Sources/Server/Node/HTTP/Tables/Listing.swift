@@ -1,9 +1,9 @@
-import Accounts
+public import Accounts
 import Buffers
 import Cluster
 import Compression
-import HTTPAPI
-import Keyspace
+public import HTTPAPI
+public import Keyspace
 import Safety
 import Wire
 
@@ -46,8 +46,8 @@ final class Listing {
     var isCompressible = false
     /// Set if a streamed reply is compressed. `gathered` is the text of the next part.
     var coded: CodedReply? = nil
-    /// Set for a request on a WebSocket: the reply is one message.
-    var question: SocketQuestion? = nil
+    /// Set if a handler has asked: it gets the whole page, and writes the reply itself.
+    var receiver: KeyPage.Receiver? = nil
 
     init(
         serial: UInt32, path: [UInt8], _ query: ListQuery, withRecords: Bool,
@@ -95,17 +95,44 @@ final class Listing {
     var bufferBytes: Int { pages.reduce(2 * heldBytes) { $0 + $1.capacity + $1.longCount } }
 }
 
-extension HTTPState {
+/// A page of keys for a connection's handler.
+public struct KeyPage {
+    /// Gets the page, or why there is none.
+    public typealias Receiver = (inout Shard, Result<KeyPage, RequestRefusal>) -> Void
+
+    /// The keys as an array of JSON.
+    public let json: [UInt8]
+    /// The key after which the next page begins; nil on the last page.
+    public let last: [UInt8]?
+}
+
+extension Shard {
     /// Unlike `listing(of:)` it touches no reference count, so hot paths may ask.
     @inline(always)
     func listingID(of connection: Connection) -> ListingID? {
         if case .listing(let id) = connection.stream { return id }
-        guard let session = connection.webSocket else { return nil }
-        return sockets[session].listing
+        guard let id = connection.handlerID else { return nil }
+        return handlers[id].listing
     }
 
     /// The listing in progress on the connection.
     func listing(of connection: Connection) -> Listing? {
-        listingID(of: connection).map { listings[$0] }
+        listingID(of: connection).map { http.listings[$0] }
+    }
+
+    /// Collects a page of keys for the connection's handler. `name` is that of a shared table which
+    /// this node does not know.
+    public mutating func listKeys(
+        of table: TableNumber?, named name: [UInt8]?, _ query: ListQuery, as credential: Credential,
+        for connection: Connection, then: @escaping KeyPage.Receiver
+    ) {
+        beginListing(
+            connection, [], table, path: [], withRecords: false, credential, query, for: then,
+            name: name)
+    }
+
+    /// Whether a page of `listKeys` is being collected. A connection may have only one.
+    public func isListingKeys(for connection: Connection) -> Bool {
+        listingID(of: connection) != nil
     }
 }

@@ -17,7 +17,7 @@ extension Shard {
     mutating func beginListing(
         _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber?, path: [UInt8],
         withRecords: Bool, _ credential: Credential, _ query: ListQuery,
-        for question: SocketQuestion? = nil, exists: Bool = false,
+        for receiver: KeyPage.Receiver? = nil, exists: Bool = false,
         consistency: TableConsistency = .inherited, hasToken: Bool = false, name: [UInt8]? = nil
     ) {
         guard table != nil || name != nil else {
@@ -34,11 +34,11 @@ extension Shard {
             shape)
         listing.isConfigured = exists
         listing.freshness = freshness(of: table, consistency, hasToken: hasToken)
-        listing.question = question
+        listing.receiver = receiver
         listing.expectPages(count: nodeState.shardCount)
         let id = http.listings.insertWithinLimit(listing)
-        if case .webSocket(let session) = connection.session {
-            http.sockets[session].listing = id
+        if let handler = connection.handlerID {
+            handlers[handler].listing = id
         } else {
             connection.phase = .streaming
             connection.stream = .listing(id)
@@ -64,7 +64,7 @@ extension Shard {
         let isPublic = store.rules(of: table).showsOnlyPublic(
             to: listing.credential.caller(atMs: turn.wallMs))
         listing.table = table
-        listing.isCompressible = listing.question == nil && isPublic
+        listing.isCompressible = listing.receiver == nil && isPublic
         if store.tables[table].isConfigured { listing.isConfigured = true }
         if store.isSpread(table), let mapView = store.mapView {
             // Groups without a replica are a part too, so that the list fails.
@@ -86,7 +86,7 @@ extension Shard {
         let serial = listing.serial
         return { shard, result in
             let connection = shard.transport.connection(index)
-            guard connection.state == .open, let listing = shard.http.listing(of: connection),
+            guard connection.state == .open, let listing = shard.listing(of: connection),
                 listing.serial == serial
             else { return }
             switch result {
@@ -162,7 +162,7 @@ extension Shard {
         let serial = listing.serial
         let isWaiting = afterAgreement { shard, isAgreed in
             let connection = shard.transport.connection(index)
-            guard connection.state == .open, let listing = shard.http.listing(of: connection),
+            guard connection.state == .open, let listing = shard.listing(of: connection),
                 listing.serial == serial
             else { return }
             listing.stage = .begun
@@ -182,18 +182,18 @@ extension Shard {
         _ connection: Connection, _ listing: Listing, _ status: HTTPStatus, _ message: ErrorText
     ) {
         let shape = listing.shape
-        let question = listing.question
+        let receiver = listing.receiver
         dropListing(connection)
-        guard let question else { return replyError(connection, shape, status, message) }
-        sendError(connection, id: question.id.bytes, status, message)
+        guard let receiver else { return replyError(connection, shape, status, message) }
+        receiver(&self, .failure(RequestRefusal(status: status, message: message)))
     }
 
     /// Continues as far as the pages and the client's reading allow.
     mutating func continueListing(_ connection: Connection, _ listing: Listing) {
         guard listing.stage != .awaitsAgreement, fillPages(connection, listing) else { return }
-        // The reply to a WebSocket is gathered first, so it needs no room in the connection's
+        // A handler's page is gathered first, so it needs no room in the connection's
         // output yet.
-        let isMessage = listing.question != nil
+        let isMessage = listing.receiver != nil
         if listing.stage == .begun {
             // Other replies may have filled the output while a page was in flight.
             guard isMessage || hasReplyRoom(connection) else { return makeRunnable(connection) }
@@ -393,9 +393,10 @@ extension Shard {
 
     /// Sends a page with its length, and with a link to the next page if there is one.
     private mutating func sendGathered(_ connection: Connection, _ listing: Listing) -> Bool {
-        if let question = listing.question {
+        if let receiver = listing.receiver {
             let last = listing.nextSource == nil ? nil : listing.lastKey
-            return sendKeys(question, listing.gathered.text, last: last)
+            receiver(&self, .success(KeyPage(json: listing.gathered.text, last: last)))
+            return true
         }
         let shape = listing.shape
         let count = listing.gathered.count
@@ -439,13 +440,13 @@ extension Shard {
     /// Whether a listing is in progress and has sent nothing yet.
     @inline(never)
     mutating func owesListHead(_ connection: Connection) -> Bool {
-        guard let listing = http.listing(of: connection) else { return false }
+        guard let listing = self.listing(of: connection) else { return false }
         return listing.stage != .streaming
     }
 
     /// Replies with 503 to a listing that has waited too long for memory.
     mutating func refuseListing(_ connection: Connection) {
-        guard let shape = http.listing(of: connection)?.shape else {
+        guard let shape = listing(of: connection)?.shape else {
             return close(connection)
         }
         dropListing(connection)
@@ -454,10 +455,10 @@ extension Shard {
 
     /// Ends a listing, whether it is complete or its client has gone.
     mutating func dropListing(_ connection: Connection) {
-        guard let id = http.listingID(of: connection) else { return }
+        guard let id = listingID(of: connection) else { return }
         let listing = http.listings.remove(id)
-        if case .webSocket(let session) = connection.session {
-            http.sockets[session].listing = nil
+        if let handler = connection.handlerID {
+            handlers[handler].listing = nil
         } else {
             connection.stream = .none
         }
@@ -584,7 +585,7 @@ extension Shard {
         _ page: ListingPage, for request: Message.List, from shard: Int
     ) {
         guard Int(request.connection) < transport.slotCount,
-            let listing = http.listing(of: transport.connection(request.connection)),
+            let listing = self.listing(of: transport.connection(request.connection)),
             listing.serial == request.serial
         else {
             var unwanted = page

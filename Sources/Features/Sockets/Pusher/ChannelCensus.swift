@@ -1,19 +1,26 @@
 import Cluster
 import Keyspace
 import Machine
+import Node
 import Pusher
 import Replication
+import Safety
 import Storage
 
 /// Counts one shard's subscriptions to Pusher's channels, and lists the members in its records.
-private struct ChannelCensus: ShardJob {
+struct ChannelCensus: ShardJob {
     /// The connections or records of one step.
     private static let stepsMax = 64
 
-    let query: Census.Query
-    var walks: [PrefixWalk]
-    var nextConnection = 0
-    var census = Census()
+    private let query: Census.Query
+    private var walks: [PrefixWalk]
+    private var nextConnection = 0
+    private var census = Census()
+
+    private init(_ query: Census.Query, walks: [PrefixWalk]) {
+        self.query = query
+        self.walks = walks
+    }
 
     mutating func step(on shard: inout Shard) -> JobStep<Census> {
         if census.isCut { return .done(census) }
@@ -32,21 +39,21 @@ private struct ChannelCensus: ShardJob {
         guard query.subscriptions, !numbers.isEmpty else { return .done(census) }
         nextConnection += numbers.count
         for connection in numbers.map({ shard.transport.connection($0) })
-        where connection.state == .open {
-            for channel in shard.http.pusherConnection(of: connection)?.client.channels ?? []
+        where connection.isOpen {
+            let session = shard.handler(of: connection) as? WebSocketSession
+            for channel in session?.pusher?.channels ?? []
             where query.covers(channel) {
                 census.add(1, to: channel)
             }
         }
         return .more
     }
-}
 
-extension Shard {
     /// Asks all living nodes. `then` gets nil if one of them fails.
-    mutating func takeCensus(_ query: Census.Query, then: @escaping (inout Shard, Census?) -> Void)
-    {
-        let others = clusterNodes.filter { $0.isAlive && !$0.isMe }
+    static func take(
+        _ query: Census.Query, on shard: inout Shard, then: @escaping (inout Shard, Census?) -> Void
+    ) {
+        let others = shard.clusterNodes.filter { $0.isAlive && !$0.isMe }
         var parts: [Census?] = []
         let add = { (shard: inout Shard, part: Census?) in
             parts.append(part)
@@ -55,7 +62,8 @@ extension Shard {
             then(&shard, answers.count == parts.count ? Census(joining: answers) : nil)
         }
         for node in others {
-            call(node.origin, shard: number, kind: .channels, query.packed) { shard, result in
+            shard.call(node.origin, shard: shard.number, kind: .channels, query.packed) {
+                shard, result in
                 switch result {
                 case .success(let bytes): add(&shard, Census(packed: bytes))
                 // The node is starting or stopping, so it has no clients.
@@ -64,31 +72,28 @@ extension Shard {
                 }
             }
         }
-        takeOwnCensus(query, then: add)
+        takeOwn(query, on: &shard, then: add)
     }
 
-    mutating func serveChannelCensus(_ flow: Flow, _ request: [UInt8]) {
+    static func serve(_ flow: Flow, _ request: [UInt8], on shard: inout Shard) {
         var read = Unpacker(request)
         let query = Census.Query(from: &read)
-        guard read.isWhole else { return close(flow) }
-        takeOwnCensus(query) { shard, census in
+        guard read.isWhole else { return shard.close(flow) }
+        takeOwn(query, on: &shard) { shard, census in
             shard.send(census.packed, on: flow)
             shard.close(flow)
         }
     }
 
-    private mutating func takeOwnCensus(
-        _ query: Census.Query, then: @escaping (inout Shard, Census) -> Void
+    private static func takeOwn(
+        _ query: Census.Query, on shard: inout Shard, then: @escaping (inout Shard, Census) -> Void
     ) {
         var walks: [PrefixWalk] = []
         // A node that has just returned still has the members that left meanwhile.
-        if !isCatchingUp,
-            let table = unsafe ChannelKey.table.withUnsafeBytes({
-                unsafe store.table($0.bytes, adding: false)
-            })
-        {
+        let name = ChannelKey.table
+        if !shard.isCatchingUp, let table = shard.store.table(name.bytes, adding: false) {
             walks = query.memberPrefixes.map { PrefixWalk(table, prefix: $0) }
         }
-        runOnAllShards(ChannelCensus(query: query, walks: walks)) { then(&$0, Census(joining: $1)) }
+        shard.runOnAllShards(ChannelCensus(query, walks: walks)) { then(&$0, Census(joining: $1)) }
     }
 }

@@ -1,0 +1,105 @@
+import Cluster
+import HTTPAPI
+import Node
+import Pusher
+import Safety
+import Wire
+
+/// A request of Pusher's HTTP API, or for the admin's list of channels, whose reply is pending.
+struct PusherCall {
+    /// A request submits about so much at once. A long event to 100 channels would otherwise fill
+    /// the backend's share of waiting messages, and a whole turn.
+    private static let submittedBytesMax = 256 << 10
+
+    private let ticket: UInt64
+
+    /// `/apps/ID/…`
+    static func serve(
+        for app: PusherApp, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyShape, on shard: inout Shard
+    ) {
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        let target = Array(request.rawTarget)
+        do throws(APIRefusal) {
+            let head = try APIRequest(
+                request.method, target: target, for: app, atMs: shard.turn.wallMs)
+            let call = try APICall(head, body: Array(request.bodySpan), for: app)
+            begin(call, connection, shape, on: &shard)
+        } catch {
+            shard.replyError(connection, shape, error.status, ErrorText(error.message))
+        }
+    }
+
+    /// `GET /admin/channels`
+    static func serveChannels(
+        of app: PusherApp?, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyShape, on shard: inout Shard
+    ) {
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        let scratch = shard.requestScratch
+        let prefix = request.parameter("prefix", scratch: scratch) ?? ""
+        begin(APICall(overviewOf: app, prefix: Array(prefix.utf8)), connection, shape, on: &shard)
+    }
+
+    private static func begin(
+        _ call: APICall, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+    ) {
+        if let why = shard.unfitness, why == .wrongData || !call.messages.isEmpty {
+            return shard.replyUnfit(why, connection, shape)
+        }
+        // The pause keeps a connection's events in order, and bounds what it holds to one request.
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape, pauses: true) else {
+            return
+        }
+        let pending = PusherCall(ticket: ticket)
+        guard let query = call.query else { return pending.finish(call, Census(), on: &shard) }
+        ChannelCensus.take(query, on: &shard) { shard, census in
+            if let census { return pending.finish(call, census, on: &shard) }
+            pending.refuse(.serviceUnavailable, "A node of the cluster does not answer", on: &shard)
+        }
+    }
+
+    private func finish(_ call: APICall, _ census: Census, on shard: inout Shard) {
+        do throws(APIRefusal) {
+            let reply = try call.reply(census)
+            submitAll(.put, call.records, on: &shard) { shard in
+                submitAll(.publish, call.messages, on: &shard) {
+                    $0.sendAnswer(.ok, .uncached, .json(reply), ticket: ticket)
+                }
+            }
+        } catch {
+            refuse(error.status, ErrorText(error.message), on: &shard)
+        }
+    }
+
+    /// Submits many at once, so that a busy channel seldom delays another. Calls `then` if none is
+    /// refused.
+    private func submitAll(
+        _ kind: TableWork.Kind, _ writes: [APICall.Write], on shard: inout Shard,
+        then: @escaping (inout Shard) -> Void
+    ) {
+        guard let longest = writes.map(\.value.count).max() else { return then(&shard) }
+        let first = writes.prefix(max(1, Self.submittedBytesMax / max(1, longest)))
+        let rest = Array(writes.dropFirst(first.count))
+        var left = first.count
+        var refusal: (status: HTTPStatus, message: ErrorText)?
+        let ttlMs = kind == .put ? PusherLimits.cacheMs : 0
+        for write in first {
+            PusherTable.submit(kind, write.key, value: write.value, ttlMs: ttlMs, on: &shard) {
+                shard, answer in
+                let status = answer?.status ?? .serviceUnavailable
+                if status.rawValue >= 300 { refusal = unsafe (status, answer?.error ?? .tooBusy) }
+                left -= 1
+                guard left == 0 else { return }
+                if let refusal { return refuse(refusal.status, refusal.message, on: &shard) }
+                if rest.isEmpty { return then(&shard) }
+                shard.runLater(on: shard.number) { submitAll(kind, rest, on: &$0, then: then) }
+            }
+        }
+    }
+
+    private func refuse(_ status: HTTPStatus, _ message: ErrorText, on shard: inout Shard) {
+        let isPassing = status == .tooManyRequests || status == .serviceUnavailable
+        shard.sendAnswer(status, isPassing ? .retrySoon : .none, .error(message), ticket: ticket)
+    }
+}

@@ -1,0 +1,221 @@
+import Accounts
+import Buffers
+import HookDelivery
+import Keyspace
+import Machine
+import Monitoring
+import Node
+import Pusher
+import Safety
+import Storage
+import Wire
+
+/// A WebSocket that speaks Pusher's protocol. `PusherClient` decides, and this carries its actions
+/// out on the connection's stream. The stream has the node's own rights, and only topics of the
+/// table `pusher`.
+final class PusherConnection: StreamTranslator {
+    /// So much of a client's state is part of what every connection costs.
+    private static let freeBytes = 384
+    /// The frames of 64 short answers.
+    private static let unsentBytesMax = 16 << 10
+
+    private let session: WebSocketSession
+    private var client: PusherClient
+    /// Nothing more is sent or read. The Close follows when the present delivery is over.
+    private var isClosing = false
+    /// The memory of the frames that were made for this client since its output was last empty.
+    private var unsentBytes = 0
+    private var held: HeldBytes?
+
+    private var connection: Connection { session.connection }
+    /// nil once the connection has ended.
+    private var stream: SubscriberID? {
+        !isClosing && session.isActive ? connection.subscriber : nil
+    }
+
+    var userID: [UInt8]? { client.userID }
+    var channels: [ChannelName] { client.channels }
+
+    init(_ session: WebSocketSession, _ client: PusherClient) {
+        self.session = session
+        self.client = client
+    }
+
+    /// Opens the stream, and greets the client or refuses it.
+    func begin(refusing refusal: PusherClose?, on shard: inout Shard) {
+        session.pusher = self
+        let listener = Shard.Listener(
+            credential: Credential(caller: .node(.pusher)), network: session.address.network)
+        guard !shard.isLoading, shard.openStream(connection, translatedBy: self, listener) else {
+            if !shard.isLoading {
+                shard.recordRefusal(connection, .serviceUnavailable, .noRoomForStream)
+            }
+            return session.end(.tryAgainLater, PusherClose.overCapacity.reason, on: &shard)
+        }
+        step(on: &shard) { [refusal.map(PusherClient.Action.close) ?? $0.greeting] }
+    }
+
+    /// Whether the client must read its answers before the node reads on. `outputLeft` resumes it.
+    func hasUnreadAnswers(on shard: inout Shard) -> Bool {
+        shard.holdsEvents(connection) && unsentBytes >= Self.unsentBytesMax
+    }
+
+    func receive(_ message: RawSpan, on shard: inout Shard) {
+        let start = Clock.ticks()
+        let nowMs = shard.turn.nowMs
+        step(on: &shard) { $0.receive(Array(message), at: nowMs) }
+        shard.chargeIfLong("pusher", of: connection, since: start, to: .nobody, at: session.address)
+    }
+
+    // MARK: Events
+
+    var sharingID: UInt64? { client.isSettled && !isClosing ? client.socket.rawValue : nil }
+
+    func translate(_ text: [UInt8], of key: [UInt8]) -> (text: [UInt8], except: UInt64)? {
+        PusherClient.translate(text, of: key).map { ($0.frame, $0.except?.rawValue ?? 0) }
+    }
+
+    func hear(_ text: [UInt8], of key: [UInt8], in shard: inout Shard) {
+        step(on: &shard) { $0.hear(text, of: key) }
+    }
+
+    func isListening(to topic: [UInt8], isKey: Bool, in shard: inout Shard) {
+        guard let key = ChannelKey(topic) else { return }
+        step(on: &shard) { client in
+            guard case .member(let channel, _) = key else {
+                return client.isListening(to: .messages(key))
+            }
+            return client.isListening(to: .members(channel))
+        }
+    }
+
+    func beginListing() { client.beginListing() }
+
+    func miss(in shard: inout Shard) { step(on: &shard) { _ in [.close(.missedEvents)] } }
+
+    // MARK: Actions
+
+    /// Gives the client an input, unless its connection has ended meanwhile.
+    private func step(on shard: inout Shard, _ input: (inout PusherClient) -> [PusherClient.Action])
+    {
+        guard let stream else { return }
+        let payer = client.payer
+        let actions = input(&client)
+        // The client has shown a signature.
+        if client.payer != payer {
+            shard.setPayer(client.payer, of: connection)
+            held = nil
+            shard.moveTopicMemory(of: stream)
+        }
+        guard countMemory(for: stream, on: &shard) else {
+            return close(.overCapacity, stream, on: &shard)
+        }
+        for action in actions where self.stream != nil { carryOut(action, stream, on: &shard) }
+    }
+
+    /// Counts the client's state as client memory. False: that, or its payer's share, is used up.
+    private func countMemory(for stream: SubscriberID, on shard: inout Shard) -> Bool {
+        let more = max(0, client.byteCount - Self.freeBytes) - (held?.count ?? 0)
+        guard more > 0 else {
+            if more < 0 { held?.shrink(by: -more) }
+            return true
+        }
+        let memory = held ?? shard.memory(for: stream)
+        held = memory
+        return memory.grow(by: more)
+    }
+
+    private func carryOut(
+        _ action: PusherClient.Action, _ stream: SubscriberID, on shard: inout Shard
+    ) {
+        guard let table = PusherTable.number(on: &shard) else {
+            return close(.overCapacity, stream, on: &shard)
+        }
+        switch action {
+        case .send(let text):
+            if !shard.holdsEvents(connection) { unsentBytes = 0 }
+            guard let bytes = shard.sendTranslated(text, to: stream) else {
+                return close(.missedEvents, stream, on: &shard)
+            }
+            unsentBytes += bytes
+        case .listen(let topic):
+            var listener = Shard.Listener()
+            if case .messages = topic { listener.skipsInitial = true }
+            guard shard.addTopics([Shard.Wanted(topic, in: table)], to: stream, listener) else {
+                return close(.overCapacity, stream, on: &shard)
+            }
+            shard.askNext(stream)
+        case .stopListening(let topic):
+            // The topic may have had one of the stream's requests, which others wait for.
+            if shard.removeTopic(Shard.Wanted(topic, in: table), from: stream) {
+                shard.askNext(stream)
+            }
+        case .hold(let key, let value, let lingerMs):
+            let presence = StreamPresence(
+                at: RecordName(table: table, key: key.bytes),
+                terms: .init(principal: .pusher, reach: .all, lingerMs: lingerMs, value: value))
+            shard.beginPresence(stream, presence) { shard, refusal, isWanted in
+                guard isWanted else { return }
+                self.step(on: &shard) { $0.isHolding(key, isRefused: refusal != nil) }
+            }
+        case .release(let key):
+            let name = RecordName(table: table, key: key.bytes)
+            shard.releasePresences(of: stream) { $0.name == name }
+        case .readCache(let channel):
+            PusherTable.submit(.get, .cache(channel), on: &shard) { shard, answer in
+                self.step(on: &shard) { client in
+                    guard let answer, answer.status == .ok || answer.status == .notFound else {
+                        return [.close(.overCapacity)]
+                    }
+                    let record = answer.status == .ok ? unsafe Array(answer.body) : nil
+                    return client.cacheIsRead(channel, record: record)
+                }
+            }
+        case .publish(let channel, let event):
+            PusherTable.submit(
+                .publish, .events(channel), value: event.value, as: .pusherClient, on: &shard
+            ) { shard, answer in
+                guard answer?.status == .accepted else {
+                    return self.step(on: &shard) { [$0.refusalOfEvent] }
+                }
+                shard.hooks.post(.clientEvent(channel, event), for: self.client.payer)
+            }
+        case .notify(let event): shard.hooks.post(event, for: client.payer)
+        case .recordRefusal(let channel, let reason, let status):
+            let topic = channel.map { TopicText.of(table: ChannelKey.table, key: $0, isKey: true) }
+            shard.recordRefusal(connection, of: topic, status: status, because: reason)
+        case .close(let why): close(why, stream, on: &shard)
+        }
+    }
+
+    private func close(_ why: PusherClose, _ stream: SubscriberID, on shard: inout Shard) {
+        shard.recordEnding(connection, because: "\(why.reason)")
+        isClosing = true
+        if let frame = why.frame { _ = shard.sendTranslated(frame, to: stream) }
+        shard.runLater(on: shard.number) { [session] shard in
+            guard session.isActive else { return }
+            session.end(WebSocketCode(rawValue: why.code), why.reason, on: &shard)
+        }
+    }
+}
+
+extension WebSocketCode {
+    /// The code that tells Pusher's SDKs when to come back.
+    var forPusher: WebSocketCode {
+        switch self {
+        case .goingAway: WebSocketCode(rawValue: PusherClose.draining.code)
+        case .tryAgainLater: WebSocketCode(rawValue: PusherClose.overCapacity.code)
+        default: self
+        }
+    }
+}
+
+extension Shard.Wanted {
+    fileprivate init(_ topic: PusherClient.Topic, in table: TableNumber) {
+        switch topic {
+        case .messages(let key): self.init(table: table, isKey: true, key: key.bytes)
+        case .members(let channel):
+            self.init(table: table, isKey: false, key: ChannelKey.members(of: channel))
+        }
+    }
+}

@@ -1,0 +1,72 @@
+import Accounts
+import HTTPAPI
+import Machine
+import Node
+import Pusher
+import Safety
+import Wire
+
+/// Pusher's HTTP API at `/apps/ID/…`, and its WebSockets at `/app/KEY`, on one shard.
+final class PusherPaths: PathHandler {
+    private let app: PusherApp
+    /// The members of the presence channels that this shard's sockets have joined.
+    private let rosters = Rosters()
+
+    init(_ app: PusherApp) { self.app = app }
+
+    func takesBody(at path: RawSpan) -> Bool { isAPI(path) }
+
+    /// Whether the app's backend has signed the request's head.
+    func isFromBackend(_ request: borrowing Request, atMs nowMs: Int64) -> Bool {
+        guard isAPI(request.path) else { return false }
+        let target = Array(request.rawTarget)
+        return (try? APIRequest(request.method, target: target, for: app, atMs: nowMs)) != nil
+    }
+
+    func serve(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) -> Bool {
+        if isAPI(request.path) {
+            PusherCall.serve(for: app, connection, request, shape, on: &shard)
+            return true
+        }
+        guard request.path.begins(with: "/app/"), !connection.isOfOperators else { return false }
+        let isKnown = Array(request.path).dropFirst("/app/".utf8.count).elementsEqual(app.key)
+        // With another key, only a WebSocket learns why it is refused.
+        switch request.opening {
+        case .open: break
+        case .none, .refused: guard isKnown else { return false }
+        }
+        guard
+            let session = SocketOpening.upgrade(
+                connection, request, shape, for: .pusher, as: Credential(), on: &shard)
+        else { return true }
+        var refusal: PusherClose?
+        if !isKnown {
+            refusal = .unknownApp
+        } else if !speaksVersion(of: request) {
+            refusal = .unknownProtocol
+        }
+        // 0 stands for no socket.
+        let client = PusherClient(
+            app, socket: SocketID(rawValue: max(1, Randomness.word())),
+            network: session.address.network, rosters: rosters)
+        PusherConnection(session, client).begin(refusing: refusal, on: &shard)
+        return true
+    }
+
+    private func isAPI(_ path: RawSpan) -> Bool {
+        path.begins(with: "/apps/") && APIRequest.isBelowApp(Array(path), of: app)
+    }
+
+    private func speaksVersion(of request: borrowing Request) -> Bool {
+        let all = request.span
+        var items = request.queryItems
+        while let item = items.next(in: all) {
+            guard QueryName.isNamed(all.slice(item.name), "protocol") else { continue }
+            return PusherClient.speaks(Array(all.slice(item.value)))
+        }
+        return true
+    }
+}

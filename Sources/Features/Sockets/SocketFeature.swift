@@ -1,0 +1,40 @@
+import HTTPAPI
+public import Machine
+public import Node
+public import Options
+import Pusher
+import Safety
+
+/// WebSockets: `/ws`, subscribe URLs that ask for one, and Pusher's protocol with its HTTP API.
+public struct SocketFeature: Feature {
+    /// Nil without the variables.
+    private let pusherApp: PusherApp?
+    private let hasTestRoutes: Bool
+
+    public init(_ configuration: Configuration, log: Logger) {
+        pusherApp = PusherApp(configuration)
+        hasTestRoutes = configuration.testRoutes
+    }
+
+    public func attach(to extensions: inout ExtensionPoints) {
+        extensions.serve(.socket) { SocketOpening.open($0, $1, $2, for: .operations, on: &$3) }
+        extensions.upgradeSubscriptions(with: SocketOpening.openEvents)
+        if hasTestRoutes { extensions.servePaths(with: EchoPath()) }
+
+        if let pusherApp { extensions.servePaths(with: PusherPaths(pusherApp)) }
+        extensions.serve(.channels) { PusherCall.serveChannels(of: pusherApp, $0, $1, $2, on: &$3) }
+        extensions.acceptFlows(of: .channels, with: ChannelCensus.serve)
+    }
+}
+
+/// For tests only: a WebSocket that sends every message back.
+private struct EchoPath: PathHandler {
+    func serve(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) -> Bool {
+        guard request.path.equals("/_test/ws") else { return false }
+        SocketOpening.open(connection, request, shape, for: .echo, on: &shard)
+        return true
+    }
+}

@@ -1,0 +1,126 @@
+import Accounts
+import HTTPAPI
+import Monitoring
+import Node
+import Pools
+import Safety
+import Storage
+import Wire
+
+/// Answers the requests that ask for a WebSocket.
+enum SocketOpening {
+    /// For a path that supports only WebSocket.
+    static func open(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        for purpose: WebSocketSession.Purpose, on shard: inout Shard
+    ) {
+        if case .open = request.opening {
+            let token = accessToken(of: request, scratch: shard.requestScratch)
+            let credential = shard.credential(connection, request, accessToken: token)
+            // The socket opens for an anonymous client, and later errors no longer know the token.
+            if !credential.hasSignedIn, let place = request.tokenPlace {
+                let reason = shard.tokenRefusal(request, Array(request.span.extracting(place)))
+                shard.recordRefusal(connection, .unauthorized, reason)
+            }
+            _ = upgrade(connection, request, shape, for: purpose, as: credential, on: &shard)
+        } else {
+            refuse(request.opening, connection, shape, on: &shard)
+        }
+    }
+
+    /// For a subscribe URL. `topics` is nil if the node has too many tables.
+    static func openEvents(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        topics: [Shard.Wanted]?, listener: Shard.Listener, on shard: inout Shard
+    ) {
+        guard
+            let session = upgrade(
+                connection, request, shape, for: .events, as: listener.credential, on: &shard)
+        else { return }
+        // The keys' shards know the owners of the records. If the client may not read one, the
+        // connection is ended later.
+        var listener = listener
+        listener.mustAsk = false
+        guard let topics, shard.openStream(connection, format: .webSocket, topics, listener) else {
+            shard.recordRefusal(connection, .serviceUnavailable, .noRoomForStream)
+            return session.end(.tryAgainLater, "There are too many streams", on: &shard)
+        }
+        shard.startStream(connection, listener)
+    }
+
+    /// Replies 101. From the next byte on, the connection speaks WebSocket. nil: it was refused, or
+    /// is ending already.
+    static func upgrade(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        for purpose: WebSocketSession.Purpose, as credential: Credential, on shard: inout Shard
+    ) -> WebSocketSession? {
+        guard case .open(let key) = request.opening else {
+            refuse(request.opening, connection, shape, on: &shard)
+            return nil
+        }
+        // Browsers apply no CORS rule to WebSockets, so `--cors-origin` is enforced here.
+        guard !shard.hasForeignOrigin(request) else {
+            shard.replyError(
+                connection, shape, .forbidden, ErrorText(shard.refuseOrigin(of: request)))
+            return nil
+        }
+        let address = shard.client(of: request, on: connection)
+        let payer = Payer(credential.caller(atMs: shard.turn.wallMs), network: address.network)
+        guard shard.mayListen(connection, as: payer) else {
+            shard.replyFull(connection, shape)
+            return nil
+        }
+        var writer = unsafe shard.writer(connection)
+        shard.counters.countAnswer(.switchingProtocols)
+        HTTPReplyHead.start(
+            .switchingProtocols, keepAlive: true, date: shard.turn.date, into: &writer)
+        WebSocketHandshake.writeAccept(key: request.span.slice(key), into: &writer)
+        HTTPReplyHead.finish(into: &writer)
+        shard.commit(connection, writer)
+
+        let session = WebSocketSession(
+            connection, for: purpose, as: credential, at: address, on: shard)
+        shard.install(session, on: connection)
+        shard.counters.webSocketsOpened &+= 1
+        shard.counters.webSocketsOpen &+= 1
+        if shard.seemsUnfit { shard.dismissCarrier(of: connection) }
+        if shard.takesNoStreams { session.drain(connection, on: &shard) }
+        return session.isEnding ? nil : session
+    }
+
+    private static func refuse(
+        _ opening: WebSocketHandshake.Verdict, _ connection: Connection, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        var status = HTTPStatus.upgradeRequired
+        var message: ErrorText =
+            "This path speaks WebSocket: open it with new WebSocket(\"ws://HOST/ws\")"
+        if case .refused(let refusal) = opening {
+            status = refusal.status
+            message = ErrorText(refusal.message)
+        }
+        var writer = unsafe shard.beginReply(connection, shape, status)
+        // RFC 9110 15.5.22 and RFC 6455 4.4 require these fields.
+        if status == .upgradeRequired {
+            HTTPReplyHead.field("Upgrade", "websocket", into: &writer)
+            HTTPReplyHead.field("Connection", "Upgrade", into: &writer)
+            HTTPReplyHead.field("Sec-WebSocket-Version", WebSocketHandshake.version, into: &writer)
+        }
+        shard.finishError(connection, shape, status, message, writer)
+    }
+
+    private static func accessToken(of request: borrowing Request, scratch: ByteWriter) -> [UInt8]?
+    {
+        let all = request.span
+        var items = request.queryItems
+        while let item = items.next(in: all) {
+            guard QueryName.isNamed(all.slice(item.name), "access_token") else { continue }
+            var writer = scratch
+            guard Percent.decode(all.slice(item.value), as: .query, into: &writer) != nil else {
+                return nil
+            }
+            return Array(writer.bytes())
+        }
+        return nil
+    }
+}

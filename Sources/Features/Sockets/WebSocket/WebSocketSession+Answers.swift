@@ -1,0 +1,95 @@
+import Buffers
+import Cluster
+import HTTPAPI
+import Keyspace
+import Node
+import Safety
+import Wire
+
+/// The answers to the operations on `/ws`.
+extension WebSocketSession {
+    /// `long` contains the answer's body, if that is sent from shared memory.
+    func send(
+        _ answer: SocketAnswer, error: @autoclosure () -> ErrorText?, long: SharedBytes? = nil,
+        on shard: inout Shard
+    ) {
+        if answer.status.isTrouble { shard.recordRefusal(connection, answer.status, error()) }
+        if connection.logsRefusals {
+            shard.endNote(ofOperation: answer.id, on: connection, answer.status, error())
+        }
+        var writer = unsafe shard.writer(connection)
+        WebSocketFrame.head(.text, answer.byteCount, into: &writer)
+        answer.writeHead(into: &writer)
+        let rest = answer.rest
+        if writer.hasRoom(rest.count + 1) {
+            writer.write(rest)
+            writer.write(SocketAnswer.tail)
+            return shard.commit(connection, writer)
+        }
+        shard.commit(connection, writer)
+        let tail = SocketAnswer.tail
+        let isSent: Bool
+        if let long, !rest.isEmpty, let place = long.span.byteOffsets(of: rest) {
+            isSent = shard.append(connection, LongPart(long, place))
+        } else {
+            isSent = shard.append(connection, rest)
+        }
+        let isWhole = isSent && shard.append(connection, tail.bytes)
+        if !isWhole { shard.close(connection) }
+    }
+
+    func sendOK(id: RawSpan, on shard: inout Shard) {
+        send(SocketAnswer(id: id, status: .ok, body: RawSpan()), error: nil, on: &shard)
+    }
+
+    @unsafe func send(_ outcome: Outcome, id: RawSpan, on shard: inout Shard) {
+        // The request's decoded text is no longer needed, so the scratch memory can be reused.
+        unsafe shard.withBody(of: outcome) { shard, body, long in
+            let answer = SocketAnswer(
+                id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
+            unsafe send(answer, error: outcome.error, long: long, on: &shard)
+        }
+    }
+
+    func sendError(id: RawSpan, _ status: HTTPStatus, _ message: ErrorText, on shard: inout Shard) {
+        ByteWriter.withScratch(capacity: message.bodyCount) { writer in
+            message.write(into: &writer)
+            let body = writer.bytes()
+            send(SocketAnswer(id: id, status: status, body: body), error: message, on: &shard)
+        }
+    }
+
+    /// Sends the error for a topic that the client may not read.
+    func sendRefusal(id: RawSpan, of topic: Shard.Wanted, to caller: Caller, on shard: inout Shard)
+    {
+        guard caller.isSignedIn else {
+            return sendError(id: id, .unauthorized, tokenRefusal, on: &shard)
+        }
+        let why = shard.mayNotRead(topic.table, key: topic.key, isKey: topic.isKey, caller)
+        sendError(id: id, .forbidden, why, on: &shard)
+    }
+
+    /// A page of keys: `{"id":1,"status":200,"keys":["a"],"cursor":"…"}`.
+    func sendKeys(_ page: KeyPage, id: [UInt8], on shard: inout Shard) {
+        let keys = page.json
+        let head = Array("{\"id\":".utf8) + id + ",\"status\":200,\"keys\":".utf8
+        let cursorName: StaticString = ",\"cursor\":\""
+        var count = head.count + keys.count + 1
+        if let last = page.last {
+            count += cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1
+        }
+        var writer = unsafe shard.writer(connection)
+        WebSocketFrame.head(.text, count, into: &writer)
+        writer.write(head.bytes)
+        shard.commit(connection, writer)
+        guard shard.append(connection, keys.bytes) else { return shard.close(connection) }
+        writer = unsafe shard.writer(connection)
+        if let last = page.last {
+            writer.write(cursorName)
+            Cursor.write(last.bytes, into: &writer)
+            writer.write(byte: UInt8(ascii: "\""))
+        }
+        writer.write(SocketAnswer.tail)
+        shard.commit(connection, writer)
+    }
+}

@@ -1,0 +1,132 @@
+import Accounts
+import HTTPAPI
+import Keyspace
+import Node
+import Safety
+import Storage
+import Wire
+
+/// Live updates on `/ws`. A connection has one stream for all of its topics. So all of its events
+/// have one order, and an event's id covers all topics.
+extension WebSocketSession {
+    func subscribe(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
+        guard let table = shard.awaitedTable(request.table, for: shard.payer(of: connection)) else {
+            return sendError(id: request.id, .insufficientStorage, .tooManyTables, on: &shard)
+        }
+        var listener = Shard.Listener(credential: credential, network: address.network)
+        listener.needsToken = shard.store.rules(of: table).read != .open
+        let wanted = request.topics(in: table)
+        let refused = wanted.first { topic in
+            !shard.store.maySubscribe(
+                to: topic.key.bytes, isKey: topic.isKey, in: table, as: caller)
+        }
+        if listener.needsToken, let refused {
+            return sendRefusal(id: request.id, of: refused, to: caller, on: &shard)
+        }
+        listener.skipsInitial = !request.initial
+        if let text = request.lastEventID, request.from == nil {
+            listener.lastID = EventID.parse(text)
+            listener.hasForeignID = listener.lastID == nil
+        }
+        let stream = connection.subscriber
+        if let stream { for topic in wanted { _ = shard.removeTopic(topic, from: stream) } }
+        let before = stream.map { shard.subscriptionCount(of: $0) } ?? 0
+        guard before + wanted.count <= SubscribeQuery.topicsMax else {
+            return sendError(
+                id: request.id, .contentTooLarge, "A connection may have at most 256 topics",
+                on: &shard)
+        }
+        let isOpen =
+            stream.map { shard.addTopics(wanted, to: $0, listener) }
+            ?? shard.openStream(connection, format: .webSocket, wanted, listener, mayGrow: true)
+        guard isOpen else {
+            return sendError(
+                id: request.id, .serviceUnavailable, "There are too many subscriptions", on: &shard)
+        }
+        sendOK(id: request.id, on: &shard)
+        shard.startStream(connection, listener)
+    }
+
+    func unsubscribe(_ request: SocketRequest, on shard: inout Shard) {
+        var count = 0
+        if let stream = connection.subscriber, let table = shard.subscribedTable(request.table) {
+            count = request.topics(in: table).count { shard.removeTopic($0, from: stream) }
+        }
+        guard count > 0 else {
+            return sendError(id: request.id, .notFound, "There is no such subscription", on: &shard)
+        }
+        sendOK(id: request.id, on: &shard)
+    }
+
+    // MARK: Presence
+
+    /// A presence belongs to the connection's stream, so it ends with that.
+    func hold(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
+        guard caller.isSignedIn else {
+            return sendError(id: request.id, .unauthorized, tokenRefusal, on: &shard)
+        }
+        let wanted: StreamPresence
+        do throws(RequestRefusal) {
+            wanted = try shard.admitPresence(
+                table: request.table, key: request.key, caller, lingerMs: request.lingerMs)
+        } catch {
+            return sendError(id: request.id, error.status, error.message, on: &shard)
+        }
+        if connection.subscriber == nil {
+            let listener = Shard.Listener(credential: credential, network: address.network)
+            _ = shard.openStream(connection, format: .webSocket, [], listener, mayGrow: true)
+        }
+        guard let stream = connection.subscriber else {
+            return sendError(
+                id: request.id, .serviceUnavailable, "There are too many streams", on: &shard)
+        }
+        let names = Set(shard.presences(of: stream).map(\.name) + [wanted.name])
+        guard names.count <= PresenceQuery.keysMax else {
+            return sendError(id: request.id, .contentTooLarge, PresenceQuery.tooMany, on: &shard)
+        }
+        guard let slot = shard.reserveSlot(for: .request) else {
+            return sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
+        }
+        let ticket = ticket(for: request.id, in: slot, on: &shard)
+        shard.beginPresence(stream, wanted) { shard, refusal, _ in
+            unsafe shard.sendAnswer(refusal ?? .ok, to: shard.number, ticket: ticket)
+        }
+    }
+
+    func release(_ request: SocketRequest, on shard: inout Shard) {
+        guard let stream = connection.subscriber,
+            let table = shard.store.table(request.table, adding: false),
+            case let name = RecordName(table: table, key: Array(request.key)),
+            shard.releasePresences(of: stream, where: { $0.name == name })
+        else {
+            return sendError(
+                id: request.id, .notFound, "This connection does not hold the key", on: &shard)
+        }
+        sendOK(id: request.id, on: &shard)
+    }
+}
+
+extension SocketRequest {
+    func topics(in table: TableNumber) -> [Shard.Wanted] {
+        switch topics {
+        case .key(let key):
+            return [Shard.Wanted(table: table, isKey: true, key: Array(key), from: from)]
+        case .prefix(let prefix):
+            return [Shard.Wanted(table: table, isKey: false, key: Array(prefix))]
+        case .keys(let raw):
+            var wanted: [Shard.Wanted] = []
+            var seen = Set<[UInt8]>()
+            var names = KeyNames(raw)
+            ByteWriter.withScratch(capacity: Key.bytesMax) { scratch in
+                while true {
+                    var writer = scratch
+                    guard let key = names.next(into: &writer) else { return }
+                    let bytes = Array(key)
+                    guard seen.insert(bytes).inserted else { continue }
+                    wanted.append(Shard.Wanted(table: table, isKey: true, key: bytes, from: from))
+                }
+            }
+            return wanted
+        }
+    }
+}

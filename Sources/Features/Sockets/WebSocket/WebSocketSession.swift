@@ -1,0 +1,309 @@
+import Accounts
+import Cluster
+import Identity
+import Monitoring
+import Node
+import Pools
+import Pusher
+import Safety
+import Wire
+
+/// A connection's life as a WebSocket: opened by a request, kept alive by pings, ended by a Close
+/// from either side. It takes a few hundred bytes, and the message that is arriving in several
+/// parts, if there is one.
+final class WebSocketSession: StreamHandler {
+    enum Purpose: UInt8 {
+        /// `/ws`: operations, many of which may be in flight at once.
+        case operations
+        /// A subscribe URL: events only. Messages from the client are ignored.
+        case events
+        /// `/app/KEY`: Pusher's protocol.
+        case pusher
+        /// For tests only: sends every message back.
+        case echo
+    }
+
+    /// The most operations of one connection in flight on other shards; the next one waits.
+    private static let pendingMax: UInt32 = 256
+    /// The first allocation for a fragmented message. Each later one doubles it.
+    private static let messageBytesFirst = 4096
+    /// A client has this long to answer our Close.
+    private static let closeMs: UInt64 = 2_000
+
+    /// It is valid until `isClosed`.
+    let connection: Connection
+    /// The address that `--rate` counts for requests without valid credentials.
+    let address: IPAddress
+    /// The credential from the opening request, or the latest token that the client has sent.
+    var credential: Credential
+    /// Operations whose answers are pending.
+    var pendingCount: UInt32 = 0
+    /// Who has signed in while some were pending.
+    var nextPayer: Payer?
+    /// It refers back to the session, so `didClose` clears it.
+    var pusher: PusherConnection?
+
+    private let purpose: Purpose
+    private(set) var isClosed = false
+    private var reader = WebSocketReader()
+    private var ending = WebSocketEnding()
+    /// When the next ping is due, or when the client's time to answer a Close ends.
+    private var beatMs: UInt64
+    /// Since when a frame or message has been incomplete; 0 when none is.
+    private var incompleteSinceMs: UInt64 = 0
+    /// How many bytes have arrived since then.
+    private var incompleteBytes = 0
+    /// The parts of a message that have arrived.
+    private var message: [UInt8] = []
+    /// How much of the body budget `message` has taken, and from whom.
+    private var messageCapacity = 0
+    private var messagePayer = Payer.backend
+
+    init(
+        _ connection: Connection, for purpose: Purpose, as credential: Credential,
+        at address: IPAddress, on shard: borrowing Shard
+    ) {
+        self.connection = connection
+        self.purpose = purpose
+        self.credential = credential
+        self.address = address
+        // After a restart all pages reconnect at once, so their pings are spread over time.
+        let half = shard.settings.heartbeatMs / 2
+        beatMs = shard.turn.nowMs + half + UInt64(connection.number &* 2_654_435_761) % max(half, 1)
+    }
+
+    var isEnding: Bool { ending.stage != .open }
+
+    /// Whether the client may still be sent anything.
+    var isActive: Bool { !isClosed && connection.isOpen && !isEnding }
+
+    func client(of connection: Connection) -> ClientDescription {
+        let pusherUser = pusher?.userID.map { "pusher:" + String(decoding: $0, as: UTF8.self) }
+        return ClientDescription(
+            protocolName: purpose == .pusher ? "pusher" : "websocket", credential: credential,
+            address: address, userName: pusherUser)
+    }
+
+    func share(of pool: PoolName, heldBy connection: Connection) -> Int {
+        pool == .requestBodies ? messageCapacity : 0
+    }
+
+    func loginDidEnd(on shard: inout Shard) { credential = Credential() }
+
+    // MARK: Frames
+
+    func receive(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
+        let count = bytes.count
+        if pendingCount >= Self.pendingMax || shard.isListingKeys(for: connection) { return 0 }
+        if purpose == .pusher, pusher?.hasUnreadAnswers(on: &shard) == true { return 0 }
+        // The buffer belongs to the driver or to the connection, and nobody reads these bytes
+        // again. So they may be changed in place.
+        let all = unsafe UnsafeMutableRawBufferPointer(mutating: bytes.unsafeBuffer)
+        let bytesMax =
+            purpose == .pusher
+            ? PusherLimits.messageBytes : Int(clamping: shard.settings.limits.bodyBytesMax)
+        let step = unsafe reader.read(all, messageBytesMax: bytesMax)
+        guard step != .needMore else {
+            noteIncomplete(count, atMs: shard.turn.nowMs)
+            return 0
+        }
+        shard.countRequest(of: connection)
+        ending.noteActivity()
+        beatMs = shard.turn.nowMs + shard.settings.heartbeatMs
+        let unmasked = unsafe RawSpan(unsafeBuffer: UnsafeRawBufferPointer(all))
+        switch step {
+        case .needMore: return 0
+        case .part(let part):
+            take(part, of: unmasked, on: &shard)
+            return part.consumed
+        case .ping(let payload, let consumed):
+            if !isEnding {
+                var writer = unsafe shard.writer(connection)
+                let echo = unmasked.slice(payload)
+                WebSocketFrame.control(.pong, echo, into: &writer)
+                shard.commit(connection, writer)
+            }
+            return consumed
+        case .pong(_, let consumed): return consumed
+        case .close(let code, _, _):
+            if case .echo(let code) = ending.receivedClose(code) { sendClose(code, "", on: &shard) }
+            connection.closeAfterReply()
+            return count
+        case .violation(let violation):
+            fail(violation.code, violation.message, on: &shard)
+            return count
+        }
+    }
+
+    /// Handles a part of a message. A message in one part is used where it is; several parts are
+    /// collected first.
+    private func take(_ part: WebSocketPart, of bytes: RawSpan, on shard: inout Shard) {
+        let payload = bytes.slice(part.payload)
+        if isEnding || purpose == .events {
+            if part.isLast {
+                incompleteSinceMs = 0
+            } else {
+                noteIncomplete(payload.count, atMs: shard.turn.nowMs)
+            }
+            return
+        }
+        if part.isFirst, part.isLast {
+            incompleteSinceMs = 0
+            return handle(payload, isText: part.isText, on: &shard)
+        }
+        guard appendToMessage(payload, on: &shard) else { return }
+        guard part.isLast else { return noteIncomplete(payload.count, atMs: shard.turn.nowMs) }
+        incompleteSinceMs = 0
+        let whole = message
+        handle(whole.bytes, isText: part.isText, on: &shard)
+        dropMessage(on: &shard)
+    }
+
+    private func handle(_ message: RawSpan, isText: Bool, on shard: inout Shard) {
+        switch purpose {
+        case .events: break
+        case .pusher: pusher?.receive(message, on: &shard)
+        case .echo: echo(message, as: isText ? .text : .bytes, on: &shard)
+        case .operations where isText: runOperation(message, on: &shard)
+        case .operations:
+            fail(.unsupportedData, "Operations must be text frames, not binary", on: &shard)
+        }
+    }
+
+    private func echo(_ message: RawSpan, as kind: WebSocketFrame.Kind, on shard: inout Shard) {
+        var writer = unsafe shard.writer(connection)
+        WebSocketFrame.head(kind, message.count, into: &writer)
+        let fits = writer.hasRoom(message.count)
+        if fits { writer.write(message) }
+        shard.commit(connection, writer)
+        if !fits, !shard.append(connection, message) { shard.close(connection) }
+    }
+
+    /// Records since when a frame or message has been incomplete, and how many bytes have arrived
+    /// since.
+    private func noteIncomplete(_ count: Int, atMs nowMs: UInt64) {
+        if incompleteSinceMs == 0 {
+            incompleteSinceMs = nowMs
+            incompleteBytes = 0
+        }
+        incompleteBytes += count
+    }
+
+    /// Adds a part to the message. Memory grows with the bytes that have arrived, under the body
+    /// budget. False: the budget is used up, and the error has been sent.
+    private func appendToMessage(_ payload: RawSpan, on shard: inout Shard) -> Bool {
+        if payload.count == 0 { return true }
+        let needed = message.count + payload.count
+        if needed > messageCapacity {
+            let capacity = max(needed, 2 * messageCapacity, Self.messageBytesFirst)
+            if messageCapacity == 0 { messagePayer = shard.payer(of: connection) }
+            guard shard.reserveBody(capacity - messageCapacity, for: messagePayer) else {
+                fail(.tryAgainLater, "Too much data is arriving at the same time", on: &shard)
+                return false
+            }
+            message.reserveCapacity(capacity)
+            messageCapacity = capacity
+        }
+        message.append(bytes: payload)
+        return true
+    }
+
+    private func dropMessage(on shard: inout Shard) {
+        shard.releaseBody(messageCapacity, of: messagePayer)
+        message = []
+        messageCapacity = 0
+    }
+
+    // MARK: Time
+
+    func rest(_ connection: Connection, on shard: inout Shard) {
+        // While there is output, the deadline that `flush` has set applies: how long the client may
+        // take to read.
+        guard !connection.hasOutput, !shard.holdsEvents(connection) else { return }
+        let nowMs = shard.turn.nowMs
+        var dueMs = beatMs
+        if let endsAtMs = shard.tokenIsDueMs(connection) {
+            dueMs = min(dueMs, nowMs &+ UInt64(max(0, endsAtMs - shard.turn.wallMs)))
+        }
+        if incompleteSinceMs > 0 {
+            dueMs = min(dueMs, incompleteSinceMs + shard.settings.bodyTimeoutMs)
+        }
+        shard.setDeadline(connection, .beat, after: dueMs > nowMs ? dueMs - nowMs : 0)
+    }
+
+    func expire(_ connection: Connection, on shard: inout Shard) {
+        // The client has had its time to answer our Close.
+        guard !isEnding else { return shard.close(connection) }
+        if shard.endIfTokenHasExpired(connection) { return }
+        let nowMs = shard.turn.nowMs
+        if incompleteSinceMs > 0, nowMs >= incompleteSinceMs + shard.settings.bodyTimeoutMs {
+            // As with an HTTP body, a minimum number of bytes must arrive in each period.
+            guard incompleteBytes >= shard.settings.bodyBytesDue else {
+                fail(.policyViolation, "The message took too long to arrive", on: &shard)
+                return shard.settle(connection)
+            }
+            incompleteSinceMs = nowMs
+            incompleteBytes = 0
+        }
+        if nowMs >= beatMs {
+            guard ending.pingIsDue() else {
+                shard.recordEnding(connection, because: "The client did not answer pings")
+                return shard.abort(connection)
+            }
+            var writer = unsafe shard.writer(connection)
+            WebSocketFrame.control(.ping, RawSpan(), into: &writer)
+            shard.commit(connection, writer)
+            beatMs = nowMs + shard.settings.heartbeatMs
+        }
+        shard.settle(connection)
+    }
+
+    // MARK: Ending
+
+    /// Sends Close and waits for the client's.
+    func end(_ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard) {
+        guard ending.begin() else { return }
+        sendClose(code, reason, on: &shard)
+        let waitMs = shard.acceptsNoMoreRequests ? ShardSettings.hurriedLingerMs : Self.closeMs
+        beatMs = shard.turn.nowMs + waitMs
+        shard.settle(connection)
+    }
+
+    func endStream(because reason: StaticString, mayRetry: Bool, on shard: inout Shard) {
+        end(mayRetry ? .tryAgainLater : .policyViolation, reason, on: &shard)
+    }
+
+    /// The node shuts down or is not fit to serve, so this connection ends.
+    func drain(_ connection: Connection, on shard: inout Shard) {
+        if let stream = connection.subscriber, !isEnding { shard.sendControl(stream, "bye") }
+        end(.goingAway, shard.unfitness?.message ?? "The node is draining", on: &shard)
+    }
+
+    /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or
+    /// when there is no memory for the input.
+    private func fail(_ code: WebSocketCode, _ reason: StaticString, on shard: inout Shard) {
+        shard.recordEnding(connection, because: "\(reason)")
+        if ending.begin() { sendClose(code, reason, on: &shard) }
+        connection.closeAfterReply()
+    }
+
+    /// Sends Close behind all events that are on their way.
+    private func sendClose(_ code: WebSocketCode?, _ reason: StaticString, on shard: inout Shard) {
+        let code = purpose == .pusher ? code?.forPusher : code
+        if let stream = connection.subscriber {
+            return shard.sendLast(to: stream, capacity: WebSocketFrame.controlFrameBytesMax) {
+                WebSocketFrame.close(code, reason, into: &$0)
+            }
+        }
+        var writer = unsafe shard.writer(connection)
+        WebSocketFrame.close(code, reason, into: &writer)
+        shard.commit(connection, writer)
+    }
+
+    func didClose(_ connection: Connection, on shard: inout Shard) {
+        isClosed = true
+        pusher = nil
+        shard.counters.webSocketsOpen &-= 1
+        dropMessage(on: &shard)
+    }
+}
