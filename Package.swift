@@ -95,6 +95,7 @@ let features = [
     module("Sources/Features/FileServer", ["Node", "Files"]),
     module("Sources/Features/DurableStreams", ["Node"]),
     module("Sources/Features/Sockets", ["Node", "Pusher"]),
+    module("Sources/Features/AdminAPI", ["Node", "CConsole"], small),
 ]
 
 let package = Package(
@@ -113,7 +114,7 @@ let package = Package(
         systemLibrary("CZstd", package: "libzstd-dev"),
         .target(name: "CMachine", path: "Sources/Platform/CMachine"),
         .target(name: "CBytes", path: "Sources/Platform/CBytes"),
-        // Node knows only the header. Otherwise each edit of a page would compile Node again.
+        // AdminAPI knows only the header. Otherwise each edit of a page would compile it again.
         .systemLibrary(name: "CConsole", path: "Sources/Console/include"),
         .target(name: "CConsoleFiles", path: "Sources/Console", exclude: ["files"]),
         .target(name: "CGlibc", path: "Sources/Platform/CGlibc"),
@@ -172,7 +173,7 @@ let package = Package(
         module(
             "Sources/Server/Node",
             [
-                "RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "CConsole",
+                "RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2",
                 "HookDelivery", "Files", "Monitoring", "Pusher",
             ]),
         module(
@@ -241,7 +242,7 @@ let package = Package(
         tests("AccountsTests", ["Accounts"]),
         tests("OutboxTests", ["Outbox"]),
         tests("MonitoringTests", ["Monitoring", "Wire"]),
-        tests("NodeTests", ["Node", "Subcommands", "CConsoleFiles"]),
+        tests("NodeTests", ["Node", "Subcommands"]),
         tests("PoolsTests", ["Pools"]),
         tests("SafetyTests", ["Safety"]),
         tests("OptionsTests", ["Options"]),

@@ -63,7 +63,7 @@ private let arrows: [String: Set<String>] = [
         "Storage",
         "Buffers",
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster",
-        "Options", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts", "Hooks",
+        "Options", "Compression", "HTTPAPI", "Accounts", "CScripts", "Hooks",
         "HookDelivery", "Pusher",
         "Glibc", "Synchronization",
     ],
@@ -85,6 +85,11 @@ private let arrows: [String: Set<String>] = [
         "Machine", "Monitoring", "Node", "Options", "Pools", "Pusher", "Replication", "Storage",
         "Wire",
     ],
+    "AdminAPI": [
+        "Accounts", "Buffers", "CConsole", "Cluster", "Files", "Glibc", "HTTPAPI", "HookDelivery",
+        "Hooks", "Identity", "Journal", "Keyspace", "Machine", "Monitoring", "Node", "Options",
+        "Replication", "Storage", "Synchronization", "Wire",
+    ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
         "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
@@ -92,7 +97,8 @@ private let arrows: [String: Set<String>] = [
     "needletail": [
         "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
         "CScripts", "CZlib",
-        "CZstd", "NodeAccess", "Sockets", "DurableStreams", "FileServer", "OutboxRunner",
+        "CZstd", "NodeAccess", "AdminAPI", "Sockets", "DurableStreams", "FileServer",
+        "OutboxRunner",
     ],
     "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],

@@ -1,3 +1,4 @@
+import AdminAPI
 import DurableStreams
 import FileServer
 import Node
@@ -10,4 +11,5 @@ let features: [any Feature.Type] = [
     FileFeature.self,
     DurableStreamsFeature.self,
     SocketFeature.self,
+    AdminFeature.self,
 ]

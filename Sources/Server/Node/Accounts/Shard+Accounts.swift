@@ -1,4 +1,4 @@
-import Accounts
+public import Accounts
 import Glibc
 public import HTTPAPI
 public import Identity
@@ -76,15 +76,17 @@ extension Shard {
     /// The longest secret that a login may have.
     public static var secretBytesMax: Int { 1024 }
 
-    var signup: Signup {
+    /// Who may create an account.
+    public var signup: Signup {
         nodeState.options.signup(isLocalMode: settings.isLocalMode)
     }
 
-    func isTrustedProxy(_ peer: IPAddress) -> Bool { accounts.trustedProxies.contains(peer) }
+    /// Whether `--trusted-proxy` names this peer.
+    public func isTrustedProxy(_ peer: IPAddress) -> Bool { accounts.trustedProxies.contains(peer) }
 
     /// The address that the login throttle and `--rate` count: the peer's address, or the client's
     /// address that a trusted proxy forwards.
-    mutating func client(of request: borrowing Request, from peer: IPAddress) -> IPAddress {
+    public mutating func client(of request: borrowing Request, from peer: IPAddress) -> IPAddress {
         guard isTrustedProxy(peer) else { return peer }
         return request.client(behind: peer, trusted: accounts.trustedProxies)
     }
@@ -97,7 +99,7 @@ extension Shard {
     }
 
     /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
-    mutating func sendLogin(
+    public mutating func sendLogin(
         _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
         newSecret: RawSpan? = nil, email: EMailAddress? = nil, form: LoginForm = .token
@@ -145,7 +147,9 @@ extension Shard {
         service.value.forget(caller: caller.number)
     }
 
-    mutating func order(_ order: AccountOrder, _ connection: Connection, _ shape: ReplyShape) {
+    /// Has the account service carry out an order, and replies to the HTTP request with its answer.
+    public mutating func order(_ order: AccountOrder, _ connection: Connection, _ shape: ReplyShape)
+    {
         guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
         if accounts.service != nil {
             return runOrder(order, for: LoginCaller(shard: number, ticket: ticket))
@@ -250,7 +254,7 @@ extension Shard {
 
     /// Applies an end that `AccountService` has not decided. The records that it replaces are
     /// deleted in the next turn.
-    mutating func applyEnd(_ end: EndedLogins.End) {
+    public mutating func applyEnd(_ end: EndedLogins.End) {
         let needless = accounts.authenticator.apply(end, nowS: turn.wallMs / 1000)
         accounts.needlessLogins += needless
         nodeState.wakeAll()

@@ -1,5 +1,5 @@
 public import Accounts
-import HTTPAPI
+public import HTTPAPI
 import Identity
 import Keyspace
 import Safety
@@ -9,7 +9,7 @@ import Wire
 extension Shard {
     /// Who sent a request, by its header fields.
     @inline(__always)
-    mutating func authenticate(of request: borrowing Request) -> Authentication {
+    public mutating func authenticate(of request: borrowing Request) -> Authentication {
         let authorization = unsafe request.field(.authorization)
         let apiKey = unsafe request.field(.xAPIKey)
         if unsafe authorization == nil, unsafe apiKey == nil { return .nobody }

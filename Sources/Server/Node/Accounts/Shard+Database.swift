@@ -1,15 +1,15 @@
-import Accounts
-import HTTPAPI
+public import Accounts
+public import HTTPAPI
+public import Identity
 import Safety
 import Storage
-import Identity
 import Wire
 
 /// A shard's side of `DATABASE_URL`: it sends requests to the database's thread and takes the answers.
 extension Shard {
     /// Queues a request for the database thread. False: it was refused, and the client gets a 503.
     @discardableResult
-    mutating func ask(
+    public mutating func ask(
         _ database: DatabaseExchange, _ work: DatabaseExchange.Work, for user: Identifier,
         _ connection: Connection, _ shape: ReplyShape
     ) -> Bool {

@@ -1,12 +1,12 @@
 import Accounts
-import HTTPAPI
+public import HTTPAPI
 import Keyspace
 import Machine
 import Synchronization
 import Wire
 
 /// Who may create accounts without the admin.
-enum Signup { case open, local, closed }
+public enum Signup: Sendable { case open, local, closed }
 
 /// Local mode: only this machine can reach the node, and there is no `ADMIN_PASSWORD`. The node
 /// serves one person, whose local requests need no setup.
@@ -17,7 +17,7 @@ extension Shard {
     /// The peer address is not enough: a local proxy forwards remote clients, and nginx's usual
     /// WebSocket configuration passes on neither their address nor the requested host. But the
     /// proxy runs as another user.
-    mutating func isLocal(_ connection: Connection, _ request: borrowing Request) -> Bool {
+    public mutating func isLocal(_ connection: Connection, _ request: borrowing Request) -> Bool {
         hasLocalHead(request) && isOwnUser(connection)
     }
 

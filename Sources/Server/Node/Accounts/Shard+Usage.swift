@@ -1,9 +1,9 @@
 import Accounts
 import HTTPAPI
+public import Identity
+import Keyspace
 import Safety
 import Storage
-import Identity
-import Keyspace
 import Wire
 
 /// The counts behind `/usage` and `/usage/stats`. A user's history is an internal record.
@@ -160,7 +160,8 @@ extension Shard {
             status: .ok, body: .json(UnsafeRawBufferPointer(writer.written)), extras: extras)
     }
 
-    static func view(_ form: TableWork.Form) -> UsageHistory.View {
+    /// The view of a usage history that a form of work asks for.
+    public static func view(_ form: TableWork.Form) -> UsageHistory.View {
         switch form {
         case .usageByDay: .days
         case .usageTotals: .totals

@@ -8,12 +8,13 @@ import Storage
 public struct ShardAccounts: ~Copyable {
     /// Checks tokens and API keys, and knows which logins have ended.
     public internal(set) var authenticator: TokenAuthenticator
-    let keyRing: KeyRing
+    /// The API keys of all users.
+    public let keyRing: KeyRing
     let grants: GrantRegistry
     let usage: UsageCounters
     /// Set with `DATABASE_URL`. Accounts, API keys and usage then go to the database instead of the
     /// node's own tables.
-    let database: DatabaseExchange?
+    public let database: DatabaseExchange?
     /// When the shard next saves its usage counts.
     var usageDueMs: UInt64?
     let trustedProxies: TrustedProxies

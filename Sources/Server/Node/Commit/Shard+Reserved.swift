@@ -1,6 +1,6 @@
 import HTTPAPI
 import Identity
-import Keyspace
+public import Keyspace
 import Machine
 import Options
 import Replication
@@ -32,7 +32,7 @@ extension Shard {
 
     /// Writes an internal record; see `submit(_:then:)`. Only settings and records with
     /// `usesReserve` may take the memory that is kept for the admin.
-    mutating func store(
+    public mutating func store(
         _ key: [UInt8], _ value: [UInt8], in table: TableNumber, onlyNew: Bool = false,
         onlyOld: Bool = false, ttlMs: Int64 = 0, usesReserve: Bool = false,
         then: ((inout Shard, WorkAnswer?) -> Void)? = nil
@@ -54,7 +54,7 @@ extension Shard {
 
     /// Deletes an internal record; see `submit(_:then:)`.
     @discardableResult
-    mutating func remove(
+    public mutating func remove(
         _ key: [UInt8], from table: TableNumber, then: ((inout Shard, WorkAnswer?) -> Void)? = nil
     ) -> Bool {
         unsafe key.withUnsafeBytes { key in

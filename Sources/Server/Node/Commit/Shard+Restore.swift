@@ -1,5 +1,5 @@
 import Cluster
-import HTTPAPI
+public import HTTPAPI
 import Identity
 import Journal
 import Keyspace
@@ -107,7 +107,46 @@ struct RestoreJob: GatherJob {
     }
 }
 
+/// Records of a backup that `Shard.admitRestore` has checked.
+public struct PendingRestore { fileprivate let job: RestoreJob }
+
 extension Shard {
+    /// Reads records of one table from a backup, and checks that they can be restored now.
+    public mutating func admitRestore(of bytes: [UInt8]) throws(RequestRefusal) -> PendingRestore {
+        var read = Unpacker(bytes)
+        guard let job = RestoreJob.take(&read, on: &self) else {
+            throw RequestRefusal(
+                status: .badRequest,
+                message: "The body has no valid backup records, or the node has too many tables")
+        }
+        guard
+            store.mapView == nil || job.table < ReservedTable.count
+                || store.isSpread(job.table) == store.spreadRule(of: job.table)
+        else {
+            throw RequestRefusal(
+                status: .serviceUnavailable,
+                message: "The cluster map does not list the table as spread yet: try again")
+        }
+        return PendingRestore(job: job)
+    }
+
+    /// Writes the records wherever their keys live. `then` gets the failure, if there is one.
+    public mutating func run(
+        _ restore: PendingRestore, then: @escaping (inout Shard, RequestRefusal?) -> Void
+    ) {
+        let job = restore.job
+        let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
+            let failure = PrefixResult(result).failure
+            then(
+                &shard,
+                failure.map { RequestRefusal(status: $0.status, message: ErrorText($0.message)) })
+        }
+        if store.isSpread(job.table) { return gather(job, from: job.ownGroups, then: finish) }
+        gather(job, in: job.table) { shard, result in
+            shard.afterReceipts { shard, _ in finish(&shard, result) }
+        }
+    }
+
     /// False: there is no room for the record or its owner.
     fileprivate mutating func restore(_ item: RestoreJob.Item) -> Bool {
         unsafe item.bytes.withUnsafeBytes { bytes in

@@ -45,7 +45,7 @@ extension Shard {
     }
 
     /// Whether the journal of any shard refuses writes. A change wakes all shards.
-    var hasDiskTrouble: Bool {
+    public var hasDiskTrouble: Bool {
         mutating get { nodeState.metrics.contains { $0.counters.diskTrouble != 0 } }
     }
 

@@ -30,6 +30,7 @@ public struct ExtensionPoints {
 
     private(set) var routes: [Route: RouteHandler] = [:]
     private(set) var pathHandlers: [any PathHandler] = []
+    private(set) var hasPage: ((RawSpan) -> Bool)?
     private(set) var upgrade: UpgradeHandler?
     private(set) var uploadPrefix: StaticString?
     private(set) var listeners: [ListenerKind: (Connection, inout Shard) -> Void] = [:]
@@ -42,6 +43,12 @@ public struct ExtensionPoints {
     public mutating func serve(_ route: Route, with handler: @escaping RouteHandler) {
         invariant(routes[route] == nil, "two features serve the route \(route)")
         routes[route] = handler
+    }
+
+    /// Says which paths belong to the route `page`, whose row names none.
+    public mutating func findPages(with hasPage: @escaping (_ path: RawSpan) -> Bool) {
+        invariant(self.hasPage == nil, "two features have pages")
+        self.hasPage = hasPage
     }
 
     /// Offers the handler each request that no route and no table has taken.

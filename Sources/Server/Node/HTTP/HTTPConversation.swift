@@ -41,8 +41,7 @@ enum HTTPConversation: Conversation {
         case .beat: shard.beat(connection)
         case .idle where shard.owesListHead(connection): shard.refuseListing(connection)
         case .idle:
-            // A backup's client waits for a snapshot, however long that takes.
-            if case .backup = connection.stream { return rest(connection, in: &shard) }
+            // The client waits for the node, as for the snapshot of a backup, however long that takes.
             if case .produced = connection.stream { return rest(connection, in: &shard) }
             shard.close(connection)
         case .send, .linger: shard.close(connection)
@@ -81,7 +80,6 @@ enum HTTPConversation: Conversation {
 
     static func close(_ connection: Connection, in shard: inout Shard) {
         shard.dropListing(connection)
-        shard.dropBackup(connection)
         shard.dropArriving(connection)
         shard.producer(of: connection)?.cancel(for: connection, on: &shard)
     }

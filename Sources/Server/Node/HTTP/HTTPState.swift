@@ -30,9 +30,6 @@ public import Wire
     var listings = Slab<Listing>(countMax: slotsMax)
     /// A request about many keys has one slot for each key whose answer is pending.
     var awaitedKeys = Slab<ManyKeysRequest>(countMax: slotsMax)
-    /// Requests that wait for a snapshot, and how many snapshots had ended when they asked.
-    var snapshotWaiters: [UInt64] = []
-    var snapshotsEnded: UInt64 = 0
 
     static let scratchBytes = HTTPLimits.headBytesCeiling
     /// Each value in a slab belongs to a connection or to a pending reply, and those have limits.
@@ -90,6 +87,12 @@ extension Shard {
     public var requestScratch: ByteWriter {
         @_lifetime(immortal) get { http.scratch }
     }
+
+    /// The memory of `requestScratch`, for secrets that must be erased after their use.
+    public var requestScratchMemory: UnsafeMutablePointer<UInt8> { unsafe http.scratchMemory }
+
+    /// The size of that memory.
+    public static var requestScratchBytes: Int { HTTPState.scratchBytes }
 }
 
 extension Slab where Element: ~Copyable {

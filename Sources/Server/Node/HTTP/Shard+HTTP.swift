@@ -170,7 +170,9 @@ extension Shard {
 
     /// Answers with 503 if there is no memory for a copy of a body. Once the head of a reply is
     /// written, only closing the connection is left. True: the request is answered.
-    mutating func refuseBody(_ connection: Connection, _ shape: ReplyShape, bytes: Int) -> Bool {
+    public mutating func refuseBody(_ connection: Connection, _ shape: ReplyShape, bytes: Int)
+        -> Bool
+    {
         if shape.contains(.headOnly) || hasRoom(forCopyOf: bytes) { return false }
         var reply = unsafe beginReply(connection, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &reply)
@@ -223,7 +225,7 @@ extension Shard {
     }
 
     /// Sends a complete reply. Head and body must fit `replyRoomBytes`.
-    mutating func reply(
+    public mutating func reply(
         _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus,
         contentType: StaticString, _ body: RawSpan
     ) {
@@ -340,7 +342,6 @@ extension Shard {
             return continueListing(connection, listing)
         }
         if case .filler = connection.stream { produceFiller(connection) }
-        if case .backup = connection.stream { continueBackup(connection) }
         producer(of: connection)?.produce(for: connection, on: &self)
     }
 }

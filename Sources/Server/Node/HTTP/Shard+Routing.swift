@@ -143,43 +143,14 @@ extension Shard {
             routeSubscribe(connection, request, shape, path)
         case .ownRecord: routeOwnKey(connection, request, shape, path)
         case .ownKeys: routeOwnKeys(connection, request, shape)
-        case .signup where request.method == .post: routeSignup(connection, request, shape)
-        case .session where request.method == .post: routeSession(connection, request, shape)
-        case .renewal: routeRenewal(connection, request, shape)
-        case .revocation: routeRevocation(connection, request, shape)
-        case .usage: routeUsage(connection, request, shape, .usageByHour)
-        case .usageStats: routeUsage(connection, request, shape, .usageTotals)
-        case .apiKeys: routeKeys(connection, request, shape)
-        case .hooks, .hook, .allHooks, .anyHook, .pushKey:
-            routeHooks(route, connection, request, shape)
-        case .apiKey: routeKeyDeletion(connection, request, shape)
         case .subscribe: routeSubscribe(connection, request, shape, nil)
         case .subscribers: routeSubscribers(connection, request, shape, path)
         case .publish: routePublish(connection, request, shape, path)
-        case .login: routeLogin(connection, request, shape)
-        case .logout: routeLogout(connection, request, shape)
-        case .password: routePassword(connection, request, shape)
-        case .users: routeUsers(connection, request, shape)
-        case .user: routeUser(connection, request, shape)
-        case .home:
-            if request.method == .post {
-                let name = TableName.defaultName
-                return routeMany(connection, request, shape, kind: .store, table: name.bytes)
-            }
-            replyHome(connection, shape)
-        case .page, .signup, .session: replyPage(connection, request.path, shape)
+        case .home where request.method == .post:
+            let name = TableName.defaultName
+            routeMany(connection, request, shape, kind: .store, table: name.bytes)
         case .health: replyHealth(connection, shape)
         case .ready: replyReady(connection, shape)
-        case .metrics: replyMetrics(connection, request, shape)
-        case .stats: replyStats(connection, shape)
-        case .membership: replyMembership(connection, request, shape)
-        case .tables: routeTables(connection, shape)
-        case .activity: routeActivity(connection, request, shape)
-        case .problems: routeProblems(connection, shape)
-        case .connections, .connection: routeConnections(connection, request, shape)
-        case .backup: routeBackup(connection, request, shape)
-        case .restore: routeRestore(connection, request, shape)
-        case .snapshot: takeSnapshot(connection, shape)
         case .join: routeJoin(connection, request, shape)
         default: serveByFeature(route, connection, request, shape)
         }
@@ -231,7 +202,9 @@ extension Shard {
             return serveFixed(route, connection, request, shape)
         }
         if serveByPathHandler(connection, request, shape) { return }
-        if Self.hasPage(at: request.path) { return serve(.page, connection, request, shape) }
+        if extensions.hasPage?(request.path) == true {
+            return serve(.page, connection, request, shape)
+        }
         if !Percent.isPlain(request.path, as: .path) {
             var writer = http.scratch
             guard Percent.decode(request.path, as: .path, into: &writer) != nil else {

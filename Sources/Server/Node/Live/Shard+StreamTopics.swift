@@ -14,6 +14,19 @@ extension Shard {
         store.registry.number(listenedTo: name, updating: &store.tables)
     }
 
+    /// How many of this shard's streams and WebSockets subscribe to anything in each table.
+    public mutating func countSubscribersByTable() -> [TableNumber: Int] {
+        var counts: [TableNumber: (listeners: Int, last: UInt32?)] = [:]
+        for index in transport.connectionNumbers where transport.connection(index).state == .open {
+            guard case .events(let stream) = transport.connection(index).stream else { continue }
+            subscribers.forEachTopic(of: stream) { topic in
+                let (listeners, last) = counts[topic.table] ?? (0, nil)
+                if last != index { counts[topic.table] = (listeners + 1, index) }
+            }
+        }
+        return counts.mapValues(\.listeners)
+    }
+
     /// Adds all of these topics to an open stream, or none. `startStream` or `askNext` must follow.
     public mutating func addTopics(
         _ wanted: [Wanted], to stream: SubscriberID, _ listener: Listener

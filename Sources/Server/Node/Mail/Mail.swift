@@ -32,6 +32,8 @@ import Storage
     /// The work of `after(ms:)`, and when the first is due; `.max` if there is none.
     var timers: [(dueMs: UInt64, step: (inout Shard) -> Void)] = []
     var timersDueMs = UInt64.max
+    /// The steps of `watchWakeUps`.
+    var wakeWatchers: [(inout Shard) -> Bool] = []
     /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
     /// The work may go on after its client has left, so the connection limit does not bound it.
     var prefixRequests: Pool

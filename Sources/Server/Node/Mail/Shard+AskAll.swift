@@ -131,8 +131,12 @@ extension Shard {
 }
 
 /// A job that is short enough for one step.
-struct SingleStep<Output: Sendable>: ShardJob {
-    let ask: @Sendable (inout Shard) -> Output
+public struct SingleStep<Output: Sendable>: ShardJob {
+    private let ask: @Sendable (inout Shard) -> Output
 
-    func step(on shard: inout Shard) -> JobStep<Output> { .done(ask(&shard)) }
+    /// Each shard calls `ask` once.
+    public init(ask: @escaping @Sendable (inout Shard) -> Output) { self.ask = ask }
+
+    /// The only step.
+    public func step(on shard: inout Shard) -> JobStep<Output> { .done(ask(&shard)) }
 }

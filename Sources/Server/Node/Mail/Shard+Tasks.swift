@@ -22,7 +22,7 @@ extension Message {
 extension Shard {
     /// Runs `task` at once if `target` is this shard. With a `payer` it may wait for that payer's
     /// turn, and other tasks may overtake it.
-    mutating func run(
+    public mutating func run(
         on target: Int, for payer: Payer? = nil, _ task: @escaping (inout Shard) -> Void
     ) {
         guard target != number else { return task(&self) }

@@ -1,5 +1,5 @@
 import Cluster
-import HTTPAPI
+public import HTTPAPI
 import Keyspace
 import Machine
 public import Replication
@@ -45,7 +45,7 @@ extension Shard {
     }
 
     /// Why this node is not ready to serve as a member; nil if it is.
-    var clusterRefusal: ErrorText? { peers.exchange.refusal }
+    public var clusterRefusal: ErrorText? { peers.exchange.refusal }
 
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {

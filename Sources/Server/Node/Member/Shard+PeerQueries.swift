@@ -1,7 +1,7 @@
-import Cluster
+public import Cluster
 import HTTPAPI
 import Keyspace
-import Replication
+public import Replication
 import Safety
 public import Storage
 import Synchronization
@@ -26,7 +26,7 @@ extension Shard {
     }
 
     /// `step` gets the answers that came in time.
-    mutating func askPeers(
+    public mutating func askPeers(
         forRows subject: PeerQuery.Subject,
         _ step: @escaping (inout Shard, [Origin: ConnectionRows]) -> Void
     ) {

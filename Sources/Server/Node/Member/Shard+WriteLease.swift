@@ -1,5 +1,5 @@
 public import Cluster
-import HTTPAPI
+public import HTTPAPI
 import Keyspace
 import Machine
 public import Replication
@@ -162,7 +162,8 @@ extension Shard {
 
     /// Asks all members to make this node the write leader. Calls `then` with whether a majority
     /// has answered.
-    mutating func withMajority(_ then: @escaping (inout Shard, _ hasMajority: Bool) -> Void) {
+    public mutating func withMajority(_ then: @escaping (inout Shard, _ hasMajority: Bool) -> Void)
+    {
         guard store.isInCluster else { return then(&self, true) }
         let step = { (shard: inout Shard, hasMajority: Bool) in
             if !hasMajority { Self.reportRefusal(shard.peers.leaseWaiters.refusal ?? .noMajority) }
@@ -234,7 +235,7 @@ extension Shard {
     }
 
     /// Delivers a reply once all living members have applied the change that it reports.
-    mutating func deliverAfterReceipts(
+    public mutating func deliverAfterReceipts(
         _ ticket: UInt64, _ render: @escaping (inout Shard, Connection, ReplyShape) -> Void
     ) {
         afterReceipts { shard, _ in shard.deliverInOrder(ticket, render) }

@@ -1,5 +1,5 @@
 import Accounts
-import Cluster
+public import Cluster
 import HTTPAPI
 import Keyspace
 import Machine
@@ -19,7 +19,7 @@ extension Shard {
     private static var shownTopicsMax: Int { 16 }
 
     /// Gives `then` this node's answer.
-    mutating func answer(
+    public mutating func answer(
         _ question: AdminQuestion, then: @escaping (inout Shard, ConnectionRows) -> Void
     ) {
         switch question {
@@ -40,7 +40,7 @@ extension Shard {
     }
 
     /// The address under which the other nodes know this one.
-    var ownAddress: String {
+    public var ownAddress: String {
         mutating get {
             clusterNodes.first(where: \.isMe)?.address ?? nodeState.facts.address
         }

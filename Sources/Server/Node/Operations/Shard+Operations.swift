@@ -1,19 +1,20 @@
 import Files
 import HTTPAPI
 import HookDelivery
-import Monitoring
+import Keyspace
+public import Machine
+public import Monitoring
 import Outbox
 import Pools
 import Replication
 import Storage
-import Keyspace
-import Machine
 import Synchronization
 import Wire
 
 /// Collects the node's metrics, and publishes those of this shard.
 extension Shard {
-    mutating func snapshot() -> NodeSnapshot {
+    /// The node's metrics, as the shards last published them.
+    public mutating func snapshot() -> NodeSnapshot {
         var snapshot = NodeSnapshot(
             nodeState.facts, nodeState.metrics, nodeState.checks.memory.withLock { $0 }, &store)
         snapshot.isDraining = acceptsNoMoreRequests
@@ -32,9 +33,15 @@ extension Shard {
     }
 
     /// The node's problems, up to the last turn of each shard.
-    var currentProblems: [Problems.Entry] {
+    public var currentProblems: [Problems.Entry] {
         nodeState.problemCheck.run()
         return problems.all
+    }
+
+    /// The node's recent metrics, up to now.
+    public var metricsHistory: MetricsHistory {
+        nodeState.extendHistory()
+        return nodeState.history.withLock { $0 }
     }
 
     // MARK: Counting

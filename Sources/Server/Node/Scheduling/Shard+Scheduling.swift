@@ -55,7 +55,7 @@ extension Shard {
         if let untilNs = scheduling.pause.untilNs {
             if scheduler.hasReadyWork(where: \.isOfNewClient) { return 0 }
             let isAwaited =
-                scheduler.count > 0 || !subscribers.paused.isEmpty || snapshots.isActive
+                scheduler.count > 0 || !subscribers.paused.isEmpty || hasSnapshotWork
                 || hasLongCommands
             return isAwaited ? Self.waitMs(untilNs: untilNs) : nil
         }

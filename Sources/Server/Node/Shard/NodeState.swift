@@ -48,8 +48,6 @@ import Synchronization
     let bodies: Guarded<Pool>
     /// The shards were woken for so many of `PoolCounters.allClaims`.
     let announcedClaims = Atomic<UInt64>(0)
-    /// Whether the operator was warned of an untrusted proxy.
-    let hasWarnedOfProxy = Atomic<Bool>(false)
     /// Whether the operator was warned that the kernel does not name the user of a client.
     let hasWarnedOfPeerUser = Atomic<Bool>(false)
     /// Redis clients that are blocked in a command such as BLPOP.

@@ -1,4 +1,4 @@
-import Keyspace
+public import Keyspace
 import Safety
 import Storage
 
@@ -19,8 +19,20 @@ extension Shard {
         for timer in due { timer.step(&self) }
     }
 
+    /// Calls `step` whenever another thread has woken the shard, for as long as it returns true.
+    public mutating func watchWakeUps(_ step: @escaping (inout Shard) -> Bool) {
+        mail.wakeWatchers.append(step)
+    }
+
+    @inline(never)
+    mutating func runWakeWatchers() {
+        let steps = mail.wakeWatchers
+        mail.wakeWatchers = []
+        for step in steps where step(&self) { mail.wakeWatchers.append(step) }
+    }
+
     /// Calls `then` when this shard's writes so far may be revealed, or with false if they never may.
-    mutating func whenCommitted(
+    public mutating func whenCommitted(
         _ position: CommitPosition? = nil, _ then: @escaping (inout Shard, Bool) -> Void
     ) {
         let position = position ?? store.keyspace.position

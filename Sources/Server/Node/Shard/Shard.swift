@@ -4,7 +4,7 @@ public import Files
 import HTTPAPI
 import HookDelivery
 import Keyspace
-import Machine
+public import Machine
 public import Monitoring
 public import Options
 import Pools
@@ -40,8 +40,8 @@ public struct Shard: ~Copyable {
     var transactions = OpenTransactions()
     /// This shard's side of the cluster.
     var peers: Peers
-    /// Snapshots and backups in progress.
-    var snapshots = Snapshots()
+    /// The last turn found a snapshot or a dump to work on.
+    var hasSnapshotWork = false
     /// Messages between this shard and the others, and the replies that are pending.
     var mail: Mail
     /// The streams on this shard's connections, and the events on their way to them.
@@ -76,7 +76,8 @@ public struct Shard: ~Copyable {
         @_transparent nonmutating _modify { yield &respState.value }
     }
 
-    var log: Logger { store.log }
+    /// The node's log.
+    public var log: Logger { store.log }
 
     /// What this shard counts for `/metrics`.
     public var counters: ShardCounters {
@@ -89,6 +90,12 @@ public struct Shard: ~Copyable {
 
     /// The bytes of the node's files.
     public var fileStore: FileStore { nodeState.files }
+
+    /// Lets another thread wake this shard: see `watchWakeUps`.
+    public var waker: Waker { nodeState.wakers[number] }
+
+    /// Makes every shard begin a turn, in which it notices revocations and new rules.
+    public func wakeAllShards() { nodeState.wakeAll() }
 
     /// How soon a shard tries again when a mailbox was too full for its answers.
     private static let backlogRetryMs: UInt64 = 1
@@ -203,8 +210,8 @@ public struct Shard: ~Copyable {
             if store.runUpkeep() { measureKeyspace() }
             pollCluster()
             store.continueClearing()
-            snapshots.isActive = store.hasWalk
-            if snapshots.isActive, !pausesSnapshots { continueSnapshots() }
+            hasSnapshotWork = store.hasWalk
+            if hasSnapshotWork, !pausesSnapshots { continueSnapshots() }
             announceChanges()
             // The commit point: no reply that reveals a write leaves before this line.
             commit()
@@ -242,7 +249,7 @@ public struct Shard: ~Copyable {
         let hasInput = transport.runnable.count > 0
         if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
         if hasCommandWork || store.hasChangedKeys { return 0 }
-        if store.hasUpkeep || (snapshots.isActive && snapshotsContinue) { return 0 }
+        if store.hasUpkeep || (hasSnapshotWork && snapshotsContinue) { return 0 }
         var wakeMs = earlier(transportDueMs, store.nextDueMs)
         if hasBacklog() || mail.awaitsMailRoom {
             wakeMs = earlier(wakeMs, turn.nowMs + Self.backlogRetryMs)
@@ -346,8 +353,7 @@ public struct Shard: ~Copyable {
             readLogins()
             readDatabaseAnswers()
             store.readDiskWork()
-            answerSnapshotWaiters()
-            resumeBackups()
+            if !mail.wakeWatchers.isEmpty { runWakeWatchers() }
             inbox.run(on: &self)
             answerSaves()
         }

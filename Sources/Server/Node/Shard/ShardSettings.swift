@@ -42,9 +42,9 @@ public import Wire
     var operationsListenerIsLoopback = false
     var hasOperationsListener = false
     /// Only this machine reaches the node, and it has no `ADMIN_PASSWORD`.
-    var isLocalMode = false
+    public internal(set) var isLocalMode = false
     /// Whether there is an `ADMIN_PASSWORD`.
-    var hasAdmin = false
+    public internal(set) var hasAdmin = false
 
     /// After a connection has used its whole share of a turn, its share of the next turn is divided
     /// by this.

@@ -55,7 +55,8 @@ public final class Flow {
     private static let messageBytesMax = 256 << 20
 
     let name: Name
-    var handler: Handler = { _, _, _ in }
+    /// Gets what arrives, until the flow ends.
+    public var handler: Handler = { _, _, _ in }
     /// False once either end has ended the flow.
     public private(set) var isOpen = true
     /// The receiver gives no credit while this is set.

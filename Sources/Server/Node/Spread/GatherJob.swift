@@ -42,10 +42,11 @@ struct Freshness: OptionSet, Sendable {
 }
 
 /// Why an answer would be incomplete. Each is a 503.
-enum GatherFailure: UInt8, Error {
+public enum GatherFailure: UInt8, Error {
     case noReplica, unanswered, unconfirmed, stale, busy, moved
 
-    var message: StaticString {
+    /// The text of the 503.
+    public var message: StaticString {
         switch self {
         case .noReplica: "Some of the records have no live replica: start the missing nodes"
         case .unanswered: "The replicas of some of the records do not answer: try again"

@@ -24,7 +24,6 @@ extension Shard {
         case .census: serve(TableCensus.self, flow, first)
         case .sight: serve(SightCheck.self, flow, first)
         case .restore: serve(RestoreJob.self, flow, first)
-        case .backup: serveBackupPart(flow, first)
         default:
             guard let handler = extensions.flows[kind] else { return refuse(flow) }
             handler(flow, first, &self)

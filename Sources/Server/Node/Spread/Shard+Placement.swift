@@ -11,7 +11,6 @@ extension Shard {
         reviewGroupWaiters()
         placeHooks()
         notifyObservers(of: .mapChanged)
-        placeBackups()
         adoptForRedis(replacing: former)
     }
 }

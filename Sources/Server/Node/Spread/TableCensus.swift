@@ -1,17 +1,20 @@
 import Cluster
 import Keyspace
 import Safety
-import Storage
+public import Storage
 
 /// The sizes of tables, by their names.
-struct TableSizes: GatheredAnswer {
-    struct Size {
-        var keys = 0
-        var bytes = 0
+public struct TableSizes: GatheredAnswer {
+    /// The size of one table.
+    public struct Size: Sendable {
+        /// The number of its records.
+        public internal(set) var keys = 0
+        /// The memory that they take.
+        public internal(set) var bytes = 0
     }
 
     /// All private spaces count under the empty name.
-    var tables: [[UInt8]: Size] = [:]
+    public internal(set) var tables: [[UInt8]: Size] = [:]
 
     init() {}
 
@@ -121,10 +124,25 @@ struct TableCensus: GatherJob {
 }
 
 extension Store {
-    mutating func updateTables() { registry.update(&tables) }
+    /// Learns the tables that other shards have added.
+    public mutating func updateTables() { registry.update(&tables) }
 }
 
 extension Shard {
+    /// Measures all tables of the shared space, also those of other nodes.
+    public mutating func measureTables(
+        then: @escaping (inout Shard, Result<TableSizes, GatherFailure>) -> Void
+    ) {
+        takeCensus(.sizes, then: then)
+    }
+
+    /// Finds out whether any table has a record that a living member has acknowledged.
+    public mutating func findAnyRecord(
+        then: @escaping (inout Shard, Result<Bool, GatherFailure>) -> Void
+    ) {
+        takeCensus(.anyRecord(nil), having: .heard) { then(&$0, $1.map { !$0.tables.isEmpty }) }
+    }
+
     /// Measures the tables of this node, and under a map those of the replicas.
     mutating func takeCensus(
         _ question: TableCensus.Question, having freshness: Freshness = [],

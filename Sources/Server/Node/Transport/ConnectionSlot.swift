@@ -180,7 +180,6 @@ enum AnswerStream {
     /// Test only: this many bytes of filler, in chunks.
     case filler(UInt64)
     case listing(ListingID)
-    case backup
     /// A feature produces it.
     case produced(SlotID<any ResponseProducer>)
     /// A long poll that waits among the `EndedPolls`.

@@ -115,6 +115,9 @@ public import Wire
 
     /// Success, without a body.
     public static var ok: Outcome { Outcome(status: .ok, body: .none) }
+
+    /// Success, with a fixed body.
+    public static func ok(json: StaticString) -> Outcome { Outcome(status: .ok, body: .text(json)) }
     /// The outcome for a key without a record.
     public static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
 

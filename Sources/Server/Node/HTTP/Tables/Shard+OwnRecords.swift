@@ -1,15 +1,15 @@
-import HTTPAPI
+public import HTTPAPI
+public import Identity
+public import Keyspace
 import Safety
 import Storage
-import Identity
-import Keyspace
 import Wire
 
 /// `/v1/kv`: keys and raw values in the user's private space.
 extension Shard {
     /// The user who sent the request. nil: the request is not authenticated, and the error reply
     /// has been sent.
-    mutating func tenant(
+    public mutating func tenant(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
     ) -> (user: Identifier, caller: Caller)? {
         guard let caller = identify(request) else {

@@ -198,7 +198,8 @@ extension Shard {
         }
     }
 
-    mutating func deliverStoreBusy(_ ticket: UInt64) {
+    /// Replies 503 to a request whose internal record was not stored.
+    public mutating func deliverStoreBusy(_ ticket: UInt64) {
         deliverInOrder(ticket) { $0.replyError($1, $2, .serviceUnavailable, .tooBusy) }
     }
 

@@ -1,8 +1,8 @@
 import Accounts
-import Buffers
+public import Buffers
 import Compression
 public import HTTPAPI
-import Keyspace
+public import Keyspace
 import Monitoring
 import Safety
 import Storage
@@ -111,7 +111,7 @@ extension Shard {
     }
 
     /// Who sent the request. Nil: it has no valid credentials, so it may not write.
-    mutating func identify(_ request: borrowing Request) -> Caller? {
+    public mutating func identify(_ request: borrowing Request) -> Caller? {
         switch authenticate(of: request) {
         case .nobody, .invalid: return nil
         case let authentication:
@@ -188,8 +188,16 @@ extension Shard {
         }
     }
 
+    /// Carries out work of the node's own, and sends its outcome as the reply to an HTTP request.
+    public mutating func submit(
+        _ work: TableWork, replyingTo connection: Connection, _ shape: ReplyShape
+    ) {
+        let submitted = unsafe submit(work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
+        unsafe replyUnlessPending(connection, shape, submitted)
+    }
+
     /// Writes an outcome of this shard as a reply.
-    @unsafe mutating func replyOutcome(
+    @unsafe public mutating func replyOutcome(
         _ connection: Connection, _ shape: ReplyShape, _ outcome: Outcome
     ) {
         if outcome.position > 0 {
@@ -255,7 +263,8 @@ extension Shard {
         return append(connection, LongPart(long, of: CodedReply(shape.coding), endsReply: true))
     }
 
-    mutating func replyBody(
+    /// Sends a complete reply of any length.
+    public mutating func replyBody(
         _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ extras: AnswerExtras,
         _ body: ReplyBody
     ) {
@@ -269,7 +278,7 @@ extension Shard {
     }
 
     /// Writes a reply whose text was put together here.
-    mutating func replyText(
+    public mutating func replyText(
         _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, _ text: LongText
     ) {
         let writer = unsafe beginAnswer(

@@ -1,12 +1,13 @@
 import CConsole
 import HTTPAPI
+import Node
 import Wire
 
 /// Serves the pages and assets that are embedded in the binary: the files of `CConsole`.
 ///
 /// Pages, scripts and styles are separate files, so that the content security policy can forbid
 /// inline code. User data is shown as text, and could not run even if it were inserted as markup.
-extension Shard {
+enum ConsoleFiles {
     /// Allows only the node's own scripts, styles and connections, and forbids turning text into
     /// markup.
     private static var policy: StaticString {
@@ -22,34 +23,36 @@ extension Shard {
         }
     }
 
-    mutating func replyPage(_ connection: Connection, _ path: RawSpan, _ shape: ReplyShape) {
-        guard let file = unsafe Self.page(at: path) else {
-            return replyError(connection, shape, .notFound, "There is no such page")
+    static func replyPage(
+        _ connection: Connection, _ path: RawSpan, _ shape: ReplyShape, on shard: inout Shard
+    ) {
+        guard let file = unsafe page(at: path) else {
+            return shard.replyError(connection, shape, .notFound, "There is no such page")
         }
-        unsafe replyFile(connection, shape, file.pointee)
+        unsafe replyFile(connection, shape, file.pointee, on: &shard)
     }
 
-    mutating func replyHome(_ connection: Connection, _ shape: ReplyShape) {
-        unsafe replyFile(connection, shape, console_home().pointee)
+    static func replyHome(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
+        unsafe replyFile(connection, shape, console_home().pointee, on: &shard)
     }
 
-    private mutating func replyFile(
-        _ connection: Connection, _ shape: ReplyShape, _ file: ConsoleFile
+    private static func replyFile(
+        _ connection: Connection, _ shape: ReplyShape, _ file: ConsoleFile, on shard: inout Shard
     ) {
         let type = unsafe UnsafeRawBufferPointer(start: file.type, count: file.typeCount)
         let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)
-        if refuseBody(connection, shape, bytes: bytes.count) { return }
-        var writer = unsafe beginReply(connection, shape, .ok)
+        if shard.refuseBody(connection, shape, bytes: bytes.count) { return }
+        var writer = unsafe shard.beginReply(connection, shape, .ok)
         unsafe HTTPReplyHead.field("Content-Type", type.bytes, into: &writer)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
-        HTTPReplyHead.field("Content-Security-Policy", Self.policy, into: &writer)
+        HTTPReplyHead.field("Content-Security-Policy", policy, into: &writer)
         HTTPReplyHead.field("Referrer-Policy", "no-referrer", into: &writer)
         // The page changes when the node is upgraded.
         HTTPReplyHead.field("Cache-Control", "no-cache", into: &writer)
         HTTPReplyHead.framing(.length(UInt64(bytes.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        commit(connection, writer)
+        shard.commit(connection, writer)
         if shape.contains(.headOnly) { return }
-        if unsafe !append(connection, bytes.bytes, isNeeded: true) { close(connection) }
+        if unsafe !shard.append(connection, bytes.bytes, isNeeded: true) { shard.close(connection) }
     }
 }

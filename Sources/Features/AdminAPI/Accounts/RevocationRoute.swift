@@ -4,35 +4,42 @@ import HookDelivery
 import Identity
 import Keyspace
 import Machine
+import Node
 import Replication
 import Storage
 import Wire
 
 /// `POST /token/revoke`. A revocation is stored and spread as a logout is.
-extension Shard {
-    @inline(never)
-    mutating func routeRevocation(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+enum RevocationRoute {
+    static func serve(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
-        if isLoading { return replyLoading(connection, shape) }
-        let caller = credential(of: authenticate(of: request)).caller(atMs: turn.wallMs)
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        let caller = shard.credential(of: shard.authenticate(of: request)).caller(
+            atMs: shard.turn.wallMs)
         guard caller.isSignedIn else {
-            return replyError(connection, shape, .unauthorized, tokenRefusal(request))
+            return shard.replyError(connection, shape, .unauthorized, shard.tokenRefusal(request))
         }
         guard caller.isBackend || caller.mayAdminister else {
-            return replyError(
+            return shard.replyError(
                 connection, shape, .forbidden,
                 "Only a backend or the admin may revoke tokens: see needletail token --backend")
         }
         if !caller.mayAdminister, caller.rights.contains(.writesNothing) {
-            return replyError(connection, shape, .forbidden, "The API key has no scope write")
+            return shard.replyError(connection, shape, .forbidden, "The API key has no scope write")
         }
-        if let lists = store.topicLists(of: caller), !Grants(packed: lists).hasTopic(for: .write) {
-            return replyError(
+        if let lists = shard.store.topicLists(of: caller),
+            !Grants(packed: lists).hasTopic(for: .write)
+        {
+            return shard.replyError(
                 connection, shape, .forbidden,
                 "A backend that may write nothing may not revoke tokens")
         }
-        guard let body = accountBody(connection, request, shape, bytesMax: Token.bytesMax) else {
+        guard
+            let body = SignupRoutes.accountBody(
+                connection, request, shape, bytesMax: Token.bytesMax, on: &shard)
+        else {
             return
         }
         // The signer of the next token has the machine's clock, not the cluster's.
@@ -40,27 +47,28 @@ extension Shard {
         do throws(RequestRefusal) {
             var revocation = try AccountBody.revocation(body, nowS: nowS)
             revocation.sparesPrivileged = !caller.mayAdminister
-            let owners = store.owners
-            log.info(
+            let owners = shard.store.owners
+            shard.log.info(
                 "tokens revoked", ("user", owners.label(of: revocation.user)),
                 ("devices", revocation.session == revocation.user ? "all" : "one"),
                 ("by", owners.label(of: owners.identifier(of: caller.principal.rawValue))),
                 ("as", caller.mayAdminister ? "admin" : "backend"))
-            revoke(revocation, connection, shape)
+            revoke(revocation, connection, shape, on: &shard)
         } catch {
-            replyError(connection, shape, error.status, error.message)
+            shard.replyError(connection, shape, error.status, error.message)
         }
     }
 
-    private mutating func revoke(_ asked: Revocation, _ connection: Connection, _ shape: ReplyShape)
-    {
+    private static func revoke(
+        _ asked: Revocation, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+    ) {
         let nowS = asked.issuedUpToS
-        let revocation = accounts.authenticator.joined(asked)
+        let revocation = shard.accounts.authenticator.joined(asked)
         let end = EndedLogins.End.application(revocation)
-        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
-        let home = number
-        applyEnd(end)
-        store(
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        let home = shard.number
+        shard.applyEnd(end)
+        shard.store(
             Array(end.identifier.text.utf8), end.encoded, in: ReservedTable.logins,
             ttlMs: Int64(revocation.untilS - nowS) * 1000, usesReserve: true
         ) { shard, answer in
@@ -77,30 +85,32 @@ extension Shard {
                 shard.hooks.service.deleteEnded(of: revocation.user, &shard.store)
                 shard.afterReceipts { shard, receipts in
                     shard.run(on: home) { shard in
-                        guard receipts.isMajority else { return shard.replyUnconfirmed(ticket) }
-                        shard.confirm(asked, ticket: ticket)
+                        guard receipts.isMajority else {
+                            return replyUnconfirmed(ticket, on: &shard)
+                        }
+                        confirm(asked, ticket: ticket, on: &shard)
                     }
                 }
             }
         }
     }
 
-    private mutating func replyUnconfirmed(_ ticket: UInt64) {
-        sendAnswer(
-            .serviceUnavailable, AnswerExtras(retryAfterS: 1),
+    private static func replyUnconfirmed(_ ticket: UInt64, on shard: inout Shard) {
+        shard.sendAnswer(
+            .serviceUnavailable, .retrySoon,
             .error("No majority of the nodes confirmed the revocation: repeat it on another node"),
             ticket: ticket)
     }
 
     /// Answers in the next second, so that the `iat` of a token that is signed afterwards is greater.
-    private mutating func confirm(_ revocation: Revocation, ticket: UInt64) {
+    private static func confirm(_ revocation: Revocation, ticket: UInt64, on shard: inout Shard) {
         let waitMs = Int64(revocation.issuedUpToS + 1) * 1000 - Int64(Clock.wallMs())
         // More than a second means that the clock was set back.
         if (1...1000).contains(waitMs) {
-            return after(ms: UInt64(waitMs)) { $0.confirm(revocation, ticket: ticket) }
+            return shard.after(ms: UInt64(waitMs)) { confirm(revocation, ticket: ticket, on: &$0) }
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
-        let text = "{\"message\":\"Revoked\",\"known\":\(store.owners.has(revocation.user))}"
-        deliverInOrder(ticket) { $0.replyBody($1, $2, .ok, .none, ReplyBody(json: text)) }
+        let text = "{\"message\":\"Revoked\",\"known\":\(shard.store.owners.has(revocation.user))}"
+        shard.deliverInOrder(ticket) { $0.replyBody($1, $2, .ok, .none, ReplyBody(json: text)) }
     }
 }

@@ -4,50 +4,54 @@ import HTTPAPI
 import Identity
 import Keyspace
 import Machine
+import Node
 import Safety
 import Storage
 import Synchronization
 import Wire
 
 /// Routes with which users log in and manage their own account, and the admin manages all accounts.
-extension Shard {
+enum AccountRoutes {
+    private static let hasWarnedOfProxy = Atomic(false)
+
     // MARK: Logins
 
     /// `POST /auth/{user}`
-    mutating func routeLogin(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func logIn(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
-        if isLoading { return replyLoading(connection, shape) }
-        if settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
-            return routeLocalAdmin(connection, request, shape)
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
+            return logInLocalAdmin(connection, request, shape, on: &shard)
         }
         let name: UnsafeRawBufferPointer
         let secret: UnsafeRawBufferPointer
         do throws(RequestRefusal) {
             unsafe (name, secret) = try AccountBody.login(
-                request, http.scratchMemory, HTTPState.scratchBytes)
+                request, shard.requestScratchMemory, Shard.requestScratchBytes)
         } catch {
-            return replyError(connection, shape, error.status, error.message)
+            return shard.replyError(connection, shape, error.status, error.message)
         }
-        let peer = PeerAddress.of(transport.fd(of: connection))
-        warnOfProxy(request, peer)
-        let address = client(of: request, from: peer)
+        let peer = PeerAddress.of(shard.transport.fd(of: connection))
+        warnOfProxy(request, peer, on: &shard)
+        let address = shard.client(of: request, from: peer)
 
-        let mayCreate = maySignUp(connection, request)
+        let mayCreate = maySignUp(connection, request, on: &shard)
         let isNear = address.isLoopback && !request.isForwarded
         // From here on the login has its own copy of the secret.
-        defer { unsafe explicit_bzero(http.scratchMemory + name.count, secret.count) }
-        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
-        if unsafe !sendLogin(
+        defer { unsafe explicit_bzero(shard.requestScratchMemory + name.count, secret.count) }
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        if unsafe !shard.sendLogin(
             name.bytes, secret.bytes, from: address, ticket: ticket, onlyKnown: !mayCreate,
             isLocal: isNear)
         {
-            deliverBusy(ticket)
+            deliverBusy(ticket, on: &shard)
         }
     }
 
-    mutating func deliverBusy(_ ticket: UInt64) {
-        deliverInOrder(ticket) { shard, connection, shape in
+    static func deliverBusy(_ ticket: UInt64, on shard: inout Shard) {
+        shard.deliverInOrder(ticket) { shard, connection, shape in
             shard.replyError(
                 connection, shape, .serviceUnavailable,
                 "Too many logins are pending: try again in a few seconds")
@@ -56,25 +60,28 @@ extension Shard {
 
     /// Whether a request may create an account. With `--signup open` anybody may. Otherwise only
     /// the admin may, and in local mode the OS user who runs the node.
-    mutating func maySignUp(_ connection: Connection, _ request: borrowing Request) -> Bool {
-        switch signup {
+    static func maySignUp(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) -> Bool {
+        switch shard.signup {
         case .open: return true
-        case .local where isLocal(connection, request): return true
+        case .local where shard.isLocal(connection, request): return true
         case .local, .closed: break
         }
-        return identify(request)?.mayAdminister == true
+        return shard.identify(request)?.mayAdminister == true
     }
 
     /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
     /// all clients behind it are then counted together.
-    mutating func warnOfProxy(_ request: borrowing Request, _ peer: IPAddress) {
-        guard peer.isLoopback, !isTrustedProxy(peer),
-            !nodeState.hasWarnedOfProxy.load(ordering: .relaxed)
+    static func warnOfProxy(_ request: borrowing Request, _ peer: IPAddress, on shard: inout Shard)
+    {
+        guard peer.isLoopback, !shard.isTrustedProxy(peer),
+            !hasWarnedOfProxy.load(ordering: .relaxed)
         else { return }
         guard request.isForwarded,
-            !nodeState.hasWarnedOfProxy.exchange(true, ordering: .relaxed)
+            !hasWarnedOfProxy.exchange(true, ordering: .relaxed)
         else { return }
-        log.warn(
+        shard.log.warn(
             "a proxy is not trusted", ("addr", peer.text),
             (
                 "hint",
@@ -84,19 +91,20 @@ extension Shard {
 
     /// `POST /auth/admin` without a secret. The OS user who runs the node can read its signing key
     /// anyway. A web page in that user's browser cannot, so only the node's own pages get a token.
-    mutating func routeLocalAdmin(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func logInLocalAdmin(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
-        guard isLocal(connection, request),
-            let port = SocketAddress.local(of: transport.fd(of: connection))?.port,
+        guard shard.isLocal(connection, request),
+            let port = SocketAddress.local(of: shard.transport.fd(of: connection))?.port,
             request.hasNoForeignOrigin(port: port)
         else {
-            return replyError(
+            return shard.replyError(
                 connection, shape, .forbidden,
                 "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page"
             )
         }
-        order(.admitLocalAdmin, connection, shape)
+        shard.order(.admitLocalAdmin, connection, shape)
     }
 
     // MARK: One's own
@@ -104,18 +112,19 @@ extension Shard {
     /// The user who sent the request, if they logged in here with their own secret. API keys and
     /// the application's tokens may neither end logins nor change secrets, so a leaked one cannot
     /// take over the account.
-    mutating func person(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func person(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) -> Identity.Principal? {
-        guard case .user(let principal) = authenticate(of: request) else {
-            replyError(connection, shape, .unauthorized, tokenRefusal(request))
+        guard case .user(let principal) = shard.authenticate(of: request) else {
+            shard.replyError(connection, shape, .unauthorized, shard.tokenRefusal(request))
             return nil
         }
         // For an API key, the login's identifier is the key's own identifier.
         let isKey =
             principal.login == principal.credential && principal.login != principal.user
         guard !isKey, !principal.opensTopics, principal.topics == 0 else {
-            replyError(
+            shard.replyError(
                 connection, shape, .forbidden,
                 isKey
                     ? "An API key may not do this: log in with POST /login"
@@ -126,24 +135,25 @@ extension Shard {
     }
 
     /// `POST /logout`: this login ends, or with `{"all":true}` every login of the user.
-    mutating func routeLogout(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func logOut(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
-        let endsSeen = accounts.authenticator.ends
-        guard let principal = person(connection, request, shape) else { return }
+        let endsSeen = shard.accounts.authenticator.ends
+        guard let principal = person(connection, request, shape, on: &shard) else { return }
         var everywhere = false
         // Clients that always send JSON send an empty object.
         if request.bodySpan.count > 0, !request.bodySpan.equals("{}") {
             switch AccountBody.flag("all", in: request.bodySpan) {
             case .some(let value): everywhere = value
             case .none:
-                return replyError(
+                return shard.replyError(
                     connection, shape, .badRequest,
                     "The body must be empty, or an object with the field all"
                 )
             }
         }
-        order(
+        shard.order(
             .logOut(
                 LogOut(
                     login: principal.login, user: principal.user,
@@ -153,40 +163,42 @@ extension Shard {
 
     /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all
     /// earlier ones.
-    mutating func routePassword(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func changePassword(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
-        guard let principal = person(connection, request, shape) else { return }
+        guard let principal = person(connection, request, shape, on: &shard) else { return }
         guard principal.user != .admin else {
-            return replyError(
+            return shard.replyError(
                 connection, shape, .forbidden,
                 "To change the admin's password, restart the node with another ADMIN_PASSWORD")
         }
         let room = unsafe UnsafeMutableRawBufferPointer(
-            start: http.scratchMemory, count: HTTPState.scratchBytes)
-        defer { unsafe wipe(http.scratchMemory, HTTPState.scratchBytes) }
+            start: shard.requestScratchMemory, count: Shard.requestScratchBytes)
+        defer { unsafe wipe(shard.requestScratchMemory, Shard.requestScratchBytes) }
         guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.bodySpan, room)
         else {
-            return replyError(
+            return shard.replyError(
                 connection, shape, .badRequest,
                 "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes"
             )
         }
-        let peer = PeerAddress.of(transport.fd(of: connection))
-        let address = client(of: request, from: peer)
-        guard let ticket = awaitAnswerOrRefuse(connection, shape) else { return }
-        let isAsked = unsafe sendLogin(
-            store.owners.name(of: principal.owner), secret.bytes, from: address, ticket: ticket,
+        let peer = PeerAddress.of(shard.transport.fd(of: connection))
+        let address = shard.client(of: request, from: peer)
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        let isAsked = unsafe shard.sendLogin(
+            shard.store.owners.name(of: principal.owner), secret.bytes, from: address,
+            ticket: ticket,
             onlyKnown: true, newSecret: newSecret.bytes)
-        if !isAsked { deliverBusy(ticket) }
+        if !isAsked { deliverBusy(ticket, on: &shard) }
     }
 
     /// `GET /usage` and `GET /usage/stats`
-    mutating func routeUsage(
+    static func showUsage(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
-        _ asked: TableWork.Form
+        _ asked: TableWork.Form, on shard: inout Shard
     ) {
-        if isLoading { return replyLoading(connection, shape) }
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
         var form = asked
         let all = request.span
         var items = request.queryItems
@@ -195,29 +207,30 @@ extension Shard {
             if period.equals("day") {
                 form = .usageByDay
             } else if !period.equals("hour") {
-                return replyError(connection, shape, .badRequest, "period must be hour or day")
+                return shard.replyError(
+                    connection, shape, .badRequest, "period must be hour or day")
             }
         }
-        guard let (user, caller) = tenant(connection, request, shape) else { return }
-        if let database = accounts.database {
+        guard let (user, caller) = shard.tenant(connection, request, shape) else { return }
+        if let database = shard.accounts.database {
             let owner = caller.principal.rawValue
-            ask(database, .showUsage(Self.view(form), owner: owner), for: user, connection, shape)
+            shard.ask(
+                database, .showUsage(Shard.view(form), owner: owner), for: user, connection, shape)
             return
         }
         var id: [UInt8] = []
         user.append(to: &id)
-        unsafe withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) {
+        unsafe shard.withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) {
             shard, work in
-            let submitted = unsafe shard.submit(
-                work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
-            unsafe shard.replyUnlessPending(connection, shape, submitted)
+            unsafe shard.submit(work, replyingTo: connection, shape)
         }
     }
 
     // MARK: The admin's
 
-    mutating func routeUsers(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func listUsers(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
         var place = 0
         var limit = AccountService.usersPerPageMax
@@ -226,29 +239,30 @@ extension Shard {
         while let item = items.next(in: all) {
             let isLimit = QueryName.isNamed(all.slice(item.name), "limit")
             guard let number = WholeNumber.parse(all.slice(item.value)) else {
-                return replyError(
+                return shard.replyError(
                     connection, shape, .badRequest, "limit and cursor must be whole numbers")
             }
             if isLimit { limit = number } else { place = number }
         }
-        order(.list(from: place, limit: limit), connection, shape)
+        shard.order(.list(from: place, limit: limit), connection, shape)
     }
 
-    mutating func routeUser(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func changeUser(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
         var state = Account.State.deleted
         if request.method == .patch {
             guard let isActive = AccountBody.flag("is_active", in: request.bodySpan) else {
-                return replyError(
+                return shard.replyError(
                     connection, shape, .badRequest, "The body must look like {\"is_active\":false}")
             }
             state = isActive ? .active : .inactive
         }
         let prefix = "/admin/users/".utf8.count
         guard let name = UserName(request.path, prefix..<request.path.byteCount) else {
-            return replyError(connection, shape, .notFound, "There is no user with this name")
+            return shard.replyError(connection, shape, .notFound, "There is no user with this name")
         }
-        order(.change(name, state), connection, shape)
+        shard.order(.change(name, state), connection, shape)
     }
 }

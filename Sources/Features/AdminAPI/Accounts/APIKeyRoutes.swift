@@ -1,0 +1,148 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Node
+import Safety
+import Storage
+import Wire
+
+/// `/apikeys`: keys for programs. A key is an internal record, and works only once it is on disk.
+enum APIKeyRoutes {
+    private static let bodyBytesMax = 64 * 1024
+    /// `GET /apikeys` and `POST /apikeys`
+    static func serve(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        guard let principal = AccountRoutes.person(connection, request, shape, on: &shard) else {
+            return
+        }
+        guard request.method == .post else {
+            return listKeys(connection, shape, of: principal.user, on: &shard)
+        }
+        guard
+            let body = SignupRoutes.accountBody(
+                connection, request, shape, bytesMax: bodyBytesMax, on: &shard)
+        else {
+            return
+        }
+        let asked: KeyRequest
+        do throws(KeyRequest.Fault) {
+            asked = try KeyRequest(body)
+        } catch {
+            return shard.replyError(connection, shape, .badRequest, AccountBody.message(error))
+        }
+        if !asked.scopes.isDisjoint(with: [.admin, .backend]), !principal.scopes.contains(.admin) {
+            return shard.replyError(
+                connection, shape, .forbidden,
+                "Only the admin can make a key with the scope admin or backend")
+        }
+        guard let owner = UserName(shard.store.owners.name(of: principal.owner)) else {
+            return shard.replyError(
+                connection, shape, .forbidden, "Only a user of this node can make keys")
+        }
+        guard shard.accounts.keyRing.reserve(for: principal.user) else {
+            return shard.replyError(
+                connection, shape, .conflict,
+                "You have reached the limit of 100 API keys: delete one")
+        }
+        let nowMs = UInt64(shard.turn.wallMs)
+        let secret = APIKey.make(random: Randomness.bytes(APIKey.randomBytes).bytes)
+        let id = Randomness.identifier()
+        let key = StoredKey(
+            id: principal.user == .admin && shard.settings.isLocalMode ? id.forLocalAdmin : id,
+            user: principal.user, owner: owner, name: asked.name,
+            key: secret, scopes: asked.scopes, read: asked.read, write: asked.write,
+            expiresAtMs: asked.expiresInDays.map { nowMs + $0 * 86_400_000 } ?? 0,
+            createdAtMs: nowMs)
+        guard let database = shard.accounts.database else {
+            return store(key, secret: secret, connection, shape, on: &shard)
+        }
+        if !shard.ask(database, .addKey(key, secret: secret), for: key.user, connection, shape) {
+            shard.accounts.keyRing.release(key.user)
+        }
+    }
+
+    /// `DELETE /apikeys/{id}`: revokes the key at once, also for open streams.
+    static func delete(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        guard let principal = AccountRoutes.person(connection, request, shape, on: &shard) else {
+            return
+        }
+        let start = "/apikeys/".utf8.count
+        guard let id = Identifier(request.path.extracting(start..<request.path.byteCount))
+        else { return shard.replyError(connection, shape, .notFound, .noSuchAPIKey) }
+        if let database = shard.accounts.database {
+            shard.ask(database, .deleteKey(id), for: principal.user, connection, shape)
+            return
+        }
+        guard let key = shard.accounts.keyRing.remove(id, of: principal.user) else {
+            return shard.replyError(connection, shape, .notFound, .noSuchAPIKey)
+        }
+        shard.accounts.authenticator.end(key: key)
+        shard.wakeAllShards()
+        delete(key, connection, shape, on: &shard)
+    }
+
+    private static func listKeys(
+        _ connection: Connection, _ shape: ReplyShape, of user: Identifier, on shard: inout Shard
+    ) {
+        let keys = shard.accounts.keyRing.keys(of: user)
+        var text = Array("{\"api_keys\":[".utf8)
+        for (place, key) in keys.enumerated() {
+            if place > 0 { text.append(UInt8(ascii: ",")) }
+            text += key.shown()
+        }
+        text += Array("],\"count\":\(keys.count)}".utf8)
+        shard.replyText(connection, shape, .ok, LongText(text))
+    }
+
+    // MARK: The store
+
+    /// `secret` is the key itself, which is shown once.
+    private static func store(
+        _ key: StoredKey, secret: [UInt8], _ connection: Connection, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        shard.store(Array(key.id.text.utf8), key.encoded, in: ReservedTable.apiKeys, onlyNew: true)
+        {
+            shard, answer in
+            guard answer?.status == .created || answer?.status == .ok else {
+                shard.accounts.keyRing.release(key.user)
+                return shard.deliverStoreBusy(ticket)
+            }
+            shard.accounts.keyRing.adopt(key, isReserved: true)
+            let text = key.shown(secret: secret)
+            shard.deliverAfterReceipts(ticket) { shard, connection, shape in
+                shard.replyBody(
+                    connection, shape, .created, .uncached, .json(text))
+            }
+        }
+    }
+
+    private static func delete(
+        _ key: StoredKey, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+    ) {
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        shard.remove(Array(key.id.text.utf8), from: ReservedTable.apiKeys) { shard, answer in
+            guard answer?.status == .created || answer?.status == .ok else {
+                // The key is still in the store, and would be back after a restart.
+                shard.accounts.keyRing.adopt(key)
+                return shard.deliverStoreBusy(ticket)
+            }
+            shard.deliverAfterReceipts(ticket) { shard, connection, shape in
+                var writer = unsafe shard.beginReply(connection, shape, .noContent)
+                HTTPReplyHead.finish(into: &writer)
+                shard.commit(connection, writer)
+            }
+        }
+    }
+}

@@ -1,0 +1,99 @@
+import Accounts
+import Cluster
+import Files
+import HTTPAPI
+import Identity
+import Journal
+import Machine
+import Node
+import Safety
+import Storage
+import Wire
+
+/// A backup on its way to a client.
+final class BackupResponse: ResponseProducer {
+    let backup: LiveBackup
+    /// Set under a map.
+    let gathered: GatheredBackup?
+    /// Set until the reply has begun.
+    private var owedHead: ReplyShape?
+    private let didEnd: () -> Void
+
+    init(
+        _ backup: LiveBackup, gathered: GatheredBackup?, shape: ReplyShape,
+        didEnd: @escaping () -> Void
+    ) {
+        self.backup = backup
+        self.gathered = gathered
+        owedHead = shape
+        self.didEnd = didEnd
+    }
+
+    func produce(for connection: Connection, on shard: inout Shard) {
+        guard connection.wantsOutput else { return }
+        guard owedHead == nil || shard.hasReplyRoom(connection) else {
+            return shard.makeRunnable(connection)
+        }
+        switch gathered?.nextBlock(on: &shard) ?? backup.next() {
+        case .waiting: return
+        case .failed(let reason):
+            shard.log.error("backup failed", ("error", reason))
+            cancel(for: connection, on: &shard)
+            guard let owedHead else { return shard.close(connection) }
+            shard.replyError(
+                connection, owedHead, .serviceUnavailable, ErrorText("The backup failed: " + reason)
+            )
+        case .block(let bytes, let totalBytes, let isLast):
+            if let shape = owedHead.take() {
+                Self.writeHead(
+                    connection, shape, bytes: totalBytes, lost: backup.lostFiles, on: &shard)
+            }
+            guard shard.append(connection, bytes.bytes, isNeeded: true) else {
+                return shard.close(connection)
+            }
+            if gathered != nil { backup.noteProgress() }
+            guard isLast else { return }
+            shard.log.info("backup", ("bytes", totalBytes))
+            shard.store.durability.recordBackup(shard.log)
+            cancel(for: connection, on: &shard)
+        }
+    }
+
+    /// Also ends a backup that is complete.
+    func cancel(for connection: Connection, on shard: inout Shard) {
+        for flow in gathered?.parts.compactMap(\.flow) ?? [] where flow.isOpen { shard.close(flow) }
+        backup.heldFiles = nil
+        backup.end()
+        if !connection.isOpen {
+            shard.log.warn("backup abandoned: its client left or stopped reading")
+        }
+        shard.endResponse(on: connection)
+        didEnd()
+    }
+
+    /// Whether nobody on a network can read the reply. This grants no access: a TCP proxy on this
+    /// machine passes for a local client, so the route needs the admin's token in any case.
+    static func isPrivate(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) -> Bool {
+        if shard.transport.isSecure(connection) { return true }
+        if request.isForwarded { return false }
+        let fd = shard.transport.fd(of: connection)
+        return PeerAddress.of(fd).isLoopback || SocketAddress.hasEqualEnds(fd)
+    }
+
+    static func writeHead(
+        _ connection: Connection, _ shape: ReplyShape, bytes: Int?, lost: Int, on shard: inout Shard
+    ) {
+        var writer = unsafe shard.beginReply(connection, shape, .ok)
+        HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
+        HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
+        if lost > 0 {
+            let count = Array("\(lost)".utf8)
+            HTTPReplyHead.field("Lost-Files", count.bytes, into: &writer)
+        }
+        if let bytes { HTTPReplyHead.framing(.length(UInt64(bytes)), into: &writer) }
+        HTTPReplyHead.finish(into: &writer)
+        shard.commit(connection, writer)
+    }
+}

@@ -1,0 +1,178 @@
+import Cluster
+import Files
+import HTTPAPI
+import Journal
+import Machine
+import Node
+import Options
+import Safety
+import Storage
+import Wire
+
+/// The backups that one shard sends to its clients, and the parts that it makes for other nodes.
+final class Backups {
+    /// By connection.
+    private var responses: [UInt32: BackupResponse] = [:]
+    private var servedParts: [BackupPart] = []
+    private var isWatching = false
+
+    /// `GET /admin/backup`. The reply begins when the backup's snapshot has ended, and is produced
+    /// while the client reads it.
+    func serve(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        guard BackupResponse.isPrivate(connection, request, on: &shard) else {
+            return shard.replyError(
+                connection, shape, .forbidden,
+                "A backup is served only over TLS, or to the node's own machine without a proxy")
+        }
+        guard let snapshotter = shard.store.durability.snapshotter, shard.store.durability.isReady
+        else {
+            return shard.replyLoading(connection, shape)
+        }
+        if let refusal = shard.clusterRefusal {
+            return shard.replyError(connection, shape, .serviceUnavailable, refusal)
+        }
+        if shape.contains(.headOnly) {
+            return BackupResponse.writeHead(connection, shape, bytes: nil, lost: 0, on: &shard)
+        }
+        guard !connection.hasPendingReplies else {
+            return shard.replyError(
+                connection, shape, .conflict, "Wait for earlier replies before a backup")
+        }
+        let rules = shard.configuration.sharedRules
+        guard let backup = LiveBackup(snapshotter, rules: rules, waking: shard.waker) else {
+            return shard.replyError(connection, shape, .conflict, "Another backup is in progress")
+        }
+        let mapView = shard.store.mapView
+        let gathered = mapView.flatMap {
+            GatheredBackup.gather(backup, under: $0, for: connection, on: &shard)
+        }
+        guard gathered != nil || mapView == nil else {
+            backup.end()
+            return shard.replyError(
+                connection, shape, .serviceUnavailable, ErrorText(GatherFailure.noReplica.message))
+        }
+        let response = BackupResponse(backup, gathered: gathered, shape: shape) {
+            self.responses[connection.number] = nil
+        }
+        responses[connection.number] = response
+        shard.beginResponse(response, on: connection)
+        watch(on: &shard)
+        Self.start(backup, on: &shard)
+    }
+
+    private static func start(_ backup: LiveBackup, on shard: inout Shard) {
+        shard.afterAllWrites { shard, hasAll in
+            if hasAll { return takeSnapshot(for: backup, on: &shard) }
+            backup.fail("this node cannot confirm that it has the writes of the other nodes")
+        }
+    }
+
+    private static func takeSnapshot(for backup: LiveBackup, on shard: inout Shard) {
+        backup.heldFiles = shard.fileStore.holdAll(
+            then: shard.inbox.later { shard, lost in
+                if lost > 0 {
+                    shard.log.warn("backup lacks files that no living node has", ("files", lost))
+                }
+                backup.lostFiles = lost
+                backup.start(at: shard.turn.nowMs)
+            })
+    }
+
+    /// The sweep may remove records before a snapshot reaches them.
+    func mapDidChange(on shard: inout Shard) {
+        guard let mapView = shard.store.mapView else { return }
+        let own = responses.values.compactMap { $0.gathered?.parts[0] }
+        for part in own + servedParts where part.totalBytes == nil {
+            if !part.label.groups.isSubset(of: mapView.served)
+                || part.label.exceptions != mapView.map.exceptions
+            {
+                part.next = .failed("groups have moved during the snapshot: try again")
+            }
+        }
+        for response in responses.values where response.gathered == nil && !response.backup.hasBegun
+        {
+            response.backup.fail("the cluster began to spread its records: try again")
+        }
+        resume(on: &shard)
+    }
+
+    /// The worker wakes the shard when it has read a block.
+    private func watch(on shard: inout Shard) {
+        guard !isWatching else { return }
+        isWatching = true
+        shard.watchWakeUps { [self] shard in
+            resume(on: &shard)
+            isWatching = !responses.isEmpty || !servedParts.isEmpty
+            return isWatching
+        }
+    }
+
+    private func resume(on shard: inout Shard) {
+        for part in servedParts { continuePart(part, on: &shard) }
+        for number in responses.keys { shard.makeRunnable(shard.transport.connection(number)) }
+    }
+
+    // MARK: On a replica
+
+    func servePart(_ flow: Flow, _ request: [UInt8], on shard: inout Shard) {
+        guard let label = PartLabel(encoded: request), let mapView = shard.store.mapView,
+            label.groups.isSubset(of: mapView.served), label.exceptions == mapView.map.exceptions,
+            let snapshotter = shard.store.durability.snapshotter, shard.store.durability.isReady,
+            shard.clusterRefusal == nil
+        else { return shard.refuse(flow) }
+        let waker = shard.waker
+        guard let backup = LiveBackup(snapshotter, rules: [], filesOf: label.groups, waking: waker)
+        else {
+            shard.send(
+                Array("another backup is in progress".utf8), tag: PartMessage.failure.rawValue,
+                on: flow)
+            return shard.close(flow)
+        }
+        let part = BackupPart(label, backup: backup)
+        part.flow = flow
+        servedParts.append(part)
+        watch(on: &shard)
+        // The first part may name files that are deleted before this one begins.
+        let held = shard.fileStore.holdAll { _ in }
+        flow.handler = { shard, _, event in
+            defer { withExtendedLifetime(held) {} }
+            switch event {
+            case .message(_, PartMessage.begin.rawValue): Self.start(backup, on: &shard)
+            case .message:
+                part.isWanted = true
+                self.continuePart(part, on: &shard)
+            case .room: break
+            case .ended: self.drop(part)
+            }
+        }
+    }
+
+    private func continuePart(_ part: BackupPart, on shard: inout Shard) {
+        guard part.isWanted, let flow = part.flow else { return }
+        part.poll()
+        switch part.take() {
+        case .waiting: return
+        case .failed(let reason):
+            shard.send(Array(reason.utf8), tag: PartMessage.failure.rawValue, on: flow)
+        case .block(let bytes, let totalBytes, let isLast):
+            var packer = Packer()
+            packer.put(totalBytes)
+            packer.put(bytes)
+            shard.send(
+                packer.bytes, tag: (isLast ? PartMessage.lastBlock : .block).rawValue, on: flow)
+            part.isWanted = false
+            guard isLast else { return }
+        }
+        shard.close(flow)
+        drop(part)
+    }
+
+    private func drop(_ part: BackupPart) {
+        servedParts.removeAll { $0 === part }
+        part.backup?.heldFiles = nil
+        part.backup?.end()
+    }
+}

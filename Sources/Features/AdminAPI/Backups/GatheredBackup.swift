@@ -1,0 +1,141 @@
+import Cluster
+import Files
+import Journal
+import Machine
+import Node
+import Safety
+import Storage
+
+/// One node's backup as a part of the cluster's, on that node or on the one that gathers.
+final class BackupPart {
+    let label: PartLabel
+    /// Set on the node that makes the part.
+    var backup: LiveBackup?
+    var flow: Flow?
+    /// Known once the snapshot has ended.
+    var totalBytes: Int?
+    var next = LiveBackup.Next.waiting
+    /// The other node has asked for the next block.
+    var isWanted = true
+
+    init(_ label: PartLabel, backup: LiveBackup? = nil) {
+        self.label = label
+        self.backup = backup
+    }
+
+    /// Takes what this node's backup has ready.
+    func poll() {
+        guard let backup, case .waiting = next else { return }
+        next = backup.next()
+        if case .block(_, let bytes, _) = next { totalBytes = bytes }
+    }
+
+    func take() -> LiveBackup.Next {
+        defer { next = .waiting }
+        return next
+    }
+
+    func receive(_ event: FlowEvent, _ flow: Flow, on shard: inout Shard) {
+        switch event {
+        case .room: break
+        case .ended: next = .failed("a replica does not respond, or is not ready")
+        case .message(let text, PartMessage.failure.rawValue):
+            next = .failed("at a replica, " + String(decoding: text, as: UTF8.self))
+            shard.close(flow)
+        case .message(let bytes, let tag):
+            var read = Unpacker(bytes)
+            let total = read.take(Int.self)
+            let isLast = tag == PartMessage.lastBlock.rawValue
+            totalBytes = total
+            next = .block(read.takeBytes(), totalBytes: total, isLast: isLast)
+            if isLast { shard.close(flow) }
+        }
+    }
+}
+
+/// The backup of a cluster with a map: the backups of enough nodes to cover all groups, one after
+/// the other. This node's is the first.
+final class GatheredBackup {
+    var parts: [BackupPart] = []
+    /// What goes before each part, and after the last. Empty until all parts have a length.
+    private var frames: [[UInt8]] = []
+    private var totalBytes = 0
+    private var current = 0
+    private var haveOthersBegun = false
+
+    /// nil: a group has no living replica.
+    static func gather(
+        _ own: LiveBackup, under mapView: MapView, for connection: Connection, on shard: inout Shard
+    )
+        -> GatheredBackup?
+    {
+        guard mapView.orphans.isEmpty else { return nil }
+        let gathered = GatheredBackup()
+        let index = connection.number
+        gathered.parts = [
+            BackupPart(
+                PartLabel(groups: mapView.served, exceptions: mapView.map.exceptions), backup: own)
+        ]
+        let others = mapView.living.sorted().map { (node: $0, groups: mapView.offered(by: $0)) }
+        var left = GroupSet.all.subtracting(mapView.served)
+        while !left.isEmpty,
+            let (node, served) = others.max(by: {
+                $0.groups.intersection(left).count < $1.groups.intersection(left).count
+            })
+        {
+            let part = BackupPart(
+                PartLabel(groups: served.intersection(left), exceptions: mapView.map.exceptions))
+            left.subtract(served)
+            gathered.parts.append(part)
+            part.flow = shard.openFlow(
+                to: node, shard: shard.number, kind: .backup, first: part.label.encoded
+            ) {
+                shard, flow, event in
+                part.receive(event, flow, on: &shard)
+                shard.makeRunnable(shard.transport.connection(index))
+            }
+        }
+        return gathered
+    }
+
+    func nextBlock(on shard: inout Shard) -> LiveBackup.Next {
+        let parts = self.parts
+        parts[0].poll()
+        for part in parts { if case .failed = part.next { return part.next } }
+        if parts[0].totalBytes != nil, !haveOthersBegun {
+            haveOthersBegun = true
+            for flow in parts.compactMap(\.flow) {
+                shard.send([], tag: PartMessage.begin.rawValue, on: flow)
+            }
+        }
+        if frames.isEmpty {
+            let sized = parts.compactMap { part in part.totalBytes.map { (part.label.encoded, $0) }
+            }
+            guard sized.count == parts.count else { return .waiting }
+            (frames, totalBytes) = BackupWriter.frames(around: sized)
+        }
+        let place = current
+        let part = parts[current]
+        guard case .block(let block, _, let endsPart) = part.take() else { return .waiting }
+        var bytes = frames[place] + block
+        frames[place] = []
+        let isLast = endsPart && place == parts.count - 1
+        if isLast {
+            bytes += frames[place + 1]
+        } else if endsPart {
+            current += 1
+        } else if let flow = part.flow {
+            shard.send([], tag: PartMessage.wantBlock.rawValue, on: flow)
+        }
+        return .block(bytes, totalBytes: totalBytes, isLast: isLast)
+    }
+}
+
+enum PartMessage: UInt8 {
+    /// Takes the snapshot. It is later than the first part's, so it has the bytes of all its files.
+    case begin
+    case wantBlock
+    /// The part's length, and the block.
+    case block, lastBlock
+    case failure
+}

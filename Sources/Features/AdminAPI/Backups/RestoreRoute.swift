@@ -1,0 +1,70 @@
+import Accounts
+import Cluster
+import Files
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Node
+import Options
+import Replication
+import Safety
+import Storage
+import Synchronization
+import Wire
+
+/// Restores the records of a backup into an empty node or cluster.
+enum RestoreRoute {
+    /// `POST /admin/restore`, which `needletail restore SRC URL` calls.
+    static func serve(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if let refusal = shard.clusterRefusal {
+            return shard.replyError(connection, shape, .serviceUnavailable, refusal)
+        }
+        guard !request.bodySpan.isEmpty else { return admitRestore(connection, shape, on: &shard) }
+        let restore: PendingRestore
+        do throws(RequestRefusal) {
+            restore = try shard.admitRestore(of: Array(request.bodySpan))
+        } catch {
+            return shard.replyError(connection, shape, error.status, error.message)
+        }
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        shard.run(restore) { shard, refusal in
+            let body = refusal.map { .error($0.message) } ?? ReplyBody(json: "{\"restored\":true}")
+            shard.sendAnswer(refusal?.status ?? .ok, .none, body, ticket: ticket)
+        }
+    }
+
+    /// Answers with the options that the backup must have, if the cluster is empty.
+    private static func admitRestore(
+        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+    ) {
+        guard shard.clusterNodes.allSatisfy(\.isAlive) else {
+            return shard.replyError(
+                connection, shape, .conflict, "A restore needs all nodes: start the missing ones")
+        }
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        let options = shard.configuration
+        let rules = RestoredOptions.required.map { "\"\($0.rule(options[$0]))\"" }.joined(
+            separator: ",")
+        shard.runOnAllShards(SingleStep { $0.store.keyspace.count(of: ReservedTable.accounts) }) {
+            shard, accounts in
+            shard.findAnyRecord { shard, result in
+                let refusal: Outcome
+                switch result {
+                case .failure(let failure): refusal = .error(.serviceUnavailable, failure.message)
+                case .success(let hasRecords) where hasRecords || accounts.contains { $0 > 0 }:
+                    refusal = .error(
+                        .conflict, "A restore needs a cluster without records and accounts")
+                case .success:
+                    let body = Array("{\"options\":[\(rules)]}".utf8)
+                    return shard.sendAnswer(.ok, .none, .json(body), ticket: ticket)
+                }
+                unsafe shard.sendAnswer(refusal, to: shard.number, ticket: ticket)
+            }
+        }
+    }
+}

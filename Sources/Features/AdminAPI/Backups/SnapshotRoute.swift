@@ -1,0 +1,43 @@
+import HTTPAPI
+import Node
+import Safety
+import Storage
+import Synchronization
+import Wire
+
+/// `POST /admin/snapshot`: takes a snapshot, and replies when it has ended or waits for space.
+enum SnapshotRoute {
+    static func serve(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
+        guard let snapshotter = shard.store.durability.snapshotter else {
+            return shard.replyLoading(connection, shape)
+        }
+        guard let slot = shard.reserveSlot(for: .request) else {
+            return shard.replyError(connection, shape, .serviceUnavailable, .tooBusy)
+        }
+        guard snapshotter.request(at: shard.turn.nowMs) else {
+            return shard.replyError(
+                connection, shape, .conflict, "A snapshot is being taken, or failed a moment ago")
+        }
+        let ticket = shard.awaitAnswer(connection, shape, in: slot)
+        let endedBefore = shard.store.durability.signals.ended.load(ordering: .relaxed)
+        shard.watchWakeUps { shard in
+            let hasEnded =
+                shard.store.durability.signals.ended.load(ordering: .acquiring) != endedBefore
+            guard hasEnded || shard.hasDiskTrouble else { return true }
+            let metrics = snapshotter.metrics
+            shard.deliverInOrder(ticket) { shard, connection, shape in
+                if !hasEnded || metrics.lastFailed {
+                    return shard.replyError(
+                        connection, shape, .serviceUnavailable,
+                        "The snapshot failed: the node's log says why")
+                }
+                let text =
+                    "{\"status\":\"done\",\"records\":\(metrics.records),\"bytes\":\(metrics.bytes),"
+                    + "\"ms\":\(metrics.durationMs)}"
+                let body = Array(text.utf8)
+                shard.reply(connection, shape, .ok, contentType: "application/json", body.bytes)
+            }
+            return false
+        }
+    }
+}

@@ -1,0 +1,58 @@
+import HTTPAPI
+import Keyspace
+import Node
+import Storage
+import Wire
+
+extension Store {
+    /// The names of tables need no escapes.
+    fileprivate mutating func tableList(_ sizes: TableSizes, _ listeners: [TableNumber: Int])
+        -> String
+    {
+        updateTables()
+        var rows: [(name: String, text: String)] = []
+        for table in ReservedTable.count..<TableNumber(tables.count) {
+            let info = tables[table]
+            guard info.space == .shared else { continue }
+            let size = unsafe sizes.tables[Array(tableName(table))]
+            let keys = size?.keys ?? 0
+            guard keys > 0 || info.isConfigured else { continue }
+            let name = unsafe String(decoding: tableName(table), as: UTF8.self)
+            let text = """
+                {"name":"\(name)","keys":\(keys),"bytes":\(size?.bytes ?? 0),\
+                "listeners":\(listeners[table] ?? 0),"read":"\(info.rules.shownRead.word)",\
+                "write":"\(info.rules.write.word)",\
+                "consistency":"\(TableSettingsBody.word(consistency(of: table)))"}
+                """
+            rows.append((name, text))
+        }
+        rows.sort { $0.name < $1.name }
+        return "{\"tables\":[\(rows.map(\.text).joined(separator: ","))]}"
+    }
+}
+
+/// `GET /admin/tables`: the tables of the shared space that have records or settings.
+enum TableListRoute {
+    static func serve(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
+        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        shard.runOnAllShards(SingleStep { $0.countSubscribersByTable() }) { shard, parts in
+            let listeners = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
+            shard.measureTables { shard, result in
+                switch result {
+                case .success(let sizes):
+                    // Other nodes may have tables that are new to this one.
+                    for name in sizes.tables.keys {
+                        _ = shard.table(name, in: .shared, adding: true)
+                    }
+                    let body = Array(shard.store.tableList(sizes, listeners).utf8)
+                    shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
+                case .failure(let failure):
+                    unsafe shard.sendAnswer(
+                        .error(.serviceUnavailable, failure.message), to: shard.number,
+                        ticket: ticket)
+                }
+            }
+        }
+    }
+}
