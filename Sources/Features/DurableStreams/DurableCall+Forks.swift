@@ -232,7 +232,7 @@ extension DurableCall {
         unsafe write.copied = work.value
         var own = [UInt8]()
         var places = [Range<Int>]()
-        if copy.reached == copy.through, let body = self.body {
+        if copy.reached == copy.through, let body {
             write.status = 0
             configure(&write, copy.lifetime, on: &shard)
             let skipped = copy.part.count

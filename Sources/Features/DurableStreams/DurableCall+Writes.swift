@@ -1,11 +1,7 @@
-import Accounts
 import Buffers
 import HTTPAPI
-import Identity
 import Keyspace
-import Machine
 import Node
-import Safety
 import Storage
 import Wire
 
@@ -43,7 +39,7 @@ extension DurableCall {
     }
 
     func create(mayRelease: Bool = true, on shard: inout Shard) {
-        guard let body = self.body else { return }
+        guard let body else { return }
         unsafe step(at: name, writes: true, bytes: body.span, on: &shard) {
             (shard, work, key) throws(DurableReply) in
             try unsafe self.create(work, key, on: &shard)

@@ -2,11 +2,9 @@ import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
-import Machine
 import Monitoring
 import Node
 import Pools
-import Safety
 import Storage
 import Wire
 
@@ -135,7 +133,7 @@ final class DurableCall {
     // MARK: The reply
 
     private func client(on shard: inout Shard) -> Connection? {
-        guard let ticket = self.ticket else { return connection }
+        guard let ticket else { return connection }
         return shard.connection(of: ticket)
     }
 

@@ -1,9 +1,7 @@
-import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
 import Node
-import Replication
 import Safety
 import Storage
 import Wire

@@ -1,11 +1,6 @@
-import Accounts
-import Buffers
 import HTTPAPI
 import Keyspace
-import Machine
-import Monitoring
 import Node
-import Pools
 import Safety
 import Storage
 import Wire

@@ -5,7 +5,6 @@ import HTTPAPI
 import Keyspace
 import Node
 import Safety
-import Storage
 import Wire
 
 /// A request, or one step of a request, that a replica of its log carries out.
@@ -57,9 +56,7 @@ final class PassedLogRequest: LiveResponse {
         passed.take = { [unowned passed] shard, part in
             switch part {
             case .bytes(let bytes):
-                guard shard.append(connection, bytes.bytes) else {
-                    return shard.close(connection)
-                }
+                guard shard.append(connection, bytes.bytes) else { return shard.close(connection) }
                 if !connection.wantsOutput {
                     passed.flow?.isPaused = true
                 }
@@ -152,8 +149,7 @@ final class PassedLogRequest: LiveResponse {
     }
 
     private func retry(isRefused: Bool, on shard: inout Shard) {
-        let verdict = retry.failed(
-            isWrite: isWrite, mayHaveRun: !isRefused, at: shard.turn.nowMs)
+        let verdict = retry.failed(isWrite: isWrite, mayHaveRun: !isRefused, at: shard.turn.nowMs)
         guard verdict == .again, !hasBytes else {
             let message = verdict == .unconfirmed ? Shard.replicaIsSilent : Shard.noReplica
             return end(.later(ErrorText(message)), on: &shard)
@@ -162,7 +158,7 @@ final class PassedLogRequest: LiveResponse {
     }
 
     private func end(_ failure: DurableReply?, on shard: inout Shard) {
-        if let flow = self.flow { shard.close(flow) }
+        if let flow { shard.close(flow) }
         let take = self.take
         self.take = nil
         withExtendedLifetime(self) { take?(&shard, .end(failure)) }

@@ -1,11 +1,8 @@
 import Cluster
-import HTTPAPI
 import Keyspace
 import Node
 import Outbox
-import Replication
 import Storage
-import Wire
 
 /// What decides where runs are carried out, and who confirms them.
 struct RunRoute: Hashable {

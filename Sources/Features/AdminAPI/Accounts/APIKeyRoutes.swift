@@ -2,7 +2,6 @@ import Accounts
 import Buffers
 import HTTPAPI
 import Identity
-import Keyspace
 import Machine
 import Node
 import Safety
@@ -122,8 +121,7 @@ enum APIKeyRoutes {
             shard.accounts.keyRing.adopt(key, isReserved: true)
             let text = key.shown(secret: secret)
             shard.deliverAfterReceipts(ticket) { shard, connection, shape in
-                shard.replyBody(
-                    connection, shape, .created, .uncached, .json(text))
+                shard.replyBody(connection, shape, .created, .uncached, .json(text))
             }
         }
     }

@@ -188,8 +188,7 @@ enum AccountRoutes {
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         let isAsked = unsafe shard.sendLogin(
             shard.store.owners.name(of: principal.owner), secret.bytes, from: address,
-            ticket: ticket,
-            onlyKnown: true, newSecret: newSecret.bytes)
+            ticket: ticket, onlyKnown: true, newSecret: newSecret.bytes)
         if !isAsked { deliverBusy(ticket, on: &shard) }
     }
 

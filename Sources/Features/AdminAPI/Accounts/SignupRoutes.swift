@@ -1,7 +1,6 @@
 import Accounts
 import HTTPAPI
 import Identity
-import Keyspace
 import Node
 import Safety
 import Wire

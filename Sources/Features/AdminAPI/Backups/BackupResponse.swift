@@ -1,9 +1,6 @@
 import Accounts
-import Cluster
-import Files
 import HTTPAPI
 import Identity
-import Journal
 import Machine
 import Node
 import Safety

@@ -1,11 +1,9 @@
 import Cluster
 import Files
 import HTTPAPI
-import Journal
 import Machine
 import Node
 import Options
-import Safety
 import Storage
 import Wire
 

@@ -1,9 +1,6 @@
 import Cluster
-import Files
 import Journal
-import Machine
 import Node
-import Safety
 import Storage
 
 /// One node's backup as a part of the cluster's, on that node or on the one that gathers.

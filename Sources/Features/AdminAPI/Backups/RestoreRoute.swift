@@ -1,16 +1,10 @@
-import Accounts
-import Cluster
-import Files
 import HTTPAPI
-import Identity
 import Keyspace
-import Machine
 import Node
 import Options
 import Replication
 import Safety
 import Storage
-import Synchronization
 import Wire
 
 /// Restores the records of a backup into an empty node or cluster.

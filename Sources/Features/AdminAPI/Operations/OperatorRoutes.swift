@@ -1,13 +1,11 @@
 import Cluster
 import HTTPAPI
 import Identity
-import Keyspace
 import Machine
 import Monitoring
 import Node
 import Replication
 import Safety
-import Storage
 import Wire
 
 extension ClientSearch {

@@ -98,9 +98,7 @@ extension FTPSession {
     }
 
     /// nil: the name is refused, and the client has been told.
-    func resolve(_ name: [UInt8], for verb: FTPCommand.Verb, on shard: inout Shard)
-        -> FilePath?
-    {
+    func resolve(_ name: [UInt8], for verb: FTPCommand.Verb, on shard: inout Shard) -> FilePath? {
         let path = self.path(name, for: verb, on: &shard)
         if path == nil { reply(FTPReply(.badPath), on: &shard) }
         return path
@@ -108,9 +106,7 @@ extension FTPSession {
 
     /// Many cameras change to `/` first, which has only the users' folders. So any other name in `/`
     /// means that name in the client's own folder.
-    func path(_ name: [UInt8], for verb: FTPCommand.Verb, on shard: inout Shard)
-        -> FilePath?
-    {
+    func path(_ name: [UInt8], for verb: FTPCommand.Verb, on shard: inout Shard) -> FilePath? {
         guard let path = folder.resolving(name) else { return nil }
         guard !path.isRoot, path == path.home,
             let home = FileTree.homeFolder(of: credential, on: &shard),
@@ -128,12 +124,10 @@ extension FTPSession {
         reply(504, "Not implemented for this parameter", on: &shard)
     }
 
-    private func answer(_ reply: FTPReply) -> FTPSession.Continuation<Void> {
+    private func answer(_ reply: FTPReply) -> Continuation<Void> {
         expecting { shard, _ in self.reply(reply, on: &shard) }
     }
-}
 
-extension FTPSession {
     typealias Continuation<Value> = (inout Shard, Result<Value, FileFailure>) -> Void
 
     /// Holds further commands back until a call to the files has ended.
@@ -156,7 +150,7 @@ extension FTPSession {
     }
 
     /// Completes a command that only had to look at a file or a folder.
-    fileprivate func reply(
+    private func reply(
         to verb: FTPCommand.Verb, _ entry: FileEntry, at path: FilePath, nowMs: Int64
     ) -> FTPReply {
         func line(_ form: FTPListing) -> [String] {

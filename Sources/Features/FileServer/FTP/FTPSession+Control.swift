@@ -1,7 +1,5 @@
 import Accounts
 import Cluster
-import Files
-import Identity
 import Keyspace
 import Machine
 import Monitoring
@@ -155,7 +153,7 @@ extension FTPSession {
         } else if connection.number == passive {
             forgetPassive(on: &shard)
             if transfer != nil { endTransfer(.noDataConnection, on: &shard) }
-        } else if let data = self.data, connection.number == data.connection {
+        } else if let data, connection.number == data.connection {
             self.data = nil
             guard transfer != nil else { return }
             endTransfer(data.connectingSinceMs == nil ? .brokenOff : .noDataConnection, on: &shard)

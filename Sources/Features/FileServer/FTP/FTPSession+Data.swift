@@ -43,9 +43,7 @@ extension FTPSession {
             return shard.close(connection)
         }
         let family = peer.isV4 ? "1" : "2"
-        if command.verb == .pasv, !peer.isV4 {
-            return reply(425, "Use EPSV with IPv6", on: &shard)
-        }
+        if command.verb == .pasv, !peer.isV4 { return reply(425, "Use EPSV with IPv6", on: &shard) }
         if command.verb == .epsv, !command.argument.isEmpty, command.word != family {
             return reply(522, "Network protocol not supported, use (\(family))", on: &shard)
         }

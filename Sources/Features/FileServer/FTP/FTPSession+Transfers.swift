@@ -1,4 +1,3 @@
-import Accounts
 import Files
 import Monitoring
 import Node
@@ -68,7 +67,7 @@ extension FTPSession {
     }
 
     private func opening<Value>(_ transfer: @escaping (Value) -> FTPTransfer)
-        -> FTPSession.Continuation<Value>
+        -> Continuation<Value>
     {
         asking { shard, result in
             switch result {
@@ -112,7 +111,7 @@ extension FTPSession {
     }
 
     private func wakeData(on shard: inout Shard) {
-        guard let data = self.data else { return }
+        guard let data else { return }
         let connection = shard.transport.connection(data.connection)
         connection.isInputHeld = false
         shard.makeRunnable(connection)
@@ -125,14 +124,13 @@ extension FTPSession {
         var count = 0
         if case .upload(let upload) = transfer { count = upload.write(bytes) }
         data?.receivedCount += count
-        // The disk limits an upload, and copying is quick. So it gets more than a request's share.
         connection.discount(copiedBytes: count)
         if count < bytes.count { connection.isInputHeld = true }
         return count
     }
 
     func continueTransfer(on shard: inout Shard) {
-        guard let transfer = self.transfer, let data = self.data else { return }
+        guard let transfer, let data else { return }
         let connection = shard.transport.connection(data.connection)
         guard connection.isOpen, isEstablished(connection, on: &shard) else { return }
         switch transfer {
@@ -150,7 +148,7 @@ extension FTPSession {
 
     private func continueUpload(_ upload: Upload, _ connection: Connection, on shard: inout Shard) {
         if let failure = upload.failure { return endTransfer(FTPReply(failure), on: &shard) }
-        guard let data = self.data, data.ends > 0, connection.unreadCount == 0 else { return }
+        guard let data, data.ends > 0, connection.unreadCount == 0 else { return }
         // Without TLS' own end, anybody on the way could have cut the file short.
         if shard.transport.tlsPhase(of: connection) == .open {
             return endTransfer(.brokenOff, on: &shard)
@@ -186,9 +184,7 @@ extension FTPSession {
             run.text = []
         }
         guard let next = run.next else { return finishSending(connection, on: &shard) }
-        guard !isAsking, connection.wantsOutput else {
-            return
-        }
+        guard !isAsking, connection.wantsOutput else { return }
         FileTree.listFolder(
             run.folder, after: next, limit: Self.listedPerPageMax, in: nil, as: credential,
             on: &shard,

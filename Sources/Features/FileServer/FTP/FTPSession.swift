@@ -1,7 +1,6 @@
 import Accounts
 import Files
 import Identity
-import Node
 import Pools
 import Safety
 import Storage

@@ -1,7 +1,6 @@
 import Glibc
 import Identity
 import Machine
-import Node
 import Options
 import Pools
 

@@ -1,7 +1,6 @@
 import Accounts
 import Buffers
 import Files
-import Keyspace
 import Node
 import Safety
 import Storage

@@ -100,9 +100,7 @@ struct FileLookup: ShardJob {
             path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
         }
         // No reply reveals a write before it is safe.
-        guard !isSafe, shard.store.journal?.value.trouble == nil else {
-            return .done(place)
-        }
+        guard !isSafe, shard.store.journal?.value.trouble == nil else { return .done(place) }
         walk = PrefixWalk(table, prefix: folderKey)
         return .waits
     }

@@ -1,12 +1,10 @@
 import Cluster
 import Files
 import Keyspace
-import Machine
 import Node
 import Replication
 import Safety
 import Storage
-import Synchronization
 
 /// The table `files`, and its ties to the node's `FileStore`.
 enum FileTable {

@@ -124,7 +124,7 @@ final class Upload {
         shard.fileStore.partialSize(target(path, who, on: &shard), then: call.reply)
     }
 
-    /// The caller must end the upload with `finishUpload` or `abortUpload`.
+    /// The caller must end the upload with `finish` or `abort`.
     static func begin(
         _ path: FilePath, _ options: UploadOptions, for client: TransferClient,
         on shard: inout Shard, then: @escaping FileReply<Upload>
@@ -174,12 +174,8 @@ final class Upload {
         file.end(keeping: failure == nil || failure == .diskFull)
     }
 
-    func finish(then: @escaping FileReply<FileEntry>) {
-        store { then(&$0, $1.map(\.entry)) }
-    }
-
-    /// `finishUpload`, for a caller that needs the new ETag.
-    func store(then: @escaping FileReply<FileRecord>) {
+    /// Writes what is left, and then the record of the file.
+    func finish(then: @escaping FileReply<FileRecord>) {
         flush { shard in
             self.client.refresh(on: &shard)
             guard let call = FileCall.begin(as: self.client.who, then, on: &shard) else {
@@ -189,8 +185,7 @@ final class Upload {
                 self.endUnfinished()
                 return call.fail(failure)
             }
-            self.file.publish(
-                then: shard.inbox.later { self.writeRecord($1, call, on: &$0) })
+            self.file.publish(then: shard.inbox.later { self.writeRecord($1, call, on: &$0) })
         }
     }
 

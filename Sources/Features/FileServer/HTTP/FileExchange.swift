@@ -4,7 +4,6 @@ import HTTPAPI
 import Monitoring
 import Node
 import Safety
-import Storage
 import Wire
 
 /// A request for a file and its reply. The connection serves nothing else until it is over.
@@ -83,7 +82,7 @@ final class FileExchange: UploadReceiver {
         early = taken == early.count ? [] : early.dropFirst(taken)
         if upload.failure != nil || hasWholeBody && early.isEmpty {
             self.upload = nil
-            upload.store(
+            upload.finish(
                 then: replying { shard, connection, file in
                     let tag = String(decoding: file.tag, as: UTF8.self)
                     self.end(connection, .created, file.entry.json, [("ETag", tag)], on: &shard)
@@ -200,11 +199,10 @@ final class FileExchange: UploadReceiver {
             connection, status, status == .serviceUnavailable ? [("Retry-After", "1")] : [],
             on: &shard)
         let message = failure == .signedOut ? tokenRefusal : nil
-        if status.isTrouble, let request = self.request {
+        if status.isTrouble, let request {
             shard.expectRefusal(of: request, on: connection)
         }
-        shard.finishError(
-            connection, shape, status, message ?? ErrorText(failure.message), writer)
+        shard.finishError(connection, shape, status, message ?? ErrorText(failure.message), writer)
         end(connection, on: &shard)
     }
 

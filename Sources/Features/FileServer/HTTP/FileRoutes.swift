@@ -3,7 +3,6 @@ import Buffers
 import Files
 import HTTPAPI
 import Identity
-import Keyspace
 import Node
 import Pools
 import Replication

@@ -1,6 +1,5 @@
 import Cluster
 import Keyspace
-import Machine
 import Node
 import Pusher
 import Replication

@@ -15,8 +15,9 @@ enum SocketOpening {
         for purpose: WebSocketSession.Purpose, on shard: inout Shard
     ) {
         if case .open = request.opening {
-            let token = accessToken(of: request, scratch: shard.requestScratch)
-            let credential = shard.credential(connection, request, accessToken: token)
+            let token = request.parameter("access_token", scratch: shard.requestScratch)
+            let credential = shard.credential(
+                connection, request, accessToken: token.map { Array($0.utf8) })
             // The socket opens for an anonymous client, and later errors no longer know the token.
             if !credential.hasSignedIn, let place = request.tokenPlace {
                 let reason = shard.tokenRefusal(request, Array(request.span.extracting(place)))
@@ -109,18 +110,4 @@ enum SocketOpening {
         shard.finishError(connection, shape, status, message, writer)
     }
 
-    private static func accessToken(of request: borrowing Request, scratch: ByteWriter) -> [UInt8]?
-    {
-        let all = request.span
-        var items = request.queryItems
-        while let item = items.next(in: all) {
-            guard QueryName.isNamed(all.slice(item.name), "access_token") else { continue }
-            var writer = scratch
-            guard Percent.decode(all.slice(item.value), as: .query, into: &writer) != nil else {
-                return nil
-            }
-            return Array(writer.bytes())
-        }
-        return nil
-    }
 }

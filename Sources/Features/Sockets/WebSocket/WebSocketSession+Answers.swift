@@ -1,5 +1,4 @@
 import Buffers
-import Cluster
 import HTTPAPI
 import Keyspace
 import Node

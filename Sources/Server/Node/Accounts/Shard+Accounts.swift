@@ -2,12 +2,9 @@ public import Accounts
 import Glibc
 public import HTTPAPI
 public import Identity
-import Keyspace
 import Machine
-import Monitoring
 import Safety
 import Storage
-import Synchronization
 import Wire
 
 extension Message {

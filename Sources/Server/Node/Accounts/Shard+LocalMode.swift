@@ -1,9 +1,6 @@
-import Accounts
 public import HTTPAPI
-import Keyspace
 import Machine
 import Synchronization
-import Wire
 
 /// Who may create accounts without the admin.
 public enum Signup: Sendable { case open, local, closed }

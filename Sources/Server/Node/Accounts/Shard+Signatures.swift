@@ -1,9 +1,5 @@
 import Accounts
-import HTTPAPI
-import Identity
-import Machine
 import Safety
-import Wire
 
 extension Shard {
     /// Whether a connection has to wait until a worker has checked this token's signature.

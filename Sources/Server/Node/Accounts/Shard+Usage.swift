@@ -1,5 +1,4 @@
 import Accounts
-import HTTPAPI
 public import Identity
 import Keyspace
 import Safety

@@ -1,15 +1,12 @@
 import Accounts
 import Buffers
 import Files
-import HTTPAPI
 public import Keyspace
 import Machine
 import Monitoring
-import RedisCommands
 import Safety
 import Storage
 import Synchronization
-import Wire
 
 /// Feeds `MemoryCheck`, and refuses the new work of users and strangers while it says so.
 extension Shard {

@@ -1,12 +1,9 @@
-import HTTPAPI
 import Identity
 public import Keyspace
 import Machine
 import Options
-import Replication
 import Safety
 import Storage
-import Wire
 
 /// Writes the node's internal records. Like a user's record, each goes to the shard of its key.
 extension Shard {

@@ -4,9 +4,7 @@ import Identity
 import Journal
 import Keyspace
 import Machine
-import Options
 import Pools
-import Replication
 import Safety
 import Storage
 import Wire

@@ -1,8 +1,6 @@
-import HTTPAPI
 import Monitoring
 import Storage
 import Synchronization
-import Wire
 
 extension Shard {
     /// If the records take more memory than this, no snapshot is taken at shutdown. This much takes

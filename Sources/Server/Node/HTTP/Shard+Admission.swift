@@ -1,12 +1,8 @@
 import Accounts
 import Buffers
-import Cluster
 import HTTPAPI
-import Identity
 import Keyspace
-import Machine
 import Pools
-import Replication
 import Safety
 import Storage
 import Wire

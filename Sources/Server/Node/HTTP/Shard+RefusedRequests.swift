@@ -1,11 +1,7 @@
-import Accounts
 public import HTTPAPI
-import Identity
-import Keyspace
 import Machine
 public import Monitoring
 import Safety
-import Storage
 import Synchronization
 import Wire
 

@@ -1,5 +1,4 @@
 public import HTTPAPI
-import Keyspace
 import Machine
 import Monitoring
 import Replication

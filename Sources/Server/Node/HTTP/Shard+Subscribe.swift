@@ -1,12 +1,10 @@
 import Accounts
 import Cluster
 import HTTPAPI
+import Keyspace
 import Replication
 import Safety
 import Storage
-import Identity
-import Keyspace
-import Machine
 import Wire
 
 /// `GET /{t}/subscribe/{k}`, `GET /{t}/subscribe`, `GET /subscribe`: from a request to a stream.

@@ -2,7 +2,6 @@ import Buffers
 import Glibc
 import HTTPAPI
 import HookDelivery
-import Keyspace
 import Machine
 import Options
 import Pools

@@ -1,10 +1,8 @@
+import Buffers
 import HTTPAPI
-import Replication
+import Keyspace
 import Safety
 import Storage
-import Buffers
-import Keyspace
-import Wire
 
 /// Reads a log for a subscriber, a page at a time, on the log's shard.
 extension Shard {

@@ -1,5 +1,4 @@
 public import Accounts
-import Keyspace
 import RedisCommands
 public import Safety
 import Storage

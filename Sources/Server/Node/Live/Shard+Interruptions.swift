@@ -1,5 +1,4 @@
 import Cluster
-import Keyspace
 import Safety
 
 /// Tells listeners that the cluster fails them: their node is not fit to serve, or has missed messages.

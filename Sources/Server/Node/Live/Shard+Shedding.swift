@@ -1,6 +1,3 @@
-import Cluster
-import Keyspace
-import Safety
 import Synchronization
 
 /// A shard's progress in a long drain.

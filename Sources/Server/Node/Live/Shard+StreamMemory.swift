@@ -1,4 +1,3 @@
-import Accounts
 public import Buffers
 import HookDelivery
 import Keyspace

@@ -2,7 +2,6 @@ public import Accounts
 import HTTP2
 public import HTTPAPI
 public import Keyspace
-import Machine
 import Monitoring
 public import Pools
 public import Safety

@@ -1,5 +1,5 @@
 import Machine
-public import Pools
+import Pools
 import Storage
 
 /// A question that is on its way to all shards, with the answers so far.
@@ -66,7 +66,7 @@ extension Shard {
     }
 
     /// The job waits behind the payer's earlier mail, and its further steps take that payer's turns.
-    public mutating func runOnAllShards<Job: ShardJob>(
+    mutating func runOnAllShards<Job: ShardJob>(
         _ job: Job, for payer: Payer?, then: @escaping (inout Shard, [Job.Output]) -> Void
     ) {
         let survey = ShardSurvey(caller: number, payer: payer, shards: store.shardCount) {

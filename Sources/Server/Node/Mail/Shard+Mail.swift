@@ -1,5 +1,4 @@
 import Buffers
-import Cluster
 public import HTTPAPI
 import Keyspace
 import Machine

@@ -1,5 +1,4 @@
 public import Pools
-import Storage
 
 final class ShardTask {
     fileprivate let run: (inout Shard) -> Void

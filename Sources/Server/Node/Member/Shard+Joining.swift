@@ -1,11 +1,8 @@
 import Cluster
 public import HTTPAPI
-import Keyspace
 import Machine
 public import Replication
 import Storage
-import Synchronization
-import Wire
 
 /// Requests about the cluster, from clients and from other nodes.
 extension Shard {

@@ -1,11 +1,8 @@
 public import Cluster
-import HTTPAPI
 import Keyspace
 public import Replication
 import Safety
 public import Storage
-import Synchronization
-import Wire
 
 /// Requests that query other members: those with `X-Needletail-Token`, and subscriber counts.
 extension Shard {

@@ -6,7 +6,6 @@ public import Replication
 import Safety
 import Storage
 import Synchronization
-import Wire
 
 /// One shard's work that waits for the lease, for barriers or for acknowledgements. Each waiting
 /// step has a pending-reply slot or a slot in the account service, which bounds their number.

@@ -6,7 +6,6 @@ public import Keyspace
 import Machine
 public import Monitoring
 import Pools
-import Pusher
 import RedisCommands
 import Safety
 import Storage

@@ -1,10 +1,8 @@
 import Accounts
 public import Cluster
-import HTTPAPI
 import Keyspace
 import Machine
 import Monitoring
-import RedisCommands
 import Replication
 import Safety
 import Storage

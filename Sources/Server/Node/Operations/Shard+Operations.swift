@@ -1,15 +1,11 @@
 import Files
-import HTTPAPI
 import HookDelivery
 import Keyspace
 public import Machine
 public import Monitoring
-import Outbox
 import Pools
 import Replication
 import Storage
-import Synchronization
-import Wire
 
 /// Collects the node's metrics, and publishes those of this shard.
 extension Shard {

@@ -1,9 +1,7 @@
-import Accounts
 public import HTTPAPI
 public import Keyspace
 import Machine
 public import Monitoring
-import RedisCommands
 import Safety
 import Storage
 public import Wire

@@ -2,7 +2,6 @@ import Buffers
 import Machine
 import Monitoring
 import Pools
-import Synchronization
 
 /// Runs the shard's work as its `Scheduler` and the node's CPU quota allow.
 ///

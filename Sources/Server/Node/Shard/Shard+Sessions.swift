@@ -1,5 +1,4 @@
 import Buffers
-import HTTP2
 import HTTPAPI
 import Safety
 import Wire

@@ -8,7 +8,6 @@ public import Machine
 public import Monitoring
 public import Options
 import Pools
-import RedisCommands
 import Replication
 import Safety
 public import Storage

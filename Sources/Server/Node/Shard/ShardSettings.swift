@@ -1,6 +1,5 @@
 import HTTP2
 import HTTPAPI
-import Keyspace
 public import Wire
 
 /// Settings that are fixed at start. Each shard has a copy, so that the hot path reads only its own

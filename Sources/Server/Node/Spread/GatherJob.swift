@@ -1,7 +1,6 @@
 public import Cluster
 public import Keyspace
 public import Storage
-import Wire
 
 /// A job about many groups. One replica of each group runs it, and the answers are joined.
 protocol GatherJob: ShardJob where Output: GatheredAnswer {

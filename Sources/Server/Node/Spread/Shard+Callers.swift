@@ -1,4 +1,3 @@
-import Accounts
 public import Cluster
 import Identity
 public import Keyspace

@@ -1,5 +1,4 @@
 public import Cluster
-import Keyspace
 import Machine
 import Replication
 import Storage

@@ -1,6 +1,6 @@
-internal import HTTP2
-import Pools
 import Safety
+
+internal import HTTP2
 internal import Wire
 
 /// One client of a shard: a slot of plain data in a slab, named by its index.

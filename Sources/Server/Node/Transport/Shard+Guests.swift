@@ -1,5 +1,4 @@
 import Cluster
-import Machine
 import Safety
 import Synchronization
 

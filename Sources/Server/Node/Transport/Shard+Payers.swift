@@ -1,10 +1,8 @@
 import Accounts
 import Buffers
-import Identity
 import Machine
 import Monitoring
 public import Pools
-import Storage
 
 /// Charges each connection to its payer, in the node's `ConnectionLimit`s.
 extension Shard {

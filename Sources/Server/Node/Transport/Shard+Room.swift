@@ -1,12 +1,9 @@
-import Accounts
 public import Buffers
 import Keyspace
 import Machine
 public import Pools
-import RedisCommands
 public import Safety
 public import Storage
-import Synchronization
 
 /// Handles the exhaustion of client memory.
 ///

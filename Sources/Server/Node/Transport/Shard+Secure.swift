@@ -1,5 +1,4 @@
 import Buffers
-import Machine
 import Monitoring
 import Pools
 import Safety

@@ -1,7 +1,6 @@
 import Buffers
 import Compression
 import HTTP2
-import Keyspace
 import Machine
 import Safety
 import Synchronization

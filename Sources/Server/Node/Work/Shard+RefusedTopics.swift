@@ -1,4 +1,3 @@
-import Buffers
 public import HTTPAPI
 public import Keyspace
 import Monitoring

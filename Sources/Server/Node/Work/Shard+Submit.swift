@@ -1,7 +1,5 @@
 import HTTPAPI
 import Storage
-import Cluster
-import Keyspace
 import Wire
 
 /// The result of `submit`.

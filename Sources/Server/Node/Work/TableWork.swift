@@ -63,8 +63,7 @@ import Storage
 
     /// What the work does.
     @safe public var kind: Kind
-    /// The format of its value and of its answer.
-    @safe public internal(set) var form = Form.record
+    @safe var form = Form.record
     /// The content type of the value, if the value is raw bytes.
     @safe var contentType = ContentTypes.unknown
     /// The write is on the disk before the answer leaves, whatever `--fsync` says.

@@ -5,7 +5,6 @@ import Compression
 public import HTTPAPI
 public import Keyspace
 import Safety
-import Wire
 
 typealias ListingID = SlotID<Listing>
 

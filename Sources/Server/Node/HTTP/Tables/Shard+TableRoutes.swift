@@ -1,5 +1,4 @@
 import Accounts
-import Cluster
 import HTTPAPI
 import Keyspace
 import Replication
