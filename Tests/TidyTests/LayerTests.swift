@@ -1,24 +1,20 @@
 import Testing
 
-private let protocolFolders: Set = ["HTTP", "RESP", "WebSocket", "FTP", "Pusher"]
+private let protocolFolders: Set = ["HTTP", "RESP"]
 
 /// The members of `Shard` in a protocol's folder that the base or a service still calls. **This
 /// list may only shrink.** Instead of adding to it, move the caller up or the callee down.
 private let allowedCalls = """
-    acceptLogRequest(_:_:) acceptRedisGuest(_:_:) addDurableEvents(_:_:_:_:)
-    adoptForRedis(replacing:) announceChanges() answerAskedReads(_:from:)
-    answerSaves() answerSnapshotWaiters() beginFTP(_:) continueCommands()
-    deliverPublished(_:_:isSharded:) deliverToChannel(_:in:by:) end(_:_:_:_:) endFTP(_:because:)
-    endReply(on:) endSubscriptions() forgetTracked() forgetWaiting(_:of:) ftpLoginAnswered(_:_:)
-    hasCommandWork hasLongCommands hasLongWrite(since:) logInAnswered(_:_:)
-    makeSession(_:allowsInline:) manyKeysReplied(_:_:_:_:) postReply(_:_:telling:last:to:ticket:)
-    produce(_:) publishTopology() questionAnswered(_:_:_:) rateCommands(overS:atS:)
+    acceptRedisGuest(_:_:) adoptForRedis(replacing:) announceChanges() answerAskedReads(_:from:)
+    answerSaves() continueCommands() deliverPublished(_:_:isSharded:) deliverToChannel(_:in:by:)
+    endSubscriptions() forgetTracked() forgetWaiting(_:of:) hasCommandWork hasLongCommands
+    hasLongWrite(since:) logInAnswered(_:_:) makeSession(_:allowsInline:) manyKeysReplied(_:_:_:_:)
+    postReply(_:_:telling:last:to:ticket:) produce(_:) publishTopology() rateCommands(overS:atS:)
     receiveAbandoned(_:from:) receiveCommand(_:from:isFollower:) receiveInvalidated(_:)
-    receiveList(_:from:) receiveReadAnswer(_:) receiveReply(_:from:)
-    refuseCommands(_:_:)
-    refuseStream(_:_:) replyAnswer(_:_:_:_:) replyBody(_:_:_:_:_:) sendGoodbye(to:_:)
-    sendInvalidations() sentTooMuch serveWaiting() takeFTPEnd(_:result:) unblock(_:error:)
-    unblockWriters() waitingDueMs withholdConfirmations(of:) withholdReply(_:) writeStreamHead(_:_:)
+    receiveList(_:from:) receiveReadAnswer(_:) receiveReply(_:from:) refuseCommands(_:_:)
+    refuseStream(_:_:) replyAnswer(_:_:_:_:) replyBody(_:_:_:_:_:) sendInvalidations() sentTooMuch
+    serveWaiting() unblock(_:error:) unblockWriters() waitingDueMs withholdConfirmations(of:)
+    withholdReply(_:) writeStreamHead(_:_:)
     """
 
 /// A word with its colon if it has one, or a sign. Comments and the text of strings are left out.
@@ -201,7 +197,7 @@ private func callsIntoProtocols(_ sources: [String: String]) -> [String: String]
             }
             """
         let caller = "extension Shard { func work() { \(code)\n} }"
-        let sources = ["HTTP/A": declarations, "FTP/B": caller, "Live/C": caller]
+        let sources = ["HTTP/A": declarations, "RESP/B": caller, "Live/C": caller]
         #expect(callsIntoProtocols(sources) == expected.reduce(into: [:]) { $0[$1] = "Live/C" })
     }
 }

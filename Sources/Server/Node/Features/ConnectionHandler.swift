@@ -99,6 +99,19 @@ extension Shard {
         connection.handlerID.map { handlers[$0].handler }
     }
 
+    /// Unlike `listing(of:)` it touches no reference count, so hot paths may ask.
+    @inline(always)
+    func listingID(of connection: Connection) -> ListingID? {
+        if case .listing(let id) = connection.stream { return id }
+        guard let id = connection.handlerID else { return nil }
+        return handlers[id].listing
+    }
+
+    /// The listing in progress on the connection.
+    func listing(of connection: Connection) -> Listing? {
+        listingID(of: connection).map { http.listings[$0] }
+    }
+
     /// Kept apart, so that the loop over a buffer's requests counts no reference.
     @inline(never)
     mutating func passToHandler(_ id: HandlerID, _ bytes: RawSpan, from connection: Connection)
@@ -116,7 +129,6 @@ extension Shard {
 
     @inline(never)
     mutating func removeHandler(_ id: HandlerID, from connection: Connection) {
-        dropListing(connection)
         connection.session = .unknown
         let slot = handlers.remove(id)
         countSpareSlots()

@@ -2,7 +2,6 @@ public import HTTPAPI
 public import Machine
 public import Pools
 import Safety
-import Wire
 
 /// The handlers that features have registered with one shard. The shard reaches a feature only
 /// through these, and through the objects that a feature puts on a connection.
@@ -103,13 +102,4 @@ extension Shard {
         }
     }
 
-    @inline(never)
-    mutating func serveByFeature(
-        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
-    ) {
-        guard let handler = extensions.routes[route] else {
-            return replyError(connection, shape, .notFound, Self.notInThisVersion)
-        }
-        handler(connection, request, shape, &self)
-    }
 }

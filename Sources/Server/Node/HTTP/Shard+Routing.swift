@@ -155,6 +155,16 @@ extension Shard {
         }
     }
 
+    @inline(never)
+    mutating func serveByFeature(
+        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        guard let handler = extensions.routes[route] else {
+            return replyError(connection, shape, .notFound, Self.notInThisVersion)
+        }
+        handler(connection, request, shape, &self)
+    }
+
     private mutating func replyReady(_ connection: Connection, _ shape: ReplyShape) {
         if let reason = nodeState.problemCheck.whyNotReady {
             return replyError(connection, shape, .serviceUnavailable, reason)
@@ -228,7 +238,9 @@ extension Shard {
         replyError(connection, shape, .notFound, Self.nothingAt(request.path, path))
     }
 
-    static var notInThisVersion: ErrorText { "This version of the node has nothing at this path" }
+    private static var notInThisVersion: ErrorText {
+        "This version of the node has nothing at this path"
+    }
 
     /// The text of a 404. It suggests the path with `/key/`, because leaving that out is the usual mistake.
     private static func nothingAt(_ path: RawSpan, _ parsed: TablePath) -> ErrorText {

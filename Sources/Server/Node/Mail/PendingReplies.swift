@@ -79,6 +79,7 @@ enum Recipient {
 ///
 /// It is safe because only code marked `unsafe` can read the bytes that it borrows.
 @safe public struct WorkAnswer {
+    /// 200 to 299 if the work has succeeded.
     public let status: HTTPStatus
     /// The version of the record, if the answer is about one.
     public let tag: (version: UInt64, stamp: Stamp)?

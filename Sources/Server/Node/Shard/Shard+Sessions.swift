@@ -167,7 +167,10 @@ extension Shard {
         case .http, .unknown: HTTPConversation.close(connection, in: &self)
         case .resp: RESPConversation.close(connection, in: &self)
         case .http2: HTTP2Conversation.close(connection, in: &self)
-        case .handler(let id): removeHandler(id, from: connection)
+        case .handler(let id):
+            // HTTP collects the pages of keys that a handler asks for.
+            HTTPConversation.close(connection, in: &self)
+            removeHandler(id, from: connection)
         }
     }
 

@@ -106,18 +106,6 @@ public struct KeyPage {
 }
 
 extension Shard {
-    /// Unlike `listing(of:)` it touches no reference count, so hot paths may ask.
-    @inline(always)
-    func listingID(of connection: Connection) -> ListingID? {
-        if case .listing(let id) = connection.stream { return id }
-        guard let id = connection.handlerID else { return nil }
-        return handlers[id].listing
-    }
-
-    /// The listing in progress on the connection.
-    func listing(of connection: Connection) -> Listing? {
-        listingID(of: connection).map { http.listings[$0] }
-    }
 
     /// Collects a page of keys for the connection's handler. `name` is that of a shared table which
     /// this node does not know.
