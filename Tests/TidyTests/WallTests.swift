@@ -1,7 +1,7 @@
 import Testing
 
-/// Rules about the modules below `Node` that the compiler can't check.
-@Suite("Walls around the store") struct WallTests {
+/// Rules about the modules around `Node` that the compiler can't check.
+@Suite("Walls between modules") struct WallTests {
     private static let connectionTypes: Set<Substring> = ["Connection", "ConnectionSlot", "Shard"]
 
     private static func code(_ line: Substring) -> Substring {
@@ -39,5 +39,37 @@ import Testing
         // An import builds streams in a keyspace of its own, before there is a store.
         let importing = "Sources/Server/Storage/Dump/StreamImport.swift"
         #expect(running == [importing, "Sources/Server/Storage/Store+Changes.swift"])
+    }
+
+    @Test func `no feature extends the shard`() {
+        let files = Tree.files(below: "Sources/Features", endingIn: [".swift"])
+        #expect(!files.isEmpty)
+        for path in files {
+            let extensions = Tree.lines(path).filter {
+                $0.split { $0 == " " || $0 == ":" }.drop { $0 != "extension" }.prefix(2) == [
+                    "extension", "Shard",
+                ]
+            }
+            #expect(extensions == [], "\(path)")
+        }
+    }
+
+    /// They are all that the author of a feature can use.
+    @Test func `each public member of the node has a comment`() {
+        for path in Tree.files(below: "Sources/Server/Node", endingIn: [".swift"]) {
+            #expect(Self.undocumented(in: Tree.lines(path)) == [], "\(path)")
+        }
+        let planted = "/// A.\n@inline(never)\npublic func a()\n@safe public var b\npublic import C"
+        #expect(Self.undocumented(in: planted.split(separator: "\n")) == ["@safe public var b"])
+    }
+
+    private static func undocumented(in lines: [Substring]) -> [Substring] {
+        var hasComment = false
+        return lines.filter { line in
+            let words = line.split(separator: " ").drop { $0.hasPrefix("@") }
+            guard let first = words.first else { return false }
+            defer { hasComment = first == "///" }
+            return first == "public" && imported(line) == nil && !hasComment
+        }
     }
 }
