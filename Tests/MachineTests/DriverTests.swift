@@ -39,9 +39,8 @@ import Testing
             let rig = try DriverRig(kind)
             let listener = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
             _ = Peer.connect(to: listener.address)
-            let firstFree = dup(0)
-            Glibc.close(firstFree)
-            let soft = setDescriptorLimit(UInt(firstFree))
+            // With a higher limit, another thread could close a descriptor below it.
+            let soft = setDescriptorLimit(0)
             // io_uring looks at the limit when it is asked to accept.
             rig.driver.accept(listener: 0, fd: listener.fd)
             let stopped = rig.until { !rig.acceptStops.isEmpty }
