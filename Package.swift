@@ -91,11 +91,11 @@ let openSSL = ["ssl", "crypto"]
 
 /// The modules that plug into `Node`. Sources/Server/needletail/Features.swift lists them too.
 let features = [
-    module("Sources/Features/OutboxRunner", ["Node", "Outbox"], small),
-    module("Sources/Features/FileServer", ["Node", "Files"]),
-    module("Sources/Features/DurableStreams", ["Node"]),
-    module("Sources/Features/Sockets", ["Node", "Pusher"]),
     module("Sources/Features/AdminAPI", ["Node", "CConsole"], small),
+    module("Sources/Features/DurableStreams", ["Node"]),
+    module("Sources/Features/FileServer", ["Node", "Files"]),
+    module("Sources/Features/OutboxRunner", ["Node", "Outbox"], small),
+    module("Sources/Features/Sockets", ["Node", "Pusher"]),
 ]
 
 let package = Package(

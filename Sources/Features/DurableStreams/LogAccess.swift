@@ -69,5 +69,4 @@ enum LogAccess {
             throw .error(.gone, "This offset is not in the log, or was trimmed: read from -1")
         }
     }
-
 }

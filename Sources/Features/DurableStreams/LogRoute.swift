@@ -150,9 +150,10 @@ enum LogRoute {
         let bytes = from.takeBytes()
         let begin = { (shard: inout Shard, hasWrites: Bool) in
             guard flow.isOpen else { return }
+            // The reservation is dropped at once. It shows that the first step will find a slot.
             let isServed =
                 hasWrites && connection.isOpen && shard.serves(target)
-                && shard.hasReplyRoom(connection) && shard.reserveSlot(for: .request) != nil
+                && shard.hasReplyRoom(connection) && shard.reserveSlot() != nil
                 && shard.withRequest(head, body: step == nil ? bytes : []) { shard, request in
                     let shape = shard.shape(connection, request)
                     connection.closeAfterReply()
@@ -197,5 +198,4 @@ enum LogRoute {
             call.resume(on: &shard) { $0.close($1) }
         }
     }
-
 }

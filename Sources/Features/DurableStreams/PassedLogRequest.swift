@@ -118,7 +118,7 @@ final class PassedLogRequest: LiveResponse {
         guard memory.grow(by: packer.bytes.count) else { return nil }
         let isWrite = step.map { $0 != .read && $0 != .look } ?? call.shape.contains(.withToken)
         let passed = PassedLogRequest(
-            KeyName(table: name.table, key: name.key), packer.bytes, memory, isWrite: isWrite,
+            KeyName(name), packer.bytes, memory, isWrite: isWrite,
             at: shard.turn.nowMs)
         passed.open(on: &shard)
         return passed

@@ -80,5 +80,4 @@ enum RunRouter {
         }
         parcel.proceed(on: &shard)
     }
-
 }

@@ -7,9 +7,9 @@ import Sockets
 
 /// The features of this server. To build it without one, delete its lines here and in Package.swift.
 let features: [any Feature.Type] = [
-    OutboxFeature.self,
-    FileFeature.self,
-    DurableStreamsFeature.self,
-    SocketFeature.self,
     AdminFeature.self,
+    DurableStreamsFeature.self,
+    FileFeature.self,
+    OutboxFeature.self,
+    SocketFeature.self,
 ]

@@ -7,7 +7,7 @@ import Storage
 final class BackupPart {
     let label: PartLabel
     /// Set on the node that makes the part.
-    var backup: LiveBackup?
+    let backup: LiveBackup?
     var flow: Flow?
     /// Known once the snapshot has ended.
     var totalBytes: Int?
@@ -53,7 +53,7 @@ final class BackupPart {
 /// The backup of a cluster with a map: the backups of enough nodes to cover all groups, one after
 /// the other. This node's is the first.
 final class GatheredBackup {
-    var parts: [BackupPart] = []
+    private(set) var parts: [BackupPart] = []
     /// What goes before each part, and after the last. Empty until all parts have a length.
     private var frames: [[UInt8]] = []
     private var totalBytes = 0

@@ -11,7 +11,7 @@ enum SnapshotRoute {
         guard let snapshotter = shard.store.durability.snapshotter else {
             return shard.replyLoading(connection, shape)
         }
-        guard let slot = shard.reserveSlot(for: .request) else {
+        guard let slot = shard.reserveSlot() else {
             return shard.replyError(connection, shape, .serviceUnavailable, .tooBusy)
         }
         guard snapshotter.request(at: shard.turn.nowMs) else {

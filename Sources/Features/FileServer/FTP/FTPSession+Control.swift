@@ -240,7 +240,6 @@ extension FTPSession {
     }
 
     func loginWasAnswered(_ reply: LoginReply, on shard: inout Shard) {
-
         isAsking = false
         switch reply.status {
         case .ok:

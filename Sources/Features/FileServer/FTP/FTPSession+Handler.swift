@@ -34,8 +34,7 @@ extension FTPSession: ConnectionHandler {
 
     func client(of connection: Connection) -> ClientDescription {
         let name = connection.number == control ? "ftp" : "ftp-data"
-        return ClientDescription(
-            protocolName: connection.number == passive ? nil : name, credential: credential)
+        return ClientDescription(protocolName: connection.number == passive ? nil : name)
     }
 
     func share(of pool: PoolName, heldBy connection: Connection) -> Int {

@@ -9,7 +9,7 @@ import Wire
 /// One client of FTP. Its sockets are connections of one shard: the control connection, and at most one
 /// passive listener or data connection.
 final class FTPSession {
-    /// The connection of the control connection. It is valid until `isOver`.
+    /// The number of the control connection. It is valid until `isOver`.
     let control: UInt32
     /// The only address that a data connection may have.
     let peer: IPAddress
@@ -40,7 +40,7 @@ final class FTPSession {
     /// A login or a call to the files is in flight. Commands wait.
     var isAsking = false
 
-    /// The connection of the passive listener.
+    /// The number of the passive listener.
     var passive: UInt32?
     /// From PORT or EPRT: the client's port, to which the next transfer connects.
     var activePort: UInt16?
@@ -89,7 +89,7 @@ final class FTPListingRun {
     var prefix: [UInt8] = []
     /// Where the next page begins; nil after the last.
     var next: [UInt8]? = []
-    /// Connections that are not in the connection's output yet.
+    /// Lines that are not in the connection's output yet.
     var text: [UInt8] = []
     private let memory: TransferMemory
 

@@ -12,9 +12,9 @@ import Wire
 /// that sends faster than the disk writes is not read from.
 final class FileExchange: UploadReceiver {
     private let connection: UInt32
-    var shape: ReplyShape
+    private(set) var shape: ReplyShape
     /// The reply has been written, or the connection is closed.
-    var isOver = false
+    private(set) var isOver = false
     var tokenRefusal: ErrorText?
     /// Who asks for which file, should it be refused.
     var request: ActivityEvent?
@@ -134,7 +134,6 @@ final class FileExchange: UploadReceiver {
     }
 
     func checkProgress(of connection: Connection, on shard: inout Shard) -> Bool {
-
         defer { received = 0 }
         if received < shard.settings.bodyBytesDue { cancel(for: connection, on: &shard) }
         return !isOver

@@ -109,5 +109,4 @@ enum SocketOpening {
         }
         shard.finishError(connection, shape, status, message, writer)
     }
-
 }

@@ -133,7 +133,7 @@ extension WebSocketSession {
     /// node may just have created it. True: this function answers the operation, now or later.
     private func confirmsAbsence(_ request: SocketRequest, on shard: inout Shard) -> Bool {
         guard shard.needsAgreement(nil, .inherited, isRead: true) else { return false }
-        guard let slot = shard.reserveSlot(for: .clusterRequest) else {
+        guard let slot = shard.reserveSlot(waitsForCluster: true) else {
             sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
             return true
         }

@@ -84,7 +84,7 @@ extension WebSocketSession {
         guard names.count <= PresenceQuery.keysMax else {
             return sendError(id: request.id, .contentTooLarge, PresenceQuery.tooMany, on: &shard)
         }
-        guard let slot = shard.reserveSlot(for: .request) else {
+        guard let slot = shard.reserveSlot() else {
             return sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
         }
         let ticket = ticket(for: request.id, in: slot, on: &shard)

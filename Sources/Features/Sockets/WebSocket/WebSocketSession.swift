@@ -44,7 +44,7 @@ final class WebSocketSession: StreamHandler {
     var pusher: PusherConnection?
 
     private let purpose: Purpose
-    private(set) var isClosed = false
+    private var isClosed = false
     private var reader = WebSocketReader()
     private var ending = WebSocketEnding()
     /// When the next ping is due, or when the client's time to answer a Close ends.
@@ -80,8 +80,8 @@ final class WebSocketSession: StreamHandler {
     func client(of connection: Connection) -> ClientDescription {
         let pusherUser = pusher?.userID.map { "pusher:" + String(decoding: $0, as: UTF8.self) }
         return ClientDescription(
-            protocolName: purpose == .pusher ? "pusher" : "websocket", credential: credential,
-            address: address, userName: pusherUser)
+            protocolName: purpose == .pusher ? "pusher" : "websocket", address: address,
+            userName: pusherUser)
     }
 
     func share(of pool: PoolName, heldBy connection: Connection) -> Int {

@@ -117,7 +117,7 @@ extension Shard {
     }
 
     /// Checks the secret of a known user for a connection's handler, which gets the answer. False:
-    /// too many logins are pending.
+    /// no slot is free for that answer.
     public mutating func logIn(
         _ name: RawSpan, _ secret: RawSpan, from address: IPAddress, on connection: Connection
     ) -> Bool {

@@ -5,9 +5,12 @@ import Safety
 
 /// A feature's protocol on a connection. One handler may serve several connections.
 ///
-/// The shard may call a handler while that is calling the shard, as when it closes a connection. So a
+/// The shard may call a handler while that is calling the shard, as `settle` calls `rest`. So a
 /// handler must not lend one of its own properties as `inout` to such a call.
 public protocol ConnectionHandler: AnyObject {
+    /// Who has signed in. The shard watches for its revocation.
+    var credential: Credential { get }
+
     /// Consumes the first command or frame, and returns how many bytes it was; 0 if more are needed.
     func receive(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int
 
@@ -29,13 +32,13 @@ public protocol ConnectionHandler: AnyObject {
     /// The answer to `Shard.logIn` has come.
     func loginWasAnswered(_ reply: LoginReply, on shard: inout Shard)
 
-    /// The credential that `client(of:)` names has been revoked.
+    /// `credential` has been revoked.
     func loginDidEnd(on shard: inout Shard)
 
     /// Describes the client for operators.
     func client(of connection: Connection) -> ClientDescription
 
-    /// How much of a pool the shard would get back if it closed the connection.
+    /// How much the connection holds of `requestBodies`, or of a pool that its feature has added.
     func share(of pool: PoolName, heldBy connection: Connection) -> Int
 
     /// Whether the client sends so fast that the connection should keep the memory of its input.
@@ -57,18 +60,13 @@ extension ConnectionHandler {
 /// What a handler knows of its client.
 public struct ClientDescription {
     let protocolName: String?
-    let credential: Credential
     let address: IPAddress?
     let userName: String?
 
     /// `protocolName` is nil for a socket that has no client, such as a listener. Without `address` and
     /// `userName`, the socket's peer and the credential's user are shown.
-    public init(
-        protocolName: String?, credential: Credential, address: IPAddress? = nil,
-        userName: String? = nil
-    ) {
+    public init(protocolName: String?, address: IPAddress? = nil, userName: String? = nil) {
         self.protocolName = protocolName
-        self.credential = credential
         self.address = address
         self.userName = userName
     }

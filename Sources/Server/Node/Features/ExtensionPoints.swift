@@ -10,8 +10,8 @@ public struct ExtensionPoints {
     public typealias FlowHandler = (Flow, _ first: [UInt8], inout Shard) -> Void
     /// Serves a request that has passed the checks of its row in the route table.
     public typealias RouteHandler = (Connection, borrowing Request, ReplyShape, inout Shard) -> Void
-    /// Serves a subscribe URL that asks for a WebSocket, after its topics were admitted. They are nil if
-    /// the node has too many tables.
+    /// Answers the handshake of a subscribe URL that asks for a WebSocket, even a malformed one. The topics
+    /// have been admitted; nil: the node has too many tables.
     public typealias UpgradeHandler = (
         Connection, borrowing Request, ReplyShape, _ topics: [Shard.Wanted]?, Shard.Listener,
         inout Shard
@@ -38,7 +38,7 @@ public struct ExtensionPoints {
     private(set) var entryRenderer: (any EntryRenderer)?
     fileprivate var observers: [(event: Event, notify: (inout Shard) -> Void)] = []
 
-    /// Serves a row of the route table. Without a handler its paths get 404.
+    /// Serves a row of the route table, other than the node's own. Without a handler it gets 404.
     public mutating func serve(_ route: Route, with handler: @escaping RouteHandler) {
         invariant(routes[route] == nil, "two features serve the route \(route)")
         routes[route] = handler
@@ -69,6 +69,7 @@ public struct ExtensionPoints {
     public mutating func acceptConnections(
         from listener: ListenerKind, with begin: @escaping (Connection, inout Shard) -> Void
     ) {
+        invariant(listener.belongsToFeature, "the node serves the listener \(listener) itself")
         invariant(listeners[listener] == nil, "two features accept connections from \(listener)")
         listeners[listener] = begin
     }
@@ -101,5 +102,4 @@ extension Shard {
             observer.notify(&self)
         }
     }
-
 }

@@ -1,6 +1,9 @@
 public import HTTPAPI
 
 /// Serves paths that have no row in the route table, such as those of another product's API.
+///
+/// The handler checks the method, the query and `isLoading` itself. A path such as `/NAME/count` goes to a
+/// table, unless `TableName` reserves the name.
 public protocol PathHandler {
     /// Answers a request that no route and no table has taken. False: it is not this handler's.
     func serve(

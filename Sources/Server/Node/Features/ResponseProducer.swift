@@ -6,7 +6,7 @@ public protocol ResponseProducer: AnyObject {
     /// Adds what is ready to the output. Called when output has left, and after `makeRunnable`.
     func produce(for connection: Connection, on shard: inout Shard)
 
-    /// The connection is closed: frees what the response holds, and calls `Shard.endResponse`.
+    /// Called when the connection is closed: frees what the response holds, and calls `Shard.endResponse`.
     func cancel(for connection: Connection, on shard: inout Shard)
 }
 

@@ -56,7 +56,8 @@ extension Shard {
             ))
     }
 
-    /// `accessToken` is the value of `?access_token=`, if the request has one.
+    /// Who sent a request, with the rights of a local client if it is one. `accessToken` is the value of
+    /// `?access_token=`, if the request has one.
     public mutating func credential(
         _ connection: Connection, _ request: borrowing Request, accessToken: [UInt8]?
     )

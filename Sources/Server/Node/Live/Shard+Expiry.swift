@@ -68,7 +68,7 @@ extension Shard {
                 recordEnding(connection, because: "The token was revoked, or its login has ended")
             }
             if let handler = handler(of: connection) {
-                guard isEnded(handler.client(of: connection).credential, ends) else { continue }
+                guard isEnded(handler.credential, ends) else { continue }
                 handler.loginDidEnd(on: &self)
             }
             if case .events(let stream) = connection.stream {

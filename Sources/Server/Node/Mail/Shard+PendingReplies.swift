@@ -8,9 +8,10 @@ import Wire
 extension Shard {
     var replySlots: SlotBudget { @_transparent _read { yield mail.pending.budget } }
 
-    /// The right to one pending reply. nil: the work has to wait, or is refused.
-    public func reserveSlot(for purpose: SlotBudget.Purpose) -> SlotReservation? {
-        replySlots.reserve(for: purpose)
+    /// The right to one pending reply. nil: the work has to wait, or is refused. Requests that may wait
+    /// for other nodes get fewer slots.
+    public func reserveSlot(waitsForCluster: Bool = false) -> SlotReservation? {
+        replySlots.reserve(for: waitsForCluster ? .clusterRequest : .request)
     }
 
     /// Makes the slot the connection's next in the order of replies, and returns its ticket. With

@@ -28,9 +28,8 @@ public struct SlotReservation: ~Copyable {
 ///
 /// Work that has begun can neither wait nor be refused. It has as many spare slots again, so
 /// that it takes none from the transactions.
-public struct SlotBudget: ~Copyable {
-    /// What a slot is wanted for.
-    public enum Purpose {
+struct SlotBudget: ~Copyable {
+    enum Purpose {
         /// A request that may wait for other nodes, and so for seconds.
         case clusterRequest
         case request

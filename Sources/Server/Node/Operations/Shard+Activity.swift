@@ -212,7 +212,7 @@ extension Shard {
     /// nil: each request on the connection brings its own.
     mutating func credential(of connection: Connection) -> Credential? {
         if let handler = handler(of: connection) {
-            return handler.client(of: connection).credential
+            return handler.credential
         }
         if case .events(let stream) = connection.stream { return subscribers[stream].credential }
         if let session = connection.resp {

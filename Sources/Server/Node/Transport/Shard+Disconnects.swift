@@ -62,6 +62,11 @@ extension Shard {
 
     /// Says for each pool who holds too much, and how much of that each connection holds.
     private mutating func makeRoom(in name: PoolName) {
+        if let pool = extensions.pools[name] {
+            return disconnect(pool.withLock { $0.excess }, in: name) { shard, connection in
+                shard.handler(of: connection)?.share(of: name, heldBy: connection) ?? 0
+            }
+        }
         switch name {
         case .connections, .http2Streams, .sessions:
             freePlaces(withLimit(name) { $0.listeners.excess }, in: name, ofListeners: true)
@@ -89,11 +94,8 @@ extension Shard {
             disconnect(resp.channels.excessOfPatterns, in: name) { shard, connection in
                 connection.resp.map { shard.sessions[$0].subscriptionCount } ?? 0
             }
-        case .ftpPorts:
-            disconnect(extensions.pools[name]?.withLock { $0.excess }, in: name) {
-                shard, connection in
-                shard.handler(of: connection)?.share(of: name, heldBy: connection) ?? 0
-            }
+        // Features have these.
+        case .ftpPorts: break
         // The shard counts these when they run short: see `makeRoomForReplies`.
         case .replyBlocks, .pendingReplies: break
         // These empty by themselves.

@@ -189,6 +189,7 @@ extension Shard {
     }
 
     /// Carries out work of the node's own, and sends its outcome as the reply to an HTTP request.
+    /// It waits for no lease and no majority, so a client's key needs `submitOperation`.
     public mutating func submit(
         _ work: TableWork, replyingTo connection: Connection, _ shape: ReplyShape
     ) {
