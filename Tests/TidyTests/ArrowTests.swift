@@ -73,12 +73,12 @@ private let arrows: [String: Set<String>] = [
     ],
     "FileServer": [
         "Accounts", "Buffers", "Cluster", "Files", "Glibc", "HTTPAPI", "Identity", "Keyspace",
-        "Machine", "Monitoring", "Node", "Options", "Pools", "Replication", "Storage",
-        "Synchronization", "TLS", "Wire",
+        "Machine", "Monitoring", "Node", "Options", "Pools", "Replication", "Storage", "TLS",
+        "Wire",
     ],
     "DurableStreams": [
-        "Accounts", "Buffers", "Cluster", "HTTPAPI", "Identity", "Keyspace", "Machine",
-        "Monitoring", "Node", "Options", "Pools", "Replication", "Storage", "Wire",
+        "Accounts", "Buffers", "Cluster", "HTTPAPI", "Keyspace", "Machine", "Monitoring", "Node",
+        "Options", "Pools", "Storage", "Wire",
     ],
     "Sockets": [
         "Accounts", "Buffers", "Cluster", "HTTPAPI", "HookDelivery", "Identity", "Keyspace",

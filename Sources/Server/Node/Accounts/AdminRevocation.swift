@@ -1,5 +1,4 @@
 import Accounts
-import HTTPAPI
 import Identity
 import Machine
 import Storage

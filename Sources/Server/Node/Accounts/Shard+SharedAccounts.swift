@@ -1,5 +1,4 @@
 import Accounts
-import HTTPAPI
 import Identity
 import Replication
 import Safety

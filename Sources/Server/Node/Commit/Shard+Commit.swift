@@ -1,11 +1,10 @@
-import HTTPAPI
-import Monitoring
-import Safety
-import Storage
 import Buffers
 import Journal
 import Keyspace
 import Machine
+import Monitoring
+import Safety
+import Storage
 import Wire
 
 /// The commit point: the moment from which the changes of a turn may be revealed.

@@ -1,12 +1,8 @@
-import Accounts
+import Glibc
 import HTTPAPI
+import Machine
 import Pools
 import Safety
-import Storage
-import Glibc
-import Identity
-import Keyspace
-import Machine
 import Wire
 
 /// Request bodies that arrive in several pieces. They have memory of their own, under one budget

@@ -1,4 +1,3 @@
-import Buffers
 import Keyspace
 import Safety
 import Storage

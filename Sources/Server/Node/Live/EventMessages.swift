@@ -1,7 +1,6 @@
 import Cluster
 import Keyspace
 import Pools
-import Safety
 
 extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.

@@ -2,7 +2,6 @@ import Buffers
 import Cluster
 import Safety
 import Storage
-import Keyspace
 
 /// Live updates: the changes that this shard publishes, and what only some subscribers need.
 struct Live: ~Copyable {

@@ -1,9 +1,5 @@
-import Safety
-import Storage
-import Buffers
-import Cluster
 import Keyspace
-import Wire
+import Storage
 
 /// This shard's own changes on their way to subscribers, on this shard or another.
 struct Publisher: ~Copyable {

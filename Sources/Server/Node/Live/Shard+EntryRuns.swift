@@ -1,6 +1,5 @@
 import Buffers
 import Keyspace
-import Pools
 import Safety
 import Storage
 import Wire

@@ -1,5 +1,4 @@
 import Cluster
-import HTTPAPI
 import Keyspace
 import Safety
 import Storage

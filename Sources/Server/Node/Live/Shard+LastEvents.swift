@@ -1,7 +1,6 @@
 import Keyspace
 import Machine
 import RedisCommands
-import Safety
 import Storage
 
 /// A shard's wait for the events that are on their way to it when a drain begins.

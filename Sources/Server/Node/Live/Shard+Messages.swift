@@ -1,10 +1,8 @@
 import Buffers
 import Cluster
-import HTTPAPI
 import Identity
 import Keyspace
 import Machine
-import Monitoring
 import Pools
 import RedisCommands
 import Safety

@@ -1,9 +1,8 @@
 import Buffers
+import Keyspace
 import Monitoring
 import Pools
 import Safety
-import Storage
-import Keyspace
 
 /// Subscribers that read more slowly than events come: they skip events and get the newest state later.
 /// The same happens to the streams of a payer that has too many for a late topic.

@@ -1,5 +1,4 @@
 import Keyspace
-import Machine
 import Pools
 import Safety
 import Storage

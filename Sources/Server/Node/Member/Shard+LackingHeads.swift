@@ -3,7 +3,6 @@ import Journal
 import Keyspace
 import Machine
 import Pools
-import Replication
 import Storage
 
 /// The logs whose head on this shard did not fit an agreed edit.

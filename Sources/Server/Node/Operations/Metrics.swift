@@ -1,4 +1,3 @@
-import Keyspace
 import Monitoring
 
 /// The counters of this shard, and the copy that other shards can read.

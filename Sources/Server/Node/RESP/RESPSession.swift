@@ -1,9 +1,6 @@
 import Buffers
 import Cluster
-import Cluster
 import Keyspace
-import Machine
-import Pools
 import RedisCommands
 import Safety
 import Wire

@@ -1,7 +1,6 @@
 import Buffers
 import Cluster
 import Keyspace
-import Machine
 import RedisCommands
 import Safety
 import Synchronization

@@ -1,8 +1,6 @@
-import Keyspace
 import Monitoring
 import RedisCommands
 import Safety
-import Storage
 import Wire
 
 /// Logs refused commands at `debug`; see `Shard+RefusalLog`.

@@ -1,9 +1,7 @@
 import Buffers
 import Keyspace
-import RedisCommands
 import Safety
 import Storage
-import Wire
 
 /// The locked keys of this shard, and the requests that wait for them. Locks are taken by
 /// transactions, and by commands that run over several turns. See docs/reference/transactions.md.

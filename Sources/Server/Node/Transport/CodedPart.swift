@@ -1,6 +1,5 @@
 import Buffers
 import Compression
-import Keyspace
 import Machine
 import Safety
 import Wire

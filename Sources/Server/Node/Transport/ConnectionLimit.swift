@@ -1,4 +1,3 @@
-import Machine
 import Pools
 
 /// The bound on a node's sockets, on its HTTP/2 streams, or on the memory of its TLS and HTTP/2 sessions.

@@ -1,8 +1,5 @@
-import Accounts
 import Buffers
 import HTTP2
-import Identity
-import Keyspace
 import Machine
 import Monitoring
 import Pools

@@ -2,7 +2,6 @@ import Buffers
 import Cluster
 import Keyspace
 import Safety
-import Storage
 import Wire
 
 /// The next records of some groups, as the text of a listing and in the order of their keys.

@@ -2,7 +2,6 @@ import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
-import Machine
 import Pools
 import Safety
 import Storage

@@ -1,5 +1,4 @@
 import HTTPAPI
-import Keyspace
 import Safety
 import Storage
 import Wire

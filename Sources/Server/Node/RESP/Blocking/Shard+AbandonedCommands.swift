@@ -1,4 +1,3 @@
-import Keyspace
 import Safety
 import Wire
 

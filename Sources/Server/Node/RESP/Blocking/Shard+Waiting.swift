@@ -1,7 +1,6 @@
 import Buffers
 import Keyspace
 import Machine
-import Pools
 import RedisCommands
 import Safety
 import Storage

@@ -1,6 +1,5 @@
-import Storage
 import Buffers
-import Keyspace
+import Storage
 
 /// The options that a client gave to CLIENT TRACKING.
 struct TrackingOptions {

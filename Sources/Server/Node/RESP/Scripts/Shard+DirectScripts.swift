@@ -1,6 +1,5 @@
 import Buffers
 import Journal
-import Keyspace
 import RedisCommands
 import Safety
 import Storage

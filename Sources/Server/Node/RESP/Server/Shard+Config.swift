@@ -1,4 +1,3 @@
-import Keyspace
 import Machine
 import Monitoring
 import Options

@@ -1,7 +1,4 @@
-import Keyspace
-import Machine
 import Options
-import RedisCommands
 import Replication
 import Safety
 import Storage

@@ -1,7 +1,6 @@
 import Cluster
 import Keyspace
 import Monitoring
-import RedisCommands
 import Replication
 import Safety
 import Storage

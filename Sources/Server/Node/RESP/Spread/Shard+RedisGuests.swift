@@ -1,5 +1,4 @@
 import Cluster
-import Keyspace
 import RedisCommands
 import Replication
 import Safety

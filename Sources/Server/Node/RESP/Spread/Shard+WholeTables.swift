@@ -1,6 +1,5 @@
 import Accounts
 import Cluster
-import HTTPAPI
 import Keyspace
 import Pools
 import RedisCommands

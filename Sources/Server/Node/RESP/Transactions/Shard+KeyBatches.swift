@@ -1,4 +1,3 @@
-import Keyspace
 import RedisCommands
 import Wire
 

@@ -1,4 +1,3 @@
-import Keyspace
 import Monitoring
 import RedisCommands
 import Safety

@@ -1,5 +1,4 @@
 import Keyspace
-import Machine
 import RedisCommands
 import Safety
 import Storage
