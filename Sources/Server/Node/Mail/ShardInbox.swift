@@ -23,10 +23,11 @@ public final class ShardInbox: Sendable {
         }
     }
 
+    var isEmpty: Bool { !hasSteps.load(ordering: .sequentiallyConsistent) }
+
     /// Runs the steps that have arrived.
     @inline(never)
     func run(on shard: inout Shard) {
-        guard hasSteps.load(ordering: .sequentiallyConsistent) else { return }
         hasSteps.store(false, ordering: .sequentiallyConsistent)
         let arrived = steps.withLock { steps in
             defer { steps = [] }

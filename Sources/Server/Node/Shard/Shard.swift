@@ -353,7 +353,7 @@ public struct Shard: ~Copyable {
             readDatabaseAnswers()
             store.readDiskWork()
             if !mail.wakeWatchers.isEmpty { runWakeWatchers() }
-            inbox.run(on: &self)
+            if !inbox.isEmpty { inbox.run(on: &self) }
             answerSaves()
         }
     }
