@@ -122,6 +122,8 @@ extension Shard {
 
     /// Called when the driver has completed a send of encrypted bytes.
     mutating func completeSecureSend(_ connection: Connection, _ layer: LayerID, result: Int32) {
+        // An earlier completion of the same batch may have closed the connection.
+        guard connection.state != .closing else { return }
         if result < 0 { return close(connection) }
         let hasLeft = transport.releaseEncrypted(connection, layer)
         if transport.layers[layer].closes, !transport.layers[layer].isSending {
