@@ -1,14 +1,15 @@
 """Prefixes, slashes in keys, and the admin's routes, on one shard and on three."""
 
 import os
+import select
 import subprocess
 import threading
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
 from harness import until
-from harness.http1 import Connection, request
+from harness.http1 import Connection, Link, request
 from harness.listeners import Stream
 from harness.node import Node, binary
 from harness.resp import Redis
@@ -318,3 +319,20 @@ def test_what_the_admin_got_in_local_mode_is_valid_only_there_and_nothing_else_i
     assert statuses(local + remote) == [401, 401, 200, 200]
     scene.restart()
     assert statuses(local + remote) == [200, 200, 401, 401]
+
+
+def test_a_head_request_that_finds_the_body_budget_full_gets_no_body(home):
+    with (
+        Node(binary(), home + "/data", "--max-value", "64KiB", "--body-budget", "256KiB") as node,
+        ExitStack() as stack,
+    ):
+        node.wait_ready()
+        # A long head counts against the budget until its body has come.
+        head = f"HEAD /t/key/k HTTP/1.1\r\nHost: node\r\nX-Padding: {'x' * 7000}\r\nContent-Length: 1\r\n\r\n"
+        links = [stack.enter_context(closing(Link(node))).socket for _ in range(60)]
+        for link in links:
+            link.sendall(head.encode())
+        refused = until(lambda: select.select(links, [], [], 0)[0], "a request is refused", node)[0]
+        reply = b"".join(iter(lambda: refused.recv(4096), b""))
+        assert reply.startswith(b"HTTP/1.1 503")
+        assert reply.endswith(b"\r\n\r\n")
