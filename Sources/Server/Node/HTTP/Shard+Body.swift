@@ -144,7 +144,8 @@ extension Shard {
     private mutating func refuseBody(_ connection: Connection, _ raw: RawSpan?) {
         refuseRequest(
             connection, .serviceUnavailable,
-            "Too many request bodies are arriving at once: try again", toHead: raw?.begins(with: "HEAD ") == true, raw: raw)
+            "Too many request bodies are arriving at once: try again",
+            toHead: raw?.begins(with: "HEAD ") == true, raw: raw)
     }
 
     /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every
