@@ -25,15 +25,6 @@ def is_stalled(node):
     return before > 100_000 and metric(node, "sent_bytes_total") - before < 64_000
 
 
-def is_stopped(node):
-    folder = f"/proc/{node.process.pid}/task"
-    for thread in os.listdir(folder):
-        with open(f"{folder}/{thread}/status") as status:
-            if "State:\tT" not in status.read():
-                return False
-    return True
-
-
 def test_a_key_is_revoked_in_the_turn_in_which_a_send_to_its_client_completes(home):
     """The node stopped if more encrypted output waited behind that send. Here that is an alert."""
     options = make_certificate(binary(), home + "/tls")
@@ -49,8 +40,7 @@ def test_a_key_is_revoked_in_the_turn_in_which_a_send_to_its_client_completes(ho
             until(lambda: metric(node, "tls_failures_total") == 1, "the node has an alert to send", node)
 
             # One turn revokes the key and repeats the send. The next closes the connection, and learns of the send.
-            node.process.send_signal(signal.SIGSTOP)
-            until(lambda: is_stopped(node), "the node is stopped", node)
+            node.freeze()
             http.send(request("DELETE", f"/apikeys/{key['id']}", token=token))
             raw.settimeout(0.3)
             with suppress(TimeoutError):

@@ -1,7 +1,9 @@
 """Servers as child processes. Their output goes to a file."""
 
 import os
+import pathlib
 import re
+import signal
 import subprocess
 import time
 from contextlib import closing, suppress
@@ -80,6 +82,12 @@ class Server:
         """One request on a connection of its own."""
         with closing(Connection(self, self.timeout_s)) as connection:
             return connection.ask(*request, **more)
+
+    def freeze(self):
+        """Returns when all threads have stopped. Until one of them has taken the signal, the others go on."""
+        self.process.send_signal(signal.SIGSTOP)
+        threads = pathlib.Path(f"/proc/{self.process.pid}/task")
+        until(lambda: all("State:\tT" in path.read_text() for path in threads.glob("*/status")), "it is frozen", self)
 
     def kill(self):
         self.process.kill()

@@ -5,7 +5,6 @@ import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import types
 from contextlib import suppress
@@ -278,7 +277,7 @@ def test_status_says_that_all_is_well_until_memory_is_full(home):
 
 def test_status_fails_for_a_node_that_is_frozen_or_gone(home):
     with start(home).wait_ready() as node:
-        node.process.send_signal(signal.SIGSTOP)
+        node.freeze()
         assert status(f"127.0.0.1:{node.port}")[0] == 2
     assert status(f"127.0.0.1:{node.port}")[0] == 2
     assert status("--loud")[0] == 64
