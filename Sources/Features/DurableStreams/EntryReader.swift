@@ -76,7 +76,7 @@ struct EntryReader: EntryRenderer {
         throw DurableReply.error(.contentTooLarge, why).at(batch.end, isClosed: false)
     }
 
-    /// The next events of a reader. If it can't go on, its reply ends, and its next request is told why.
+    /// Renders a reader's next events. An error ends the stream, and the next request gets it.
     func render(
         _ record: Record, at key: Key, after offset: LogOffset, cursor: UInt64,
         on shard: inout Shard

@@ -44,7 +44,7 @@ extension Connection {
     /// Notes that the client has closed its sending direction.
     public func notePeerEnded() { flags.insert(.peerEnded) }
 
-    /// Uses up as much of the connection's share of this turn as so many requests do.
+    /// Subtracts `count` requests from the connection's share of this turn.
     public func charge(requests count: Int32) { turnRequests &-= count }
 
     /// Input that was only copied counts for an eighth. Setting it aside for the next turn would cost
