@@ -43,7 +43,8 @@ def test_a_key_is_revoked_in_the_turn_in_which_a_send_to_its_client_completes(ho
             node.freeze()
             http.send(request("DELETE", f"/apikeys/{key['id']}", token=token))
             raw.settimeout(0.3)
-            with suppress(TimeoutError):
+            # A slow node may only have seemed stalled. Then it has sent its alert, and closed.
+            with suppress(TimeoutError, ConnectionResetError):
                 while raw.recv(1 << 20):
                     pass
             node.process.send_signal(signal.SIGCONT)
