@@ -103,6 +103,13 @@ public struct Slab<Element: ~Copyable>: ~Copyable {
         return id
     }
 
+    /// Inserts into a slab that another limit keeps from filling up.
+    @inlinable
+    public mutating func insertWithinLimit(_ element: consuming Element) -> ID {
+        guard let id = insert(element) else { invariantBroken("a slab is full") }
+        return id
+    }
+
     @inlinable @discardableResult
     public mutating func remove(_ id: ID) -> Element {
         let slot = unsafe address(of: id)

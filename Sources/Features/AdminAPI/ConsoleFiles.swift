@@ -27,7 +27,7 @@ enum ConsoleFiles {
         _ connection: Connection, _ path: RawSpan, _ shape: ReplyShape, on shard: inout Shard
     ) {
         guard let file = unsafe page(at: path) else {
-            return shard.replyError(connection, shape, .notFound, "There is no such page")
+            return connection.replyError(shape, .notFound, "There is no such page", on: &shard)
         }
         unsafe replyFile(connection, shape, file.pointee, on: &shard)
     }
@@ -41,8 +41,8 @@ enum ConsoleFiles {
     ) {
         let type = unsafe UnsafeRawBufferPointer(start: file.type, count: file.typeCount)
         let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)
-        if shard.refuseBody(connection, shape, bytes: bytes.count) { return }
-        var writer = unsafe shard.beginReply(connection, shape, .ok)
+        if connection.refuseBody(shape, bytes: bytes.count, on: &shard) { return }
+        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
         unsafe HTTPReplyHead.field("Content-Type", type.bytes, into: &writer)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.field("Content-Security-Policy", policy, into: &writer)

@@ -139,22 +139,24 @@ extension DurableCall {
         else {
             return finish(found.reply, found.body, on: &shard)
         }
-        let wanted = Shard.Wanted(table: table, isKey: true, key: name.key, from: .after(found.end))
-        var listener = Shard.Listener(credential: self.credential, network: network)
+        let wanted = Streams.Wanted(
+            table: table, isKey: true, key: name.key, from: .after(found.end))
+        var listener = Streams.Listener(credential: self.credential, network: network)
         listener.needsToken = !found.isPublic
         resume(on: &shard) { shard, connection in
             if found.follows, let why = shard.unfitness, !shard.isGuest(connection) {
-                return shard.replyUnfit(why, connection, shape)
+                return UnfitNode.replyUnfit(why, connection, shape, on: &shard)
             }
-            let mayFollow = !connection.hasPendingReplies && !shard.takesNoStreams
+            let mayFollow = !connection.hasPendingReplies && !Shedding.takesNoStreams(on: &shard)
             if isEvents {
                 return sendEvents(
                     found, to: connection, mayFollow ? wanted : nil, listener, on: &shard)
             }
             let isWaiting =
                 mayFollow
-                && shard.awaitEntries(
-                    connection, wanted, after: found.end, listener, timeoutMs: Self.longPollMs
+                && LogFollowing.awaitEntries(
+                    connection, wanted, after: found.end, listener, timeoutMs: Self.longPollMs,
+                    on: &shard
                 ) { shard, connection, credential in
                     self.connection = connection
                     self.credential = credential
@@ -167,8 +169,8 @@ extension DurableCall {
     }
 
     private func sendEvents(
-        _ found: Found, to connection: Connection, _ wanted: Shard.Wanted?,
-        _ listener: Shard.Listener, on shard: inout Shard
+        _ found: Found, to connection: Connection, _ wanted: Streams.Wanted?,
+        _ listener: Streams.Listener, on shard: inout Shard
     ) {
         let isChunked = !self.shape.contains(.version10)
         var listener = listener
@@ -177,7 +179,8 @@ extension DurableCall {
         let isOpen =
             found.follows
             && wanted.map {
-                shard.openStream(connection, format: isChunked ? .chunked : .bare, [$0], listener)
+                Streams.openStream(
+                    connection, format: isChunked ? .chunked : .bare, [$0], listener, on: &shard)
             }
                 == true
         if found.follows, !isOpen {
@@ -186,7 +189,7 @@ extension DurableCall {
         let shape = isChunked ? self.shape : self.shape.union(.closes)
         LogRoute.send(found.reply, found.body, to: connection, shape, isEndless: true, on: &shard)
         guard connection.isOpen else { return }
-        if isOpen { return shard.startStream(connection, listener) }
+        if isOpen { return Streams.startStream(connection, listener, on: &shard) }
         guard isChunked else { return connection.closeAfterReply() }
         let last = Array("0\r\n\r\n".utf8)
         if !shard.append(connection, last.bytes) { shard.close(connection) }

@@ -5,11 +5,11 @@ public import Options
 
 /// Serves logs by the Durable Streams protocol, at `/{t}/log/{k}`.
 public struct DurableStreamsFeature: Feature {
-    public init(_ configuration: Configuration, log: Logger) {}
+    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
 
-    public func attach(to extensions: inout ExtensionPoints) {
-        extensions.serve(.log, with: LogRoute.serve)
-        extensions.acceptFlows(of: .http, with: LogRoute.accept)
-        extensions.renderEntries(with: EntryReader())
+    public func attach(to shard: inout Shard) {
+        shard[.routes].serve(.log, with: LogRoute.serve)
+        shard.extensions.acceptFlows(of: .http, with: LogRoute.accept)
+        EntryPages.render(with: EntryReader(), on: &shard)
     }
 }

@@ -40,7 +40,8 @@ enum LogRoute {
         let writes = request.method != .get && request.method != .head
         let scratch = shard.requestScratch
         let token = writes ? nil : request.parameter("access_token", scratch: scratch)
-        return shard.credential(connection, request, accessToken: token.map { Array($0.utf8) })
+        return Authorization.credential(
+            connection, request, accessToken: token.map { Array($0.utf8) }, on: &shard)
     }
 
     static func admit(
@@ -49,7 +50,7 @@ enum LogRoute {
     ) throws(DurableReply) -> DurableCall {
         let writes = request.method != .get && request.method != .head
         if writes, !credential.hasSignedIn {
-            throw .error(.unauthorized, shard.tokenRefusal(request))
+            throw .error(.unauthorized, Authorization.tokenRefusal(request, on: &shard))
         }
         guard let consistency = request.consistency else { throw .bad(.badConsistency) }
         let call = DurableCall(
@@ -91,7 +92,7 @@ enum LogRoute {
         _ shape: ReplyShape, by caller: Caller = .nobody, isEndless: Bool = false,
         on shard: inout Shard
     ) {
-        var writer = unsafe shard.beginReply(connection, shape, reply.status)
+        var writer = unsafe connection.beginReply(shape, reply.status, on: &shard)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.field("Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
         HTTPReplyHead.field("Cross-Origin-Resource-Policy", "same-origin", into: &writer)
@@ -99,9 +100,9 @@ enum LogRoute {
             HTTPReplyHead.field(
                 "Access-Control-Expose-Headers", DurableReply.exposedFields, into: &writer)
         }
-        if shape.contains(.withToken) { shard.writeToken(shape, into: &writer) }
+        if shape.contains(.withToken) { KeyRoute.writeToken(shape, into: &writer, on: &shard) }
         if caller.isSignedIn, body == nil {
-            shard.writeQuota(of: caller.principal.rawValue, into: &writer)
+            QuotaFields.writeQuota(of: caller.principal.rawValue, into: &writer, on: &shard)
         }
         let errorBody = reply.error?.body ?? []
         if let error = reply.error {
@@ -154,8 +155,9 @@ enum LogRoute {
             let isServed =
                 hasWrites && connection.isOpen && shard.serves(target)
                 && shard.hasReplyRoom(connection) && shard.reserveSlot() != nil
-                && shard.withRequest(head, body: step == nil ? bytes : []) { shard, request in
-                    let shape = shard.shape(connection, request)
+                && Requests.withRequest(head, body: step == nil ? bytes : [], on: &shard) {
+                    shard, request in
+                    let shape = Requests.shape(connection, request, on: &shard)
                     connection.closeAfterReply()
                     do throws(DurableReply) {
                         let call = try admit(

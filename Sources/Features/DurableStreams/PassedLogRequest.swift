@@ -47,7 +47,10 @@ final class PassedLogRequest: LiveResponse {
     ) {
         let shape = call.shape
         let live = call.request.live
-        guard live == .no || (!shard.takesNoStreams && shard.mayListen(connection, as: call.payer)),
+        guard
+            live == .no
+                || (!Shedding.takesNoStreams(on: &shard)
+                    && shard.mayListen(connection, as: call.payer)),
             let passed = passLog(
                 call, at: call.name, step: nil, Array(body),
                 token: shard.clientToken(of: connection), on: &shard)

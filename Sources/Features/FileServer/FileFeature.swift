@@ -8,18 +8,20 @@ import Pools
 public struct FileFeature: Feature {
     private let ftp: FTPSettings
 
-    public init(_ configuration: Configuration, log: Logger) throws {
+    public init(_ configuration: Configuration, shardCount: Int, log: Logger) throws {
         ftp = try FTPSettings(configuration)
     }
 
-    public func attach(to extensions: inout ExtensionPoints) {
-        extensions.serve(.file, with: FileRoutes.serveFile)
-        extensions.serve(.filePiece, with: FileRoutes.servePiece)
-        extensions.acceptUploads(below: "/file/")
-        extensions.acceptConnections(from: .ftp) { FTPSession.begin($0, settings: ftp, on: &$1) }
-        extensions.addPool(ftp.ports, named: .ftpPorts)
-        extensions.observe(.recordsArrived, with: FileTable.openIfUsed)
-        extensions.observe(.membersChanged, with: FileTable.updateReplicas)
-        extensions.observe(.mapChanged, with: FileTable.updateReplicas)
+    public func attach(to shard: inout Shard) {
+        shard[.routes].serve(.file, with: FileRoutes.serveFile)
+        shard[.routes].serve(.filePiece, with: FileRoutes.servePiece)
+        shard[.routes].acceptUploads(below: "/file/")
+        shard.extensions.acceptConnections(from: .ftp) {
+            FTPSession.begin($0, settings: ftp, on: &$1)
+        }
+        shard.extensions.addPool(ftp.ports, named: .ftpPorts)
+        shard.extensions.observe(.recordsArrived, with: FileTable.openIfUsed)
+        shard.extensions.observe(.membersChanged, with: FileTable.updateReplicas)
+        shard.extensions.observe(.mapChanged, with: FileTable.updateReplicas)
     }
 }

@@ -9,14 +9,14 @@ public struct OutboxFeature: Feature {
     /// Set with `OUTBOX_URL`. A node without it still runs the calls that other nodes send.
     private let reader: OutboxReader?
 
-    public init(_ configuration: Configuration, log: Logger) throws {
+    public init(_ configuration: Configuration, shardCount: Int, log: Logger) throws {
         reader = try configuration.outboxURL.map {
             try OutboxReader($0, valueBytesMax: configuration.valueBytesMax, log)
         }
     }
 
-    public func attach(to extensions: inout ExtensionPoints) {
-        extensions.acceptFlows(of: .outbox, with: RunRouter.accept)
+    public func attach(to shard: inout Shard) {
+        shard.extensions.acceptFlows(of: .outbox, with: RunRouter.accept)
     }
 
     public func start(in node: RunningNode) throws {

@@ -11,19 +11,21 @@ public struct SocketFeature: Feature {
     private let pusherApp: PusherApp?
     private let hasTestRoutes: Bool
 
-    public init(_ configuration: Configuration, log: Logger) {
+    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {
         pusherApp = PusherApp(configuration)
         hasTestRoutes = configuration.testRoutes
     }
 
-    public func attach(to extensions: inout ExtensionPoints) {
-        extensions.serve(.socket) { SocketOpening.open($0, $1, $2, for: .operations, on: &$3) }
-        extensions.upgradeSubscriptions(with: SocketOpening.openEvents)
-        if hasTestRoutes { extensions.servePaths(with: EchoPath()) }
+    public func attach(to shard: inout Shard) {
+        shard[.routes].serve(.socket) { SocketOpening.open($0, $1, $2, for: .operations, on: &$3) }
+        shard[.routes].upgradeSubscriptions(with: SocketOpening.openEvents)
+        if hasTestRoutes { shard[.routes].servePaths(with: EchoPath()) }
 
-        if let pusherApp { extensions.servePaths(with: PusherPaths(pusherApp)) }
-        extensions.serve(.channels) { PusherCall.serveChannels(of: pusherApp, $0, $1, $2, on: &$3) }
-        extensions.acceptFlows(of: .channels, with: ChannelCensus.serve)
+        if let pusherApp { shard[.routes].servePaths(with: PusherPaths(pusherApp)) }
+        shard[.routes].serve(.channels) {
+            PusherCall.serveChannels(of: pusherApp, $0, $1, $2, on: &$3)
+        }
+        shard.extensions.acceptFlows(of: .channels, with: ChannelCensus.serve)
     }
 }
 

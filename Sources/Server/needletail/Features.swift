@@ -7,6 +7,11 @@ import Sockets
 
 /// The features of this server. To build it without one, delete its lines here and in Package.swift.
 let features: [any Feature.Type] = [
+    // The three servers come first, because the other features register with them.
+    LiveFeature.self,
+    HTTPFeature.self,
+    RedisFeature.self,
+
     AdminFeature.self,
     DurableStreamsFeature.self,
     FileFeature.self,

@@ -16,7 +16,7 @@ enum APIKeyRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         guard let principal = AccountRoutes.person(connection, request, shape, on: &shard) else {
             return
         }
@@ -33,21 +33,21 @@ enum APIKeyRoutes {
         do throws(KeyRequest.Fault) {
             asked = try KeyRequest(body)
         } catch {
-            return shard.replyError(connection, shape, .badRequest, AccountBody.message(error))
+            return connection.replyError(shape, .badRequest, AccountBody.message(error), on: &shard)
         }
         if !asked.scopes.isDisjoint(with: [.admin, .backend]), !principal.scopes.contains(.admin) {
-            return shard.replyError(
-                connection, shape, .forbidden,
-                "Only the admin can make a key with the scope admin or backend")
+            return connection.replyError(
+                shape, .forbidden, "Only the admin can make a key with the scope admin or backend",
+                on: &shard)
         }
         guard let owner = UserName(shard.store.owners.name(of: principal.owner)) else {
-            return shard.replyError(
-                connection, shape, .forbidden, "Only a user of this node can make keys")
+            return connection.replyError(
+                shape, .forbidden, "Only a user of this node can make keys", on: &shard)
         }
         guard shard.accounts.keyRing.reserve(for: principal.user) else {
-            return shard.replyError(
-                connection, shape, .conflict,
-                "You have reached the limit of 100 API keys: delete one")
+            return connection.replyError(
+                shape, .conflict, "You have reached the limit of 100 API keys: delete one",
+                on: &shard)
         }
         let nowMs = UInt64(shard.turn.wallMs)
         let secret = APIKey.make(random: Randomness.bytes(APIKey.randomBytes).bytes)
@@ -71,19 +71,19 @@ enum APIKeyRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         guard let principal = AccountRoutes.person(connection, request, shape, on: &shard) else {
             return
         }
         let start = "/apikeys/".utf8.count
         guard let id = Identifier(request.path.extracting(start..<request.path.byteCount))
-        else { return shard.replyError(connection, shape, .notFound, .noSuchAPIKey) }
+        else { return connection.replyError(shape, .notFound, .noSuchAPIKey, on: &shard) }
         if let database = shard.accounts.database {
             shard.ask(database, .deleteKey(id), for: principal.user, connection, shape)
             return
         }
         guard let key = shard.accounts.keyRing.remove(id, of: principal.user) else {
-            return shard.replyError(connection, shape, .notFound, .noSuchAPIKey)
+            return connection.replyError(shape, .notFound, .noSuchAPIKey, on: &shard)
         }
         shard.accounts.authenticator.end(key: key)
         shard.wakeAllShards()
@@ -100,7 +100,7 @@ enum APIKeyRoutes {
             text += key.shown()
         }
         text += Array("],\"count\":\(keys.count)}".utf8)
-        shard.replyText(connection, shape, .ok, LongText(text))
+        connection.replyText(shape, .ok, LongText(text), on: &shard)
     }
 
     // MARK: The store
@@ -116,12 +116,12 @@ enum APIKeyRoutes {
             shard, answer in
             guard answer?.status == .created || answer?.status == .ok else {
                 shard.accounts.keyRing.release(key.user)
-                return shard.deliverStoreBusy(ticket)
+                return TableRoutes.deliverStoreBusy(ticket, on: &shard)
             }
             shard.accounts.keyRing.adopt(key, isReserved: true)
             let text = key.shown(secret: secret)
             shard.deliverAfterReceipts(ticket) { shard, connection, shape in
-                shard.replyBody(connection, shape, .created, .uncached, .json(text))
+                connection.replyBody(shape, .created, .uncached, .json(text), on: &shard)
             }
         }
     }
@@ -134,10 +134,10 @@ enum APIKeyRoutes {
             guard answer?.status == .created || answer?.status == .ok else {
                 // The key is still in the store, and would be back after a restart.
                 shard.accounts.keyRing.adopt(key)
-                return shard.deliverStoreBusy(ticket)
+                return TableRoutes.deliverStoreBusy(ticket, on: &shard)
             }
             shard.deliverAfterReceipts(ticket) { shard, connection, shape in
-                var writer = unsafe shard.beginReply(connection, shape, .noContent)
+                var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
                 HTTPReplyHead.finish(into: &writer)
                 shard.commit(connection, writer)
             }

@@ -21,7 +21,7 @@ enum AccountRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         if shard.settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
             return logInLocalAdmin(connection, request, shape, on: &shard)
         }
@@ -31,7 +31,7 @@ enum AccountRoutes {
             unsafe (name, secret) = try AccountBody.login(
                 request, shard.requestScratchMemory, Shard.requestScratchBytes)
         } catch {
-            return shard.replyError(connection, shape, error.status, error.message)
+            return connection.replyError(shape, error.status, error.message, on: &shard)
         }
         let peer = PeerAddress.of(shard.transport.fd(of: connection))
         warnOfProxy(request, peer, on: &shard)
@@ -52,9 +52,9 @@ enum AccountRoutes {
 
     static func deliverBusy(_ ticket: UInt64, on shard: inout Shard) {
         shard.deliverInOrder(ticket) { shard, connection, shape in
-            shard.replyError(
-                connection, shape, .serviceUnavailable,
-                "Too many logins are pending: try again in a few seconds")
+            connection.replyError(
+                shape, .serviceUnavailable,
+                "Too many logins are pending: try again in a few seconds", on: &shard)
         }
     }
 
@@ -65,10 +65,10 @@ enum AccountRoutes {
     ) -> Bool {
         switch shard.signup {
         case .open: return true
-        case .local where shard.isLocal(connection, request): return true
+        case .local where Authorization.isLocal(connection, request, on: &shard): return true
         case .local, .closed: break
         }
-        return shard.identify(request)?.mayAdminister == true
+        return KeyRoute.identify(request, on: &shard)?.mayAdminister == true
     }
 
     /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
@@ -95,14 +95,14 @@ enum AccountRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        guard shard.isLocal(connection, request),
+        guard Authorization.isLocal(connection, request, on: &shard),
             let port = SocketAddress.local(of: shard.transport.fd(of: connection))?.port,
             request.hasNoForeignOrigin(port: port)
         else {
-            return shard.replyError(
-                connection, shape, .forbidden,
-                "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page"
-            )
+            return connection.replyError(
+                shape, .forbidden,
+                "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page",
+                on: &shard)
         }
         shard.order(.admitLocalAdmin, connection, shape)
     }
@@ -116,19 +116,21 @@ enum AccountRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) -> Identity.Principal? {
-        guard case .user(let principal) = shard.authenticate(of: request) else {
-            shard.replyError(connection, shape, .unauthorized, shard.tokenRefusal(request))
+        guard case .user(let principal) = Authorization.authenticate(of: request, on: &shard) else {
+            connection.replyError(
+                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
             return nil
         }
         // For an API key, the login's identifier is the key's own identifier.
         let isKey =
             principal.login == principal.credential && principal.login != principal.user
         guard !isKey, !principal.opensTopics, principal.topics == 0 else {
-            shard.replyError(
-                connection, shape, .forbidden,
+            connection.replyError(
+                shape, .forbidden,
                 isKey
                     ? "An API key may not do this: log in with POST /login"
-                    : "This needs a token from POST /auth/NAME: yours was signed by an application")
+                    : "This needs a token from POST /auth/NAME: yours was signed by an application",
+                on: &shard)
             return nil
         }
         return principal
@@ -147,10 +149,9 @@ enum AccountRoutes {
             switch AccountBody.flag("all", in: request.bodySpan) {
             case .some(let value): everywhere = value
             case .none:
-                return shard.replyError(
-                    connection, shape, .badRequest,
-                    "The body must be empty, or an object with the field all"
-                )
+                return connection.replyError(
+                    shape, .badRequest, "The body must be empty, or an object with the field all",
+                    on: &shard)
             }
         }
         shard.order(
@@ -169,19 +170,20 @@ enum AccountRoutes {
     ) {
         guard let principal = person(connection, request, shape, on: &shard) else { return }
         guard principal.user != .admin else {
-            return shard.replyError(
-                connection, shape, .forbidden,
-                "To change the admin's password, restart the node with another ADMIN_PASSWORD")
+            return connection.replyError(
+                shape, .forbidden,
+                "To change the admin's password, restart the node with another ADMIN_PASSWORD",
+                on: &shard)
         }
         let room = unsafe UnsafeMutableRawBufferPointer(
             start: shard.requestScratchMemory, count: Shard.requestScratchBytes)
         defer { unsafe wipe(shard.requestScratchMemory, Shard.requestScratchBytes) }
         guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.bodySpan, room)
         else {
-            return shard.replyError(
-                connection, shape, .badRequest,
-                "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes"
-            )
+            return connection.replyError(
+                shape, .badRequest,
+                "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes",
+                on: &shard)
         }
         let peer = PeerAddress.of(shard.transport.fd(of: connection))
         let address = shard.client(of: request, from: peer)
@@ -197,7 +199,7 @@ enum AccountRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         _ asked: TableWork.Form, on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         var form = asked
         let all = request.span
         var items = request.queryItems
@@ -206,11 +208,12 @@ enum AccountRoutes {
             if period.equals("day") {
                 form = .usageByDay
             } else if !period.equals("hour") {
-                return shard.replyError(
-                    connection, shape, .badRequest, "period must be hour or day")
+                return connection.replyError(
+                    shape, .badRequest, "period must be hour or day", on: &shard)
             }
         }
-        guard let (user, caller) = shard.tenant(connection, request, shape) else { return }
+        guard let (user, caller) = OwnRecordRoutes.tenant(connection, request, shape, on: &shard)
+        else { return }
         if let database = shard.accounts.database {
             let owner = caller.principal.rawValue
             shard.ask(
@@ -221,7 +224,7 @@ enum AccountRoutes {
         user.append(to: &id)
         unsafe shard.withWork(.get, form: form, as: .admin, in: ReservedTable.usage, key: id) {
             shard, work in
-            unsafe shard.submit(work, replyingTo: connection, shape)
+            unsafe KeyRoute.submit(work, replyingTo: connection, shape, on: &shard)
         }
     }
 
@@ -238,8 +241,8 @@ enum AccountRoutes {
         while let item = items.next(in: all) {
             let isLimit = QueryName.isNamed(all.slice(item.name), "limit")
             guard let number = WholeNumber.parse(all.slice(item.value)) else {
-                return shard.replyError(
-                    connection, shape, .badRequest, "limit and cursor must be whole numbers")
+                return connection.replyError(
+                    shape, .badRequest, "limit and cursor must be whole numbers", on: &shard)
             }
             if isLimit { limit = number } else { place = number }
         }
@@ -253,14 +256,15 @@ enum AccountRoutes {
         var state = Account.State.deleted
         if request.method == .patch {
             guard let isActive = AccountBody.flag("is_active", in: request.bodySpan) else {
-                return shard.replyError(
-                    connection, shape, .badRequest, "The body must look like {\"is_active\":false}")
+                return connection.replyError(
+                    shape, .badRequest, "The body must look like {\"is_active\":false}", on: &shard)
             }
             state = isActive ? .active : .inactive
         }
         let prefix = "/admin/users/".utf8.count
         guard let name = UserName(request.path, prefix..<request.path.byteCount) else {
-            return shard.replyError(connection, shape, .notFound, "There is no user with this name")
+            return connection.replyError(
+                shape, .notFound, "There is no user with this name", on: &shard)
         }
         shard.order(.change(name, state), connection, shape)
     }

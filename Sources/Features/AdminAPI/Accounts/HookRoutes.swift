@@ -21,7 +21,7 @@ enum HookRoutes {
         _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         let order: HookOrder
         do throws(RequestRefusal) {
             guard let read = try hookOrder(route, connection, request, shape, on: &shard) else {
@@ -29,10 +29,10 @@ enum HookRoutes {
             }
             order = read
         } catch {
-            return shard.replyError(connection, shape, error.status, error.message)
+            return connection.replyError(shape, error.status, error.message, on: &shard)
         }
         if order.writes, let refusal = shard.writeRefusal {
-            return unsafe shard.replyOutcome(connection, shape, refusal)
+            return unsafe connection.replyOutcome(shape, refusal, on: &shard)
         }
         // Later requests of the connection must see the result.
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape, pauses: true) else {
@@ -58,9 +58,10 @@ enum HookRoutes {
             guard shard.hooks.pushContact != nil else { throw pushIsOff }
             return HookOrder(verb: .pushKey, id: [], caller: .nobody, isOfAll: false)
         }
-        let authentication = shard.authenticate(of: request)
+        let authentication = Authorization.authenticate(of: request, on: &shard)
         guard case .user(let principal) = authentication else {
-            throw RequestRefusal(status: .unauthorized, message: shard.tokenRefusal(request))
+            throw RequestRefusal(
+                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
         }
         let caller = shard.credential(of: authentication).caller(atMs: shard.turn.wallMs)
         let isOfAll = route == .allHooks || route == .anyHook
@@ -96,8 +97,9 @@ enum HookRoutes {
         if session != principal.user { maker.session = session }
         // Another shard may have revoked the token since it was checked. The hook would then have
         // the era after that revocation, and outlive it.
-        guard case .user = shard.authenticate(of: request) else {
-            throw RequestRefusal(status: .unauthorized, message: shard.tokenRefusal(request))
+        guard case .user = Authorization.authenticate(of: request, on: &shard) else {
+            throw RequestRefusal(
+                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
         }
         do throws(HookFault) {
             guard request.method == .put else {
@@ -152,9 +154,9 @@ enum HookRoutes {
         shard.deliverInOrder(ticket) { shard, connection, shape in
             guard answer.status == .noContent else {
                 let extras = AnswerExtras.uncached
-                return shard.replyBody(connection, shape, answer.status, extras, answer.body)
+                return connection.replyBody(shape, answer.status, extras, answer.body, on: &shard)
             }
-            var writer = unsafe shard.beginReply(connection, shape, .noContent)
+            var writer = unsafe connection.beginReply(shape, .noContent, on: &shard)
             HTTPReplyHead.finish(into: &writer)
             shard.commit(connection, writer)
         }

@@ -15,26 +15,30 @@ enum RevocationRoute {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
-        let caller = shard.credential(of: shard.authenticate(of: request)).caller(
-            atMs: shard.turn.wallMs)
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
+        let caller = shard.credential(of: Authorization.authenticate(of: request, on: &shard))
+            .caller(
+                atMs: shard.turn.wallMs)
         guard caller.isSignedIn else {
-            return shard.replyError(connection, shape, .unauthorized, shard.tokenRefusal(request))
+            return connection.replyError(
+                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
         }
         guard caller.isBackend || caller.mayAdminister else {
-            return shard.replyError(
-                connection, shape, .forbidden,
-                "Only a backend or the admin may revoke tokens: see needletail token --backend")
+            return connection.replyError(
+                shape, .forbidden,
+                "Only a backend or the admin may revoke tokens: see needletail token --backend",
+                on: &shard)
         }
         if !caller.mayAdminister, caller.rights.contains(.writesNothing) {
-            return shard.replyError(connection, shape, .forbidden, "The API key has no scope write")
+            return connection.replyError(
+                shape, .forbidden, "The API key has no scope write", on: &shard)
         }
         if let lists = shard.store.topicLists(of: caller),
             !Grants(packed: lists).hasTopic(for: .write)
         {
-            return shard.replyError(
-                connection, shape, .forbidden,
-                "A backend that may write nothing may not revoke tokens")
+            return connection.replyError(
+                shape, .forbidden, "A backend that may write nothing may not revoke tokens",
+                on: &shard)
         }
         guard
             let body = SignupRoutes.accountBody(
@@ -55,7 +59,7 @@ enum RevocationRoute {
                 ("as", caller.mayAdminister ? "admin" : "backend"))
             revoke(revocation, connection, shape, on: &shard)
         } catch {
-            shard.replyError(connection, shape, error.status, error.message)
+            connection.replyError(shape, error.status, error.message, on: &shard)
         }
     }
 
@@ -74,13 +78,15 @@ enum RevocationRoute {
         ) { shard, answer in
             if answer?.status == .insufficientStorage {
                 return shard.deliverInOrder(ticket) {
-                    $0.replyError(
-                        $1, $2, .insufficientStorage,
-                        "The node is full, so the revocation is not stored: free memory and repeat it"
-                    )
+                    $1.replyError(
+                        $2, .insufficientStorage,
+                        "The node is full, so the revocation is not stored: free memory and repeat it",
+                        on: &$0)
                 }
             }
-            guard answer?.status == .created else { return shard.deliverStoreBusy(ticket) }
+            guard answer?.status == .created else {
+                return TableRoutes.deliverStoreBusy(ticket, on: &shard)
+            }
             shard.run(on: 0) { shard in
                 shard.hooks.service.deleteEnded(of: revocation.user, &shard.store)
                 shard.afterReceipts { shard, receipts in
@@ -111,6 +117,8 @@ enum RevocationRoute {
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
         let text = "{\"message\":\"Revoked\",\"known\":\(shard.store.owners.has(revocation.user))}"
-        shard.deliverInOrder(ticket) { $0.replyBody($1, $2, .ok, .none, ReplyBody(json: text)) }
+        shard.deliverInOrder(ticket) {
+            $1.replyBody($2, .ok, .none, ReplyBody(json: text), on: &$0)
+        }
     }
 }

@@ -18,15 +18,16 @@ enum SignupRoutes {
         on shard: inout Shard
     ) -> [UInt8]? {
         if shard.isLoading {
-            shard.replyLoading(connection, shape)
+            connection.replyLoading(shape, on: &shard)
             return nil
         }
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
-            shard.replyError(connection, shape, .unsupportedMediaType, .notSentAsJSON)
+            connection.replyError(shape, .unsupportedMediaType, .notSentAsJSON, on: &shard)
             return nil
         }
         guard request.bodySpan.count <= bytesMax else {
-            shard.replyError(connection, shape, .contentTooLarge, "The request body is too large")
+            connection.replyError(
+                shape, .contentTooLarge, "The request body is too large", on: &shard)
             return nil
         }
         return Array(request.bodySpan)
@@ -37,9 +38,10 @@ enum SignupRoutes {
         on shard: inout Shard
     ) {
         guard AccountRoutes.maySignUp(connection, request, on: &shard) else {
-            return shard.replyError(
-                connection, shape, .forbidden,
-                "New accounts are made by the admin, unless the node runs with --signup open")
+            return connection.replyError(
+                shape, .forbidden,
+                "New accounts are made by the admin, unless the node runs with --signup open",
+                on: &shard)
         }
         logIn(connection, request, shape, .signup, on: &shard) { body throws(SignupRequest.Fault) in
             try SignupRequest(signingUp: body)
@@ -73,9 +75,9 @@ enum SignupRoutes {
         do throws(SignupRequest.Fault) {
             asked = try read(body)
         } catch {
-            return shard.replyError(
-                connection, shape, .badRequest,
-                AccountBody.message(error, isSignup: form == .signup))
+            return connection.replyError(
+                shape, .badRequest, AccountBody.message(error, isSignup: form == .signup),
+                on: &shard)
         }
         let peer = PeerAddress.of(shard.transport.fd(of: connection))
         AccountRoutes.warnOfProxy(request, peer, on: &shard)
@@ -106,18 +108,18 @@ enum SignupRoutes {
             return
         }
         guard let token = SignupRequest.refreshToken(in: body) else {
-            return shard.replyError(
-                connection, shape, .badRequest, "The body needs one field, refresh_token, a string")
+            return connection.replyError(
+                shape, .badRequest, "The body needs one field, refresh_token, a string", on: &shard)
         }
         let verdict = shard.accounts.authenticator.refreshClaims(
             token.bytes, nowS: shard.turn.wallMs / 1000)
         guard case .valid(let claims) = verdict, claims.subject != .admin || shard.settings.hasAdmin
         else {
-            return shard.replyError(
-                connection, shape, .unauthorized,
+            return connection.replyError(
+                shape, .unauthorized,
                 verdict == .refused(.expired)
                     ? "The refresh token has expired: log in with POST /login"
-                    : "This refresh token is not valid here: log in with POST /login")
+                    : "This refresh token is not valid here: log in with POST /login", on: &shard)
         }
         shard.order(.renew(claims), connection, shape)
     }

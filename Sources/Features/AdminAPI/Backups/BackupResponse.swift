@@ -37,8 +37,8 @@ final class BackupResponse: ResponseProducer {
             shard.log.error("backup failed", ("error", reason))
             cancel(for: connection, on: &shard)
             guard let owedHead else { return shard.close(connection) }
-            shard.replyError(
-                connection, owedHead, .serviceUnavailable, ErrorText("The backup failed: " + reason)
+            connection.replyError(
+                owedHead, .serviceUnavailable, ErrorText("The backup failed: " + reason), on: &shard
             )
         case .block(let bytes, let totalBytes, let isLast):
             if let shape = owedHead.take() {
@@ -82,7 +82,7 @@ final class BackupResponse: ResponseProducer {
     static func writeHead(
         _ connection: Connection, _ shape: ReplyShape, bytes: Int?, lost: Int, on shard: inout Shard
     ) {
-        var writer = unsafe shard.beginReply(connection, shape, .ok)
+        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
         HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
         if lost > 0 {

@@ -21,27 +21,29 @@ final class Backups {
         on shard: inout Shard
     ) {
         guard BackupResponse.isPrivate(connection, request, on: &shard) else {
-            return shard.replyError(
-                connection, shape, .forbidden,
-                "A backup is served only over TLS, or to the node's own machine without a proxy")
+            return connection.replyError(
+                shape, .forbidden,
+                "A backup is served only over TLS, or to the node's own machine without a proxy",
+                on: &shard)
         }
         guard let snapshotter = shard.store.durability.snapshotter, shard.store.durability.isReady
         else {
-            return shard.replyLoading(connection, shape)
+            return connection.replyLoading(shape, on: &shard)
         }
         if let refusal = shard.clusterRefusal {
-            return shard.replyError(connection, shape, .serviceUnavailable, refusal)
+            return connection.replyError(shape, .serviceUnavailable, refusal, on: &shard)
         }
         if shape.contains(.headOnly) {
             return BackupResponse.writeHead(connection, shape, bytes: nil, lost: 0, on: &shard)
         }
         guard !connection.hasPendingReplies else {
-            return shard.replyError(
-                connection, shape, .conflict, "Wait for earlier replies before a backup")
+            return connection.replyError(
+                shape, .conflict, "Wait for earlier replies before a backup", on: &shard)
         }
         let rules = shard.configuration.sharedRules
         guard let backup = LiveBackup(snapshotter, rules: rules, waking: shard.waker) else {
-            return shard.replyError(connection, shape, .conflict, "Another backup is in progress")
+            return connection.replyError(
+                shape, .conflict, "Another backup is in progress", on: &shard)
         }
         let mapView = shard.store.mapView
         let gathered = mapView.flatMap {
@@ -49,8 +51,8 @@ final class Backups {
         }
         guard gathered != nil || mapView == nil else {
             backup.end()
-            return shard.replyError(
-                connection, shape, .serviceUnavailable, ErrorText(GatherFailure.noReplica.message))
+            return connection.replyError(
+                shape, .serviceUnavailable, ErrorText(GatherFailure.noReplica.message), on: &shard)
         }
         let response = BackupResponse(backup, gathered: gathered, shape: shape) {
             self.responses[connection.number] = nil

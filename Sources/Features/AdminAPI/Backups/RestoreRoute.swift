@@ -14,16 +14,16 @@ enum RestoreRoute {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         if let refusal = shard.clusterRefusal {
-            return shard.replyError(connection, shape, .serviceUnavailable, refusal)
+            return connection.replyError(shape, .serviceUnavailable, refusal, on: &shard)
         }
         guard !request.bodySpan.isEmpty else { return admitRestore(connection, shape, on: &shard) }
         let restore: PendingRestore
         do throws(RequestRefusal) {
             restore = try shard.admitRestore(of: Array(request.bodySpan))
         } catch {
-            return shard.replyError(connection, shape, error.status, error.message)
+            return connection.replyError(shape, error.status, error.message, on: &shard)
         }
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         shard.run(restore) { shard, refusal in
@@ -37,8 +37,8 @@ enum RestoreRoute {
         _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
     ) {
         guard shard.clusterNodes.allSatisfy(\.isAlive) else {
-            return shard.replyError(
-                connection, shape, .conflict, "A restore needs all nodes: start the missing ones")
+            return connection.replyError(
+                shape, .conflict, "A restore needs all nodes: start the missing ones", on: &shard)
         }
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         let options = shard.configuration

@@ -9,14 +9,14 @@ import Wire
 enum SnapshotRoute {
     static func serve(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
         guard let snapshotter = shard.store.durability.snapshotter else {
-            return shard.replyLoading(connection, shape)
+            return connection.replyLoading(shape, on: &shard)
         }
         guard let slot = shard.reserveSlot() else {
-            return shard.replyError(connection, shape, .serviceUnavailable, .tooBusy)
+            return connection.replyError(shape, .serviceUnavailable, .tooBusy, on: &shard)
         }
         guard snapshotter.request(at: shard.turn.nowMs) else {
-            return shard.replyError(
-                connection, shape, .conflict, "A snapshot is being taken, or failed a moment ago")
+            return connection.replyError(
+                shape, .conflict, "A snapshot is being taken, or failed a moment ago", on: &shard)
         }
         let ticket = shard.awaitAnswer(connection, shape, in: slot)
         let endedBefore = shard.store.durability.signals.ended.load(ordering: .relaxed)
@@ -27,15 +27,16 @@ enum SnapshotRoute {
             let metrics = snapshotter.metrics
             shard.deliverInOrder(ticket) { shard, connection, shape in
                 if !hasEnded || metrics.lastFailed {
-                    return shard.replyError(
-                        connection, shape, .serviceUnavailable,
-                        "The snapshot failed: the node's log says why")
+                    return connection.replyError(
+                        shape, .serviceUnavailable, "The snapshot failed: the node's log says why",
+                        on: &shard)
                 }
                 let text =
                     "{\"status\":\"done\",\"records\":\(metrics.records),\"bytes\":\(metrics.bytes),"
                     + "\"ms\":\(metrics.durationMs)}"
                 let body = Array(text.utf8)
-                shard.reply(connection, shape, .ok, contentType: "application/json", body.bytes)
+                connection.reply(
+                    shape, .ok, contentType: "application/json", body.bytes, on: &shard)
             }
             return false
         }

@@ -66,8 +66,8 @@ enum OperatorRoutes {
         varies: Bool = false, on shard: inout Shard
     ) {
         var text = text
-        if shard.refuseBody(connection, shape, bytes: text.utf8.count) { return }
-        var writer = unsafe shard.beginReply(connection, shape, .ok)
+        if connection.refuseBody(shape, bytes: text.utf8.count, on: &shard) { return }
+        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
         HTTPReplyHead.field("Content-Type", contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
         if varies { HTTPReplyHead.field("Vary", "Accept", into: &writer) }
@@ -120,7 +120,7 @@ enum OperatorRoutes {
         guard request.method == .delete else {
             let all = request.parameter("all", scratch: scratch) ?? "0"
             guard all == "0" || all == "1" else {
-                return shard.replyError(connection, shape, .badRequest, "all must be 1 or 0")
+                return connection.replyError(shape, .badRequest, "all must be 1 or 0", on: &shard)
             }
             let question = AdminQuestion.connections(ClientSearch(request, scratch: scratch))
             guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
@@ -133,7 +133,7 @@ enum OperatorRoutes {
         let name = request.path.extracting(min(prefix, request.path.byteCount)...)
         var writer = scratch
         guard Percent.decode(name, as: .path, into: &writer) != nil else {
-            return shard.replyError(connection, shape, .badRequest, .badEscape)
+            return connection.replyError(shape, .badRequest, .badEscape, on: &shard)
         }
         let address = String(decoding: writer.bytes())
         guard let node = request.parameter("node", scratch: scratch), node != shard.ownAddress
@@ -142,8 +142,8 @@ enum OperatorRoutes {
             return shard.answer(.close(address)) { replyClosed($1, ticket: ticket, on: &$0) }
         }
         guard let member = shard.clusterNodes.first(where: { $0.address == node })?.origin else {
-            return shard.replyError(
-                connection, shape, .notFound, "There is no such node: see GET /membership")
+            return connection.replyError(
+                shape, .notFound, "There is no such node: see GET /membership", on: &shard)
         }
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         shard.askPeers(forRows: .clients(of: member, .close(address))) {
@@ -161,7 +161,7 @@ enum OperatorRoutes {
             case 0: .error(.notFound, "There is no such connection")
             default: .ok(json: "{\"message\":\"Closed\"}")
             }
-        shard.deliverInOrder(ticket) { unsafe $0.replyOutcome($1, $2, outcome) }
+        shard.deliverInOrder(ticket) { unsafe $1.replyOutcome($2, outcome, on: &$0) }
     }
 
     /// `GET /admin/activity`
@@ -172,7 +172,9 @@ enum OperatorRoutes {
         let scratch = shard.requestScratch
         guard let limit = Int(request.parameter("limit", scratch: scratch) ?? "100"),
             (1...1000).contains(limit)
-        else { return shard.replyError(connection, shape, .badRequest, "limit must be 1 to 1000") }
+        else {
+            return connection.replyError(shape, .badRequest, "limit must be 1 to 1000", on: &shard)
+        }
         let question = AdminQuestion.activity(ClientSearch(request, scratch: scratch), limit: limit)
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         reply(to: question, ofAll: true, ticket: ticket, on: &shard) { rows in

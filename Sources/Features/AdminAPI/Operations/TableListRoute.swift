@@ -34,9 +34,10 @@ extension Store {
 /// `GET /admin/tables`: the tables of the shared space that have records or settings.
 enum TableListRoute {
     static func serve(_ connection: Connection, _ shape: ReplyShape, on shard: inout Shard) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
-        shard.runOnAllShards(SingleStep { $0.countSubscribersByTable() }) { shard, parts in
+        shard.runOnAllShards(SingleStep { StreamTopics.countSubscribersByTable(on: &$0) }) {
+            shard, parts in
             let listeners = parts.reduce([:]) { $1.merging($0, uniquingKeysWith: +) }
             shard.measureTables { shard, result in
                 switch result {

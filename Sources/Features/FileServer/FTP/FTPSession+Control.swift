@@ -69,7 +69,7 @@ extension FTPSession {
                 reply(530, "Log in with USER and PASS", on: &shard)
             } else if !command.verb.isPublic, command.verb != .abor, shard.refusesForMemory(caller)
             {
-                reply(451, "\(Shard.unexplainedMemory)", on: &shard)
+                reply(451, "\(Admission.unexplainedMemory)", on: &shard)
             } else {
                 carryOut(command, connection, on: &shard)
             }

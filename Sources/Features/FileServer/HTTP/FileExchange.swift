@@ -104,7 +104,7 @@ final class FileExchange: UploadReceiver {
         guard let upload else { return 0 }
         var data = 0..<min(bytes.count, remaining)
         var used = bytes.count
-        switch chunks?.decode(bytes, limits: shard.uploadLimits) {
+        switch chunks?.decode(bytes, limits: Uploads.uploadLimits(on: shard)) {
         case nil: break
         case .needMore: break
         case .data(let start, let count):
@@ -115,7 +115,7 @@ final class FileExchange: UploadReceiver {
             used = consumed
         case .violation(let violation):
             cancel(for: connection, on: &shard)
-            shard.refuseRequest(connection, violation.status, ErrorText(violation.message))
+            connection.refuseRequest(violation.status, ErrorText(violation.message), on: &shard)
             return used
         }
         let taken = upload.write(bytes.extracting(data))
@@ -147,7 +147,7 @@ final class FileExchange: UploadReceiver {
     ) {
         var writer = unsafe startHead(connection, status, fields, on: &shard)
         if let length { HTTPReplyHead.framing(.length(UInt64(length)), into: &writer) }
-        if shape.contains(.withToken) { shard.writeToken(shape, into: &writer) }
+        if shape.contains(.withToken) { KeyRoute.writeToken(shape, into: &writer, on: &shard) }
         HTTPReplyHead.finish(into: &writer)
         shard.commit(connection, writer)
     }
@@ -160,7 +160,7 @@ final class FileExchange: UploadReceiver {
         if keepsAlive, hasWholeBody, !shard.acceptsNoMoreRequests {
             shape.remove(.closes)
         }
-        var writer = unsafe shard.beginReply(connection, shape, status)
+        var writer = unsafe connection.beginReply(shape, status, on: &shard)
         for (name, value) in fields + self.fields {
             let bytes = Array(value.utf8)
             HTTPReplyHead.field(name, bytes.bytes, into: &writer)
@@ -201,7 +201,8 @@ final class FileExchange: UploadReceiver {
         if status.isTrouble, let request {
             shard.expectRefusal(of: request, on: connection)
         }
-        shard.finishError(connection, shape, status, message ?? ErrorText(failure.message), writer)
+        connection.finishError(
+            shape, status, message ?? ErrorText(failure.message), writer, on: &shard)
         end(connection, on: &shard)
     }
 

@@ -18,23 +18,25 @@ enum FileRoutes {
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
         on shard: inout Shard
     ) {
-        guard !shard.isLoading else { return shard.replyLoading(connection, shape) }
+        guard !shard.isLoading else { return connection.replyLoading(shape, on: &shard) }
         let scratch = shard.requestScratch
         guard let target = FileTarget(request, scratch: scratch), let path = FilePath(target.path)
         else {
-            return shard.replyError(
-                connection, shape, .badRequest, ErrorText(FileFailure.badPath.message))
+            return connection.replyError(
+                shape, .badRequest, ErrorText(FileFailure.badPath.message), on: &shard)
         }
         if let refusal = target.refusal {
-            return shard.replyError(connection, shape, .badRequest, refusal)
+            return connection.replyError(shape, .badRequest, refusal, on: &shard)
         }
         let token = request.parameter("access_token", scratch: scratch).map { Array($0.utf8) }
-        let who = shard.credential(connection, request, accessToken: token)
+        let who = Authorization.credential(connection, request, accessToken: token, on: &shard)
         let writes = request.method == .put || request.method == .delete
         let exchange = FileExchange(
             connection, shard.store.isInCluster && writes ? shape.union(.withToken) : shape)
-        if !who.hasSignedIn { exchange.tokenRefusal = shard.tokenRefusal(request, token) }
-        exchange.request = shard.describe(connection, request)
+        if !who.hasSignedIn {
+            exchange.tokenRefusal = Authorization.tokenRefusal(request, token, on: &shard)
+        }
+        exchange.request = RefusedRequests.describe(connection, request, on: &shard)
         shard.beginResponse(exchange, on: connection)
         var address = IPAddress(high: 0, low: 0)
         if !who.hasSignedIn {
@@ -227,16 +229,16 @@ enum FileRoutes {
             case let words = question.text.split(separator: " "),
             words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
         else {
-            return shard.replyError(
-                connection, shape, .forbidden, "Only nodes of the cluster may request this")
+            return connection.replyError(
+                shape, .forbidden, "Only nodes of the cluster may request this", on: &shard)
         }
         shard.endPacing(connection)
         guard files.hasStarted, !files.hasFailed else {
-            return shard.replyError(connection, shape, .notFound, "This node has no files")
+            return connection.replyError(shape, .notFound, "This node has no files", on: &shard)
         }
         guard memory.take(FileStore.pieceBytes, for: .backend) else {
-            return shard.replyError(
-                connection, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+            return connection.replyError(
+                shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld), on: &shard)
         }
         let exchange = FileExchange(connection, shape)
         shard.beginResponse(exchange, on: connection)

@@ -18,7 +18,7 @@ struct PusherCall {
         for app: PusherApp, _ connection: Connection, _ request: borrowing Request,
         _ shape: ReplyShape, on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         let target = Array(request.rawTarget)
         do throws(APIRefusal) {
             let head = try APIRequest(
@@ -26,7 +26,7 @@ struct PusherCall {
             let call = try APICall(head, body: Array(request.bodySpan), for: app)
             begin(call, connection, shape, on: &shard)
         } catch {
-            shard.replyError(connection, shape, error.status, ErrorText(error.message))
+            connection.replyError(shape, error.status, ErrorText(error.message), on: &shard)
         }
     }
 
@@ -35,7 +35,7 @@ struct PusherCall {
         of app: PusherApp?, _ connection: Connection, _ request: borrowing Request,
         _ shape: ReplyShape, on shard: inout Shard
     ) {
-        if shard.isLoading { return shard.replyLoading(connection, shape) }
+        if shard.isLoading { return connection.replyLoading(shape, on: &shard) }
         let scratch = shard.requestScratch
         let prefix = request.parameter("prefix", scratch: scratch) ?? ""
         begin(APICall(overviewOf: app, prefix: Array(prefix.utf8)), connection, shape, on: &shard)
@@ -45,7 +45,7 @@ struct PusherCall {
         _ call: APICall, _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
     ) {
         if let why = shard.unfitness, why == .wrongData || !call.messages.isEmpty {
-            return shard.replyUnfit(why, connection, shape)
+            return UnfitNode.replyUnfit(why, connection, shape, on: &shard)
         }
         // The pause keeps a connection's events in order, and bounds what it holds to one request.
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape, pauses: true) else {

@@ -44,9 +44,11 @@ final class PusherConnection: StreamTranslator {
     /// Opens the stream, and greets the client or refuses it.
     func begin(refusing refusal: PusherClose?, on shard: inout Shard) {
         session.pusher = self
-        let listener = Shard.Listener(
+        let listener = Streams.Listener(
             credential: Credential(caller: .node(.pusher)), network: session.address.network)
-        guard !shard.isLoading, shard.openStream(connection, translatedBy: self, listener) else {
+        guard !shard.isLoading,
+            Translation.openStream(connection, translatedBy: self, listener, on: &shard)
+        else {
             if !shard.isLoading {
                 shard.recordRefusal(connection, .serviceUnavailable, .noRoomForStream)
             }
@@ -105,7 +107,7 @@ final class PusherConnection: StreamTranslator {
         if client.payer != payer {
             shard.setPayer(client.payer, of: connection)
             held = nil
-            shard.moveTopicMemory(of: stream)
+            StreamMemory.moveTopicMemory(of: stream, on: &shard)
         }
         guard countMemory(for: stream, on: &shard) else {
             return close(.overCapacity, stream, on: &shard)
@@ -120,7 +122,7 @@ final class PusherConnection: StreamTranslator {
             if more < 0 { held?.shrink(by: -more) }
             return true
         }
-        let memory = held ?? shard.memory(for: stream)
+        let memory = held ?? StreamMemory.memory(for: stream, on: &shard)
         held = memory
         return memory.grow(by: more)
     }
@@ -134,33 +136,37 @@ final class PusherConnection: StreamTranslator {
         switch action {
         case .send(let text):
             if !shard.holdsEvents(connection) { unsentBytes = 0 }
-            guard let bytes = shard.sendTranslated(text, to: stream) else {
+            guard let bytes = Translation.sendTranslated(text, to: stream, on: &shard) else {
                 return close(.missedEvents, stream, on: &shard)
             }
             unsentBytes += bytes
         case .listen(let topic):
-            var listener = Shard.Listener()
+            var listener = Streams.Listener()
             if case .messages = topic { listener.skipsInitial = true }
-            guard shard.addTopics([Shard.Wanted(topic, in: table)], to: stream, listener) else {
+            guard
+                StreamTopics.addTopics(
+                    [Streams.Wanted(topic, in: table)], to: stream, listener, on: &shard)
+            else {
                 return close(.overCapacity, stream, on: &shard)
             }
-            shard.askNext(stream)
+            CatchUps.askNext(stream, on: &shard)
         case .stopListening(let topic):
             // The topic may have had one of the stream's requests, which others wait for.
-            if shard.removeTopic(Shard.Wanted(topic, in: table), from: stream) {
-                shard.askNext(stream)
+            if StreamTopics.removeTopic(Streams.Wanted(topic, in: table), from: stream, on: &shard)
+            {
+                CatchUps.askNext(stream, on: &shard)
             }
         case .hold(let key, let value, let lingerMs):
             let presence = StreamPresence(
                 at: RecordName(table: table, key: key.bytes),
                 terms: .init(principal: .pusher, reach: .all, lingerMs: lingerMs, value: value))
-            shard.beginPresence(stream, presence) { shard, refusal, isWanted in
+            PresentClients.beginPresence(stream, presence, on: &shard) { shard, refusal, isWanted in
                 guard isWanted else { return }
                 self.step(on: &shard) { $0.isHolding(key, isRefused: refusal != nil) }
             }
         case .release(let key):
             let name = RecordName(table: table, key: key.bytes)
-            shard.releasePresences(of: stream) { $0.name == name }
+            PresentClients.releasePresences(of: stream, on: &shard) { $0.name == name }
         case .readCache(let channel):
             PusherTable.submit(.get, .cache(channel), on: &shard) { shard, answer in
                 self.step(on: &shard) { client in
@@ -191,7 +197,7 @@ final class PusherConnection: StreamTranslator {
     private func close(_ why: PusherClose, _ stream: SubscriberID, on shard: inout Shard) {
         shard.recordEnding(connection, because: "\(why.reason)")
         isClosing = true
-        if let frame = why.frame { _ = shard.sendTranslated(frame, to: stream) }
+        if let frame = why.frame { _ = Translation.sendTranslated(frame, to: stream, on: &shard) }
         shard.runLater(on: shard.number) { [session] shard in
             guard session.isActive else { return }
             session.end(WebSocketCode(rawValue: why.code), why.reason, on: &shard)
@@ -210,7 +216,7 @@ extension WebSocketCode {
     }
 }
 
-extension Shard.Wanted {
+extension Streams.Wanted {
     fileprivate init(_ topic: PusherClient.Topic, in table: TableNumber) {
         switch topic {
         case .messages(let key): self.init(table: table, isKey: true, key: key.bytes)

@@ -16,11 +16,12 @@ enum SocketOpening {
     ) {
         if case .open = request.opening {
             let token = request.parameter("access_token", scratch: shard.requestScratch)
-            let credential = shard.credential(
-                connection, request, accessToken: token.map { Array($0.utf8) })
+            let credential = Authorization.credential(
+                connection, request, accessToken: token.map { Array($0.utf8) }, on: &shard)
             // The socket opens for an anonymous client, and later errors no longer know the token.
             if !credential.hasSignedIn, let place = request.tokenPlace {
-                let reason = shard.tokenRefusal(request, Array(request.span.extracting(place)))
+                let reason = Authorization.tokenRefusal(
+                    request, Array(request.span.extracting(place)), on: &shard)
                 shard.recordRefusal(connection, .unauthorized, reason)
             }
             _ = upgrade(connection, request, shape, for: purpose, as: credential, on: &shard)
@@ -32,7 +33,7 @@ enum SocketOpening {
     /// For a subscribe URL. `topics` is nil if the node has too many tables.
     static func openEvents(
         _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
-        topics: [Shard.Wanted]?, listener: Shard.Listener, on shard: inout Shard
+        topics: [Streams.Wanted]?, listener: Streams.Listener, on shard: inout Shard
     ) {
         guard
             let session = upgrade(
@@ -42,11 +43,13 @@ enum SocketOpening {
         // connection is ended later.
         var listener = listener
         listener.mustAsk = false
-        guard let topics, shard.openStream(connection, format: .webSocket, topics, listener) else {
+        guard let topics,
+            Streams.openStream(connection, format: .webSocket, topics, listener, on: &shard)
+        else {
             shard.recordRefusal(connection, .serviceUnavailable, .noRoomForStream)
             return session.end(.tryAgainLater, "There are too many streams", on: &shard)
         }
-        shard.startStream(connection, listener)
+        Streams.startStream(connection, listener, on: &shard)
     }
 
     /// Replies 101. From the next byte on, the connection speaks WebSocket. nil: it was refused, or
@@ -60,15 +63,16 @@ enum SocketOpening {
             return nil
         }
         // Browsers apply no CORS rule to WebSockets, so `--cors-origin` is enforced here.
-        guard !shard.hasForeignOrigin(request) else {
-            shard.replyError(
-                connection, shape, .forbidden, ErrorText(shard.refuseOrigin(of: request)))
+        guard !RefusedRequests.hasForeignOrigin(request, on: &shard) else {
+            connection.replyError(
+                shape, .forbidden, ErrorText(RefusedRequests.refuseOrigin(of: request, on: &shard)),
+                on: &shard)
             return nil
         }
         let address = shard.client(of: request, on: connection)
         let payer = Payer(credential.caller(atMs: shard.turn.wallMs), network: address.network)
         guard shard.mayListen(connection, as: payer) else {
-            shard.replyFull(connection, shape)
+            connection.replyFull(shape, on: &shard)
             return nil
         }
         var writer = unsafe shard.writer(connection)
@@ -84,8 +88,8 @@ enum SocketOpening {
         shard.install(session, on: connection)
         shard.counters.webSocketsOpened &+= 1
         shard.counters.webSocketsOpen &+= 1
-        if shard.seemsUnfit { shard.dismissCarrier(of: connection) }
-        if shard.takesNoStreams { session.drain(connection, on: &shard) }
+        if shard.seemsUnfit { Interruptions.dismissCarrier(of: connection, on: &shard) }
+        if Shedding.takesNoStreams(on: &shard) { session.drain(connection, on: &shard) }
         return session.isEnding ? nil : session
     }
 
@@ -100,13 +104,13 @@ enum SocketOpening {
             status = refusal.status
             message = ErrorText(refusal.message)
         }
-        var writer = unsafe shard.beginReply(connection, shape, status)
+        var writer = unsafe connection.beginReply(shape, status, on: &shard)
         // RFC 9110 15.5.22 and RFC 6455 4.4 require these fields.
         if status == .upgradeRequired {
             HTTPReplyHead.field("Upgrade", "websocket", into: &writer)
             HTTPReplyHead.field("Connection", "Upgrade", into: &writer)
             HTTPReplyHead.field("Sec-WebSocket-Version", WebSocketHandshake.version, into: &writer)
         }
-        shard.finishError(connection, shape, status, message, writer)
+        connection.finishError(shape, status, message, writer, on: &shard)
     }
 }

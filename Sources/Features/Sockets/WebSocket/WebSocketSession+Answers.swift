@@ -59,8 +59,9 @@ extension WebSocketSession {
     }
 
     /// Sends the error for a topic that the client may not read.
-    func sendRefusal(id: RawSpan, of topic: Shard.Wanted, to caller: Caller, on shard: inout Shard)
-    {
+    func sendRefusal(
+        id: RawSpan, of topic: Streams.Wanted, to caller: Caller, on shard: inout Shard
+    ) {
         guard caller.isSignedIn else {
             return sendError(id: id, .unauthorized, tokenRefusal, on: &shard)
         }

@@ -27,7 +27,7 @@ extension WebSocketSession {
         switch SocketRequest.parse(message, scratch: shard.requestScratch) {
         case .request(let request):
             if connection.logsRefusals { note(request, id: request.id, by: caller, on: &shard) }
-            if shard.isWithinRate(caller, at: address) {
+            if RateLimits.isWithinRate(caller, at: address, on: &shard) {
                 operation = request.operation.name
                 run(request, as: caller, on: &shard)
             } else {
@@ -46,7 +46,8 @@ extension WebSocketSession {
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
             return sendError(
-                id: request.id, .serviceUnavailable, ErrorText(Shard.unexplainedMemory), on: &shard)
+                id: request.id, .serviceUnavailable, ErrorText(Admission.unexplainedMemory),
+                on: &shard)
         }
         let kind: TableWork.Kind
         switch request.operation {
@@ -164,7 +165,7 @@ extension WebSocketSession {
             return sendError(id: request.id, .notFound, .noSuchTable, on: &shard)
         }
         if let table, unsafe !shard.store.reading(table, caller).admits(prefix: request.prefix) {
-            let topic = Shard.Wanted(table: table, isKey: false, key: Array(request.prefix))
+            let topic = Streams.Wanted(table: table, isKey: false, key: Array(request.prefix))
             return sendRefusal(id: request.id, of: topic, to: caller, on: &shard)
         }
         var query = ListQuery()
@@ -173,7 +174,9 @@ extension WebSocketSession {
         query.after = request.after
         let id = Array(request.id)
         let credential = credential.endsAtMs <= shard.turn.wallMs ? Credential() : credential
-        shard.listKeys(of: table, named: name, query, as: credential, for: connection) {
+        Listings.listKeys(
+            of: table, named: name, query, as: credential, for: connection, on: &shard
+        ) {
             shard, result in
             switch result {
             case .success(let page): self.sendKeys(page, id: id, on: &shard)
@@ -196,9 +199,13 @@ extension WebSocketSession {
         credential.renew(with: renewed)
         nextPayer = Payer(authentication.caller)
         takeNextPayer(on: &shard)
-        if let stream = connection.subscriber { shard.renew(stream, with: credential) }
+        if let stream = connection.subscriber {
+            StreamTokens.renew(stream, with: credential, on: &shard)
+        }
         sendOK(id: request.id, on: &shard)
-        if let stream = connection.subscriber, shard.endIfPresenceIsLost(connection, stream) {
+        if let stream = connection.subscriber,
+            PresentClients.endIfPresenceIsLost(connection, stream, on: &shard)
+        {
             return
         }
         shard.settle(connection)

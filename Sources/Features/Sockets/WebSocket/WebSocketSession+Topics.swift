@@ -10,10 +10,13 @@ import Wire
 /// have one order, and an event's id covers all topics.
 extension WebSocketSession {
     func subscribe(_ request: SocketRequest, as caller: Caller, on shard: inout Shard) {
-        guard let table = shard.awaitedTable(request.table, for: shard.payer(of: connection)) else {
+        guard
+            let table = Streams.awaitedTable(
+                request.table, for: shard.payer(of: connection), on: &shard)
+        else {
             return sendError(id: request.id, .insufficientStorage, .tooManyTables, on: &shard)
         }
-        var listener = Shard.Listener(credential: credential, network: address.network)
+        var listener = Streams.Listener(credential: credential, network: address.network)
         listener.needsToken = shard.store.rules(of: table).read != .open
         let wanted = request.topics(in: table)
         let refused = wanted.first { topic in
@@ -29,28 +32,35 @@ extension WebSocketSession {
             listener.hasForeignID = listener.lastID == nil
         }
         let stream = connection.subscriber
-        if let stream { for topic in wanted { _ = shard.removeTopic(topic, from: stream) } }
-        let before = stream.map { shard.subscriptionCount(of: $0) } ?? 0
+        if let stream {
+            for topic in wanted { _ = StreamTopics.removeTopic(topic, from: stream, on: &shard) }
+        }
+        let before = stream.map { StreamTopics.subscriptionCount(of: $0, on: shard) } ?? 0
         guard before + wanted.count <= SubscribeQuery.topicsMax else {
             return sendError(
                 id: request.id, .contentTooLarge, "A connection may have at most 256 topics",
                 on: &shard)
         }
         let isOpen =
-            stream.map { shard.addTopics(wanted, to: $0, listener) }
-            ?? shard.openStream(connection, format: .webSocket, wanted, listener, mayGrow: true)
+            stream.map { StreamTopics.addTopics(wanted, to: $0, listener, on: &shard) }
+            ?? Streams.openStream(
+                connection, format: .webSocket, wanted, listener, mayGrow: true, on: &shard)
         guard isOpen else {
             return sendError(
                 id: request.id, .serviceUnavailable, "There are too many subscriptions", on: &shard)
         }
         sendOK(id: request.id, on: &shard)
-        shard.startStream(connection, listener)
+        Streams.startStream(connection, listener, on: &shard)
     }
 
     func unsubscribe(_ request: SocketRequest, on shard: inout Shard) {
         var count = 0
-        if let stream = connection.subscriber, let table = shard.subscribedTable(request.table) {
-            count = request.topics(in: table).count { shard.removeTopic($0, from: stream) }
+        if let stream = connection.subscriber,
+            let table = StreamTopics.subscribedTable(request.table, on: &shard)
+        {
+            count = request.topics(in: table).count {
+                StreamTopics.removeTopic($0, from: stream, on: &shard)
+            }
         }
         guard count > 0 else {
             return sendError(id: request.id, .notFound, "There is no such subscription", on: &shard)
@@ -67,20 +77,23 @@ extension WebSocketSession {
         }
         let wanted: StreamPresence
         do throws(RequestRefusal) {
-            wanted = try shard.admitPresence(
-                table: request.table, key: request.key, caller, lingerMs: request.lingerMs)
+            wanted = try PresentClients.admitPresence(
+                table: request.table, key: request.key, caller, lingerMs: request.lingerMs,
+                on: &shard)
         } catch {
             return sendError(id: request.id, error.status, error.message, on: &shard)
         }
         if connection.subscriber == nil {
-            let listener = Shard.Listener(credential: credential, network: address.network)
-            _ = shard.openStream(connection, format: .webSocket, [], listener, mayGrow: true)
+            let listener = Streams.Listener(credential: credential, network: address.network)
+            _ = Streams.openStream(
+                connection, format: .webSocket, [], listener, mayGrow: true, on: &shard)
         }
         guard let stream = connection.subscriber else {
             return sendError(
                 id: request.id, .serviceUnavailable, "There are too many streams", on: &shard)
         }
-        let names = Set(shard.presences(of: stream).map(\.name) + [wanted.name])
+        let names = Set(
+            PresentClients.presences(of: stream, on: &shard).map(\.name) + [wanted.name])
         guard names.count <= PresenceQuery.keysMax else {
             return sendError(id: request.id, .contentTooLarge, PresenceQuery.tooMany, on: &shard)
         }
@@ -88,7 +101,7 @@ extension WebSocketSession {
             return sendError(id: request.id, .serviceUnavailable, .tooBusy, on: &shard)
         }
         let ticket = ticket(for: request.id, in: slot, on: &shard)
-        shard.beginPresence(stream, wanted) { shard, refusal, _ in
+        PresentClients.beginPresence(stream, wanted, on: &shard) { shard, refusal, _ in
             unsafe shard.sendAnswer(refusal ?? .ok, to: shard.number, ticket: ticket)
         }
     }
@@ -97,7 +110,7 @@ extension WebSocketSession {
         guard let stream = connection.subscriber,
             let table = shard.store.table(request.table, adding: false),
             case let name = RecordName(table: table, key: Array(request.key)),
-            shard.releasePresences(of: stream, where: { $0.name == name })
+            PresentClients.releasePresences(of: stream, on: &shard, where: { $0.name == name })
         else {
             return sendError(
                 id: request.id, .notFound, "This connection does not hold the key", on: &shard)
@@ -107,14 +120,14 @@ extension WebSocketSession {
 }
 
 extension SocketRequest {
-    func topics(in table: TableNumber) -> [Shard.Wanted] {
+    func topics(in table: TableNumber) -> [Streams.Wanted] {
         switch topics {
         case .key(let key):
-            return [Shard.Wanted(table: table, isKey: true, key: Array(key), from: from)]
+            return [Streams.Wanted(table: table, isKey: true, key: Array(key), from: from)]
         case .prefix(let prefix):
-            return [Shard.Wanted(table: table, isKey: false, key: Array(prefix))]
+            return [Streams.Wanted(table: table, isKey: false, key: Array(prefix))]
         case .keys(let raw):
-            var wanted: [Shard.Wanted] = []
+            var wanted: [Streams.Wanted] = []
             var seen = Set<[UInt8]>()
             var names = KeyNames(raw)
             ByteWriter.withScratch(capacity: Key.bytesMax) { scratch in
@@ -123,7 +136,7 @@ extension SocketRequest {
                     guard let key = names.next(into: &writer) else { return }
                     let bytes = Array(key)
                     guard seen.insert(bytes).inserted else { continue }
-                    wanted.append(Shard.Wanted(table: table, isKey: true, key: bytes, from: from))
+                    wanted.append(Streams.Wanted(table: table, isKey: true, key: bytes, from: from))
                 }
             }
             return wanted

@@ -94,7 +94,9 @@ final class WebSocketSession: StreamHandler {
 
     func receive(_ bytes: RawSpan, from connection: Connection, on shard: inout Shard) -> Int {
         let count = bytes.count
-        if pendingCount >= Self.pendingMax || shard.isListingKeys(for: connection) { return 0 }
+        if pendingCount >= Self.pendingMax || Listings.isListingKeys(for: connection, on: shard) {
+            return 0
+        }
         if purpose == .pusher, pusher?.hasUnreadAnswers(on: &shard) == true { return 0 }
         // The buffer belongs to the driver or to the connection, and nobody reads these bytes
         // again. So they may be changed in place.
@@ -222,7 +224,7 @@ final class WebSocketSession: StreamHandler {
         guard !connection.hasOutput, !shard.holdsEvents(connection) else { return }
         let nowMs = shard.turn.nowMs
         var dueMs = beatMs
-        if let endsAtMs = shard.tokenIsDueMs(connection) {
+        if let endsAtMs = StreamTokens.tokenIsDueMs(connection, on: &shard) {
             dueMs = min(dueMs, nowMs &+ UInt64(max(0, endsAtMs - shard.turn.wallMs)))
         }
         if incompleteSinceMs > 0 {
@@ -234,7 +236,7 @@ final class WebSocketSession: StreamHandler {
     func expire(_ connection: Connection, on shard: inout Shard) {
         // The client has had its time to answer our Close.
         guard !isEnding else { return shard.close(connection) }
-        if shard.endIfTokenHasExpired(connection) { return }
+        if StreamTokens.endIfTokenHasExpired(connection, on: &shard) { return }
         let nowMs = shard.turn.nowMs
         if incompleteSinceMs > 0, nowMs >= incompleteSinceMs + shard.settings.bodyTimeoutMs {
             // As with an HTTP body, a minimum number of bytes must arrive in each period.
@@ -275,7 +277,9 @@ final class WebSocketSession: StreamHandler {
 
     /// The node shuts down or is not fit to serve, so this connection ends.
     func drain(_ connection: Connection, on shard: inout Shard) {
-        if let stream = connection.subscriber, !isEnding { shard.sendControl(stream, "bye") }
+        if let stream = connection.subscriber, !isEnding {
+            StreamOutput.sendControl(stream, "bye", on: &shard)
+        }
         end(.goingAway, shard.unfitness?.message ?? "The node is draining", on: &shard)
     }
 
@@ -291,7 +295,9 @@ final class WebSocketSession: StreamHandler {
     private func sendClose(_ code: WebSocketCode?, _ reason: StaticString, on shard: inout Shard) {
         let code = purpose == .pusher ? code?.forPusher : code
         if let stream = connection.subscriber {
-            return shard.sendLast(to: stream, capacity: WebSocketFrame.controlFrameBytesMax) {
+            return Streams.sendLast(
+                to: stream, capacity: WebSocketFrame.controlFrameBytesMax, on: &shard
+            ) {
                 WebSocketFrame.close(code, reason, into: &$0)
             }
         }

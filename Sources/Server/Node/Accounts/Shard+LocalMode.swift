@@ -1,4 +1,4 @@
-public import HTTPAPI
+import HTTPAPI
 import Machine
 import Synchronization
 
@@ -8,21 +8,6 @@ public enum Signup: Sendable { case open, local, closed }
 /// Local mode: only this machine can reach the node, and there is no `ADMIN_PASSWORD`. The node
 /// serves one person, whose local requests need no setup.
 extension Shard {
-    /// Whether a request comes from the OS user who runs the node, on this machine, and not from a
-    /// foreign web page.
-    ///
-    /// The peer address is not enough: a local proxy forwards remote clients, and nginx's usual
-    /// WebSocket configuration passes on neither their address nor the requested host. But the
-    /// proxy runs as another user.
-    public mutating func isLocal(_ connection: Connection, _ request: borrowing Request) -> Bool {
-        hasLocalHead(request) && isOwnUser(connection)
-    }
-
-    /// The part of `isLocal` that depends only on the header fields.
-    mutating func hasLocalHead(_ request: borrowing Request) -> Bool {
-        settings.isLocalMode && request.namesThisMachine
-    }
-
     /// Asks the kernel once per connection and caches the result.
     mutating func isOwnUser(_ connection: Connection) -> Bool {
         if connection.flags.isDisjoint(with: [.ownUser, .otherUser]) {

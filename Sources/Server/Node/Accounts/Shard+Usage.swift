@@ -153,7 +153,7 @@ extension Shard {
             if unsaved.requests > 0 { history.add(unsaved, atMs: UInt64(turn.wallMs)) }
         }
         let text = history.shown(Self.view(work.form), atMs: UInt64(turn.wallMs))
-        var writer = http.scratch
+        var writer = requestScratch
         writer.write(text.bytes)
         return unsafe Outcome(
             status: .ok, body: .json(UnsafeRawBufferPointer(writer.written)), extras: extras)

@@ -52,9 +52,8 @@ extension Shard {
 
     /// Call when a session has begun or ended. The check would take its free slot for a leak.
     mutating func countSpareSlots() {
-        sessions.shrinkIfEmpty()
         handlers.shrinkIfEmpty()
-        let bytes = sessions.spareBytes + handlers.spareBytes
+        let bytes = (commandServer?.shrinkSessions(on: &self) ?? 0) + handlers.spareBytes
         nodeState.spareSlotBytes.add(bytes - metrics.checks.spareSlotBytes, ordering: .relaxed)
         metrics.checks.spareSlotBytes = bytes
     }
@@ -62,7 +61,7 @@ extension Shard {
     /// What the accounts explain: the records, which have mappings of their own, and the heap.
     private mutating func explainedBytes() -> (records: Int, heap: Int) {
         typealias Allowance = MemoryCheck.Allowance
-        let shards = nodeState.shardCount
+        let shards = shardCount
         var records = 0
         var heap = Allowance.base + ShardMemory.bytes(shards: shards) + clientMemory.heldBytes
         heap += nodeState.activity.withLock { $0.byteCount }

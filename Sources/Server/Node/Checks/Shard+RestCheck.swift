@@ -33,7 +33,7 @@ extension Shard {
         if metrics.checks.restDueMs == nil || isWorking {
             metrics.checks.restDueMs = nowMs + Self.restPatienceMs
         }
-        if all.count < nodeState.shardCount || !left.isEmpty,
+        if all.count < shardCount || !left.isEmpty,
             nowMs < metrics.checks.restDueMs ?? 0
         {
             metrics.checks.dueMs = .max
@@ -42,7 +42,7 @@ extension Shard {
         }
         let isFirst = !nodeState.checks.isRestChecked.exchange(true, ordering: .relaxed)
         // A shard that has not looked yet may hold lasting memory.
-        if isFirst, !left.isEmpty, all.count == nodeState.shardCount {
+        if isFirst, !left.isEmpty, all.count == shardCount {
             log.error(
                 "not at rest",
                 ("left", left.map { "\($0.kind):\($0.count)" }.joined(separator: ",")),
@@ -54,27 +54,23 @@ extension Shard {
     private mutating func leftovers() -> Leftovers {
         // Caches are no leftovers.
         replyMemory.texts.dropUnused(nowMs: turn.nowMs)
-        resp.machines = IdleMachines()
+        let ofCommands = commandServer?.leftovers(on: &self) ?? []
+        let ofStreams = streamServer.leftovers(on: &self)
         var counts: [(kind: String, count: Int)] = []
         func note(_ kind: String, _ count: Int) { if count != 0 { counts.append((kind, count)) } }
         note("locks", transactions.locks.granted.count)
         note("lock_waiters", transactions.locks.waitingNumbers.count)
         note("writers", transactions.activeWriters)
         note("long_writers", transactions.longWriters)
-        note("waiting_writers", resp.waitingWriters.count)
-        note("long_commands", resp.longCommands.count)
-        note("followers", resp.followers.count)
-        note("blocked_commands", resp.waiting.all.count { _ in true })
-        note("parked_commands", resp.parked.count)
         note("memory_waiters", transport.room.waiters.count)
         note("scheduled_work", scheduling.scheduler.count)
         note("tickets", mail.pending.count)
         note("slot_reservations", replySlots.count - mail.pending.count)
-        note("ended_polls", live.endedPolls.count)
+        for (kind, count) in ofCommands + ofStreams.counts { note(kind, count) }
         note("blocks", transport.pool.used)
         note("long_parts", transport.longLinks.count)
         // Flows between nodes serve many clients, and stay open.
         let flowBytes = peers.flows.open.values.reduce(0) { $0 + $1.heldBytes }
-        return Leftovers(counts: counts, lastingBytes: lastingClientBytes + flowBytes)
+        return Leftovers(counts: counts, lastingBytes: ofStreams.lastingBytes + flowBytes)
     }
 }

@@ -105,19 +105,6 @@ extension Shard {
         }
     }
 
-    @inline(never)
-    mutating func charge(
-        _ connection: Connection, _ request: borrowing Request, since start: UInt64
-    ) {
-        guard Clock.monotonicNs() &- turn.startNs > turnNsMax / 100 else { return }
-        guard request.fitsHead else { return }
-        let sender = caller(of: request)
-        let client = self.client(of: request, on: connection)
-        let name = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
-        charge(sender, since: start, for: name, at: client)
-        watchShare(connection)
-    }
-
     /// For work on a key that came in a message.
     @inline(never)
     mutating func charge(_ work: TableWork, since start: UInt64) {

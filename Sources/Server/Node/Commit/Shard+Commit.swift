@@ -1,10 +1,13 @@
 import Buffers
+import Cluster
 import Journal
 import Keyspace
 import Machine
 import Monitoring
+import RedisCommands
 import Safety
 import Storage
+import Synchronization
 import Wire
 
 /// The commit point: the moment from which the changes of a turn may be revealed.
@@ -71,7 +74,10 @@ extension Shard {
     /// Replaces an answer that reveals a write with an error.
     private mutating func withholdAnswer(_ answer: UnsafeMutableRawPointer) {
         let kind = unsafe answer.load(as: Message.Kind.self)
-        if kind == .commandReply { return unsafe withholdReply(answer) }
+        if kind == .commandReply {
+            unsafe commandServer?.withholdReply(at: answer)
+            return
+        }
         invariant(kind == .answer, "a message that is no answer waits for the commit point")
         var head = unsafe answer.load(as: Message.WorkAnswer.self)
         let body: StaticString = "The disk failed: this write may or may not have been applied"
@@ -138,5 +144,28 @@ extension Shard {
             let failure = journal.value.writer.failure
         else { return "" }
         return "\(failure.call.rawValue): \(SystemError.text(of: failure.errno))"
+    }
+
+    /// Passes the store's changed keys on to notifications, blocked clients and tracking. It follows
+    /// each command, so that a later PUBLISH can't overtake the command's notifications.
+    @inline(__always)
+    mutating func announceChanges() {
+        if store.hasChangedKeys { announceChangedKeys() }
+    }
+
+    @inline(never)
+    private mutating func announceChangedKeys() {
+        let start = Clock.ticks()
+        defer { chargeNobody(since: start) }
+        while let changed = store.nextChangedKey() {
+            switch changed.reason {
+            case .hooked: forwardHookedLater()
+            case .overflow:
+                if store.hooked.isAnnounced { forwardHookedLater() }
+                log.warn("too many keys changed at once", ("hint", "notifications were dropped"))
+            case .event, .filled, .changed: break
+            }
+            commandServer?.keyDidChange(changed, on: &self)
+        }
     }
 }

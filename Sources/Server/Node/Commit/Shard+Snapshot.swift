@@ -18,7 +18,7 @@ extension Shard {
         if blocks.longWriters {
             (transactions.blocksLongWriters, transactions.blocksAllWriters) = blocks
         } else if transactions.blocksLongWriters {
-            unblockWriters()
+            commandServer?.unblockWriters(on: &self)
         }
         if !isLoading, let startNs = store.continueDump() { countSlice(since: startNs) }
     }
@@ -53,7 +53,7 @@ extension Shard {
         let journalBytes = store.durability.signals.journalBytes.load(ordering: .relaxed)
         guard number == 0, journalBytes > 0 else { return }
         var bytes: UInt64 = 0
-        for shard in 0..<nodeState.shardCount {
+        for shard in 0..<shardCount {
             bytes += nodeState.metrics[shard].counters.keyspaceBytes
         }
         if bytes <= Self.drainBytesMax { store.requestSnapshot() }

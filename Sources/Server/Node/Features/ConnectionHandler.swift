@@ -79,7 +79,7 @@ struct HandlerSlot {
     let handler: any ConnectionHandler
     var translator: (any StreamTranslator)? = nil
     /// A page of keys that is being collected.
-    var listing: ListingID? = nil
+    var listing: UInt32? = nil
 }
 
 extension Shard {
@@ -99,15 +99,10 @@ extension Shard {
 
     /// Unlike `listing(of:)` it touches no reference count, so hot paths may ask.
     @inline(always)
-    func listingID(of connection: Connection) -> ListingID? {
+    func listingID(of connection: Connection) -> UInt32? {
         if case .listing(let id) = connection.stream { return id }
         guard let id = connection.handlerID else { return nil }
         return handlers[id].listing
-    }
-
-    /// The listing in progress on the connection.
-    func listing(of connection: Connection) -> Listing? {
-        listingID(of: connection).map { http.listings[$0] }
     }
 
     /// Kept apart, so that the loop over a buffer's requests counts no reference.

@@ -1,4 +1,4 @@
-public import HTTPAPI
+import HTTPAPI
 public import Machine
 public import Pools
 import Safety
@@ -8,14 +8,6 @@ import Safety
 public struct ExtensionPoints {
     /// Serves a flow whose first message has come.
     public typealias FlowHandler = (Flow, _ first: [UInt8], inout Shard) -> Void
-    /// Serves a request that has passed the checks of its row in the route table.
-    public typealias RouteHandler = (Connection, borrowing Request, ReplyShape, inout Shard) -> Void
-    /// Answers the handshake of a subscribe URL that asks for a WebSocket, even a malformed one. The topics
-    /// have been admitted; nil: the node has too many tables.
-    public typealias UpgradeHandler = (
-        Connection, borrowing Request, ReplyShape, _ topics: [Shard.Wanted]?, Shard.Listener,
-        inout Shard
-    ) -> Void
 
     /// What a shard tells its observers.
     public enum Event {
@@ -27,43 +19,10 @@ public struct ExtensionPoints {
         case mapChanged
     }
 
-    private(set) var routes: [Route: RouteHandler] = [:]
-    private(set) var pathHandlers: [any PathHandler] = []
-    private(set) var hasPage: ((RawSpan) -> Bool)?
-    private(set) var upgrade: UpgradeHandler?
-    private(set) var uploadPrefix: StaticString?
     private(set) var listeners: [ListenerKind: (Connection, inout Shard) -> Void] = [:]
     private(set) var flows: [FlowKind: FlowHandler] = [:]
     private(set) var pools: [PoolName: Guarded<Pool>] = [:]
-    private(set) var entryRenderer: (any EntryRenderer)?
     fileprivate var observers: [(event: Event, notify: (inout Shard) -> Void)] = []
-
-    /// Serves a row of the route table, other than the node's own. Without a handler it gets 404.
-    public mutating func serve(_ route: Route, with handler: @escaping RouteHandler) {
-        invariant(routes[route] == nil, "two features serve the route \(route)")
-        routes[route] = handler
-    }
-
-    /// Says which paths belong to the route `page`, whose row names none.
-    public mutating func findPages(with hasPage: @escaping (_ path: RawSpan) -> Bool) {
-        invariant(self.hasPage == nil, "two features have pages")
-        self.hasPage = hasPage
-    }
-
-    /// Offers the handler each request that no route and no table has taken.
-    public mutating func servePaths(with handler: any PathHandler) { pathHandlers.append(handler) }
-
-    /// Takes the subscriptions that ask for a WebSocket. Without a handler they get Server-Sent Events.
-    public mutating func upgradeSubscriptions(with handler: @escaping UpgradeHandler) {
-        invariant(upgrade == nil, "two features upgrade subscriptions")
-        upgrade = handler
-    }
-
-    /// Routes each PUT below this path before its body has arrived. See `UploadReceiver`.
-    public mutating func acceptUploads(below prefix: StaticString) {
-        invariant(uploadPrefix == nil, "two features accept uploads")
-        uploadPrefix = prefix
-    }
 
     /// Takes the new connections of a listener. `begin` installs a `ConnectionHandler` on each.
     public mutating func acceptConnections(
@@ -78,12 +37,6 @@ public struct ExtensionPoints {
     public mutating func acceptFlows(of kind: FlowKind, with handler: @escaping FlowHandler) {
         invariant(flows[kind] == nil, "two features accept the flows \(kind)")
         flows[kind] = handler
-    }
-
-    /// Writes the events of streams in the dialect `durable`.
-    public mutating func renderEntries(with renderer: any EntryRenderer) {
-        invariant(entryRenderer == nil, "two features render entries")
-        entryRenderer = renderer
     }
 
     /// Lets the shard take a share of this pool back for another payer, by closing connections.

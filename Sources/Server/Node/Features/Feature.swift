@@ -1,16 +1,22 @@
+public import Buffers
 public import Machine
 public import Monitoring
 public import Options
+public import Storage
 
 /// A part of the server that lives in a module above this one. A node has one instance of it.
 ///
-/// State that one shard keeps for the feature belongs to the handlers that `attach` registers.
+/// State that one shard keeps for the feature belongs to the handlers that `attach` registers. Where a
+/// request can't pay for a reference count, it has a `StateKey` instead.
 public protocol Feature: Sendable {
     /// Reads the feature's options, before any shard runs. An error fails the start.
-    init(_ configuration: Configuration, log: Logger) throws
+    init(_ configuration: Configuration, shardCount: Int, log: Logger) throws
 
     /// Registers the feature's handlers. Each shard calls this once, on its own thread.
-    func attach(to extensions: inout ExtensionPoints)
+    func attach(to shard: inout Shard)
+
+    /// Takes what earlier runs have stored, before any shard has its records.
+    func didLoad(_ stored: StoredValues, memory: ClientMemory)
 
     /// Starts the feature's threads, once the node has loaded its records.
     func start(in node: RunningNode) throws
@@ -23,6 +29,8 @@ public protocol Feature: Sendable {
 }
 
 extension Feature {
+    /// Does nothing.
+    public func didLoad(_ stored: StoredValues, memory: ClientMemory) {}
     /// Does nothing.
     public func start(in node: RunningNode) {}
     /// Does nothing.

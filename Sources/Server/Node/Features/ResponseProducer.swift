@@ -10,7 +10,7 @@ public protocol ResponseProducer: AnyObject {
     func cancel(for connection: Connection, on shard: inout Shard)
 }
 
-/// A response that begins before the request's body has arrived. See `ExtensionPoints.acceptUploads`.
+/// A response that begins before the request's body has arrived. See `Routes.acceptUploads`.
 public protocol UploadReceiver: ResponseProducer {
     /// The route has returned. True: the body is still wanted, and then the connection may stay open
     /// as `keepsAlive` says.
@@ -34,20 +34,20 @@ extension Shard {
     public mutating func beginResponse(_ producer: any ResponseProducer, on connection: Connection)
     {
         connection.phase = .streaming
-        connection.stream = .produced(http.producers.insertWithinLimit(producer))
+        connection.stream = .produced(producers.insertWithinLimit(producer))
     }
 
     /// Lets the connection go on with its next request.
     public mutating func endResponse(on connection: Connection) {
         guard case .produced(let id) = connection.stream else { return }
-        _ = http.producers.remove(id)
+        _ = producers.remove(id)
         connection.stream = .none
         connection.phase = .head
     }
 
     func producer(of connection: Connection) -> (any ResponseProducer)? {
         guard case .produced(let id) = connection.stream else { return nil }
-        return http.producers[id]
+        return producers[id]
     }
 
     @inline(never)

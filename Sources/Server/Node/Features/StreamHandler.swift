@@ -16,6 +16,28 @@ public protocol StreamHandler: ConnectionHandler {
         _ id: [UInt8], with answer: WorkAnswer, long: SharedBytes?, on shard: inout Shard)
 }
 
+/// Speaks another protocol on a WebSocket's stream. Its client gets no ids, no control messages and
+/// no event as it is. Its keys carry messages, and its prefixes records.
+public protocol StreamTranslator: AnyObject {
+
+    /// Not nil while the client may get what `translate` returns, unless that is `except` this.
+    var sharingID: UInt64? { get }
+
+    /// A message for all clients; nil if each must `hear` it. `except` is 0 or a `sharingID`.
+    func translate(_ text: [UInt8], of key: [UInt8]) -> (text: [UInt8], except: UInt64)?
+
+    func hear(_ text: [UInt8], of key: [UInt8], in shard: inout Shard)
+
+    /// A subscription has become live, perhaps not for the first time.
+    func isListening(to topic: [UInt8], isKey: Bool, in shard: inout Shard)
+
+    /// The records of all prefixes will be heard again.
+    func beginListing()
+
+    /// The client has missed an event. It must get no later one.
+    func miss(in shard: inout Shard)
+}
+
 /// An operation whose answer is pending. The slot of its reply has only its number.
 struct PendingOperation {
     let id: [UInt8]

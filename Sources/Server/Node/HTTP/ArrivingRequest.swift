@@ -92,3 +92,11 @@ typealias ArrivingRequestID = SlotID<ArrivingRequest>
         return unsafe resized
     }
 }
+
+extension Connection {
+    /// The request whose body is still arriving.
+    var arriving: ArrivingRequestID? {
+        get { arrivingNumber.map(ArrivingRequestID.init) }
+        nonmutating set { arrivingNumber = newValue?.rawValue }
+    }
+}

@@ -1,6 +1,6 @@
 import HTTPAPI
 import Safety
-public import Wire
+import Wire
 
 /// One shard's HTTP buffers and caches, allocated once and reused for every request.
 ///
@@ -14,10 +14,10 @@ public import Wire
     var callers = SectionCallers()
     var plainTable = PlainTable()
     var plainOwner = PlainOwner()
-    let scratchMemory: UnsafeMutablePointer<UInt8>
     /// Reads whose records are prefetched into the processor's cache before they are answered.
     let aheadReads: ImmortalArray<PlainRead>
-    let aheadHashes: ImmortalArray<UInt64>
+    /// Forwarded reads that are answered together: fewer than `aheadMax`, and those of one more message.
+    let askedReads: ImmortalArray<AskedRead>
     let healthBody: UnsafeRawBufferPointer
     /// The head of the most common reply, up to its length. It is written again when the date
     /// changes, so that each reply needs one copy instead of ten.
@@ -26,22 +26,22 @@ public import Wire
     /// Distinguishes successive listings in one connection slot.
     var listingSerial: UInt32 = 0
     var arriving = Slab<ArrivingRequest>(countMax: slotsMax)
-    var producers = Slab<any ResponseProducer>(countMax: slotsMax)
     var listings = Slab<Listing>(countMax: slotsMax)
     /// A request about many keys has one slot for each key whose answer is pending.
     var awaitedKeys = Slab<ManyKeysRequest>(countMax: slotsMax)
 
-    static let scratchBytes = HTTPLimits.headBytesCeiling
     /// Each value in a slab belongs to a connection or to a pending reply, and those have limits.
     private static let slotsMax = Int(Int32.max)
 
-    init(healthBody: UnsafeRawBufferPointer, date: HTTPDate) {
-        unsafe self.healthBody = healthBody
+    init(health: String, date: HTTPDate) {
+        let body = UnsafeMutableRawBufferPointer.allocate(
+            byteCount: health.utf8.count, alignment: 8)
+        unsafe body.copyBytes(from: health.utf8)
+        unsafe healthBody = UnsafeRawBufferPointer(body)
+        unsafe askedReads = ImmortalArray(count: 2 * PlainRead.aheadMax) { _ in unsafe AskedRead() }
         unsafe headMemory = .allocate(capacity: 1)
         unsafe headMemory.initialize(to: HTTPRequestHead())
-        unsafe scratchMemory = .allocate(capacity: Self.scratchBytes)
         aheadReads = ImmortalArray(count: PlainRead.aheadMax) { _ in PlainRead() }
-        aheadHashes = ImmortalArray(count: Shard.fetchedAheadMax) { _ in 0 }
         okHead = ReplyTemplate(.ok, date: date)
         createdHead = ReplyTemplate(.created, date: date)
     }
@@ -50,14 +50,6 @@ public import Wire
     var head: HTTPRequestHead {
         @_transparent unsafeAddress { unsafe UnsafePointer(headMemory) }
         @_transparent nonmutating unsafeMutableAddress { unsafe headMemory }
-    }
-
-    /// Room to decode a target, which is never longer than a head. Each writer begins at the start,
-    /// and overwrites what the last one wrote.
-    var scratch: ByteWriter {
-        @_transparent @_lifetime(immortal) get {
-            unsafe ByteWriter(scratchMemory, capacity: Self.scratchBytes)
-        }
     }
 
     /// Fills `head` if the bytes begin with a head that `heads` remembers.
@@ -81,24 +73,6 @@ public import Wire
     }
 }
 
-extension Shard {
-    /// Room to decode a request's target. Each writer begins at the start, and overwrites what the
-    /// last one wrote.
-    public var requestScratch: ByteWriter {
-        @_lifetime(immortal) get { http.scratch }
-    }
-
-    /// The memory of `requestScratch`, for secrets that must be erased after their use.
-    public var requestScratchMemory: UnsafeMutablePointer<UInt8> { unsafe http.scratchMemory }
-
-    /// The size of that memory.
-    public static var requestScratchBytes: Int { HTTPState.scratchBytes }
-}
-
-extension Slab where Element: ~Copyable {
-    /// Inserts into a slab that another limit keeps from filling up.
-    mutating func insertWithinLimit(_ element: consuming Element) -> ID {
-        guard let id = insert(element) else { invariantBroken("a slab is full") }
-        return id
-    }
+extension StateKey where State == HTTPState {
+    static var http: Self { unsafe Self(.http) }
 }

@@ -11,70 +11,85 @@ import Wire
 
 /// Routes for the project's own tests: replies of any size, streams, echoes, a crash. They exist
 /// only under `--test-routes`, below a path that no table can have.
-extension Shard {
+enum TestRoutes {
     /// Memory that no account counts.
     private static let leaked = Guarded([[UInt8]]())
 
-    mutating func routeTest(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    static func routeTest(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
         if request.path.equals("/_test/bytes") {
-            return replyFiller(connection, shape, count: number(request, "n"))
+            return replyFiller(connection, shape, count: number(request, "n"), on: &shard)
         }
         if request.path.equals("/_test/stream") {
-            return replyStream(connection, shape, count: number(request, "n"))
+            return replyStream(connection, shape, count: number(request, "n"), on: &shard)
         }
-        if request.path.equals("/_test/echo") { return replyEcho(connection, request, shape) }
+        if request.path.equals("/_test/echo") {
+            return replyEcho(connection, request, shape, on: &shard)
+        }
         if request.path.equals("/_test/shard") {
-            let body = Array("{\"shard\":\(number)}".utf8)
-            return reply(connection, shape, .ok, contentType: "application/json", body.bytes)
+            let body = Array("{\"shard\":\(shard.number)}".utf8)
+            return connection.reply(
+                shape, .ok, contentType: "application/json", body.bytes, on: &shard)
         }
-        if request.path.equals("/_test/damage") { return damage(connection, request, shape) }
+        if request.path.equals("/_test/damage") {
+            return damage(connection, request, shape, on: &shard)
+        }
         if request.path.equals("/_test/compute") {
             let endNs = Clock.processorNs() + number(request, "ms") * 1_000_000
             while Clock.processorNs() < endNs {}
-            return replyFiller(connection, shape, count: 0)
+            return replyFiller(connection, shape, count: 0, on: &shard)
         }
         if request.path.equals("/_test/leak") {
             let count = Int(number(request, "n")) / 1024
-            Self.leaked.withLock { $0 = (0..<count).map { _ in Array(repeating: 1, count: 1024) } }
-            return replyFiller(connection, shape, count: 0)
+            leaked.withLock { $0 = (0..<count).map { _ in Array(repeating: 1, count: 1024) } }
+            return replyFiller(connection, shape, count: 0, on: &shard)
         }
         if request.path.equals("/_test/unbalance") {
-            clientMemory.hold(max(1, Int(number(request, "n"))), for: .backend)
-            return replyFiller(connection, shape, count: 0)
+            shard.clientMemory.hold(max(1, Int(number(request, "n"))), for: .backend)
+            return replyFiller(connection, shape, count: 0, on: &shard)
         }
         if request.path.equals("/_test/clock") {
-            return advanceClock(connection, shape, ms: number(request, "ms"))
+            return advanceClock(connection, shape, ms: number(request, "ms"), on: &shard)
         }
-        if request.path.equals("/_test/counts") { return replyCounts(connection, shape) }
+        if request.path.equals("/_test/counts") {
+            return replyCounts(connection, shape, on: &shard)
+        }
         if request.path.equals("/_test/overrun") {
             let beyond = unsafe request.bytes[request.bytes.count]
-            return replyFiller(connection, shape, count: UInt64(beyond))
+            return replyFiller(connection, shape, count: UInt64(beyond), on: &shard)
         }
         if request.path.equals("/_test/crash") { Glibc.abort() }
-        if serveByPathHandler(connection, request, shape) { return }
-        replyError(connection, shape, .notFound, "There is no such test route")
+        if Router.serveByPathHandler(connection, request, shape, on: &shard) { return }
+        connection.replyError(shape, .notFound, "There is no such test route", on: &shard)
     }
 
-    private mutating func advanceClock(_ connection: Connection, _ shape: ReplyShape, ms: UInt64) {
-        guard !store.isInCluster else {
-            return replyError(connection, shape, .conflict, "A cluster keeps the real time")
+    private static func advanceClock(
+        _ connection: Connection, _ shape: ReplyShape, ms: UInt64, on shard: inout Shard
+    ) {
+        guard !shard.store.isInCluster else {
+            return connection.replyError(
+                shape, .conflict, "A cluster keeps the real time", on: &shard)
         }
         guard Clock.aheadNs / 1_000_000 + ms <= Configuration.testClockMsMax else {
-            return replyError(connection, shape, .badRequest, "The clock cannot move that far")
+            return connection.replyError(
+                shape, .badRequest, "The clock cannot move that far", on: &shard)
         }
         Clock.advance(ms: ms)
-        nodeState.wakeAll()
-        nodeState.hooks.interruptSender()
+        shard.nodeState.wakeAll()
+        shard.nodeState.hooks.interruptSender()
         Signals.alarm()
         replyNumbers(
-            connection, shape, ["ahead_ms": Clock.aheadNs / 1_000_000, "now_ms": Clock.wallMs()])
+            connection, shape, ["ahead_ms": Clock.aheadNs / 1_000_000, "now_ms": Clock.wallMs()],
+            on: &shard)
     }
 
-    private mutating func replyCounts(_ connection: Connection, _ shape: ReplyShape) {
+    private static func replyCounts(
+        _ connection: Connection, _ shape: ReplyShape, on shard: inout Shard
+    ) {
         let neverMs = UInt64(Int32.max)
-        let shardSleepMs = min(takeLongestSleepMs(), neverMs)
+        let shardSleepMs = min(shard.takeLongestSleepMs(), neverMs)
         replyNumbers(
             connection, shape,
             [
@@ -82,41 +97,43 @@ extension Shard {
                 "rendered_bytes": UInt64(RecordText.renderedBytes),
                 "shard_sleep_ms": shardSleepMs,
                 "main_sleep_ms": min(problems.takeLongestSleepMs(), neverMs),
-            ])
+            ], on: &shard)
     }
 
-    private mutating func replyNumbers(
-        _ connection: Connection, _ shape: ReplyShape, _ numbers: KeyValuePairs<String, UInt64>
+    private static func replyNumbers(
+        _ connection: Connection, _ shape: ReplyShape, _ numbers: KeyValuePairs<String, UInt64>,
+        on shard: inout Shard
     ) {
         let fields = numbers.map { "\"\($0.key)\":\($0.value)" }
         let body = Array("{\(fields.joined(separator: ","))}".utf8)
-        replyJSON(connection, shape, body.bytes)
+        connection.replyJSON(shape, body.bytes, on: &shard)
     }
 
     /// Damages the key `n` of the table `audited` on this node alone.
-    private mutating func damage(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    private static func damage(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
         let key = Array("\(number(request, "n"))".utf8)
         let drops = number(request, "drop") == 1
-        let table = "audited".withBytes { store.table($0, adding: false) }
+        let table = "audited".withBytes { shard.store.table($0, adding: false) }
         guard let table else {
-            return replyError(connection, shape, .notFound, "There is no such table")
+            return connection.replyError(shape, .notFound, "There is no such table", on: &shard)
         }
-        let target = store.shard(of: key.bytes, in: table)
-        run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
-        replyFiller(connection, shape, count: 0)
+        let target = shard.store.shard(of: key.bytes, in: table)
+        shard.run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
+        replyFiller(connection, shape, count: 0, on: &shard)
     }
 
-    private mutating func replyFiller(
-        _ connection: Connection, _ shape: ReplyShape, count asked: UInt64
+    private static func replyFiller(
+        _ connection: Connection, _ shape: ReplyShape, count asked: UInt64, on shard: inout Shard
     ) {
         let count = min(asked, 8 << 20)
-        var writer = unsafe beginReply(connection, shape, .ok)
+        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
         HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
         HTTPReplyHead.framing(.length(count), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        commit(connection, writer)
+        shard.commit(connection, writer)
         if shape.contains(.headOnly) { return }
         // Without free blocks, each short piece would be allocated, and never refused.
         let piece = [UInt8](
@@ -125,68 +142,70 @@ extension Shard {
         while left > 0 {
             let size = min(left, piece.count)
             let bytes = piece.bytes.extracting(first: size)
-            guard append(connection, bytes) else { return close(connection) }
+            guard shard.append(connection, bytes) else { return shard.close(connection) }
             left -= size
         }
     }
 
-    private mutating func replyStream(
-        _ connection: Connection, _ shape: ReplyShape, count: UInt64
+    private static func replyStream(
+        _ connection: Connection, _ shape: ReplyShape, count: UInt64, on shard: inout Shard
     ) {
         let isFramed = !shape.contains(.version10)
         if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
-        var writer = unsafe beginReply(connection, isFramed ? shape : shape.union(.closes), .ok)
+        var writer = unsafe connection.beginReply(
+            isFramed ? shape : shape.union(.closes), .ok, on: &shard)
         HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
         if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
         HTTPReplyHead.finish(into: &writer)
-        commit(connection, writer)
+        shard.commit(connection, writer)
         if shape.contains(.headOnly) { return }
         connection.phase = .streaming
         connection.stream = .filler(count)
-        produce(connection)
+        Requests.produce(connection, on: &shard)
     }
 
-    private mutating func replyEcho(
-        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape
+    private static func replyEcho(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
     ) {
-        var writer = unsafe beginReply(connection, shape, .ok)
+        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
         HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
         HTTPReplyHead.framing(.length(UInt64(request.bodySpan.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
-        commit(connection, writer)
-        guard append(connection, request.bodySpan) else { return close(connection) }
+        shard.commit(connection, writer)
+        guard shard.append(connection, request.bodySpan) else { return shard.close(connection) }
     }
 
-    mutating func produceFiller(_ connection: Connection) {
+    static func produceFiller(_ connection: Connection, on shard: inout Shard) {
         guard case .filler(var left) = connection.stream else { return }
         while connection.blockCount < ShardSettings.streamBlocksMax {
-            guard hasReplyRoom(connection) else {
+            guard shard.hasReplyRoom(connection) else {
                 connection.stream = .filler(left)
-                return makeRunnable(connection)
+                return shard.makeRunnable(connection)
             }
             let isFramed = !connection.flags.contains(.unframed)
             if left == 0 {
                 connection.stream = .none
                 connection.phase = .head
                 guard isFramed else { return }
-                var writer = unsafe writer(connection)
+                var writer = unsafe shard.writer(connection)
                 HTTPChunkWriter.last(into: &writer)
-                return commit(connection, writer)
+                return shard.commit(connection, writer)
             }
-            var writer = unsafe writer(connection)
+            var writer = unsafe shard.writer(connection)
             let room = writer.remaining - HTTPChunkWriter.overheadMax
-            let size = min(Int(min(left, UInt64(room))), Self.filler.utf8CodeUnitCount)
+            let size = min(Int(min(left, UInt64(room))), filler.utf8CodeUnitCount)
             if isFramed { HTTPChunkWriter.head(size, into: &writer) }
-            writer.write(Self.filler.bytes.extracting(first: size))
+            writer.write(filler.bytes.extracting(first: size))
             if isFramed { HTTPChunkWriter.tail(into: &writer) }
-            commit(connection, writer)
+            shard.commit(connection, writer)
             left -= UInt64(size)
         }
         connection.stream = .filler(left)
     }
 
     /// The number that the query gives for a name, or 0.
-    private func number(_ request: borrowing Request, _ name: StaticString) -> UInt64 {
+    private static func number(_ request: borrowing Request, _ name: StaticString) -> UInt64 {
         let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {

@@ -3,9 +3,11 @@ public import HookDelivery
 import Hooks
 import Keyspace
 import Machine
+import Pools
 import Safety
 import Storage
 import Synchronization
+import Wire
 
 extension HookScan: ShardJob {
     /// Scans on, as far as the backlog of the hooks allows.
@@ -253,5 +255,10 @@ extension Shard {
         subject.withParts { name, key in
             store.table(name, adding: false).map { unsafe isPresent($0, key.unsafeBuffer) } ?? false
         }
+    }
+
+    /// Whether a client is present at a key now, on any living node. The linger does not count.
+    mutating func isPresent(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
+        unsafe nodeState.presentKeys.contains(store.keyspace.hashing.hash(table, key.bytes))
     }
 }

@@ -4,10 +4,7 @@ import Cluster
 import HTTPAPI
 import Keyspace
 import Pools
-public import Safety
-
-/// Names a stream of events on its shard.
-public typealias SubscriberID = SlotID<Subscriber>
+import Safety
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
 /// be sent to it. An idle stream holds nothing else.

@@ -46,17 +46,18 @@ struct Subscribers: ~Copyable {
     /// The empty line that ends a message if no id followed it.
     let messageEnd: Chunk
 
-    init(_ start: ShardStart) {
-        let hashing = KeyHash(seed: start.keyspace.seed)
-        let capacities = start.settings.capacities
+    init(origin: UInt64, for shard: borrowing Shard) {
+        let capacities = shard.settings.capacities
+        let slotCount = shard.transport.slotCount
         furtherTopics = Pool(.subscriptions, capacity: capacities.subscriptions)
         pieces = Slab(countMax: capacities.eventPieces)
         topics = TopicIndex(
-            hashing: hashing, subscriptionsMax: start.slotCount + capacities.subscriptions)
-        slots = Slab(countMax: start.slotCount)
-        shardCount = start.state.value.shardCount
-        origin = start.eventOrigin
-        random = (start.keyspace.seed &+ UInt64(start.number)) | 1
+            hashing: shard.store.keyspace.hashing,
+            subscriptionsMax: slotCount + capacities.subscriptions)
+        slots = Slab(countMax: slotCount)
+        shardCount = shard.shardCount
+        self.origin = origin
+        random = UInt64.random(in: 1 ... .max)
         heartbeat = Chunk(in: frames, capacity: 16) { $0.write(EventStream.heartbeat) }
         messageEnd = Chunk(in: frames, capacity: 16) { $0.write("\n") }
         // These two belong to no client.
@@ -68,22 +69,23 @@ struct Subscribers: ~Copyable {
     var count: Int { slots.count }
 
     subscript(stream: SubscriberID) -> Subscriber {
-        @inline(always) _read { yield slots[stream] }
-        @inline(always) _modify { yield &slots[stream] }
+        @inline(always) _read { yield slots[SlotID(rawValue: stream.rawValue)] }
+        @inline(always) _modify { yield &slots[SlotID(rawValue: stream.rawValue)] }
     }
 
     /// nil: there are too many.
     mutating func insert(_ subscriber: Subscriber) -> SubscriberID? {
-        guard let stream = slots.insert(subscriber) else { return nil }
+        guard let slot = slots.insert(subscriber) else { return nil }
+        let stream = SubscriberID(rawValue: slot.rawValue)
         guard subscriber.spansShards else { return stream }
         let row = freeRows.popLast() ?? positions.count
         if row == positions.count { positions += repeatElement(0, count: shardCount) }
-        slots[stream].seq = UInt64(row)
+        self[stream].seq = UInt64(row)
         return stream
     }
 
     mutating func remove(_ stream: SubscriberID) {
-        let removed = slots.remove(stream)
+        let removed = slots.remove(SlotID(rawValue: stream.rawValue))
         invariant(removed.subscriptionCount == 0, "a stream ends before its subscriptions")
         invariant(removed.firstPiece == .null, "a stream ends with output in its queue")
         guard removed.spansShards else { return }
@@ -94,18 +96,18 @@ struct Subscribers: ~Copyable {
 
     /// The last change of a shard that a stream has received.
     func position(of stream: SubscriberID, on shard: Int) -> UInt64 {
-        let seq = slots[stream].seq
-        return slots[stream].spansShards ? positions[Int(seq) + shard] : seq
+        let seq = self[stream].seq
+        return self[stream].spansShards ? positions[Int(seq) + shard] : seq
     }
 
     /// Records that a stream has received a shard's changes up to `seq`. False: it had them already.
     @discardableResult
     mutating func advance(_ stream: SubscriberID, to seq: UInt64, on shard: Int) -> Bool {
         guard seq > position(of: stream, on: shard) else { return false }
-        if slots[stream].spansShards {
-            positions[Int(slots[stream].seq) + shard] = seq
+        if self[stream].spansShards {
+            positions[Int(self[stream].seq) + shard] = seq
         } else {
-            slots[stream].seq = seq
+            self[stream].seq = seq
         }
         return true
     }
@@ -113,8 +115,8 @@ struct Subscribers: ~Copyable {
     /// A stream's subscriptions, in the order in which they were made.
     func subscriptions(of stream: SubscriberID) -> [SubscriptionID] {
         var all: [SubscriptionID] = []
-        all.reserveCapacity(Int(slots[stream].subscriptionCount))
-        var next = slots[stream].firstSubscription
+        all.reserveCapacity(Int(self[stream].subscriptionCount))
+        var next = self[stream].firstSubscription
         while next != .null {
             invariant(topics[next].stream == stream, "a stream lists another's subscription")
             all.append(next)
@@ -229,4 +231,8 @@ struct FanOutQueue {
         front.append(item)
         count += 1
     }
+}
+
+extension StateKey where State == Subscribers {
+    static var subscribers: Self { unsafe Self(.subscribers) }
 }

@@ -6,7 +6,7 @@ import Synchronization
 ///
 /// A stream's head does not wait for that mail, so a publisher can overtake it. Until the mail has
 /// arrived, the topic's shard sends its messages to all shards, and each finds its own subscribers.
-struct SubscriptionsInFlight {
+struct SubscriptionsInFlight: @unchecked Sendable {
     private let counts: ImmortalArray<Atomic<Int>>
     private var allShards = ShardSet()
 

@@ -177,7 +177,7 @@ final class TopicQueue {
             // A long message needs a send of its own, and so a round.
             let fits =
                 takenBytes + bytes <= bytesMax
-                && events[taken].messageBytes <= Shard.gatheredPieceMax
+                && events[taken].messageBytes <= StreamOutput.gatheredPieceMax
             guard taken == first || fits else { return }
             takenBytes += bytes
             laterBytes -= bytes

@@ -19,8 +19,6 @@ import Storage
     /// The slot of the deferred reply that is being written; `none` means the connection's last
     /// slot.
     var deferringPlace = PendingReplies.none
-    /// Forwarded reads that are answered together: fewer than `aheadMax`, and those of one more message.
-    let askedReads: ImmortalArray<AskedRead>
     /// The text of the last `Outcome` whose error is not a literal.
     private var message = ScratchBuffer()
     /// The entries of the last `Outcome` that has some.
@@ -65,7 +63,6 @@ import Storage
         self.pending = pending
         prefixRequests = Pool(.prefixRequests, capacity: capacities.prefixRequests)
         unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)
-        unsafe askedReads = ImmortalArray(count: 2 * PlainRead.aheadMax) { _ in unsafe AskedRead() }
         backlogs = Array(repeating: [], count: shards)
     }
 }

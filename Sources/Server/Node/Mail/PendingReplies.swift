@@ -68,9 +68,9 @@ enum Recipient {
     /// An operation of a `StreamHandler`, whose answers come in any order.
     case operation(SlotID<PendingOperation>)
     /// A request about many keys, of which this is one part.
-    case manyKeys(SlotID<ManyKeysRequest>, slot: UInt32)
+    case part(request: UInt32, index: UInt32)
     /// A transaction over several shards, of which this is one part.
-    case transaction(SlotID<RESPTransaction>, slot: UInt32)
+    case transaction(UInt32, slot: UInt32)
     /// The closure of `ticket(in:then:)`. A cold path uses this, and adds no case.
     case closure
 }

@@ -18,7 +18,7 @@ public import Wire
 /// the shard that asked.
 extension Shard {
     mutating func mailbox(to target: Int) -> Mailbox.Writer {
-        nodeState.mailboxes[number * nodeState.shardCount + target].writer
+        nodeState.mailboxes[number * shardCount + target].writer
     }
 
     // MARK: Sending
@@ -26,11 +26,11 @@ extension Shard {
     /// Whether the mailboxes to all other shards have room for one more request.
     @inline(__always)
     public mutating func hasMailRoom() -> Bool {
-        nodeState.shardCount == 1 || hasRoomInMailboxes()
+        shardCount == 1 || hasRoomInMailboxes()
     }
 
     private mutating func hasRoomInMailboxes() -> Bool {
-        for target in 0..<nodeState.shardCount where target != number {
+        for target in 0..<shardCount where target != number {
             if !mailbox(to: target).hasRoom(Message.requestBytesMax) { return false }
         }
         return true
@@ -175,7 +175,11 @@ extension Shard {
     public mutating func sendAnswer(
         _ status: HTTPStatus, _ extras: AnswerExtras, _ body: ReplyBody, ticket: UInt64
     ) {
-        deliverInOrder(ticket) { $0.replyBody($1, $2, status, extras, body) }
+        deliverInOrder(ticket) { shard, connection, shape in
+            shard.requestServer.reply(
+                to: connection, shape: shape, status: status, extras: extras, body: body, on: &shard
+            )
+        }
     }
 
     /// Sends an outcome that need not wait for this shard's journal to the shard of its client.
@@ -230,7 +234,7 @@ extension Shard {
 
     /// Publishes this turn's messages to the other shards, and wakes those that sleep.
     mutating func publishMailboxes() {
-        let shards = nodeState.shardCount
+        let shards = shardCount
         guard shards > 1 else { return }
         // A published answer belongs to its reader, and one from a backlog is freed.
         if unsafe !mail.revealingAnswers.isEmpty {
@@ -251,7 +255,7 @@ extension Shard {
     /// Whether a message was written after this turn's messages were published. That happens when
     /// flushing requests the next pages of a list, or serves a request that had waited for room.
     mutating func hasUnpublished() -> Bool {
-        let shards = nodeState.shardCount
+        let shards = shardCount
         guard shards > 1 else { return false }
         for target in 0..<shards where target != number {
             if mailbox(to: target).hasUnpublished { return true }
@@ -259,17 +263,10 @@ extension Shard {
         return false
     }
 
-    mutating func hasBacklog() -> Bool {
-        if !mail.postponed.isEmpty || !resp.stalled.isEmpty || live.publisher.behindCount > 0 {
-            return true
-        }
-        return hasUnsentMail()
-    }
-
     /// Whether a message waits for room in a mailbox.
     @inline(__always)
     mutating func hasUnsentMail() -> Bool {
-        for target in 0..<nodeState.shardCount where !mail.backlogs[target].isEmpty {
+        for target in 0..<shardCount where !mail.backlogs[target].isEmpty {
             return true
         }
         return false
@@ -288,7 +285,7 @@ extension Shard {
     // MARK: Receiving
 
     mutating func readMailboxes() {
-        let shards = nodeState.shardCount
+        let shards = shardCount
         guard shards > 1 else { return }
         for from in 0..<shards where from != number {
             let reader = nodeState.mailboxes[from * shards + number].reader
@@ -321,8 +318,7 @@ extension Shard {
                 stepLine = line
             }
             if message.kind == .read {
-                asked = addAskedReads(message, after: asked)
-                if asked >= PlainRead.aheadMax { answerReads(&asked, from: shard) }
+                asked = requestServer.queueReads(of: message, after: asked, from: shard, on: &self)
             } else {
                 metrics.counters.messages &+= 1
                 answerReads(&asked, from: shard)
@@ -337,11 +333,8 @@ extension Shard {
     }
 
     private mutating func line(of message: MessageView) -> WaitingMail.Line? {
-        guard let payer = payer(of: message) else { return nil }
-        let isLocking =
-            message.kind == .lock
-            || message.kind == .command && message.head(as: Message.Command.self).context.ownsLocks
-        return WaitingMail.Line(of: payer, isLocking: isLocking)
+        if message.kind == .command { return commandServer?.line(of: message) }
+        return payer(of: message).map { WaitingMail.Line(of: $0, isLocking: message.kind == .lock) }
     }
 
     /// Whose turn a message waits for while the shard is busy. All that a connection sends about keys
@@ -353,22 +346,15 @@ extension Shard {
         case .list: return message.head(as: Message.List.self).payer
         case .lock: return Payer(message.head(as: Message.Lock.self).user)
         case .task: return message.head(as: Message.Task.self).payer
-        case .command:
-            let command = message.head(as: Message.Command.self)
-            // Notices and notifications have no ticket.
-            return command.ticket == 0 ? nil : Payer(command.context.caller)
-        case .ask:
-            let ask = message.head(as: Message.Ask.self)
-            // Other answers tell a stream where "now" is, which must not be much later than its head.
-            let isPage = ask.missing == .stale || ask.missing != .fromNow && ask.log == nil
-            return isPage ? ask.payer : nil
+        case .command: return commandServer?.line(of: message)?.payer
+        case .ask: return streamServer.payer(of: message)
         default: return nil
         }
     }
 
     @inline(__always)
     private mutating func answerReads(_ count: inout Int, from shard: Int) {
-        if count > 0 { answerAskedReads(count, from: shard) }
+        if count > 0 { requestServer.answerReads(count: count, from: shard, on: &self) }
         count = 0
     }
 
@@ -376,35 +362,16 @@ extension Shard {
     mutating func receivePostponed(_ message: MessageView, from shard: Int) {
         takeNewRules()
         guard message.kind != .read else {
-            return answerAskedReads(addAskedReads(message, after: 0), from: shard)
+            var asked = requestServer.queueReads(of: message, after: 0, from: shard, on: &self)
+            return answerReads(&asked, from: shard)
         }
         metrics.counters.messages &+= 1
         receive(message, from: shard)
     }
 
-    /// Adds a message's reads to `askedReads`, and returns their new number. Each counts as a message.
-    @inline(never)
-    private mutating func addAskedReads(_ message: MessageView, after earlier: Int) -> Int {
-        if isLoading { updateTables() }
-        let head = unsafe message.bytes.unsafeBuffer.baseAddress!.assumingMemoryBound(
-            to: Message.Reads.self)
-        var keys = MessageParts(of: message, after: MemoryLayout<Message.Reads>.size)
-        var count = earlier
-        while let key = keys.next() {
-            let hash = unsafe store.keyspace.hashing.hash(head.pointee.table, key.bytes)
-            unsafe mail.askedReads[count] = AskedRead(
-                head: head, name: key.bytes.unsafeBuffer, table: head.pointee.table, hash: hash,
-                ticket: key.ticket)
-            store.keyspace.prepare(hash)
-            count &+= 1
-        }
-        metrics.counters.messages &+= UInt64(truncatingIfNeeded: count &- earlier)
-        return count
-    }
-
     /// The sender of a message may know already that the node has loaded, or a table's new name.
     @inline(always)
-    private mutating func updateTables() {
+    mutating func updateTables() {
         if isLoading { takeLoaded() }
         if store.registry.hasRenamed(since: store.tables) { store.registry.update(&store.tables) }
     }
@@ -422,26 +389,20 @@ extension Shard {
                 runMailedWork(message, from: shard)
             }
         case .answer: receiveAnswer(message)
-        case .list: receiveList(message, from: shard)
+        case .list, .readAnswer: requestServer.receive(message, from: shard, on: &self)
+        case .listen, .ask, .event, .lost: streamServer.receive(message, from: shard, on: &self)
         case .login: receiveLogin(message, from: shard)
         case .forgetLogin:
             forgetLogin(
                 LoginCaller(shard: shard, ticket: message.head(as: Message.ForgetLogin.self).ticket)
             )
-        case .listen: receiveListen(message, from: shard)
-        case .ask: receiveAsk(message, from: shard)
-        case .event: receiveEvent(message, from: shard)
-        case .lost: subscribers.queue.append(.lost(from: shard))
-        case .command: receiveCommand(message, from: shard)
+        case .command, .commandReply, .invalidated, .abandoned:
+            commandServer?.receive(message, from: shard, on: &self)
         case .order: receiveOrder(message, from: shard)
         case .task: receiveTask(message)
-        case .commandReply: receiveReply(message, from: shard)
         case .lock: receiveLockRequest(message, from: shard)
         case .release: releaseLocks(message.head(as: Message.Release.self).transaction)
         case .read: invariant(false, "plain reads have arrived outside a mailbox")
-        case .readAnswer: receiveReadAnswer(message)
-        case .invalidated: receiveInvalidated(message)
-        case .abandoned: receiveAbandoned(message, from: shard)
         case .unused: break
         }
     }
@@ -517,9 +478,10 @@ extension Shard {
     ) {
         guard let place = mail.pending.place(of: ticket) else { return }
         switch mail.pending.recipient(place) {
-        case .manyKeys(let request, let slot):
+        case .part(let request, let index):
             mail.pending.give(place)
-            unsafe manyKeysReplied(request, Int(slot), answer, long)
+            unsafe requestServer.receive(
+                answer, long: long, asPart: Int(index), of: request, on: &self)
         case .operation(let id):
             mail.pending.give(place)
             answerOperation(id, answer, long)
@@ -527,7 +489,10 @@ extension Shard {
             let then = mail.pending.takeClosure(place)
             then(&self, answer)
         case .connection, .login, .transaction:
-            deliverInOrder(ticket) { unsafe $0.replyAnswer($1, $2, answer, long) }
+            deliverInOrder(ticket) { shard, connection, shape in
+                unsafe shard.requestServer.reply(
+                    to: connection, shape: shape, with: answer, long: long, on: &shard)
+            }
         }
     }
 }

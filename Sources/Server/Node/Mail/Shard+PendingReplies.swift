@@ -33,9 +33,9 @@ extension Shard {
         _ connection: Connection, _ shape: ReplyShape, pauses: Bool = false
     ) -> UInt64? {
         guard let slot = replySlots.reserve(for: .request) else {
-            replyBody(
-                connection, shape, .serviceUnavailable, AnswerExtras(retryAfterS: 1),
-                .error(.tooBusy))
+            requestServer.reply(
+                to: connection, shape: shape, status: .serviceUnavailable,
+                extras: AnswerExtras(retryAfterS: 1), body: .error(.tooBusy), on: &self)
             return nil
         }
         return awaitAnswer(connection, shape, in: slot, pauses: pauses)
@@ -102,7 +102,8 @@ extension Shard {
         guard let place = mail.pending.place(of: ticket) else { return nil }
         switch mail.pending.recipient(place) {
         case .operation(let id): return transport.connection(mail.operations[id].connection)
-        case .manyKeys(let id, _): return connection(of: http.awaitedKeys[id].ticket)
+        case .part(let request, _):
+            return connection(of: requestServer.ticket(of: request, on: &self))
         default: return connection(of: ticket)
         }
     }
@@ -319,7 +320,9 @@ extension Shard {
                 mail.pending.give(place)
             } else {
                 entry.value.connection = ConnectionSlot.noBlock
-                if connection.flags.contains(.waiting) { forgetWaiting(place, of: connection) }
+                if connection.flags.contains(.waiting) {
+                    commandServer?.forgetBlocked(connection, at: place, on: &self)
+                }
             }
             place = next
         }

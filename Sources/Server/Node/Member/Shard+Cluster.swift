@@ -61,9 +61,9 @@ extension Shard {
                     giveUpStrongRequests()
                 } else if case .fitness = parcel {
                     peers.isUnfit = unfitness != nil
-                    if peers.isUnfit { dismissListeners() }
+                    if peers.isUnfit { streamServer.dismissListeners(on: &self) }
                 } else if case .missed(let counts) = parcel {
-                    reportMissed(counts)
+                    streamServer.reportMissed(counts, on: &self)
                 } else if case .hooks = parcel {
                     runHooks()
                 } else if case .flows(let news) = parcel {
@@ -90,7 +90,7 @@ extension Shard {
         peers.parcels.removeFirst(done)
         announceChanges()
         notifyObservers(of: .recordsArrived)
-        serveWaiting()
+        commandServer?.serveBlockedClients(on: &self)
         passAccountsOn()
     }
 
@@ -110,11 +110,11 @@ extension Shard {
             store.keyspace.share(as: origin, after: stamp)
             store.pendingChanges.isReplicating = true
             store.pendingChanges.origin = origin
-            nodeState.redisAdmin.set(.cluster, true)
+            commandServer?.membershipDidChange(on: &self)
             peers.isNew = isNew
             // Markers from the time as a single node name no member, so the others would end the
             // presences.
-            reviewPresences()
+            streamServer.didJoinCluster(on: &self)
         case .open(let stamp): beginServing(after: stamp)
         case .merge(let entries): return merge(entries, until: endNs)
         case .awaitFile(let number): return awaitClusterFile(number)
@@ -151,7 +151,7 @@ extension Shard {
         case .block, .groupBlocks, .flows, .hooks, .noMajority, .fitness, .missed: break
         case .overtaken(let groups):
             peers.overtakenCount += 1
-            withholdConfirmations(of: groups)
+            commandServer?.leasesWereOvertaken(of: groups, on: &self)
         case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
         case .returned(let origin, let atMs):
             guard let sinceMs = peers.absences[origin]?.lowerBound else { break }
@@ -182,18 +182,18 @@ extension Shard {
         case .alone: stopReplicating()
         case .topology:
             reviewLogRules()
-            publishTopology()
             notifyObservers(of: .membersChanged)
         case .placement(let mapView): adopt(mapView)
         case .countSubscribers(let table, let key, let id, let caller):
             sendSubscriberCount(table, key, id: id, to: caller)
         case .message(let message):
             peers.exchange.mergingBytes.subtract(message.byteCount, ordering: .relaxed)
-            receive(message)
+            streamServer.deliver(message, on: &self)
         case .published(let channel, let message, let isSharded):
             peers.exchange.mergingBytes.subtract(
                 ClusterExchange.publishedBytes(channel, message), ordering: .relaxed)
-            deliverPublished(channel.bytes, message.bytes, isSharded: isSharded)
+            commandServer?.deliver(
+                message.bytes, to: channel.bytes, isSharded: isSharded, on: &self)
         }
         return true
     }
@@ -205,7 +205,7 @@ extension Shard {
         store.updateTables()
         reviewLogRules()
         measureKeyspace()
-        resumeAwaitingStreams()
+        streamServer.didLoad(on: &self)
     }
 
     private mutating func awaitClusterFile(_ number: UInt64) -> Bool {
@@ -392,8 +392,7 @@ extension Shard {
             guard let texts = try? RDBPayload.readLibraries(stored) else {
                 return
             }
-            FunctionLibraries.adopt(
-                texts, into: nodeState.scripts, countedIn: nodeState.clientMemory, log)
+            commandServer?.adoptLibraries(texts, on: &self)
         case ReservedTable.settings:
             if let (option, value) = SharedOption.stored(recordKey, stored) {
                 return enforce(option, value, at: record.stamp)

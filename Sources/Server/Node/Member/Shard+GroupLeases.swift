@@ -114,39 +114,13 @@ extension Shard {
         return worst
     }
 
-    @inline(never)
-    mutating func leases(of facts: CommandFacts, _ words: RESPWords, in table: TableNumber)
-        -> NeededLeases
-    {
-        guard store.isSpread(table) else { return NeededLeases() }
-        var groups: GroupSet = []
-        for place in facts.keys(words) {
-            groups.insert(group: store.group(of: words[place], in: table))
-        }
-        return NeededLeases(groups: groups, needsCommon: groups.isEmpty)
-    }
-
-    /// The entries must have their contexts.
-    mutating func leases(of queue: CommandQueue) -> NeededLeases {
-        guard store.mapView != nil else { return NeededLeases() }
-        var all = NeededLeases(needsCommon: false)
-        for (number, entry) in queue.entries.enumerated() {
-            let facts = entry.facts
-            guard facts.flags.contains(.write) || facts.command.mayWriteByScript else { continue }
-            let one = queue.withWords(number) { leases(of: facts, $0, in: entry.context.table) }
-            all.groups.formUnion(one.groups)
-            all.needsCommon = all.needsCommon || one.needsCommon
-        }
-        return all
-    }
-
     // MARK: Resuming
 
     mutating func openLeases(of groups: GroupSet) {
         peers.groupWaiters.open.formUnion(groups)
         peers.leaseWaiters.openedTurn = turn.number
         takeNewRules()
-        serveWaiting()
+        commandServer?.serveBlockedClients(on: &self)
         resumeWaiters(of: groups)
     }
 
@@ -160,8 +134,8 @@ extension Shard {
     mutating func reviewGroupWaiters() {
         resumeWaiters(of: GroupSet { refusal(of: $0) != nil })
         // A plain write goes on without a slow lease, and a command may belong to another node now.
-        wakeConnections { connection, _ in connection.resp != nil }
-        resp.called += peers.leaseWaiters.woken
+        wakeConnections { connection, _ in connection.sendsCommands }
+        commandServer?.retry(peers.leaseWaiters.woken, on: &self)
         peers.leaseWaiters.woken = []
     }
 

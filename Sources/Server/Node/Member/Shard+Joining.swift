@@ -47,7 +47,7 @@ extension Shard {
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {
         store.pendingChanges.isReplicating = false
-        nodeState.redisAdmin.set(.cluster, false)
+        commandServer?.membershipDidChange(on: &self)
         store.pendingChanges.changes = []
         peers.unsafeChanges = []
         store.pendingChanges.unsafeBytes = 0

@@ -181,7 +181,7 @@ extension Shard {
         peers.leaseWaiters.isOpen = true
         peers.leaseWaiters.openedTurn = turn.number
         takeNewRules()
-        serveWaiting()
+        commandServer?.serveBlockedClients(on: &self)
         runSteps(hasMajority: hasMajority)
         wakeConnections()
     }
@@ -191,7 +191,7 @@ extension Shard {
         if peers.leaseWaiters.refusal != nil {
             runSteps(hasMajority: false)
         } else {
-            resp.called += peers.leaseWaiters.woken
+            commandServer?.retry(peers.leaseWaiters.woken, on: &self)
             peers.leaseWaiters.woken = []
         }
         wakeConnections()
@@ -209,7 +209,7 @@ extension Shard {
     private mutating func wakeConnections() {
         for (number, wait) in peers.waits where wait == .lease(group: nil) {
             // The request of another protocol is a step, which its successors must not overtake.
-            if !peers.leaseWaiters.steps.isEmpty, transport.connection(number).resp == nil {
+            if !peers.leaseWaiters.steps.isEmpty, !transport.connection(number).sendsCommands {
                 continue
             }
             endWait(of: number, wait)
@@ -309,7 +309,9 @@ extension Shard {
             condition = .finished(sinceMs: store.mapView == nil ? .max : turn.nowMs)
             return isMet(&condition)
         case .finished(let sinceMs):
-            guard !hasLongWrite(since: sinceMs) else { return false }
+            guard commandServer?.hasLongWrite(since: sinceMs, on: &self) != true else {
+                return false
+            }
             condition = .sent(flushChanges())
             sendSafeChanges()
             continueTransfers()

@@ -27,9 +27,6 @@ struct RefusalContext {
 
 /// Records refusals, and streams that lag or are ended, in the node's `Activity`.
 extension Shard {
-    /// A stream that keeps lagging is recorded once in this time.
-    private static var lagPeriodS: UInt32 { 10 }
-
     // MARK: Refusals
 
     /// Recording a refusal takes as long as several requests, so it uses as much of the connection's turn.
@@ -138,25 +135,11 @@ extension Shard {
         if let handler = streamHandler(of: connection) {
             guard !handler.isEnding else { return }
         } else if case .events(let stream) = connection.stream {
-            guard !subscribers[stream].flags.contains(.ended) else { return }
+            guard !streamServer.summary(of: stream, on: &self).hasEnded else { return }
         } else {
-            guard let session = connection.resp, sessions[session].isSubscribed else { return }
+            guard listensToChannels(connection) else { return }
         }
         record(.ended, describeStream(connection), because: reason)
-    }
-
-    /// `subscription` names the topic, if only one is concerned.
-    mutating func recordLag(
-        of stream: SubscriberID, subscription: SubscriptionID? = nil, because reason: StaticString
-    ) {
-        let nowS = UInt32(truncatingIfNeeded: turn.wallMs / 1000)
-        guard nowS &- subscribers[stream].laggedS >= Self.lagPeriodS else { return }
-        subscribers[stream].laggedS = nowS
-        var event = describeStream(transport.connection(subscribers[stream].connection))
-        if let subscription {
-            event.topics = [store.text(of: subscribers.topics.topic(of: subscription))]
-        }
-        record(.lagged, event, because: "\(reason)")
     }
 
     mutating func record(_ kind: ActivityEvent.Kind, _ event: ActivityEvent, because reason: String)
@@ -177,7 +160,7 @@ extension Shard {
         if let address = handler(of: connection)?.client(of: connection).address {
             event = ActivityEvent(from: address)
         } else if case .events(let stream) = connection.stream {
-            event = ActivityEvent(network: subscribers[stream].network)
+            event = ActivityEvent(network: streamServer.summary(of: stream, on: &self).network)
         } else {
             event = ActivityEvent(from: PeerAddress.of(transport.fd(of: connection)))
         }
@@ -214,11 +197,10 @@ extension Shard {
         if let handler = handler(of: connection) {
             return handler.credential
         }
-        if case .events(let stream) = connection.stream { return subscribers[stream].credential }
-        if let session = connection.resp {
-            return Credential(caller: sessions[session].context.caller)
+        if case .events(let stream) = connection.stream {
+            return streamServer.summary(of: stream, on: &self).credential
         }
-        return nil
+        return commandServer?.session(of: connection, on: &self)?.credential
     }
 
     /// Who has signed in on the connection, even if the token has expired since.
@@ -247,9 +229,7 @@ extension Shard {
 
     mutating func topics(of connection: Connection, most: Int) -> [Topic] {
         guard case .events(let number) = connection.stream else { return [] }
-        var topics: [Topic] = []
-        subscribers.forEachTopic(of: number, most: most) { topics.append($0) }
-        return topics
+        return streamServer.topics(of: number, most: most, on: &self)
     }
 }
 

@@ -109,12 +109,12 @@ extension Shard {
             "{\"address\":\"\(address(of: connection))\",\"protocol\":\"\(protocolName(of: connection) ?? "")\""
         text += ",\"user\":\(userName(of: connection).map(Logger.quoted) ?? "null")"
         text += ",\"node\":\(Logger.quoted(node))"
-        var topicCount: UInt16 = 0
+        var topicCount = 0
         if case .events(let stream) = connection.stream {
-            let subscriber = subscribers[stream]
+            let subscriber = streamServer.summary(of: stream, on: &self)
             let expiresMs = subscriber.credential.endsAtMs
             topicCount = subscriber.subscriptionCount
-            text += ",\"age_ms\":\(1000 * (turn.nowMs / 1000 - UInt64(subscriber.openedS)))"
+            text += ",\"age_ms\":\(1000 * (turn.nowMs / 1000 - subscriber.openedS))"
             text +=
                 ",\"last_event\":\(subscriber.lastEventMs == 0 ? "null" : "\(subscriber.lastEventMs)")"
             text += ",\"token_expires\":\(expiresMs == .max ? "null" : "\(expiresMs)")"

@@ -13,41 +13,6 @@ public import Wire
 extension Shard {
     var logsRefusals: Bool { log.level == .debug }
 
-    /// `CONFIG SET loglevel`. It lasts until the node stops.
-    mutating func changeLogLevel(to level: Logger.Level) {
-        Logger.changeLevel(to: level)
-        for target in 0..<store.shardCount { run(on: target) { $0.applyLogLevel() } }
-    }
-
-    private mutating func applyLogLevel() {
-        let isOn = logsRefusals
-        if !isOn { metrics.notes.byConnection = [:] }
-        for number in transport.connectionNumbers where transport.connection(number).state == .open
-        {
-            let connection = transport.connection(number)
-            // Another node logs for the clients whose requests it passes here.
-            guard transport.flow(of: connection) == nil else { continue }
-            if isOn {
-                connection.flags.insert(.logsRefusals)
-            } else {
-                connection.flags.remove(.logsRefusals)
-            }
-            if let session = connection.resp { sessions[session].logsRefusals = isOn }
-        }
-    }
-
-    // MARK: HTTP
-
-    @inline(never)
-    mutating func beginNote(_ connection: Connection, _ request: borrowing Request) {
-        guard logsRefusals else { return }
-        var note = RequestNote()
-        note.method = "\(request.method.name)"
-        note.path = unsafe RequestNote.shown(Array(request.rawPath))
-        note.principal = principalName(caller(of: request))
-        beginNote(note, connection)
-    }
-
     /// Ties the open note to the slot in which its reply is awaited, if there is one.
     mutating func endNote(_ connection: Connection) {
         guard metrics.notes.isOpen else { return }

@@ -14,59 +14,59 @@ final class Followers {
     init(of transaction: UInt64) { self.transaction = transaction }
 }
 
-extension Shard {
+extension Followers {
     /// The time that each turn has for followers.
     private static var followersNs: UInt64 { 500_000 }
 
-    var hasFollowers: Bool {
-        mutating get { !resp.followers.isEmpty }
-    }
+    static func hasFollowers(on shard: inout Shard) -> Bool { !shard[.redis].followers.isEmpty }
 
     @inline(never)
-    mutating func hasReadyFollowers() -> Bool { resp.followers.contains { !$0.isBlocked } }
+    static func hasReadyFollowers(on shard: inout Shard) -> Bool {
+        shard[.redis].followers.contains { !$0.isBlocked }
+    }
 
-    private mutating func followers(of transaction: UInt64) -> Followers? {
-        resp.followers.first { $0.transaction == transaction }
+    private static func followers(of transaction: UInt64, on shard: inout Shard) -> Followers? {
+        shard[.redis].followers.first { $0.transaction == transaction }
     }
 
     /// A long command of the transaction begins.
-    mutating func blockFollowers(of transaction: UInt64) {
-        if let queue = followers(of: transaction) {
+    static func blockFollowers(of transaction: UInt64, on shard: inout Shard) {
+        if let queue = followers(of: transaction, on: &shard) {
             invariant(!queue.isBlocked, "a transaction has two long commands on one shard")
             queue.isBlocked = true
         } else {
-            resp.followers.append(Followers(of: transaction))
+            shard[.redis].followers.append(Followers(of: transaction))
         }
     }
 
     /// The long command of the transaction has ended.
-    mutating func unblockFollowers(of transaction: UInt64) {
-        followers(of: transaction)?.isBlocked = false
-        resp.followers.removeAll { !$0.isBlocked && $0.commands.isEmpty }
+    static func unblockFollowers(of transaction: UInt64, on shard: inout Shard) {
+        followers(of: transaction, on: &shard)?.isBlocked = false
+        shard[.redis].followers.removeAll { !$0.isBlocked && $0.commands.isEmpty }
     }
 
     /// Queues a transaction's command if an earlier one has not finished. False: it can run now.
-    mutating func queueAsFollower(
-        _ message: MessageView, of transaction: UInt64, from shard: Int
+    static func queueAsFollower(
+        _ message: MessageView, of transaction: UInt64, from sender: Int, on shard: inout Shard
     ) -> Bool {
-        guard let queue = followers(of: transaction) else { return false }
-        queue.commands.append((KeptMessage(copying: message), shard))
+        guard let queue = followers(of: transaction, on: &shard) else { return false }
+        queue.commands.append((KeptMessage(copying: message), sender))
         return true
     }
 
     /// Runs followers whose long command has ended. Each reply may bring a new follower, so time
     /// ends the loop. The transactions take turns.
     @inline(never)
-    mutating func runFollowers() {
+    static func runFollowers(on shard: inout Shard) {
         let startNs = Clock.monotonicNs()
-        turn.shareStartNs = startNs
-        while Clock.monotonicNs() &- startNs < Self.followersNs,
-            let place = resp.followers.firstIndex(where: { !$0.isBlocked })
+        shard.turn.shareStartNs = startNs
+        while Clock.monotonicNs() &- startNs < followersNs,
+            let place = shard[.redis].followers.firstIndex(where: { !$0.isBlocked })
         {
-            let queue = resp.followers.remove(at: place)
+            let queue = shard[.redis].followers.remove(at: place)
             let (message, caller) = queue.commands.removeFirst()
-            if !queue.commands.isEmpty { resp.followers.append(queue) }
-            receiveCommand(message.view, from: caller, isFollower: true)
+            if !queue.commands.isEmpty { shard[.redis].followers.append(queue) }
+            CommandMail.receiveCommand(message.view, from: caller, isFollower: true, on: &shard)
         }
     }
 }

@@ -96,7 +96,7 @@ final class LongCommand {
 }
 
 /// Runs long commands in slices.
-extension Shard {
+enum LongCommands {
     /// The same threshold for all commands of a transaction together.
     private static var longQueueEffortUs: Int { 2000 }
     /// The time that each turn has for slices.
@@ -118,30 +118,32 @@ extension Shard {
     // MARK: How long
 
     @inline(__always)
-    mutating func isLong(
-        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    static func isLong(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
     ) -> Bool {
         facts.flags.intersection([.costly, .blocking]) == .costly
-            && effort(facts, words, context) > Call.longEffortUs
+            && Execution.effort(facts, words, context, on: shard) > Call.longEffortUs
     }
 
     /// Whether a transaction's commands together take too long for one turn.
-    mutating func isLong(_ queue: CommandQueue) -> Bool {
+    static func isLong(_ queue: CommandQueue, on shard: inout Shard) -> Bool {
         var effort = 0
         for number in queue.entries.indices {
             let entry = queue.entries[number]
-            let one = queue.withWords(number) { self.effort(entry.facts, $0, entry.context) }
+            let one = queue.withWords(number) {
+                Execution.effort(entry.facts, $0, entry.context, on: shard)
+            }
             effort += one
             let isCostly = entry.facts.flags.contains(.costly)
             if entry.context.caller.isOrdinaryUser {
                 // Only a coordinated transaction is weighed, and reads the clock between commands.
-                if isCostly || !entry.facts.hasKeys || store.isJournalBehind { return true }
+                if isCostly || !entry.facts.hasKeys || shard.store.isJournalBehind { return true }
                 let stored = queue.withWords(number) {
-                    self.inspect(entry.facts, $0, entry.context).size()
+                    Execution.inspect(entry.facts, $0, entry.context, on: shard).size()
                 }
                 effort += (stored.bytes + queue.bytes) / 4096
             }
-            if effort > Self.longQueueEffortUs || (isCostly && one > Call.longEffortUs) {
+            if effort > longQueueEffortUs || (isCostly && one > Call.longEffortUs) {
                 return true
             }
         }
@@ -151,165 +153,167 @@ extension Shard {
     // MARK: Slices
 
     /// Starts a command that runs in slices. Takes ownership of the message's memory.
-    mutating func beginLong(
-        _ head: Message.Command, _ words: RESPWords, from shard: Int
+    static func beginLong(
+        _ head: Message.Command, _ words: RESPWords, from sender: Int, on shard: inout Shard
     ) {
         let memory = unsafe head.memory?.takeRetainedValue() ?? OwnedBytes(packing: words)
         var lock: UInt64 = 0
         if head.context.ownsLocks {
-            blockFollowers(of: head.context.transaction)
+            Followers.blockFollowers(of: head.context.transaction, on: &shard)
         } else {
-            let lockSet = lockSet(head.facts, words, head.context)
+            let lockSet = CommandLocks.lockSet(head.facts, words, head.context, on: &shard)
             if !lockSet.isEmpty {
-                lock = store.nextTransaction()
-                transactions.locks.lock(lockSet, for: lock)
+                lock = shard.store.nextTransaction()
+                shard.transactions.locks.lock(lockSet, for: lock)
             }
         }
         let long = unsafe LongCommand(
-            head, memory, caller: shard, lock: lock, head.facts.longWork,
-            nowMs: turn.nowMs, countedIn: clientMemory)
-        resp.longCommands.append(long)
+            head, memory, caller: sender, lock: lock, head.facts.longWork,
+            nowMs: shard.turn.nowMs, countedIn: shard.clientMemory)
+        shard[.redis].longCommands.append(long)
     }
 
-    var hasLongCommands: Bool {
-        mutating get { !resp.longCommands.isEmpty }
+    static func hasLongCommands(on shard: inout Shard) -> Bool {
+        !shard[.redis].longCommands.isEmpty
     }
 
     /// Whether a long command can take a step in the next turn.
     @inline(never)
-    mutating func hasReadyLongCommand() -> Bool {
-        guard scheduling.isActive else { return true }
-        guard !turn.isPaused else { return false }
-        admitOtherUsers()
-        let scheduler = scheduling.scheduler
-        let running = resp.longCommands.prefix(resp.runningLongCount)
+    static func hasReadyLongCommand(on shard: inout Shard) -> Bool {
+        guard shard.scheduling.isActive else { return true }
+        guard !shard.turn.isPaused else { return false }
+        admitOtherUsers(on: &shard)
+        let scheduler = shard.scheduling.scheduler
+        let running = shard[.redis].longCommands.prefix(shard[.redis].runningLongCount)
         return running.contains { !scheduler.isResting($0.payer) }
     }
 
     /// Runs the slices of this turn.
-    mutating func continueLongCommands() {
-        guard hasLongCommands, !turn.isPaused else { return }
+    static func continueLongCommands(on shard: inout Shard) {
+        guard hasLongCommands(on: &shard), !shard.turn.isPaused else { return }
         let startNs = Clock.monotonicNs()
-        admitOtherUsers()
-        var place = resp.nextLongPlace
+        admitOtherUsers(on: &shard)
+        var place = shard[.redis].nextLongPlace
         var restingCount = 0
         repeat {
-            if place >= resp.runningLongCount { place = 0 }
-            let payer = resp.longCommands[place].payer
-            guard mayTakeStep(for: payer) else {
+            if place >= shard[.redis].runningLongCount { place = 0 }
+            let payer = shard[.redis].longCommands[place].payer
+            guard shard.mayTakeStep(for: payer) else {
                 restingCount += 1
                 place += 1
                 continue
             }
             restingCount = 0
-            beginStep()
-            defer { endStep(of: payer) }
-            endIfAbandoned(resp.longCommands[place])
-            metrics.counters.longSteps &+= 1
-            let isDone = continueCommand(resp.longCommands[place])
+            shard.beginStep()
+            defer { shard.endStep(of: payer) }
+            AbandonedCommands.endIfAbandoned(shard[.redis].longCommands[place], on: &shard)
+            shard.metrics.counters.longSteps &+= 1
+            let isDone = continueCommand(shard[.redis].longCommands[place], on: &shard)
             if isDone {
-                endLongCommand(at: place)
-                admitInOrder()
+                endLongCommand(at: place, on: &shard)
+                admitInOrder(on: &shard)
             } else {
                 place += 1
             }
-        } while restingCount < resp.runningLongCount
-            && Clock.monotonicNs() &- startNs < Self.slicesNs
-        resp.nextLongPlace = place
+        } while restingCount < shard[.redis].runningLongCount
+            && Clock.monotonicNs() &- startNs < slicesNs
+        shard[.redis].nextLongPlace = place
     }
 
     /// Starts the oldest waiting commands, until `concurrentMax` are running.
-    private mutating func admitInOrder() {
-        let least = min(resp.longCommands.count, Self.concurrentMax)
-        resp.runningLongCount = max(resp.runningLongCount, least)
+    private static func admitInOrder(on shard: inout Shard) {
+        let least = min(shard[.redis].longCommands.count, concurrentMax)
+        shard[.redis].runningLongCount = max(shard[.redis].runningLongCount, least)
     }
 
     /// Also starts the oldest waiting command of each user who has none running.
-    private mutating func admitOtherUsers() {
-        admitInOrder()
+    private static func admitOtherUsers(on shard: inout Shard) {
+        admitInOrder(on: &shard)
         func user(_ place: Int) -> Principal {
-            resp.longCommands[place].head.context.caller.principal
+            shard[.redis].longCommands[place].head.context.caller.principal
         }
-        for place in resp.runningLongCount..<resp.longCommands.count {
-            let running = resp.runningLongCount
+        for place in shard[.redis].runningLongCount..<shard[.redis].longCommands.count {
+            let running = shard[.redis].runningLongCount
             // A snapshot waits for transactions, while commands that wait for it may fill all slots.
             let isAwaited =
-                transactions.blocksLongWriters
-                && resp.longCommands[place].head.context.ownsLocks
-            if !isAwaited, running >= Self.concurrentMax + Self.extraSlotsMax { continue }
+                shard.transactions.blocksLongWriters
+                && shard[.redis].longCommands[place].head.context.ownsLocks
+            if !isAwaited, running >= concurrentMax + extraSlotsMax { continue }
             if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
-            let long = resp.longCommands.remove(at: place)
-            resp.longCommands.insert(long, at: running)
-            resp.runningLongCount += 1
+            let long = shard[.redis].longCommands.remove(at: place)
+            shard[.redis].longCommands.insert(long, at: running)
+            shard[.redis].runningLongCount += 1
         }
     }
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
-    private mutating func continueCommand(_ long: LongCommand) -> Bool {
-        replyMemory.payer = long.payer
+    private static func continueCommand(_ long: LongCommand, on shard: inout Shard) -> Bool {
+        shard.replyMemory.payer = long.payer
         let head = long.head
         let start = Clock.ticks()
-        defer { charge(head.context.caller, since: start, for: head.facts.command) }
-        guard prepareStep(long) else { return false }
-        let revealedBefore = store.revealedWrite
-        store.revealedWrite = 0
-        store.commandClient = head.context.client
-        let range = store.journalRange
-        store.journalRange = JournalRange(
+        defer { shard.charge(head.context.caller, since: start, for: head.facts.command) }
+        guard prepareStep(long, on: &shard) else { return false }
+        let revealedBefore = shard.store.revealedWrite
+        shard.store.revealedWrite = 0
+        shard.store.commandClient = head.context.client
+        let range = shard.store.journalRange
+        shard.store.journalRange = JournalRange(
             transaction: long.isWriting ? long.lock : head.context.transaction)
         long.out.version = head.context.version
         if !head.facts.takesOut { long.out.countMax = .max }
-        let step = runStep(long)
+        let step = runStep(long, on: &shard)
         long.out.countMax = 0
         let isDone = step.isDone || long.out.isFull
-        store.noteUncommitted(store.journalRange)
-        long.last = max(long.last, store.journalRange.last)
+        shard.store.noteUncommitted(shard.store.journalRange)
+        long.last = max(long.last, shard.store.journalRange.last)
         // The reply may resume a transaction, whose next command must not overtake these events.
-        announceChanges()
+        shard.announceChanges()
         if isDone {
-            if !step.isCounted { countCommand(head.facts) }
+            if !step.isCounted { InfoCommand.countCommand(head.facts, on: &shard) }
             let last = long.last
             if long.isWriting {
-                endWriting(long.lock, hasWritten: last > 0)
+                TransactionJournal.endWriting(long.lock, hasWritten: last > 0, on: &shard)
             }
             if long.out.count > ReplyMemory.copiedBytesMax || long.out.isFull {
-                settleReply(head.facts, from: 0, &long.out)
+                LongReplies.settleReply(head.facts, from: 0, &long.out, on: &shard)
             }
             if head.ticket != 0 {
-                unsafe postReply(
-                    long.out.written.bytes, Self.parts(long.out),
-                    telling: store.revealedWrite, last: last, to: long.caller, ticket: head.ticket)
+                unsafe CommandMail.postReply(
+                    long.out.written.bytes, LongReplies.parts(long.out),
+                    telling: shard.store.revealedWrite, last: last, to: long.caller,
+                    ticket: head.ticket, on: &shard)
             }
         }
-        store.journalRange = range
-        store.commandClient = Store.noCommand
-        store.revealedWrite = revealedBefore
+        shard.store.journalRange = range
+        shard.store.commandClient = Store.noCommand
+        shard.store.revealedWrite = revealedBefore
         return isDone
     }
 
     /// Does what must come before a step. False: the step has to wait for a later turn.
-    private mutating func prepareStep(_ long: LongCommand) -> Bool {
+    private static func prepareStep(_ long: LongCommand, on shard: inout Shard) -> Bool {
         let head = long.head
         let words = long.words
         // Expired fields of a hash are removed first. None are removed while the command iterates
         // over it.
         if long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
-            let record = unsafe inspect(head.facts, words, head.context).hashWithExpired(),
-            unsafe store.expireFields(of: record) == .more
+            let record = unsafe Execution.inspect(head.facts, words, head.context, on: shard)
+                .hashWithExpired(),
+            unsafe shard.store.expireFields(of: record) == .more
         {
             return false
         }
-        if case .members(let walk) = long.work, !walk.isChanging, hasChanged(long) {
+        if case .members(let walk) = long.work, !walk.isChanging, hasChanged(long, on: &shard) {
             long.beginnings += 1
-            let givesUp = walk.combination != nil && long.beginnings > Self.beginningsMax
-            long.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
+            let givesUp = walk.combination != nil && long.beginnings > beginningsMax
+            long.work = givesUp ? .refused(overtaken) : .members(MembersWalk())
         }
         if long.mustBeginWriting, long.isReadyToWrite {
-            if store.isHeldBack(head.context.caller) {
+            if shard.store.isHeldBack(head.context.caller) {
                 long.work = .refused(Store.heldBack)
             } else {
                 // The write may have to wait for a snapshot to end.
-                guard beginWriting(long.lock) else { return false }
+                guard TransactionJournal.beginWriting(long.lock, on: &shard) else { return false }
                 long.isWriting = true
             }
         }
@@ -317,7 +321,9 @@ extension Shard {
     }
 
     /// Does one slice of the command's work. `isCounted`: the caller must not count the command.
-    private mutating func runStep(_ long: LongCommand) -> (isDone: Bool, isCounted: Bool) {
+    private static func runStep(_ long: LongCommand, on shard: inout Shard) -> (
+        isDone: Bool, isCounted: Bool
+    ) {
         let head = long.head
         let words = long.words
         var isDone: Bool
@@ -327,30 +333,33 @@ extension Shard {
             // Drops the second reference to the walk's arrays, so that changing them does not copy
             // them.
             long.work = .keys(KeysWalk())
-            if hasChanged(long) { walk = ListWalk() }
-            isDone = withCall(head.facts, words, head.context, into: &long.out) {
+            if hasChanged(long, on: &shard) { walk = ListWalk() }
+            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
+            {
                 $0.step(&walk)
             }
             long.work = .list(walk)
         case .members(var walk):
             let mayStore = !long.mustBeginWriting
-            scratch.lent = long.lent
-            swap(&scratch.members, &long.gathered)
-            isDone = withCall(head.facts, words, head.context, into: &long.out) {
+            shard[.redis].scratch.lent = long.lent
+            swap(&shard[.redis].scratch.members, &long.gathered)
+            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
+            {
                 $0.step(&walk, mayStore: mayStore)
             }
-            swap(&scratch.members, &long.gathered)
-            scratch.lent = nil
+            swap(&shard[.redis].scratch.members, &long.gathered)
+            shard[.redis].scratch.lent = nil
             long.work = .members(walk)
-            if !isDone, !walk.isChanging, !countGathered(long) { isDone = true }
+            if !isDone, !walk.isChanging, !countGathered(long, on: &shard) { isDone = true }
         case .keys(var walk):
             long.work = .list(ListWalk())
-            isDone = withCall(head.facts, words, head.context, into: &long.out) {
+            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
+            {
                 $0.step(&walk)
             }
             long.work = .keys(walk)
         case .whole:
-            execute(head.facts, words, head.context, into: &long.out)
+            Execution.execute(head.facts, words, head.context, into: &long.out, on: &shard)
             isDone = true
             isCounted = true
         case .refused(let why):
@@ -367,29 +376,31 @@ extension Shard {
 
     /// Whether a key of the command has changed since its last step: it has expired or was evicted.
     /// Then the command starts again with the current data.
-    private mutating func hasChanged(_ long: LongCommand) -> Bool {
-        if long.seen == lastChanges(long) { return false }
+    private static func hasChanged(_ long: LongCommand, on shard: inout Shard) -> Bool {
+        if long.seen == lastChanges(long, on: &shard) { return false }
         let head = long.head
         let words = long.words
         var hashes = Set<UInt64>()
         long.presentKeys = head.facts.keys(words).filter { place in
             let key = unsafe Key(
-                head.context.table, words[place].unsafeBuffer, store.keyspace.hashing)
-            return unsafe store.keyspace.trace(of: key, at: turn.wallMs)?.isThere == true
+                head.context.table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
+            return unsafe shard.store.keyspace.trace(of: key, at: shard.turn.wallMs)?.isThere
+                == true
                 && hashes.insert(key.hash).inserted
         }
-        long.seen = lastChanges(long)
+        long.seen = lastChanges(long, on: &shard)
         long.out.removeAll()
         return true
     }
 
-    private mutating func lastChanges(_ long: LongCommand) -> UInt64 {
+    private static func lastChanges(_ long: LongCommand, on shard: inout Shard) -> UInt64 {
         let table = long.head.context.table
         let words = long.words
         var changes: UInt64 = 1
         for place in long.presentKeys {
-            let key = unsafe Key(table, words[place].unsafeBuffer, store.keyspace.hashing)
-            let number = unsafe store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
+            let key = unsafe Key(table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
+            let number =
+                unsafe shard.store.keyspace.trace(of: key, at: shard.turn.wallMs)?.number ?? 0
             changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
         }
         return changes
@@ -397,34 +408,36 @@ extension Shard {
 
     /// Counts the members that a command has collected as client memory. False: client memory is full,
     /// and the reply is now an error.
-    private mutating func countGathered(_ long: LongCommand) -> Bool {
+    private static func countGathered(_ long: LongCommand, on shard: inout Shard) -> Bool {
         let more = long.gathered.usedBytes - (long.held?.count ?? 0)
-        guard more > Self.uncountedBytesMax else { return true }
-        let held = long.held ?? memory(for: long.head.context.caller)
+        guard more > uncountedBytesMax else { return true }
+        let held = long.held ?? shard.memory(for: long.head.context.caller)
         long.held = held
-        replyMemory.dropUnusedTexts(for: more)
+        shard.replyMemory.dropUnusedTexts(for: more)
         if held.grow(by: more) { return true }
-        replyMemory.callForRoom()
+        shard.replyMemory.callForRoom()
         long.out.removeAll()
         long.out.error(RedisError.outOfRoom)
         return false
     }
 
     /// Frees a command, releases its lock, and runs the requests that waited for it.
-    private mutating func endLongCommand(at place: Int) {
-        invariant(place < resp.runningLongCount, "a long command ends that has not begun")
-        let lock = resp.longCommands[place].lock
+    private static func endLongCommand(at place: Int, on shard: inout Shard) {
+        invariant(place < shard[.redis].runningLongCount, "a long command ends that has not begun")
+        let lock = shard[.redis].longCommands[place].lock
         // The words of a long command are counted as client memory until here, because many such
         // commands may wait.
-        let head = resp.longCommands[place].head
+        let head = shard[.redis].longCommands[place].head
         if unsafe head.memory != nil {
-            clientMemory.give(Int(head.packedBytes), from: Payer(head.context.caller))
+            shard.clientMemory.give(Int(head.packedBytes), from: Payer(head.context.caller))
         }
         // This is the last reference, so the memory is free before the waiting requests run.
-        resp.longCommands.remove(at: place)
-        resp.runningLongCount -= 1
-        if lock != 0 { releaseLocks(lock) }
-        if head.context.ownsLocks { unblockFollowers(of: head.context.transaction) }
+        shard[.redis].longCommands.remove(at: place)
+        shard[.redis].runningLongCount -= 1
+        if lock != 0 { shard.releaseLocks(lock) }
+        if head.context.ownsLocks {
+            Followers.unblockFollowers(of: head.context.transaction, on: &shard)
+        }
     }
 }
 

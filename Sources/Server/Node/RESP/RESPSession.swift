@@ -1,3 +1,4 @@
+import Accounts
 import Buffers
 import Cluster
 import Keyspace
@@ -115,6 +116,14 @@ struct RESPSession: ~Copyable {
     var isGuest: Bool { refusedGroups != nil }
     var isSubscribed: Bool { subscriptionCount > 0 }
     var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
+
+    var summary: CommandSession {
+        CommandSession(
+            credential: Credential(caller: context.caller, login: apiKey),
+            subscriptionCount: subscriptionCount, bodyBytes: arriving?.capacity ?? 0,
+            waitsToPublish: isPaused && publishWaitsSinceMs != nil,
+            payers: (subscriptionMemory?.payer, watchedBytes?.payer))
+    }
 
     private mutating func updateIsUnusual() {
         isUnusual = logsRefusals || replies != .on || isNextMonitored
@@ -236,4 +245,17 @@ struct WatchedKey {
     var key: [UInt8]
     /// 0: the key did not exist.
     var stamp: UInt64
+}
+
+extension StateKey where State == Slab<RESPSession> {
+    static var sessions: Self { unsafe Self(.sessions) }
+}
+
+extension Connection {
+    /// The session, if the connection speaks RESP.
+    @inline(always)
+    var resp: RESPSessionID? {
+        guard case .resp(let number) = session else { return nil }
+        return RESPSessionID(rawValue: number)
+    }
 }

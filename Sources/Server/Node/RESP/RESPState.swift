@@ -3,17 +3,19 @@ import Cluster
 import Keyspace
 import RedisCommands
 import Safety
+import Storage
 import Synchronization
 import Wire
 
 /// The state that a shard needs to serve RESP. Its buffers are reused for every command.
 ///
-/// It is safe because `scratch`, its only pointer, is never freed.
+/// It is safe because `scratchMemory`, its only pointer, is never freed.
 @safe struct RESPState: ~Copyable {
     /// Makes the type address-only, so that reading a field never copies the others.
     private let pinned = Atomic(false)
-    let lookup = CommandLookup.make()
-    let scratch = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
+    let sharedState: Immortal<SharedRedisState>
+    let lookup: CommandLookup
+    let scratchMemory = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
     var out: RESPWriter
     var arguments = RESPArguments()
     /// Clients that wait for elements of this shard's keys.
@@ -49,8 +51,6 @@ import Wire
     var nextLongPlace = 0
     /// One queue for each transaction whose commands wait behind its long command.
     var followers: [Followers] = []
-    /// A transaction has used up its time in this turn, and continues in the next one.
-    var continues = false
     /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.
     var stalled: [RESPTransaction] = []
     /// Connections that wait for the reply to SAVE.
@@ -82,17 +82,30 @@ import Wire
     /// The groups that have just got a new primary.
     var settling: (groups: GroupSet, untilMs: UInt64) = ([], 0)
 
-    init(
-        shard: Int, hashing: KeyHash, admin: RedisAdminState,
-        countedIn clientMemory: ClientMemory
-    ) {
-        out = RESPWriter(capacity: 16 * 1024, countedIn: clientMemory)
-        nextID = UInt64(shard) + 1
-        channels = Channels(hashing: hashing, namesOfNode: admin.subscribedNames)
-        unsafe scratch.initialize(to: CommandScratch(lookup: lookup, tunables: admin.tunables))
+    init(_ shared: Immortal<SharedRedisState>, for shard: borrowing Shard) {
+        sharedState = shared
+        lookup = shard.transport.commandNames
+        out = RESPWriter(capacity: 16 * 1024, countedIn: shard.clientMemory)
+        nextID = UInt64(shard.number) + 1
+        channels = Channels(
+            hashing: shard.store.keyspace.hashing, namesOfNode: shared.value.subscribedNames)
+        unsafe scratchMemory.initialize(
+            to: CommandScratch(lookup: lookup, tunables: shared.value.tunables))
+    }
+
+    var shared: SharedRedisState { @_transparent _read { yield sharedState.value } }
+
+    /// What a command uses while it runs.
+    var scratch: CommandScratch {
+        unsafeAddress { unsafe UnsafePointer(scratchMemory) }
+        unsafeMutableAddress { unsafe scratchMemory }
     }
 
     func facts(of command: RESPCommand) -> CommandFacts? {
         command.rawValue.withBytes { lookup.find($0) }
     }
+}
+
+extension StateKey where State == RESPState {
+    static var redis: Self { unsafe Self(.redis) }
 }

@@ -39,7 +39,7 @@ extension Shard {
         }
         turn.isPaused = scheduling.pause.untilNs != nil
         if wasPaused, !turn.isPaused {
-            for queue in subscribers.paused.resume() { subscribers.giveTurn(to: queue) }
+            streamServer.resumePausedTopics(on: &self)
         }
         // A pause is like one turn, or a flood of requests would use the time that it saves.
         scheduling.scheduler.beginTurn(atNs: nowNs, renewsBudgets: !wasPaused || !turn.isPaused)
@@ -54,8 +54,8 @@ extension Shard {
         if let untilNs = scheduling.pause.untilNs {
             if scheduler.hasReadyWork(where: \.isOfNewClient) { return 0 }
             let isAwaited =
-                scheduler.count > 0 || !subscribers.paused.isEmpty || hasSnapshotWork
-                || hasLongCommands
+                scheduler.count > 0 || streamServer.hasPausedTopics(on: &self) || hasSnapshotWork
+                || commandServer?.hasLongCommands(on: &self) == true
             return isAwaited ? Self.waitMs(untilNs: untilNs) : nil
         }
         guard scheduler.hasReadyWork() else { return scheduler.restEndNs.map(Self.waitMs) }
@@ -73,7 +73,9 @@ extension Shard {
 
     /// Whether nobody has come in this turn, and nothing waits to be sent at its end.
     var isIdle: Bool {
-        mutating get { turn.isIdle && transport.dirty.count == 0 && !hasToFanOut() }
+        mutating get {
+            turn.isIdle && transport.dirty.count == 0 && !streamServer.hasEventsToDeliver(on: &self)
+        }
     }
 
     // MARK: Steps
@@ -257,7 +259,7 @@ extension Shard {
     private mutating func resume(_ connection: Connection) {
         if connection.flags.contains(.holdsHandshake) { return resumeHandshake(connection) }
         turn.shareStartNs = Clock.monotonicNs()
-        if case .events(let stream) = connection.stream { continueCatchUp(of: stream) }
+        if case .events(let stream) = connection.stream { streamServer.resume(stream, on: &self) }
         if mayPauseOutput(of: connection) {
             makeDirty(connection)
             if turn.isBusy { chargeSlice(of: connection) }

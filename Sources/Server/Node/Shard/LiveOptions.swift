@@ -54,7 +54,7 @@ final class LiveOptions: Sendable {
     }
 
     private func enforce(_ configuration: Configuration, _ registry: TableRegistry) {
-        let isOpen = configuration.scripts == .everyone && ScriptMachine.timerRefusal == nil
+        let isOpen = configuration.scripts == .everyone
         areScriptsOpen.store(isOpen, ordering: .relaxed)
         isRedirecting.store(configuration.respCluster == .redirect, ordering: .relaxed)
         let evicts = configuration.eviction == .lru

@@ -50,8 +50,6 @@ import Synchronization
     let announcedClaims = Atomic<UInt64>(0)
     /// Whether the operator was warned that the kernel does not name the user of a client.
     let hasWarnedOfPeerUser = Atomic<Bool>(false)
-    /// Redis clients that are blocked in a command such as BLPOP.
-    let blockedClients = Atomic<Int>(0)
     /// The memory of free slots for sessions, on all shards.
     let spareSlotBytes = Atomic<Int>(0)
     let refusalLines = Guarded(LineAllowance())
@@ -60,25 +58,16 @@ import Synchronization
     let activity = Guarded(Activity())
     let history = Guarded(MetricsHistory(startMs: Clock.wallMs()))
     let checks: NodeChecks
-    let scripts = Scripts()
     let presentKeys = PresentKeys()
-    let fullTopics = FullTopics()
     let quota = SharedQuota()
     let options = LiveOptions()
     /// Set before the shards start.
     var hooks: HookExchange! = nil
     var bandwidth: Bandwidth? = nil
-    /// With `bandwidth`: the numbers of owners who have published a message as a backend.
-    let publishingBackends = Guarded(Set<UInt32>())
     var problemCheck: ProblemCheck! = nil
     var features: [any Feature] = []
-    /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
-    let redisAdmin = RedisAdminState()
-    /// The counters at the last CONFIG RESETSTAT. INFO counts from there.
-    let countedBefore = Guarded(RedisInfo.Counts([]))
     /// Connections of each shard. The next one goes to the shard that has the fewest.
     let shardConnections: ImmortalArray<Atomic<Int>>
-    let subscriptionsInFlight: SubscriptionsInFlight
     let shardCount: Int
     /// A mailbox for each pair of shards: `[from * shardCount + to]`.
     let mailboxes: ImmortalArray<Mailbox>
@@ -126,7 +115,6 @@ import Synchronization
         bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
     ) {
         self.shardConnections = shardConnections
-        subscriptionsInFlight = SubscriptionsInFlight(shardCount: shardCount)
         self.shardCount = shardCount
         self.mailboxes = mailboxes
         self.wakeFlags = wakeFlags

@@ -13,14 +13,12 @@ extension Shard {
     /// How many keys of one turn, or of one RESP pipeline, are prefetched. The others are fetched
     /// when they are needed.
     static var fetchedAheadMax: Int { 64 }
-    /// Longer keys are not prefetched. They are served correctly, only without the head start.
-    private static var prefetchedKeyBytesMax: Int { 64 }
 
     /// Prefetches the records of all requests that have just arrived, before the first one is
     /// parsed. Many connections with one request each gain as much as one pipeline.
     mutating func fetchAhead(_ batch: Span<Completion>) {
-        guard batch.count > 1, nodeState.shardCount == 1 else { return }
-        let hashes = http.aheadHashes
+        guard batch.count > 1, shardCount == 1 else { return }
+        let hashes = aheadHashes
         var count = 0
         for place in 0..<batch.count where count < Self.fetchedAheadMax {
             let completion = batch[place]
@@ -43,21 +41,9 @@ extension Shard {
     private mutating func hashOfFirstKey(
         _ connection: Connection, _ bytes: UnsafePointer<UInt8>, _ count: Int
     ) -> UInt64? {
-        if let session = connection.resp {
-            let all = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
-            guard let (key, _) = unsafe RESPLookahead.firstArgument(all.bytes, at: 0) else {
-                return nil
-            }
-            let name = unsafe UnsafeRawBufferPointer(rebasing: all[key])
-            return unsafe store.keyspace.hashing.hash(sessions[session].context.table, name.bytes)
-        }
-        let start = unsafe http.plainTable.anyKeyPlace(in: bytes, count: count)
-        guard start > 0 else { return nil }
-        let key = unsafe bytes + start
-        let most = min(count &- start, Self.prefetchedKeyBytesMax)
-        guard let end = unsafe memchr(key, 0x20, most) else { return nil }
-        let name = unsafe UnsafeRawBufferPointer(
-            start: key, count: UnsafeRawPointer(end) - UnsafeRawPointer(key))
-        return unsafe store.keyspace.hashing.hash(http.plainTable.number, name.bytes)
+        let input = unsafe UnsafeRawBufferPointer(start: bytes, count: count).bytes
+        return connection.sendsCommands
+            ? commandServer?.hashOfFirstKey(in: input, from: connection, on: &self)
+            : requestServer.hashOfFirstKey(in: input, on: &self)
     }
 }

@@ -3,8 +3,7 @@ import HTTPAPI
 import Safety
 import Wire
 
-/// Detects a connection's protocol and dispatches to it. This is the only place that knows all
-/// of the node's own protocols.
+/// Detects a connection's protocol, and passes its input and its events to the server of that protocol.
 extension Shard {
     /// Serves as many of the bytes as this turn allows and returns how many were used.
     ///
@@ -51,9 +50,9 @@ extension Shard {
             let rest = input.extracting(used..<count)
             let step: Int
             switch connection.session {
-            case .http, .unknown: step = HTTPConversation.receive(connection, rest, in: &self)
-            case .resp: step = RESPConversation.receive(connection, rest, in: &self)
-            case .http2: step = HTTP2Conversation.receive(connection, rest, in: &self)
+            case .http, .unknown: step = requestServer.receive(connection, rest, on: &self)
+            case .resp: step = commandServer!.receive(connection, rest, on: &self)
+            case .http2: step = requestServer.http2.receive(connection, rest, on: &self)
             case .handler(let id): step = passToHandler(id, rest, from: connection)
             }
             // Once a turn has worked on a long value, the clock is read after every request.
@@ -87,34 +86,37 @@ extension Shard {
             connection.flags.insert(.needsTLS)
         }
         let speaksRESP = connection.flags.contains(.respListener)
-        let text = speaksRESP ? .inlineRESP : FirstLine(bytes, resp.lookup)
+        let text = speaksRESP ? .inlineRESP : FirstLine(bytes, transport.commandNames)
         switch text {
         case .undecided: return 0
         case .http: connection.session = .http
         case .http2:
-            guard beginHTTP2(connection) else {
+            guard requestServer.beginHTTP2(for: connection, on: &self) else {
                 close(connection)
                 return bytes.count
             }
         case .resp, .inlineRESP:
-            if !connection.flags.isDisjoint(with: [.refused, .needsTLS]) {
-                return refuseCommands(connection, bytes.count)
+            guard let commandServer else {
+                close(connection)
+                return bytes.count
             }
-            connection.session = .resp(makeSession(connection, allowsInline: text == .inlineRESP))
+            let isBegun = commandServer.beginSession(
+                of: connection, allowsInline: text == .inlineRESP, on: &self)
+            guard isBegun else { return bytes.count }
         }
         return nil
     }
 
     mutating func rest(_ connection: Connection) {
         switch connection.session {
-        case .http: HTTPConversation.rest(connection, in: &self)
-        case .resp: RESPConversation.rest(connection, in: &self)
-        case .http2: HTTP2Conversation.rest(connection, in: &self)
+        case .http: requestServer.rest(connection, on: &self)
+        case .resp: commandServer?.rest(connection, on: &self)
+        case .http2: requestServer.http2.rest(connection, on: &self)
         case .handler(let id): restHandler(id, of: connection)
         case .unknown:
             // A TLS handshake has the same timeout as a request's head.
             guard isInHandshake(connection) else {
-                return HTTPConversation.rest(connection, in: &self)
+                return requestServer.rest(connection, on: &self)
             }
             if connection.deadlineMeaning != .head {
                 setDeadline(connection, .head, after: settings.headerTimeoutMs)
@@ -137,39 +139,42 @@ extension Shard {
     mutating func loginAnswered(_ connection: Connection, _ shape: ReplyShape, _ reply: LoginReply)
     {
         switch connection.session {
-        case .resp: logInAnswered(connection, reply)
+        case .resp: commandServer?.loginWasAnswered(reply, for: connection, on: &self)
         case .handler: handler(of: connection)?.loginWasAnswered(reply, on: &self)
-        default: replyBody(connection, shape, reply.status, reply.extras, reply.body)
+        default:
+            requestServer.reply(
+                to: connection, shape: shape, status: reply.status, extras: reply.extras,
+                body: reply.body, on: &self)
         }
     }
 
     mutating func expireSession(_ connection: Connection) {
         switch connection.session {
-        case .http, .unknown: HTTPConversation.expire(connection, in: &self)
-        case .resp: RESPConversation.expire(connection, in: &self)
-        case .http2: HTTP2Conversation.expire(connection, in: &self)
+        case .http, .unknown: requestServer.expire(connection, on: &self)
+        case .resp: commandServer?.expire(connection, on: &self)
+        case .http2: requestServer.http2.expire(connection, on: &self)
         case .handler: handler(of: connection)?.expire(connection, on: &self)
         }
     }
 
     mutating func drainSession(_ connection: Connection) {
-        deliverWaiting(to: connection)
+        streamServer.deliverWaiting(to: connection, on: &self)
         switch connection.session {
-        case .http, .unknown: HTTPConversation.drain(connection, in: &self)
-        case .resp: RESPConversation.drain(connection, in: &self)
-        case .http2: HTTP2Conversation.drain(connection, in: &self)
+        case .http, .unknown: requestServer.drain(connection, on: &self)
+        case .resp: commandServer?.drain(connection, on: &self)
+        case .http2: requestServer.http2.drain(connection, on: &self)
         case .handler: handler(of: connection)?.drain(connection, on: &self)
         }
     }
 
     mutating func closeSession(_ connection: Connection) {
         switch connection.session {
-        case .http, .unknown: HTTPConversation.close(connection, in: &self)
-        case .resp: RESPConversation.close(connection, in: &self)
-        case .http2: HTTP2Conversation.close(connection, in: &self)
+        case .http, .unknown: requestServer.close(connection, on: &self)
+        case .resp: commandServer?.close(connection, on: &self)
+        case .http2: requestServer.http2.close(connection, on: &self)
         case .handler(let id):
             // HTTP collects the pages of keys that a handler asks for.
-            HTTPConversation.close(connection, in: &self)
+            requestServer.close(connection, on: &self)
             removeHandler(id, from: connection)
         }
     }
@@ -180,5 +185,11 @@ extension Shard {
             connection.phase == .head && connection.input.count == 0 && connection.blockCount == 0
             && connection.pendingCount == 0
         if isIdle || connection.flags.contains(.awaitsLoading) { close(connection) }
+    }
+
+    /// Whether the connection sends commands, and has subscribed with one.
+    @inline(never)
+    mutating func listensToChannels(_ connection: Connection) -> Bool {
+        (commandServer?.session(of: connection, on: &self)?.subscriptionCount ?? 0) > 0
     }
 }

@@ -12,7 +12,7 @@ import Replication
 import Safety
 public import Storage
 import Synchronization
-import Wire
+public import Wire
 
 /// One thread of the node, with its own driver, connections and records.
 ///
@@ -20,9 +20,13 @@ import Wire
 /// registries. In each turn of its loop a shard waits for a batch of completions and handles each,
 /// resumes work that has waited for its turn, checks the timers, and sends the output that was
 /// gathered.
-public struct Shard: ~Copyable {
+///
+/// It is safe because the memory behind its pointers is never freed.
+@safe public struct Shard: ~Copyable {
     /// Its index among the node's shards.
     public let number: Int
+    /// How many shards the node has.
+    public let shardCount: Int
     /// The limits and timeouts that were fixed at the start.
     public let settings: ShardSettings
     /// The state that all shards share.
@@ -43,23 +47,26 @@ public struct Shard: ~Copyable {
     var hasSnapshotWork = false
     /// Messages between this shard and the others, and the replies that are pending.
     var mail: Mail
-    /// The streams on this shard's connections, and the events on their way to them.
-    var subscribers: Subscribers
-    /// The changes that are still to be published, and what only some subscribers need.
-    var live: Live
     /// Identifies who sends a request, and limits how many requests they may send.
     public internal(set) var accounts: ShardAccounts
-    /// State that all HTTP connections share.
-    var http: HTTPState
-    /// State that all RESP connections share.
-    let respState: Immortal<RESPState>
-    /// The state of each RESP connection.
-    var sessions = Slab<RESPSession>(countMax: Int(Int32.max))
+    /// The state of the modules above this one.
+    @usableFromInline var states = ModuleStates()
+    /// The memory of `requestScratch`, for secrets that must be erased after their use.
+    public let requestScratchMemory = UnsafeMutablePointer<UInt8>.allocate(
+        capacity: requestScratchBytes)
+    /// The hashes of the keys whose records are being prefetched.
+    let aheadHashes = ImmortalArray<UInt64>(count: fetchedAheadMax) { _ in 0 }
+    /// The responses that features are producing. Each belongs to a connection.
+    var producers = Slab<any ResponseProducer>(countMax: Int(Int32.max))
     /// The handler of each connection that a feature serves.
     var handlers = Slab<HandlerSlot>(countMax: Int(Int32.max))
     var metrics: Metrics
     /// The handlers of the features.
-    private(set) var extensions = ExtensionPoints()
+    public var extensions = ExtensionPoints()
+    /// The three servers. Each sets itself when it is attached.
+    var requestServer: (any RequestServer.Type)!
+    var streamServer: (any StreamServer.Type)!
+    var commandServer: (any CommandServer.Type)?
     /// Other threads hand steps to this shard through it.
     public let inbox: ShardInbox
 
@@ -69,11 +76,17 @@ public struct Shard: ~Copyable {
         unsafeAddress { unsafe UnsafePointer(storePlace.address) }
         nonmutating unsafeMutableAddress { unsafe storePlace.address }
     }
-    /// To lend `resp.out` to a mutating function of the shard, go through a copy of `respState`.
-    var resp: RESPState {
-        @_transparent _read { yield respState.value }
-        @_transparent nonmutating _modify { yield &respState.value }
+
+    /// Room to decode a request's target. Each writer begins at the start, and overwrites what the
+    /// last one wrote.
+    public var requestScratch: ByteWriter {
+        @_lifetime(immortal) get {
+            unsafe ByteWriter(requestScratchMemory, capacity: Self.requestScratchBytes)
+        }
     }
+
+    /// The size of that memory. A target is never longer than a head.
+    public static var requestScratchBytes: Int { HTTPLimits.headBytesCeiling }
 
     /// The node's log.
     public var log: Logger { store.log }
@@ -97,9 +110,7 @@ public struct Shard: ~Copyable {
     public func wakeAllShards() { nodeState.wakeAll() }
 
     /// How soon a shard tries again when a mailbox was too full for its answers.
-    private static let backlogRetryMs: UInt64 = 1
-    /// Changes are sent before replies if they go to at most this many subscribers.
-    private static let subscribersFirstMax = 8
+    static let backlogRetryMs: UInt64 = 1
 
     /// The pause before accepting again when the kernel had no descriptors or memory left.
     static let acceptRetryAfterMs: UInt64 = 100
@@ -146,6 +157,7 @@ public struct Shard: ~Copyable {
         store: Immortal<Store>
     ) {
         number = start.number
+        shardCount = start.state.value.shardCount
         settings = start.settings
         sharedState = start.state
         self.turn = turn
@@ -153,18 +165,13 @@ public struct Shard: ~Copyable {
         self.mail = mail
         storePlace = store
         peers = Peers(start.exchange, countedIn: start.state.value.clientMemory)
-        live = Live(start, store.value.events)
-        subscribers = Subscribers(start)
         accounts = ShardAccounts(start)
-        http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
-        respState = Immortal(
-            RESPState(
-                shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
-                admin: start.state.value.redisAdmin, countedIn: start.state.value.clientMemory))
         metrics = Metrics(shown: start.state.value.metrics[start.number])
         inbox = start.state.value.inboxes[start.number]
         if let ns = start.settings.testTurnNs { metrics.checks.time.turnNsMax = ns }
-        for feature in start.state.value.features { feature.attach(to: &extensions) }
+        for feature in start.state.value.features { feature.attach(to: &self) }
+        invariant(
+            requestServer != nil && streamServer != nil, "the list of features lacks HTTP or Live")
     }
 
     // MARK: The loop
@@ -202,7 +209,7 @@ public struct Shard: ~Copyable {
             resumePostponed()
             if mail.timersDueMs <= turn.nowMs { runTimers() }
             if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
-            continueCommands()
+            commandServer?.continueCommands(on: &self)
             expireTimers()
             accounts.service?.value.summarize(nowMs: turn.nowMs)
             saveUsage()
@@ -215,23 +222,19 @@ public struct Shard: ~Copyable {
             // The commit point: no reply that reveals a write leaves before this line.
             commit()
             if store.pendingChanges.isReplicating { sendChanges() }
-            sendInvalidations()
-            deliverChanges()
-            let answers = transport.dirty.count
-            if hasToFanOut() { fanOut() }
-            sendToSubscribersFirst(transport.dirty.count - answers)
+            commandServer?.didCommit(on: &self)
+            streamServer.didCommit(on: &self)
             if transport.isPaced { shareBandwidth() }
             publishMailboxes()
             flushDirty()
             if transport.carriers.count > 0 { flushCarriers() }
             if transport.isPaced { chargeBandwidth() }
-            endSubscriptions()
+            commandServer?.endTurn(on: &self)
             if peers.hasQueued {
                 transport.driver.submit()
                 wakeClusterThread()
             }
-            if !store.heldTables.isEmpty { releaseHeldTables() }
-            giveMemoryBack()
+            giveMemoryBack(hasSpareFrames: streamServer.endTurn(on: &self))
             publishMetrics()
         }
         store.finishJournal()
@@ -240,28 +243,30 @@ public struct Shard: ~Copyable {
     /// How long the driver may wait. Checks the mailboxes once more after it has announced that the
     /// shard sleeps, so that no message is missed.
     private mutating func prepareToWait() -> UInt64? {
-        if transport.dirty.count > 0 || hasUnpublished() || hasUndelivered() || hasToFanOut() {
+        if transport.dirty.count > 0 || hasUnpublished() || transport.carriers.count > 0 {
             return 0
         }
-        if transport.carriers.count > 0 { return 0 }
         // Do not spin while a mailbox is full: the shard that must empty it may need this processor.
         let hasInput = transport.runnable.count > 0
         if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
-        if hasCommandWork || store.hasChangedKeys { return 0 }
+        let serverMs = min(
+            streamServer.nextWorkMs(on: &self), commandServer?.nextWorkMs(on: &self) ?? .max)
+        if serverMs == 0 || store.hasChangedKeys { return 0 }
         if store.hasUpkeep || (hasSnapshotWork && snapshotsContinue) { return 0 }
         var wakeMs = earlier(transportDueMs, store.nextDueMs)
-        if hasBacklog() || mail.awaitsMailRoom {
+        if !mail.postponed.isEmpty || hasUnsentMail() || mail.awaitsMailRoom {
             wakeMs = earlier(wakeMs, turn.nowMs + Self.backlogRetryMs)
         }
         if mail.timersDueMs != .max { wakeMs = earlier(wakeMs, mail.timersDueMs) }
-        wakeMs = earlier(wakeMs, earlier(waitingDueMs, clusterDueMs))
+        if serverMs != .max { wakeMs = earlier(wakeMs, serverMs) }
+        wakeMs = earlier(wakeMs, clusterDueMs)
         wakeMs = earlier(wakeMs, earlier(accounts.nextDueMs, metrics.checks.wakeMs))
         var timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         if scheduling.isActive { timeout = earlier(timeout, schedulingWaitMs()) }
-        guard nodeState.shardCount > 1 else { return timeout }
+        guard shardCount > 1 else { return timeout }
         nodeState.wakeFlags[number].fallAsleep()
-        for from in 0..<nodeState.shardCount where from != number {
-            if !nodeState.mailboxes[from * nodeState.shardCount + number].reader.isEmpty {
+        for from in 0..<shardCount where from != number {
+            if !nodeState.mailboxes[from * shardCount + number].reader.isEmpty {
                 return 0
             }
         }
@@ -282,21 +287,20 @@ public struct Shard: ~Copyable {
         beginChecks()
         takeNewRules()
         if accounts.authenticator.hasEnds {
-            endSessions()
+            streamServer.loginsDidEnd(on: &self)
             removeNeedlessLogins()
             if number == 0, hooks.isInUse { hooks.call() }
         }
         let second = turn.wallMs / 1000
         if second != turn.dateSecond {
-            rateCommands(overS: second - turn.dateSecond, atS: second)
+            commandServer?.secondDidBegin(second, afterS: second - turn.dateSecond, on: &self)
             turn.dateSecond = second
             store.isMeasured = false
             if number == 0, !isLoading, accounts.keyRing.hasUnsaved.load(ordering: .relaxed) {
                 saveKeyUses()
             }
             turn.date = HTTPDate(epochSeconds: second)
-            http.okHead = ReplyTemplate(.ok, date: turn.date)
-            http.createdHead = ReplyTemplate(.created, date: turn.date)
+            requestServer.dateDidChange(on: &self)
         }
         if let retry = transport.acceptRetryMs, retry <= turn.nowMs {
             transport.acceptRetryMs = nil
@@ -322,8 +326,8 @@ public struct Shard: ~Copyable {
         let formerGeneration = store.registryGeneration
         store.registryGeneration = store.registry.generation
         store.registry.update(&store.tables)
-        recheckStreams(forRulesAfter: formerGeneration)
-        forgetTracked()
+        streamServer.rulesDidChange(after: formerGeneration, on: &self)
+        commandServer?.rulesDidChange(on: &self)
         reviewLogRules()
         store.reviewRetention()
     }
@@ -354,49 +358,33 @@ public struct Shard: ~Copyable {
             store.readDiskWork()
             if !mail.wakeWatchers.isEmpty { runWakeWatchers() }
             if !inbox.isEmpty { inbox.run(on: &self) }
-            answerSaves()
+            commandServer?.didWake(on: &self)
         }
-    }
-
-    /// If a change has few subscribers, sends their events before the writer's reply, because the
-    /// send is the slowest part of a delivery. With many subscribers this would delay all replies.
-    private mutating func sendToSubscribersFirst(_ count: Int) {
-        if count > 0, count <= Self.subscribersFirstMax { transport.dirty.bringForward(count) }
     }
 
     /// Releases memory to the kernel that was not used for a second, as after a burst of
     /// connections.
-    private mutating func giveMemoryBack() {
-        let frameBytes = subscribers.frames.value.bytesInUse
-        if frameBytes != subscribers.countedFrameBytes {
-            clientMemory.holdBuffer(frameBytes - subscribers.countedFrameBytes)
-            subscribers.countedFrameBytes = frameBytes
-        }
-        let storeBytes = store.events.interest.lingeringBytes &+ store.hooked.bytes
-        if storeBytes != live.countedStoreBytes {
-            clientMemory.holdBuffer(storeBytes - live.countedStoreBytes)
-            live.countedStoreBytes = storeBytes
-        }
+    private mutating func giveMemoryBack(hasSpareFrames: Bool) {
         if !replyMemory.texts.isEmpty, turn.nowMs >= replyMemory.texts.dueMs {
             replyMemory.texts.dropUnused(nowMs: turn.nowMs)
         }
         guard let due = transport.giveBackDueMs else {
-            if mayGiveBack { transport.giveBackDueMs = turn.nowMs + Self.giveBackAfterMs }
+            if hasSpareFrames || mayGiveBack {
+                transport.giveBackDueMs = turn.nowMs + Self.giveBackAfterMs
+            }
             return
         }
         guard turn.nowMs >= due else { return }
         let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
         let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
-        // For ThreadSanitizer: see docs/internals/compiler-workarounds.md.
-        let frames = subscribers.frames
-        let framesLeft = frames.value.giveBack(
-            most: Self.releasedPerTurnMax * 4, freed: &transport.freedFrames)
+        let framesLeft = streamServer.releaseMemory(most: Self.releasedPerTurnMax * 4, on: &self)
         if buffersLeft || blocksLeft || framesLeft {
             transport.giveBackDueMs = turn.nowMs + 1
             return
         }
         // The next turn may be far away, so the next check is scheduled now.
-        transport.giveBackDueMs = mayGiveBack ? turn.nowMs + Self.giveBackAfterMs : nil
+        let hasMore = mayGiveBack || streamServer.endTurn(on: &self)
+        transport.giveBackDueMs = hasMore ? turn.nowMs + Self.giveBackAfterMs : nil
         guard transport.freedFrames > 0 else { return }
         transport.freedFrames = 0
         Memory.giveBackFreed()
@@ -404,7 +392,7 @@ public struct Shard: ~Copyable {
 
     private var mayGiveBack: Bool {
         transport.driver.mayGiveBack || transport.pool.mayGiveBack
-            || subscribers.frames.value.mayGiveBack
+
     }
 
     // MARK: Ending
@@ -413,14 +401,14 @@ public struct Shard: ~Copyable {
         switch nodeState.stage.load(ordering: .relaxed) {
         case .serving: return false
         case .shedding:
-            shedStreams()
+            streamServer.shedStreams(on: &self)
             return false
         case .closing:
             awaitFirstRequests()
             return false
         case .draining:
             if !transport.isDraining {
-                guard hasLastEvents() else { return false }
+                guard streamServer.hasLastEvents(on: &self) else { return false }
                 beginDraining()
             }
             if !transport.undrained.isEmpty { drainConnections() }

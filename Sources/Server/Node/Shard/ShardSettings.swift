@@ -112,4 +112,10 @@ public import Wire
     /// How long corked output waits. It is flushed at the end of the turn in which this time
     /// expires.
     static let corkedMs: UInt64 = 1
+
+    /// How many records one step of a walk examines. A table full of expired records must not block
+    /// the shard.
+    static var walkStepsMax: Int { 512 }
+    /// The time between two steps of a long drain.
+    static var sheddingStepMs: UInt64 { 50 }
 }

@@ -12,12 +12,8 @@ extension Shard {
     /// Begins to serve a flow whose first message has come.
     private mutating func accept(_ flow: Flow, _ kind: FlowKind, _ first: [UInt8]) {
         switch kind {
-        case .feed: acceptFeed(flow)
-        case .presence: acceptPresenceCall(flow, first)
         case .work: acceptWork(flow, first)
-        case .redis: acceptRedisGuest(flow, first)
         case .farewell: noteFarewell(of: flow.peer)
-        case .page: serve(PageJob.self, flow, first)
         case .count: serve(PrefixCount.self, flow, first)
         case .deletion: serve(PrefixDeletion.self, flow, first)
         case .census: serve(TableCensus.self, flow, first)

@@ -56,51 +56,6 @@ extension Shard {
             if refusal == nil { shard.peers.exchange.send(.foundEmpty(table: name)) }
         }
     }
-
-    // MARK: Commands
-
-    private static var weightMax: Double { 100 }
-
-    /// `CLUSTER RESHARD [id weight]`.
-    mutating func reshard(_ words: RESPWords, into out: inout RESPWriter) {
-        guard words.count == 2 || words.count == 4 else { return out.error(RedisError.syntax) }
-        var weights: [Origin: Int] = [:]
-        let nodes = clusterNodes
-        if words.count == 4 {
-            guard let node = unsafe member(named: words[2].unsafeBuffer) else {
-                return out.error("ERR Unknown node")
-            }
-            guard let weight = Double(String(decoding: words[3])),
-                weight == 0 || (0.01...Self.weightMax).contains(weight)
-            else {
-                return out.error("ERR The weight must be 0, or from 0.01 to 100. The default is 1")
-            }
-            guard let map = store.mapView?.map else {
-                return out.error("ERR Every node holds every record: add nodes, or lower replicas")
-            }
-            let left = nodes.count {
-                $0.isAlive && $0.origin != node.origin && map.weight(of: $0.origin) > 0
-            }
-            if weight == 0, left < map.replicas {
-                return out.error(
-                    "ERR ",
-                    "\(map.replicas) replicas need as many live nodes with a weight above 0, and "
-                        + "only \(left) would be left: add a node, or lower replicas")
-            }
-            weights[node.origin] = Int((weight * Double(Placement.defaultWeight)).rounded())
-        }
-        guard 2 * nodes.count(where: \.isAlive) > nodes.count else {
-            return out.error(
-                "CLUSTERDOWN Moving groups needs a majority of the nodes")
-        }
-        if store.mapView != nil { peers.exchange.send(.reshard(weights)) }
-        out.ok()
-    }
-
-    mutating func loss(without gone: [Origin]) -> CopyCount.Loss {
-        let copies = peers.exchange.view.withLock { $0?.copies } ?? CopyCount()
-        return copies.loss(without: Set(gone))
-    }
 }
 
 extension ClusterWalk.Scope {

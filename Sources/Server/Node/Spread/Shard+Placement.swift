@@ -7,10 +7,10 @@ extension Shard {
         noteOwnWrites(before: mapView)
         let former = store.mapView
         store.mapView = mapView
-        adoptSources(after: former)
+        streamServer.mapDidChange(from: former, on: &self)
         reviewGroupWaiters()
         placeHooks()
         notifyObservers(of: .mapChanged)
-        adoptForRedis(replacing: former)
+        commandServer?.mapDidChange(from: former, on: &self)
     }
 }

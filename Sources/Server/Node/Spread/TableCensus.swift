@@ -70,7 +70,7 @@ struct TableCensus: GatherJob {
             // The shard may also have records of other groups, and counts by table only.
             let isAsked = unsafe shard.store.filter(groups, in: walk.table)
             var size = TableSizes.Size()
-            unsafe walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
+            unsafe walk.advance(in: &shard.store, steps: ShardSettings.walkStepsMax) {
                 guard unsafe isAsked($0) else { return }
                 size = unsafe .init(
                     keys: size.keys + 1, bytes: size.bytes + $0.keyCount + $0.valueCount)
@@ -81,7 +81,7 @@ struct TableCensus: GatherJob {
         }
         // After a start, a shard may have records of a table that it has not looked up yet.
         if next == ReservedTable.count { shard.store.updateTables() }
-        for _ in 0..<ListingPage.stepsMax {
+        for _ in 0..<ShardSettings.walkStepsMax {
             guard next < shard.store.tables.count else { return .done(sizes) }
             let table = next
             next += 1

@@ -2,13 +2,6 @@ import Glibc
 import Machine
 import Options
 
-/// The listening sockets that a node may have, in the order of `Listeners.fds`.
-public enum ListenerKind: UInt32 {
-    case main, resp, operations, ftp
-
-    var belongsToFeature: Bool { rawValue > Self.operations.rawValue }
-}
-
 /// The sockets on which a node listens. They stay open until the accepting shard closes them.
 struct Listeners {
     typealias Socket = (fd: Int32, address: SocketAddress)

@@ -72,7 +72,9 @@ public struct Node {
         let shardCount = setup.shardCount
         let limits = setup.limits
         let settings = try setup.settings()
-        let features = try features.map { try $0.init(configuration, log: log) }
+        let features = try features.map {
+            try $0.init(configuration, shardCount: shardCount, log: log)
+        }
         let files = FileStore(
             directory: setup.facts.directory, fileBytesMax: configuration.fileBytesMax,
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
@@ -110,7 +112,6 @@ public struct Node {
         let durability = try Durability.make(
             setup.disk, in: setup.path, configuration, wakers: wakers)
         let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
-        state.value.redisAdmin.set(.cluster, setup.cluster != nil)
         state.value.hooks = HookExchange(configuration, accounts.shared, exchange, log)
         state.value.problemCheck = ProblemCheck(state, durability, exchange)
         state.value.features = features
@@ -119,15 +120,14 @@ public struct Node {
         self.setup = setup
         self.database = database
         report = ShardReport(expecting: shardCount)
-        parts = unsafe ShardStart(
+        parts = ShardStart(
             settings: settings, limits: limits, state: state, choice: setup.choice,
             slotCount: setup.connectionsMax + state.value.http2StreamsMax
-                + settings.refusalsMax, healthBody: setup.healthBody(), log: log,
+                + settings.refusalsMax, log: log,
             keyspace: keyspace, registry: registry, owners: owners,
             contentTypes: ContentTypes(seed: keyspace.seed), usage: usage, accounts: accounts,
             rates: ServedRates(configuration.rate), certificates: setup.certificates,
-            database: database?.exchange, durability: durability, exchange: exchange,
-            eventOrigin: UInt64.random(in: .min ... .max))
+            database: database?.exchange, durability: durability, exchange: exchange)
     }
 
     /// From here on the node answers, at first only that it is loading. See also `releaseClients`.
@@ -174,9 +174,9 @@ public struct Node {
         let keyEvents =
             configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
         state.value.stores.value.keyEvents.store(keyEvents?.rawValue ?? 0, ordering: .relaxed)
-        FunctionLibraries.adopt(
-            loaded.found.libraries, into: state.value.scripts,
-            countedIn: state.value.clientMemory, log)
+        for feature in state.value.features {
+            feature.didLoad(loaded.found, memory: state.value.clientMemory)
+        }
         state.value.loaded.withLock { $0 = loaded.shards }
         try parts.durability.handOver(
             loaded, startedS: setup.facts.startedMs / 1000,
@@ -337,7 +337,7 @@ public struct Node {
         state.value.enter(.shedding)
         while Clock.monotonicMs() < end,
             state.value.shardsShed.load(ordering: .relaxed) < state.value.shardCount,
-            signals.wait(timeoutMs: Shedding.stepMs) == nil
+            signals.wait(timeoutMs: ShardSettings.sheddingStepMs) == nil
         {
             state.value.wakeAll()
         }

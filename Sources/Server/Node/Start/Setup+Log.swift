@@ -26,9 +26,6 @@ extension Setup {
                 ("hint", "give --advertise HOST:PORT"))
         }
         for case let other? in [listeners.operations, listeners.ftp] { warnOfNoTLS(other.address) }
-        if let refusal = ScriptMachine.timerRefusal {
-            log.warn("only the admin may run scripts", ("why", "\(refusal)"))
-        }
     }
 
     func logListeners() {

@@ -200,11 +200,6 @@ struct Setup {
         return settings
     }
 
-    /// The body of `/health` outside a cluster, rendered once. Every shard sends these bytes.
-    func healthBody() -> UnsafeRawBufferPointer {
-        unsafe Self.kept(facts.health(queueSize: 0))
-    }
-
     /// Copies text to memory that is never freed.
     private static func kept(_ text: String) -> UnsafeRawBufferPointer {
         let utf8 = Array(text.utf8)

@@ -281,13 +281,7 @@ extension Shard {
                     message: nil))
         }
         transactions.locks.lock(lockSet, for: transaction)
-        grant(lockSet, caller, ticket)
-    }
-
-    /// The reply is empty, or one byte if the lock set is foreign.
-    private mutating func grant(_ lockSet: KeyLocks.LockSet, _ caller: Int, _ ticket: UInt64) {
-        let reply: [UInt8] = lockSet.isForeign ? [1] : []
-        postReply(reply.bytes, telling: 0, to: caller, ticket: ticket)
+        commandServer?.locksWereGranted(lockSet, to: caller, ticket: ticket, on: &self)
     }
 
     mutating func releaseLocks(_ transaction: UInt64) {
@@ -310,7 +304,8 @@ extension Shard {
         while let next = transactions.locks.next() {
             guard let message = next.message else {
                 transactions.locks.lock(next.lockSet, for: next.transaction)
-                grant(next.lockSet, next.caller, next.ticket)
+                commandServer?.locksWereGranted(
+                    next.lockSet, to: next.caller, ticket: next.ticket, on: &self)
                 continue
             }
             clientMemory.releaseBuffer(message.count)
@@ -318,11 +313,11 @@ extension Shard {
             receive(message.view, from: next.caller)
             transactions.passesLocks = false
             if isLoopOver(&count, &endNs) {
-                resp.continues = true
+                transactions.continues = true
                 break
             }
         }
-        serveWaiting()
+        commandServer?.serveBlockedClients(on: &self)
     }
 
     // MARK: Rights

@@ -16,4 +16,7 @@ struct OpenTransactions: ~Copyable {
     /// once the last has ended on every shard, no writer at all.
     var blocksLongWriters = false
     var blocksAllWriters = false
+
+    /// A transaction or a request for a lock has used up its time in this turn, and continues in the next.
+    var continues = false
 }

@@ -14,9 +14,9 @@ public struct Connection: BitwiseCopyable {
         slot = slots.entry(Int(number))
     }
 
-    /// The session, if the connection speaks RESP.
-    var resp: RESPSessionID? {
-        @inline(__always) get { slot.value.resp }
+    /// Whether the `CommandServer` serves the connection.
+    var sendsCommands: Bool {
+        if case .resp = session { true } else { false }
     }
 
     /// The slot of its handler, if a feature serves the connection.
@@ -95,7 +95,7 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.input }
         @inline(__always) nonmutating set { slot.value.input = newValue }
     }
-    var arriving: ArrivingRequestID? {
+    var arrivingNumber: UInt32? {
         @inline(__always) get { slot.value.arriving }
         @inline(__always) nonmutating set { slot.value.arriving = newValue }
     }

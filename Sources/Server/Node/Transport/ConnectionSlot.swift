@@ -34,7 +34,7 @@ public struct ConnectionSlot {
         /// Nothing has arrived yet.
         case unknown
         case http
-        case resp(RESPSessionID)
+        case resp(UInt32)
         /// An HTTP/2 connection. Each of its streams has a `Connection` of its own.
         case http2(HTTP2Session)
         /// The protocol of a feature.
@@ -149,12 +149,7 @@ public struct ConnectionSlot {
     /// Bytes that were received and not yet parsed.
     var input = Input()
     /// A request whose body is still arriving.
-    var arriving: ArrivingRequestID? = nil
-    /// The session of a connection that speaks RESP.
-    var resp: RESPSessionID? {
-        guard case .resp(let session) = session else { return nil }
-        return session
-    }
+    var arriving: UInt32? = nil
 
     /// A chain of blocks. Sending continues at the first one, and replies are added to the last
     /// one.
@@ -179,7 +174,7 @@ enum AnswerStream {
     case none
     /// Test only: this many bytes of filler, in chunks.
     case filler(UInt64)
-    case listing(ListingID)
+    case listing(UInt32)
     /// A feature produces it.
     case produced(SlotID<any ResponseProducer>)
     /// A long poll that waits among the `EndedPolls`.

@@ -8,7 +8,7 @@ import Pools
 final class Pacer {
     enum Sender {
         case connection(UInt32)
-        case topic(TopicQueue)
+        case topic(any PacedTopic)
     }
 
     /// The first wins a tie.

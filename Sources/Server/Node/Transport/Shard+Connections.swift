@@ -1,8 +1,15 @@
+import Accounts
 import Glibc
+import HTTP2
+import HTTPAPI
+import Keyspace
 import Machine
 import Monitoring
+import Pools
 import Safety
+import Storage
 import Synchronization
+import Wire
 
 /// The life of a connection: given to a shard, opened, timed, ended by either side, closed.
 extension Shard {
@@ -137,7 +144,7 @@ extension Shard {
     /// whether its peer is read from, and what its timer is for.
     public mutating func settle(_ connection: Connection) {
         guard connection.state == .open else { return }
-        if connection.isEventStream { return settleStream(connection) }
+        if connection.isEventStream { return streamServer.settle(connection, on: &self) }
         let flags = connection.flags
         // A client that is blocked in a command such as BLPOP must not take an element after its end.
         let isBlocked = flags.contains(.waiting)
@@ -194,8 +201,7 @@ extension Shard {
     /// A client that has sent its last command still wants those to run that wait in its input.
     @inline(never)
     private mutating func waitsToPublish(_ connection: Connection) -> Bool {
-        guard let session = connection.resp else { return false }
-        return sessions[session].isPaused && sessions[session].publishWaitsSinceMs != nil
+        commandServer?.session(of: connection, on: &self)?.waitsToPublish == true
     }
 
     /// Whether the client waits for a reply from the node. The connection does not time out then.
@@ -246,7 +252,7 @@ extension Shard {
         case .send where awaitsAnswer(connection):
             setDeadline(connection, .send, after: ShardSettings.sendStallMs)
             if connection.flags.contains(.receivePaused) {
-                _ = unblock(connection, error: Self.sentTooMuch)
+                commandServer?.inputDidOverflow(of: connection, on: &self)
             }
         case .send
         where connection.firstBlock != ConnectionSlot.noBlock
@@ -342,7 +348,7 @@ extension Shard {
         releaseOutput(connection)
         endPacing(connection)
         abandonPending(connection)
-        dropStream(connection)
+        streamServer.didClose(connection, on: &self)
         if connection.flags.contains(.scheduled) { unschedule(connection) }
         if case .http2 = connection.session {
             metrics.counters.sessionBytes &-= UInt64(MemoryCheck.Allowance.http2Session)
@@ -372,4 +378,16 @@ extension Shard {
             nodeState.wakeAll()
         }
     }
+
+    /// Whether events are waiting to be sent to the client.
+    public mutating func holdsEvents(_ connection: Connection) -> Bool {
+        guard case .events(let stream) = connection.stream else {
+            return false
+        }
+        return streamServer.holdsEvents(stream, on: &self)
+    }
+
+    /// A client that has half-closed its connection may still read, or may be gone: the two cases
+    /// look the same. Its command runs for at most this long.
+    static var halfOpenMsMax: UInt64 { 1000 }
 }

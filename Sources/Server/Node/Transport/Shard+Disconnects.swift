@@ -32,7 +32,6 @@ extension Shard {
     private static var claimsTimePart: UInt64 { 10 }
     /// Closing more would make a turn slow.
     private static var closedAtOnceMax: Int { 2000 }
-    private static var countedPiecesMax: Int { 32 }
     /// A client that has taken no bytes for this long does not keep up with its replies.
     static var backedUpMs: UInt64 { 100 }
 
@@ -79,20 +78,23 @@ extension Shard {
             }
         case .requestBodies:
             disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { shard, connection in
-                if let id = connection.arriving { return 1 + shard.http.arriving[id].bodyCapacity }
+                if let bytes = shard.requestServer.bodyBytes(of: connection, on: &shard) {
+                    return 1 + bytes
+                }
                 if let handler = shard.handler(of: connection) {
                     return handler.share(of: name, heldBy: connection)
                 }
-                guard let session = connection.resp else { return 0 }
-                return shard.sessions[session].arriving?.capacity ?? 0
+                return shard.commandServer?.session(of: connection, on: &shard)?.bodyBytes ?? 0
             }
         case .subscriptions:
-            disconnect(subscribers.furtherTopics.excess, in: name) { $0.topicCount($1) - 1 }
+            disconnect(streamServer.excessOfSubscriptions(on: &self), in: name) {
+                $0.topicCount($1) - 1
+            }
         case .awaitedTables:
             disconnect(store.registry.excessOfAwaited, in: name) { $0.topicCount($1) }
         case .patterns:
-            disconnect(resp.channels.excessOfPatterns, in: name) { shard, connection in
-                connection.resp.map { shard.sessions[$0].subscriptionCount } ?? 0
+            disconnect(commandServer?.excessOfPatterns(on: &self), in: name) { shard, connection in
+                shard.commandServer?.session(of: connection, on: &shard)?.subscriptionCount ?? 0
             }
         // Features have these.
         case .ftpPorts: break
@@ -119,7 +121,7 @@ extension Shard {
 
     private mutating func topicCount(_ connection: Connection) -> Int {
         guard case .events(let stream) = connection.stream else { return 0 }
-        return Int(subscribers[stream].subscriptionCount)
+        return streamServer.summary(of: stream, on: &self).subscriptionCount
     }
 
     /// What a client took before its last login is still charged to the payer of that time.
@@ -129,11 +131,10 @@ extension Shard {
         if self.payer(of: connection) == payer { return true }
         if name == .connections || name == .http2Streams || name == .sessions { return false }
         if case .events(let number) = connection.stream {
-            return isStreamCharged(number, to: payer)
+            return streamServer.isCharged(number, to: payer, on: &self)
         }
-        if let session = connection.resp {
-            return sessions[session].subscriptionMemory?.payer == payer
-                || sessions[session].watchedBytes?.payer == payer
+        if let payers = commandServer?.session(of: connection, on: &self)?.payers {
+            return payers.subscriptions == payer || payers.watchedKeys == payer
         }
         return transport.carrierMemory[connection.number]?.payer == payer
     }
@@ -259,7 +260,7 @@ extension Shard {
             let connection = transport.connection(number)
             if connection.state != .free { addBuffers(of: connection, to: &count) }
         }
-        let ofConnections = count.bytes(frameBytes: subscribers.frames.value.bytesInUse)
+        let ofConnections = count.bytes(frameBytes: streamServer.frameBytes(on: &self))
         var ofPayers: [Payer: Int] = [:]
         for (number, bytes) in ofConnections {
             ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
@@ -295,7 +296,7 @@ extension Shard {
         if connection.input.block == ConnectionSlot.noBlock {
             own += Int(connection.input.capacity)
         }
-        if let listing = self.listing(of: connection) { own += listing.bufferBytes }
+        own += requestServer.bufferBytes(of: connection, on: &self)
         var block = connection.firstBlock
         while block != ConnectionSlot.noBlock {
             if Int(block) >= transport.pool.capacity {
@@ -316,19 +317,7 @@ extension Shard {
         }
         count.add(ownBytes: own, to: connection.number)
         if case .events(let stream) = connection.stream {
-            let subscriber = subscribers[stream]
-            var unsent = Int(subscriber.heldBytes)
-            var next = subscriber.firstPiece
-            // Only a stream with little to send takes a long event, so that is among the first.
-            for _ in 0..<Self.countedPiecesMax where next != .null {
-                let piece = subscribers.pieces[next]
-                if let long = piece.frame.shared {
-                    count.add(long, to: connection.number)
-                    unsent -= Int(piece.end - piece.start)
-                }
-                next = piece.next
-            }
-            count.add(eventBytes: unsent, to: connection.number)
+            streamServer.addBuffers(of: stream, to: &count, on: &self)
         }
     }
 

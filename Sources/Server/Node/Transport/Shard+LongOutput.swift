@@ -250,8 +250,8 @@ extension Shard {
         of outcome: Outcome, _ use: (inout Shard, _ body: RawSpan, _ long: SharedBytes?) -> Void
     ) {
         let count = unsafe outcome.bodyCount(store.owners)
-        if count <= HTTPState.scratchBytes {
-            var writer = http.scratch
+        if count <= Shard.requestScratchBytes {
+            var writer = requestScratch
             unsafe outcome.writeBody(store.owners, into: &writer)
             use(&self, writer.bytes(), nil)
         } else if let long = unsafe sharedText(outcome, count: count) {

@@ -200,6 +200,25 @@ extension Shard {
         }
     }
 
+    /// Sends this turn's frames. Runs after the connections of the streams were flushed.
+    mutating func flushCarriers() {
+        var turns = transport.carriers.count
+        while turns > 0, let number = transport.carriers.popFirst() {
+            turns -= 1
+            let connection = transport.connection(number)
+            connection.flags.remove(.awaitsFrames)
+            if let flow = transport.flow(of: connection) {
+                flushGuest(connection, flow)
+                continue
+            }
+            guard connection.state == .open, case .http2(let session) = connection.session else {
+                continue
+            }
+            unsafe requestServer.produceFrames(of: session, for: connection, on: &self)
+            flush(connection)
+        }
+    }
+
     /// Starts the next send, unless one is in flight.
     ///
     /// When everything is sent, further output follows only in the next turn, so that a fast reader
@@ -207,7 +226,7 @@ extension Shard {
     /// megabyte to each of a thousand sockets would make a turn last seconds.
     mutating func flush(_ connection: Connection) {
         if case .events(let number) = connection.stream {
-            return flushStream(connection, number)
+            return streamServer.flush(number, to: connection, on: &self)
         }
         if turn.isPaused, mayPauseOutput(of: connection) {
             return postpone(connection, as: .bulk)
@@ -237,7 +256,7 @@ extension Shard {
         else { return false }
         switch connection.session {
         case .http, .handler: return true
-        case .resp(let session): return !sessions[session].isSubscribed
+        case .resp: return !listensToChannels(connection)
         case .unknown, .http2: return false
         }
     }
@@ -274,7 +293,7 @@ extension Shard {
         guard connection.state == .open else { return }
         if result < 0 { return close(connection) }
         if case .events(let number) = connection.stream {
-            return streamSent(connection, number)
+            return streamServer.didSend(number, to: connection, on: &self)
         }
         dropSent(connection)
         if connection.firstBlock != ConnectionSlot.noBlock {
@@ -310,7 +329,7 @@ extension Shard {
     private mutating func produceInTurn(_ connection: Connection) {
         if connection.isEventStream || turn.isBusy && postponeOutput(of: connection) { return }
         beginStep()
-        produce(connection)
+        requestServer.produce(for: connection, on: &self)
         endStep(of: connection, addingNs: Self.socketNs)
     }
 

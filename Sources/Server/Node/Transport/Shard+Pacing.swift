@@ -62,14 +62,14 @@ extension Shard {
     @inline(never)
     mutating func shareBandwidth() {
         let pacer: Pacer = transport.pacer
-        var work = fanOutBudget
+        var work = streamServer.deliveryBudget(on: &self)
         while work > 0, let (sender, bytes) = pacer.next(atNs: turn.startNs) {
             switch sender {
             case .connection(let number):
                 pacer.spend(Bandwidth.wireBytes(pacer.grant(bytes, to: number)))
                 makeDirty(transport.connection(number))
-            case .topic(let queue):
-                let used = advance(queue, share: work, wireBytes: bytes)
+            case .topic(let topic):
+                let used = topic.advance(share: work, wireBytes: bytes, on: &self)
                 pacer.spend(used.wireBytes)
                 work -= used.work
             }

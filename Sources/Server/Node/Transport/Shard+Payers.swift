@@ -93,7 +93,7 @@ extension Shard {
             !mayListen(carrier, as: self.payer(of: carrier))
         {
             // A browser would keep the socket for its next attempt.
-            HTTP2Conversation.drain(carrier, in: &self)
+            requestServer.http2.drain(carrier, on: &self)
             return false
         }
         let place: PoolName = transport.hasSocket(connection) ? .connections : .http2Streams

@@ -43,7 +43,7 @@ extension Shard {
     /// Keeps a message until there is memory for its answer.
     mutating func waitForRoom(_ message: MessageView, from shard: Int) {
         if message.kind == .work, message.head(as: Message.Work.self).work == .publish {
-            return delayMessage(message, from: shard)
+            return streamServer.delay(message, from: shard, on: &self)
         }
         let copy = KeptMessage(copying: message)
         if transport.room.waiters.isEmpty, replyMemory.retryMs != turn.nowMs {
@@ -81,7 +81,7 @@ extension Shard {
         transport.room.ended = [:]
         transport.room.waiters = waiters.enumerated().compactMap { place, waiter in
             guard waiter.message.view.kind == .ask,
-                case let number = waiter.message.view.head(as: Message.Ask.self).subscription,
+                case let number = streamServer.subscription(of: waiter.message.view),
                 place < ended[.init(shard: waiter.from, number: number)] ?? 0
             else { return waiter }
             return nil
@@ -237,7 +237,7 @@ extension Shard {
     /// Whether a connection buffers more output than the small amount that is always allowed.
     private mutating func hasLongOutput(_ connection: Connection) -> Bool {
         if case .events(let stream) = connection.stream {
-            let held = subscribers[stream].heldBytes
+            let held = streamServer.summary(of: stream, on: &self).heldBytes
             if held > ReplyMemory.copiedBytesMax { return true }
         }
         return connection.blockCount >= ShardSettings.streamBlocksMax

@@ -4,6 +4,7 @@ import HTTP2
 import Machine
 import Safety
 import Synchronization
+import Wire
 
 /// Sockets and the bytes that flow through them: the driver, a slot for each connection, deadlines,
 /// input that no protocol has consumed yet, and output that has not been sent yet.
@@ -68,6 +69,8 @@ import Synchronization
     var layers: Slab<Layer>
     let streamLayer: LayerID
     let frameBuffer = HTTP2FrameBuffer()
+    /// Tells a connection that begins with an inline command from one that begins with a request.
+    let commandNames = CommandLookup.make()
     /// The certificate, if there is one.
     let certificates: Certificates?
     /// Scratch buffers for decrypted input and for outgoing frames. Their contents are valid within

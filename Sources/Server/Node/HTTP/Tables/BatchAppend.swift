@@ -87,14 +87,14 @@ final class BatchAppend {
         on shard: inout Shard
     ) {
         if shard.seemsUnfit, shard.unfitness == .cutOff {
-            return shard.replyUnfit(.cutOff, connection, shape)
+            return UnfitNode.replyUnfit(.cutOff, connection, shape, on: &shard)
         }
         do {
             let batch = try BatchAppend(
                 request, table: table, to: connection, shape: shape, on: &shard)
             batch.step(on: &shard)
         } catch {
-            shard.replyError(connection, shape, error.status, error.message)
+            connection.replyError(shape, error.status, error.message, on: &shard)
         }
     }
 
@@ -102,8 +102,9 @@ final class BatchAppend {
         _ request: borrowing Request, table name: RawSpan, to connection: Connection,
         shape: ReplyShape, on shard: inout Shard
     ) throws(RequestRefusal) {
-        guard var caller = shard.identify(request) else {
-            throw RequestRefusal(status: .unauthorized, message: shard.tokenRefusal(request))
+        guard var caller = KeyRoute.identify(request, on: &shard) else {
+            throw RequestRefusal(
+                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
         }
         let parameters = try Parameters(request)
         let body = try BatchBody(request.bodySpan)
@@ -131,14 +132,16 @@ final class BatchAppend {
         {
             shape.insert(.agreed)
         }
-        shard.addLocalRights(to: &caller, connection, request)
+        Authorization.addLocalRights(to: &caller, connection, request, on: &shard)
         self.table = table
         self.caller = caller
         self.parameters = parameters
         self.body = body
         self.held = held
         items = ManyKeysItems(body.keys, copying: request.bodySpan)
-        rateSubject = shard.accounts.rates.countsAll ? shard.subject(of: request, connection) : nil
+        rateSubject =
+            shard.accounts.rates.countsAll
+            ? RateLimits.subject(of: request, connection, on: &shard) : nil
         ticket = shard.awaitAnswer(connection, shape, in: slot, pauses: true)
     }
 
@@ -168,7 +171,7 @@ final class BatchAppend {
 
     private func readKeys(on shard: inout Shard) throws(RequestRefusal) {
         let fault = items.continueCheck(
-            hashing: shard.store.keyspace.hashing, scratch: shard.http.scratch)
+            hashing: shard.store.keyspace.hashing, scratch: shard.requestScratch)
         if let fault {
             let text = items.body
             throw .bad(fault.message(in: text.bytes))
@@ -198,7 +201,7 @@ final class BatchAppend {
         guard
             let waitS = rates.take(exactly: items.count - 1, rateSubject, nowNs: shard.turn.startNs)
         else { return }
-        shard.countRefusal(of: rateSubject)
+        RateLimits.countRefusal(of: rateSubject, on: &shard)
         retryAfterS = UInt32(clamping: waitS)
         throw RequestRefusal(status: .tooManyRequests, message: .overRate)
     }
@@ -334,12 +337,12 @@ final class BatchAppend {
         held.shrink(by: held.count)
         shard.deliverInOrder(ticket) { shard, connection, shape in
             guard let refusal else {
-                return shard.replyBody(connection, shape, .ok, .none, .json(reply.text))
+                return connection.replyBody(shape, .ok, .none, .json(reply.text), on: &shard)
             }
             let topic = shard.store.text(in: table, key: [], isKey: false)
             shard.expectRefusal(of: caller, topic: topic, on: connection)
             let extras = AnswerExtras(retryAfterS: retryAfterS)
-            shard.replyBody(connection, shape, refusal.status, extras, .error(refusal.message))
+            connection.replyBody(shape, refusal.status, extras, .error(refusal.message), on: &shard)
         }
     }
 

@@ -14,7 +14,7 @@ enum EntryRoute {
         do {
             try submit(request, at: path, to: connection, shape: shape, on: &shard)
         } catch {
-            shard.replyError(connection, shape, error.status, error.message)
+            connection.replyError(shape, error.status, error.message, on: &shard)
         }
     }
 
@@ -23,13 +23,16 @@ enum EntryRoute {
         shape: ReplyShape, on shard: inout Shard
     ) throws(RequestRefusal) {
         let deletes = request.method == .delete
-        let caller = shard.identify(request)
+        let caller = KeyRoute.identify(request, on: &shard)
         let table = shard.store.table(path.table, adding: false)
         if caller == nil {
             var needsToken = deletes
-            if let table, shard.lacksValidToken(request, toRead: table) { needsToken = true }
+            if let table, KeyRoute.lacksValidToken(request, toRead: table, on: &shard) {
+                needsToken = true
+            }
             if needsToken {
-                throw RequestRefusal(status: .unauthorized, message: shard.tokenRefusal(request))
+                throw RequestRefusal(
+                    status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
             }
         }
         guard let consistency = request.consistency else { throw .bad(.badConsistency) }
@@ -44,13 +47,14 @@ enum EntryRoute {
             consistency: consistency, caller: caller ?? .nobody, key: path.key.unsafeBuffer)
         guard let table else {
             return unsafe work.with(query) {
-                unsafe shard.serve($0, inUnknown: path.table, connection, request, shape)
+                unsafe KeyRoute.serve(
+                    $0, inUnknown: path.table, connection, request, shape, on: &shard)
             }
         }
-        unsafe shard.address(&work, to: table, connection, request)
+        unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
         let submitted = unsafe work.with(query) {
             unsafe shard.submit($0, from: connection) { $0.awaitAnswer(connection, shape, in: $1) }
         }
-        unsafe shard.replyUnlessPending(connection, shape, submitted)
+        unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
     }
 }

@@ -1,9 +1,9 @@
-public import Accounts
+import Accounts
 import Buffers
 import Cluster
 import Compression
 public import HTTPAPI
-public import Keyspace
+import Keyspace
 import Safety
 
 typealias ListingID = SlotID<Listing>
@@ -103,23 +103,4 @@ public struct KeyPage {
     public let json: [UInt8]
     /// The key after which the next page begins; nil on the last page.
     public let last: [UInt8]?
-}
-
-extension Shard {
-
-    /// Collects a page of keys for the connection's handler. `name` is that of a shared table which
-    /// this node does not know.
-    public mutating func listKeys(
-        of table: TableNumber?, named name: [UInt8]?, _ query: ListQuery, as credential: Credential,
-        for connection: Connection, then: @escaping KeyPage.Receiver
-    ) {
-        beginListing(
-            connection, [], table, path: [], withRecords: false, credential, query, for: then,
-            name: name)
-    }
-
-    /// Whether a page of `listKeys` is being collected. A connection may have only one.
-    public func isListingKeys(for connection: Connection) -> Bool {
-        listingID(of: connection) != nil
-    }
 }

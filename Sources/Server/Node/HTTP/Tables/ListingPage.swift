@@ -10,9 +10,6 @@ import Wire
 struct ListingPage {
     /// A page ends after the first entry that exceeds this size, so one large record still fits.
     static let bytesMax = 64 * 1024
-    /// How many records are examined for one page. A table full of expired records must not block
-    /// the shard.
-    static let stepsMax = 512
     private static let entryHead = 16
     private static let noLongText = -1
 

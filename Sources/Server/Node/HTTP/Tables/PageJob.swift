@@ -86,9 +86,9 @@ struct PageJob: GatherJob {
     var groups: GroupSet?
 
     func step(on shard: inout Shard) -> JobStep<GatheredPage> {
-        let made = shard.makePage(
+        let made = Listings.makePage(
             table, prefix: prefix, after: after, withRecords: withRecords, caller: caller,
-            of: groups)
+            of: groups, on: &shard)
         guard var page = made else { return .waits }
         return .done(GatheredPage(taking: &page))
     }

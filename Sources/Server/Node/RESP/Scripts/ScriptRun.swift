@@ -13,7 +13,7 @@ final class ScriptRun {
     /// The context of the script's commands. SELECT changes it for the rest of the script.
     var context: RESPContext
     /// The slot of the declared keys, if their table is spread.
-    var slot: Shard.TableSlot? = nil
+    var slot: SpreadKeys.TableSlot? = nil
     let startedMs: UInt64
     /// The command that the script waits for, and whether it has been sent.
     var calls: CommandFacts? = nil
@@ -21,7 +21,7 @@ final class ScriptRun {
     /// The event that stopped a direct run. The transaction that takes over handles it first.
     var unhandled: ScriptMachine.Event? = nil
 
-    private let state: Immortal<NodeState>
+    private let shared: Immortal<SharedRedisState>
     private let kills: Int
     private(set) var hasWritten = false
     private var isCounted = false
@@ -29,7 +29,7 @@ final class ScriptRun {
 
     init(
         _ machine: ScriptMachine, _ text: ScriptText, _ context: RESPContext, mayWrite: Bool,
-        mayAdminister: Bool, atMs startedMs: UInt64, state: Immortal<NodeState>
+        mayAdminister: Bool, atMs startedMs: UInt64, shared: Immortal<SharedRedisState>
     ) {
         self.machine = machine
         self.text = text
@@ -37,22 +37,22 @@ final class ScriptRun {
         self.mayWrite = mayWrite
         self.mayAdminister = mayAdminister
         self.startedMs = startedMs
-        self.state = state
-        kills = state.value.scripts.kills.load(ordering: .relaxed)
+        self.shared = shared
+        kills = shared.value.scripts.kills.load(ordering: .relaxed)
     }
 
     deinit {
         guard isCounted else { return }
         let id = ObjectIdentifier(self)
-        state.value.scripts.runningFunctions.withLock { $0[id] = nil }
-        state.value.scripts.running.subtract(1, ordering: .relaxed)
-        if hasWritten { state.value.scripts.written.subtract(1, ordering: .relaxed) }
-        if isOverdue { state.value.scripts.overdue.subtract(1, ordering: .relaxed) }
+        shared.value.scripts.runningFunctions.withLock { $0[id] = nil }
+        shared.value.scripts.running.subtract(1, ordering: .relaxed)
+        if hasWritten { shared.value.scripts.written.subtract(1, ordering: .relaxed) }
+        if isOverdue { shared.value.scripts.overdue.subtract(1, ordering: .relaxed) }
     }
 
     func noteWrite() {
         if isCounted, !hasWritten {
-            state.value.scripts.written.add(1, ordering: .relaxed)
+            shared.value.scripts.written.add(1, ordering: .relaxed)
         }
         hasWritten = true
     }
@@ -69,17 +69,17 @@ final class ScriptRun {
                 let call = RunningFunction(
                     words, withArguments: mayAdminister, startedMs: startedMs)
                 let id = ObjectIdentifier(self)
-                state.value.scripts.runningFunctions.withLock { $0[id] = call }
+                shared.value.scripts.runningFunctions.withLock { $0[id] = call }
             }
-            state.value.scripts.running.add(1, ordering: .relaxed)
-            if hasWritten { state.value.scripts.written.add(1, ordering: .relaxed) }
+            shared.value.scripts.running.add(1, ordering: .relaxed)
+            if hasWritten { shared.value.scripts.written.add(1, ordering: .relaxed) }
         }
-        let busyMs = state.value.redisAdmin.busyMs.load(ordering: .relaxed)
+        let busyMs = shared.value.busyMs.load(ordering: .relaxed)
         if busyMs > 0, ms >= busyMs, !isOverdue {
             isOverdue = true
-            state.value.scripts.overdue.add(1, ordering: .relaxed)
+            shared.value.scripts.overdue.add(1, ordering: .relaxed)
         }
-        if !hasWritten, state.value.scripts.kills.load(ordering: .relaxed) != kills {
+        if !hasWritten, shared.value.scripts.kills.load(ordering: .relaxed) != kills {
             return "ERR Script killed by user with SCRIPT KILL..."
         }
         return ms >= ScriptLimits.longestMs

@@ -40,9 +40,9 @@ struct Weighing {
 }
 
 /// Decides whether a transaction that has its locks runs, waits, or is refused.
-extension Shard {
+extension Weighing {
     /// Continues the weighing. True: it is complete.
-    mutating func weigh(_ transaction: RESPTransaction) -> Bool {
+    static func weigh(_ transaction: RESPTransaction, on shard: inout Shard) -> Bool {
         guard transaction.writes || transaction.caller.isOrdinaryUser else {
             return true
         }
@@ -52,23 +52,23 @@ extension Shard {
         while let number = transaction.weighing?.next, number < queue.entries.count,
             transaction.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
         {
-            let window = transaction.weighing?.target == nil ? Self.windowMax : 1
+            let window = transaction.weighing?.target == nil ? Coordinator.windowMax : 1
             guard transaction.pending < window,
-                replySlots.admits(.lockOwner, count: nodeState.shardCount)
+                shard.replySlots.admits(.lockOwner, count: shard.shardCount)
             else {
-                stall(transaction)
+                Coordinator.stall(transaction, on: &shard)
                 return false
             }
             let entry = queue.entries[number]
             let isAsked = queue.withWords(number) { words in
-                let isAsked = countWork(entry, words, &transaction.weighing!, of: queue)
-                if isAsked { askWeight(transaction, entry, words) }
+                let isAsked = countWork(entry, words, &transaction.weighing!, of: queue, on: &shard)
+                if isAsked { askWeight(transaction, entry, words, on: &shard) }
                 return isAsked
             }
             // An estimate may take milliseconds. If no reply is pending, this shard has made it.
             let hasEstimated = isAsked && transaction.pending == 0
-            if hasEstimated || number & 15 == 15, isShareOver() {
-                pause(transaction)
+            if hasEstimated || number & 15 == 15, shard.isShareOver() {
+                Coordinator.pause(transaction, on: &shard)
                 return false
             }
         }
@@ -77,12 +77,12 @@ extension Shard {
 
     /// Counts the work that follows from a command's words and from the commands before it. True:
     /// the shards of its keys must add the work that follows from their values.
-    private mutating func countWork(
+    private static func countWork(
         _ entry: CommandQueue.Entry, _ words: RESPWords, _ weighing: inout Weighing,
-        of queue: CommandQueue
+        of queue: CommandQueue, on shard: inout Shard
     ) -> Bool {
         let facts = entry.facts
-        let hashing = store.keyspace.hashing
+        let hashing = shard.store.keyspace.hashing
         // Equal keys of two tables share an entry, so that COPY and MOVE between them are covered.
         func hash(_ place: Int) -> UInt64 { hashing.hash(0, words[place]) }
         let sent = ValueSize(bytes: words.packedBytes, count: words.count - 1)
@@ -92,10 +92,12 @@ extension Shard {
         weighing.doubtUs += sent.bytes / 256
         if !facts.hasKeys, !facts.flags.contains(.fast) { weighing.doubtUs += 1000 }
         if facts.command == .publish {
-            weighing.doubtUs += min(1000, 10 * resp.channels.patternCount)
+            weighing.doubtUs += min(1000, 10 * shard[.redis].channels.patternCount)
         }
-        if facts.command == .keys { weighing.doubtUs += effort(facts, words, entry.context) }
-        guard queue.isCostly, !isDivided(facts, words) || facts.flags.contains(.denyoom),
+        if facts.command == .keys {
+            weighing.doubtUs += Execution.effort(facts, words, entry.context, on: shard)
+        }
+        guard queue.isCostly, !KeyBatches.isDivided(facts, words) || facts.flags.contains(.denyoom),
             let first = facts.keys(words).first
         else { return false }
         if facts.command == .del || facts.command == .unlink {
@@ -103,7 +105,7 @@ extension Shard {
             return false
         }
         if facts.flags.contains(.write),
-            let bytes = inspect(facts, words, entry.context).touchedBytes()
+            let bytes = Execution.inspect(facts, words, entry.context, on: shard).touchedBytes()
         {
             // A string is padded only once. Doubling spares most questions for rising offsets.
             if bytes.upperBound <= weighing.grown[hash(1)]?.bytes ?? 0 {
@@ -148,31 +150,35 @@ extension Shard {
         return true
     }
 
-    private mutating func askWeight(
-        _ transaction: RESPTransaction, _ entry: CommandQueue.Entry, _ words: RESPWords
+    private static func askWeight(
+        _ transaction: RESPTransaction, _ entry: CommandQueue.Entry, _ words: RESPWords,
+        on shard: inout Shard
     ) {
         var context = entry.context
         context.transaction = transaction.id
         context.step = .weigh
         var shards = Set<Int>()
         for place in entry.facts.keys(words) {
-            shards.insert(store.shard(of: words[place], in: context.table))
+            shards.insert(shard.store.shard(of: words[place], in: context.table))
         }
-        for shard in shards {
-            guard let slot = replySlots.reserveOrSpare(for: .lockOwner) else {
+        for index in shards {
+            guard let slot = shard.replySlots.reserveOrSpare(for: .lockOwner) else {
                 // What can't be weighed counts as too heavy.
                 transaction.weighing?.effortUs += StoreLimits.effortUsMax + 1
                 return
             }
-            let ticket = awaitReply(RESPTransaction.partSlot, of: transaction, in: slot)
+            let ticket = Coordinator.awaitReply(
+                RESPTransaction.partSlot, of: transaction, in: slot, on: &shard)
             transaction.pending += 1
-            post(entry.facts, words, context, to: shard, ticket: ticket)
+            CommandMail.post(entry.facts, words, context, to: index, ticket: ticket, on: &shard)
         }
     }
 
-    mutating func replyWeight(_ head: Message.Command, _ words: RESPWords, to shard: Int) {
+    static func replyWeight(
+        _ head: Message.Command, _ words: RESPWords, to target: Int, on shard: inout Shard
+    ) {
         let facts = head.facts
-        var weight = Weight(effortUs: effort(facts, words, head.context) - 1)
+        var weight = Weight(effortUs: Execution.effort(facts, words, head.context, on: shard) - 1)
         if facts.isSliced {
             // These estimates only decide when to slice, and assume that all data is in the cache.
             weight.effortUs *= facts.flags.contains(.write) ? 16 : 8
@@ -180,20 +186,21 @@ extension Shard {
             weight.effortUs += StoreLimits.effortUsMax
         }
         if facts.targetPlace(words) != nil || facts.command == .move {
-            weight.sources = inspect(facts, words, head.context).size()
+            weight.sources = Execution.inspect(facts, words, head.context, on: shard).size()
         }
         unsafe withUnsafeBytes(of: weight) {
-            unsafe postReply($0.bytes, telling: 0, to: shard, ticket: head.ticket)
+            unsafe CommandMail.postReply(
+                $0.bytes, telling: 0, to: target, ticket: head.ticket, on: &shard)
         }
     }
 
     /// True: the transaction may run now. Otherwise it has ended, or waits without its locks.
-    mutating func admit(_ transaction: RESPTransaction) -> Bool {
+    static func admit(_ transaction: RESPTransaction, on shard: inout Shard) -> Bool {
         guard let weighing = transaction.weighing else { return true }
-        if let refusal = refusal(transaction, weighing) {
+        if let refusal = Self.refusal(transaction, weighing, on: &shard) {
             let isExec = transaction.kind == .exec
             let lead = isExec ? "EXECABORT Transaction discarded because of: " : ""
-            end(transaction, RESPText.error("\(lead)\(refusal)"))
+            Coordinator.end(transaction, RESPText.error("\(lead)\(refusal)"), on: &shard)
             return false
         }
         // A script's commands are not known yet.
@@ -201,26 +208,27 @@ extension Shard {
             transaction.isLong = true
         }
         let user = transaction.caller.principal
-        let waitsIfLong = transactions.blocksLongWriters || resp.longUsers.contains(user)
+        let waitsIfLong =
+            shard.transactions.blocksLongWriters || shard[.redis].longUsers.contains(user)
         guard transaction.writes,
-            transactions.blocksAllWriters || transaction.isLong && waitsIfLong
+            shard.transactions.blocksAllWriters || transaction.isLong && waitsIfLong
         else {
             transaction.weighing = nil
-            beginWriter(transaction)
+            beginWriter(transaction, on: &shard)
             return true
         }
         transaction.lockedCount = 0
-        resp.waitingWriters.append(transaction)
-        for (shard, _) in transaction.lockSets {
-            askRelease(transaction.id, of: shard)
+        shard[.redis].waitingWriters.append(transaction)
+        for (index, _) in transaction.lockSets {
+            shard.askRelease(transaction.id, of: index)
         }
         return false
     }
 
-    private mutating func refusal(
-        _ transaction: RESPTransaction, _ weighing: Weighing
+    private static func refusal(
+        _ transaction: RESPTransaction, _ weighing: Weighing, on shard: inout Shard
     ) -> StaticString? {
-        if store.isHeldBack(transaction.caller),
+        if shard.store.isHeldBack(transaction.caller),
             transaction.queue.entries.contains(where: { $0.facts.mayJournalMuch })
         {
             return Store.heldBack
@@ -241,46 +249,48 @@ extension Shard {
 
     // MARK: Writers
 
-    mutating func beginWriter(_ transaction: RESPTransaction) {
+    static func beginWriter(_ transaction: RESPTransaction, on shard: inout Shard) {
         guard transaction.writes else { return }
         invariant(!transaction.isWriter, "a writer was counted twice")
         transaction.isWriter = true
-        transactions.activeWriters += 1
+        shard.transactions.activeWriters += 1
         guard transaction.isLong else { return }
-        transactions.longWriters += 1
+        shard.transactions.longWriters += 1
         let caller = transaction.caller
         if caller.isOrdinaryUser, !transaction.queue.runsScripts {
-            resp.longUsers.insert(caller.principal)
+            shard[.redis].longUsers.insert(caller.principal)
         }
     }
 
     /// Called when any transaction ends or restarts. After a long one, its user's next may begin.
-    mutating func endWriter(_ transaction: RESPTransaction) {
+    static func endWriter(_ transaction: RESPTransaction, on shard: inout Shard) {
         let isWriter = transaction.isWriter
         let user = transaction.caller.principal
         transaction.isWriter = false
         if isWriter {
-            invariant(transactions.activeWriters > 0, "a writer ends that was not counted")
-            transactions.activeWriters -= 1
+            invariant(shard.transactions.activeWriters > 0, "a writer ends that was not counted")
+            shard.transactions.activeWriters -= 1
         }
         guard transaction.isLong else { return }
         if isWriter {
-            invariant(transactions.longWriters > 0, "a long writer ends that was not counted")
-            transactions.longWriters -= 1
-            resp.longUsers.remove(user)
+            invariant(shard.transactions.longWriters > 0, "a long writer ends that was not counted")
+            shard.transactions.longWriters -= 1
+            shard[.redis].longUsers.remove(user)
         }
-        if let place = resp.waitingWriters.firstIndex(where: { $0.caller.principal == user }) {
-            let next = resp.waitingWriters.remove(at: place)
-            pause(next)
+        if let place = shard[.redis].waitingWriters.firstIndex(where: {
+            $0.caller.principal == user
+        }) {
+            let next = shard[.redis].waitingWriters.remove(at: place)
+            Coordinator.pause(next, on: &shard)
         }
     }
 
     /// Lets the transactions continue that waited for the end of a snapshot.
-    mutating func unblockWriters() {
-        transactions.blocksLongWriters = false
-        transactions.blocksAllWriters = false
-        let waiting = resp.waitingWriters
-        resp.waitingWriters.removeAll()
-        for transaction in waiting { pause(transaction) }
+    static func unblockWriters(on shard: inout Shard) {
+        shard.transactions.blocksLongWriters = false
+        shard.transactions.blocksAllWriters = false
+        let waiting = shard[.redis].waitingWriters
+        shard[.redis].waitingWriters.removeAll()
+        for transaction in waiting { Coordinator.pause(transaction, on: &shard) }
     }
 }

@@ -1,0 +1,84 @@
+import Machine
+import Monitoring
+import RedisCommands
+import Synchronization
+
+/// Optional features that add work to every RESP command while they are enabled. One atomic load
+/// shows whether any is enabled.
+struct CommandHooks: OptionSet {
+    let rawValue: UInt32
+
+    /// A client has sent MONITOR.
+    static let monitors = CommandHooks(rawValue: 1)
+    /// CLIENT PAUSE.
+    static let paused = CommandHooks(rawValue: 2)
+    /// `CONFIG SET maxmemory` is below the node's own limit.
+    static let narrowMemory = CommandHooks(rawValue: 4)
+    /// The SLOWLOG threshold is so low that even fast commands must be timed.
+    static let timesAll = CommandHooks(rawValue: 8)
+    /// A client has sent CLIENT TRACKING ON.
+    static let trackers = CommandHooks(rawValue: 16)
+    /// The node belongs to a cluster.
+    static let cluster = CommandHooks(rawValue: 128)
+}
+
+/// What the shards of a node share about Redis' commands.
+struct SharedRedisState: ~Copyable {
+    private let cares = Atomic<UInt32>(0)
+    let monitors = Atomic<Int>(0)
+    /// CLIENT PAUSE: its end time on the turn clock, and whether reads are paused, too.
+    let pausedUntilMs = Atomic<UInt64>(0)
+    let pausesReads = Atomic<Bool>(false)
+    let memoryMax = Atomic<Int>(0)
+    /// The threshold of the slow log, in microseconds; -1: off.
+    let slowUs = Atomic<Int>(10_000)
+    /// The threshold for events of LATENCY, in milliseconds; 0: off.
+    let latencyMs = Atomic<Int>(0)
+    /// `busy-reply-threshold`: a script is overdue after this many milliseconds; 0: never.
+    let busyMs = Atomic<Int>(5000)
+    /// The connections that CLIENT TRACKING may redirect to, by id.
+    let clients = Guarded([UInt64: ClientPlace]())
+    let subscribedNames = SubscribedNames()
+    /// A client has selected a table by name. See `Shard.mayBeCached`.
+    let hasSelectedByName = Atomic<Bool>(false)
+    let tunables = Guarded(Tunables())
+    let slowLog = Guarded(SlowLog())
+    let latencies = Guarded(Latencies())
+    let scripts = Scripts()
+    let hasScriptTimer = ScriptMachine.timerRefusal == nil
+    /// The clients that are blocked in a command such as BLPOP.
+    let blockedClients = Atomic<Int>(0)
+    /// The counters at the last CONFIG RESETSTAT. INFO counts from there.
+    let countedBefore = Guarded(RedisInfo.Counts([]))
+
+    @inline(__always)
+    var hooks: CommandHooks { CommandHooks(rawValue: cares.load(ordering: .relaxed)) }
+
+    func set(_ hooks: CommandHooks, _ isOn: Bool) {
+        if isOn {
+            cares.bitwiseOr(hooks.rawValue, ordering: .sequentiallyConsistent)
+        } else {
+            cares.bitwiseAnd(~hooks.rawValue, ordering: .sequentiallyConsistent)
+        }
+    }
+
+    /// Fast commands are timed only if the SLOWLOG threshold is below this, because timing costs
+    /// two clock reads.
+    private static let measuredUsMin = 5000
+
+    func tune(_ name: String, to value: String) {
+        tunables.withLock { $0.set(name, to: value) }
+        let (slow, latency, count) = tunables.withLock {
+            (
+                Int($0.number("slowlog-log-slower-than")),
+                Int($0.number("latency-monitor-threshold")), Int($0.number("slowlog-max-len"))
+            )
+        }
+        busyMs.store(
+            Int(tunables.withLock { $0.number("busy-reply-threshold") }), ordering: .relaxed)
+        slowUs.store(slow, ordering: .relaxed)
+        latencyMs.store(latency, ordering: .relaxed)
+        set(.timesAll, slow >= 0 && slow < Self.measuredUsMin)
+        slowLog.withLock { $0.shorten(to: count) }
+    }
+}

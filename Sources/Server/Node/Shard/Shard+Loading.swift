@@ -1,0 +1,35 @@
+import Accounts
+import HookDelivery
+import Machine
+import Safety
+import Storage
+import Keyspace
+
+/// A shard while the files of earlier runs are read, and the moment when it takes over their
+/// records. Until then it replies that the node is loading.
+extension Shard {
+    /// Also while a node that has joined a cluster waits for the first copy of its records.
+    public var isLoading: Bool { store.journal == nil || peers.isNew }
+
+    /// Takes over this shard's loaded records and its journal, once those of all shards are loaded.
+    ///
+    /// Called each turn, and again when another shard sends work: that shard may have seen the end
+    /// of loading a moment earlier.
+    mutating func takeLoaded() {
+        guard store.journal == nil, store.durability.isLoaded else { return }
+        let loaded = nodeState.loaded.withLock { $0[number] }.take()
+        if let service = accounts.service {
+            for account in loaded.accounts { service.value.adopt(account) }
+        }
+        store.open(
+            loaded.keyspace, loaded.writer, waker: nodeState.wakers[number],
+            evicts: nodeState.options.evicts)
+        reviewLogRules()
+        store.readMarkers()
+        measureKeyspace()
+        store.durability.countTakenOver()
+        if store.keyspace.count(of: ReservedTable.hooks) > 0 || hooks.isInUse { hooks.call() }
+        if !isLoading { streamServer.didLoad(on: &self) }
+        notifyObservers(of: .recordsArrived)
+    }
+}
