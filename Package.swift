@@ -41,13 +41,16 @@ let alwaysOptimised =
     strict + [.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))]
 
 /// A library with its one README. `links` are the system's libraries, in the linker's order.
+///
+/// A feature sees only what is `public`. The runtime keeps `package` for the three servers and the start.
 func module(
     _ path: String, _ uses: [Target.Dependency] = [], _ settings: [SwiftSetting] = strict,
     links: [String] = []
 ) -> Target {
     .target(
         name: String(path.split(separator: "/").last!), dependencies: uses, path: path,
-        exclude: ["README.md"], swiftSettings: settings,
+        exclude: ["README.md"], packageAccess: !path.hasPrefix("Sources/Features/"),
+        swiftSettings: settings,
         linkerSettings: links.map { .linkedLibrary($0) })
 }
 
@@ -89,13 +92,16 @@ func serverTests(_ name: String, also: [Target.Dependency] = []) -> Target {
 
 let openSSL = ["ssl", "crypto"]
 
-/// The modules that plug into `Node`. Sources/Server/needletail/Features.swift lists them too.
+/// The modules that plug into the runtime. Sources/Server/needletail/Features.swift lists them too.
 let features = [
-    module("Sources/Features/AdminAPI", ["Node", "CConsole"], small),
-    module("Sources/Features/DurableStreams", ["Node"]),
-    module("Sources/Features/FileServer", ["Node", "Files"]),
-    module("Sources/Features/OutboxRunner", ["Node", "Outbox"], small),
-    module("Sources/Features/Sockets", ["Node", "Pusher"]),
+    module("Sources/Protocols/Live", ["ShardRuntime"]),
+    module("Sources/Protocols/HTTPServer", ["Live"]),
+    module("Sources/Protocols/RedisServer", ["Live", "RedisCommands"]),
+    module("Sources/Features/AdminAPI", ["HTTPServer", "CConsole"], small),
+    module("Sources/Features/DurableStreams", ["HTTPServer"]),
+    module("Sources/Features/FileServer", ["HTTPServer", "Files"]),
+    module("Sources/Features/OutboxRunner", ["ShardRuntime", "Outbox"], small),
+    module("Sources/Features/Sockets", ["HTTPServer", "Pusher"]),
 ]
 
 let package = Package(
@@ -171,11 +177,12 @@ let package = Package(
         module("Sources/Server/Outbox", ["Accounts", "HTTPAPI"], small),
         module("Sources/Server/Monitoring", ["Storage", "Replication", "Files", "Hooks"], small),
         module(
-            "Sources/Server/Node",
+            "Sources/Runtime/ShardRuntime",
             [
-                "RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2",
-                "HookDelivery", "Files", "Monitoring", "Pusher",
+                "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "HookDelivery", "Files",
+                "Monitoring",
             ]),
+        module("Sources/Server/Node", ["ShardRuntime", "Pusher"], small),
         module(
             "Sources/Server/Subcommands",
             ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
@@ -242,7 +249,7 @@ let package = Package(
         tests("AccountsTests", ["Accounts"]),
         tests("OutboxTests", ["Outbox"]),
         tests("MonitoringTests", ["Monitoring", "Wire"]),
-        tests("NodeTests", ["Node", "Subcommands"]),
+        tests("NodeTests", ["HTTPServer", "Subcommands"]),
         tests("PoolsTests", ["Pools"]),
         tests("SafetyTests", ["Safety"]),
         tests("OptionsTests", ["Options"]),
@@ -265,7 +272,7 @@ let package = Package(
 if let names = Context.environment["NEEDLETAIL_TARGETS"]?.split(separator: " ").map(String.init) {
     var left = names
     if names.contains("tests") { left += package.targets.filter(\.isTest).map(\.name) }
-    if names.contains("below-Node") { left += uses(of: "Node") }
+    if names.contains("below-Node") { left += uses(of: "ShardRuntime") }
     var needed = Set<String>()
     while let name = left.popLast() {
         if needed.insert(name).inserted { left += uses(of: name) }

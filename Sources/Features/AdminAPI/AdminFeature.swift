@@ -1,7 +1,8 @@
 import HTTPAPI
+import HTTPServer
 public import Machine
-public import Node
 public import Options
+public import ShardRuntime
 import Wire
 
 /// The routes of accounts, hooks, operators and backups, and the pages of the console.

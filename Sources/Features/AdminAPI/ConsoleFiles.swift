@@ -1,6 +1,7 @@
 import CConsole
 import HTTPAPI
-import Node
+import HTTPServer
+import ShardRuntime
 import Wire
 
 /// Serves the pages and assets that are embedded in the binary: the files of `CConsole`.

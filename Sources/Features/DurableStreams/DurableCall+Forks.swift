@@ -3,8 +3,8 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
-import Node
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

@@ -1,8 +1,10 @@
 import Buffers
 import HTTPAPI
+import HTTPServer
 import Keyspace
-import Node
+import Live
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

@@ -1,7 +1,7 @@
 import Buffers
 import HTTPAPI
 import Keyspace
-import Node
+import ShardRuntime
 import Storage
 import Wire
 

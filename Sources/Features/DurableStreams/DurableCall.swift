@@ -3,8 +3,8 @@ import Buffers
 import HTTPAPI
 import Keyspace
 import Monitoring
-import Node
 import Pools
+import ShardRuntime
 import Storage
 import Wire
 

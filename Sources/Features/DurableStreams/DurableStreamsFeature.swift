@@ -1,7 +1,9 @@
 import HTTPAPI
+import HTTPServer
+import Live
 public import Machine
-public import Node
 public import Options
+public import ShardRuntime
 
 /// Serves logs by the Durable Streams protocol, at `/{t}/log/{k}`.
 public struct DurableStreamsFeature: Feature {

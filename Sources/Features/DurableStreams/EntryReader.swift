@@ -1,8 +1,9 @@
 import Buffers
 import HTTPAPI
 import Keyspace
-import Node
+import Live
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

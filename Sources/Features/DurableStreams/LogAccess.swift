@@ -1,7 +1,7 @@
 import HTTPAPI
 import Keyspace
-import Node
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

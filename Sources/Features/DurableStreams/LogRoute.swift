@@ -2,9 +2,10 @@ import Accounts
 import Buffers
 import Cluster
 import HTTPAPI
+import HTTPServer
 import Keyspace
-import Node
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

@@ -3,8 +3,9 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
-import Node
+import Live
 import Safety
+import ShardRuntime
 import Wire
 
 /// A request, or one step of a request, that a replica of its log carries out.

@@ -1,8 +1,9 @@
 import HTTPAPI
+import HTTPServer
 public import Machine
-public import Node
 public import Options
 import Pools
+public import ShardRuntime
 
 /// Serves files over HTTP and FTP.
 public struct FileFeature: Feature {

@@ -1,8 +1,8 @@
 import HTTPAPI
 import Keyspace
 import Machine
-import Node
 import Outbox
+import ShardRuntime
 import Storage
 import Wire
 

@@ -1,8 +1,8 @@
 public import Machine
 public import Monitoring
-public import Node
 public import Options
 import Outbox
+public import ShardRuntime
 
 /// Carries out the calls that an application has committed in PostgreSQL.
 public struct OutboxFeature: Feature {

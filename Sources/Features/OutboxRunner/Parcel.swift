@@ -1,10 +1,10 @@
 import Cluster
 import HTTPAPI
 import Keyspace
-import Node
 import Outbox
 import Replication
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

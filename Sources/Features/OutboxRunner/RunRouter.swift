@@ -1,7 +1,7 @@
 import Cluster
 import Keyspace
-import Node
 import Outbox
+import ShardRuntime
 import Storage
 
 /// What decides where runs are carried out, and who confirms them.

@@ -1,9 +1,10 @@
 import HTTPAPI
+import HTTPServer
 public import Machine
-public import Node
 public import Options
 import Pusher
 import Safety
+public import ShardRuntime
 
 /// WebSockets: `/ws`, subscribe URLs that ask for one, and Pusher's protocol with its HTTP API.
 public struct SocketFeature: Feature {

@@ -1,8 +1,12 @@
 import AdminAPI
 import DurableStreams
 import FileServer
+import HTTPServer
+import Live
 import Node
 import OutboxRunner
+import RedisServer
+import ShardRuntime
 import Sockets
 
 /// The features of this server. To build it without one, delete its lines here and in Package.swift.

@@ -1,10 +1,11 @@
 import Accounts
 import Buffers
 import HTTPAPI
+import HTTPServer
 import Identity
 import Machine
-import Node
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

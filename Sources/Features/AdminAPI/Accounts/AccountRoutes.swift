@@ -1,11 +1,12 @@
 import Accounts
 import Glibc
 import HTTPAPI
+import HTTPServer
 import Identity
 import Keyspace
 import Machine
-import Node
 import Safety
+import ShardRuntime
 import Storage
 import Synchronization
 import Wire

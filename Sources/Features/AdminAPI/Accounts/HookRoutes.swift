@@ -1,13 +1,14 @@
 import Accounts
 import HTTPAPI
+import HTTPServer
 import HookDelivery
 import Hooks
 import Identity
 import Keyspace
 import Machine
-import Node
 import Replication
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

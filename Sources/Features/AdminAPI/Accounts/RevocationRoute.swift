@@ -1,11 +1,12 @@
 import Accounts
 import HTTPAPI
+import HTTPServer
 import HookDelivery
 import Identity
 import Keyspace
 import Machine
-import Node
 import Replication
+import ShardRuntime
 import Storage
 import Wire
 

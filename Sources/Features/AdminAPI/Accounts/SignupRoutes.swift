@@ -1,8 +1,9 @@
 import Accounts
 import HTTPAPI
+import HTTPServer
 import Identity
-import Node
 import Safety
+import ShardRuntime
 import Wire
 
 /// `POST /signup`, `/login` and `/token/refresh`: accounts with an e-mail address, and logins that

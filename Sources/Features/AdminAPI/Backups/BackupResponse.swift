@@ -1,9 +1,10 @@
 import Accounts
 import HTTPAPI
+import HTTPServer
 import Identity
 import Machine
-import Node
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

@@ -1,9 +1,10 @@
 import Cluster
 import Files
 import HTTPAPI
+import HTTPServer
 import Machine
-import Node
 import Options
+import ShardRuntime
 import Storage
 import Wire
 

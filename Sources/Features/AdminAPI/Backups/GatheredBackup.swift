@@ -1,6 +1,6 @@
 import Cluster
 import Journal
-import Node
+import ShardRuntime
 import Storage
 
 /// One node's backup as a part of the cluster's, on that node or on the one that gathers.

@@ -1,9 +1,10 @@
 import HTTPAPI
+import HTTPServer
 import Keyspace
-import Node
 import Options
 import Replication
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

@@ -1,6 +1,7 @@
 import HTTPAPI
-import Node
+import HTTPServer
 import Safety
+import ShardRuntime
 import Storage
 import Synchronization
 import Wire

@@ -1,11 +1,12 @@
 import Cluster
 import HTTPAPI
+import HTTPServer
 import Identity
 import Machine
 import Monitoring
-import Node
 import Replication
 import Safety
+import ShardRuntime
 import Wire
 
 extension ClientSearch {

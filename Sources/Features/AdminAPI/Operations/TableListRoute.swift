@@ -1,6 +1,8 @@
 import HTTPAPI
+import HTTPServer
 import Keyspace
-import Node
+import Live
+import ShardRuntime
 import Storage
 import Wire
 

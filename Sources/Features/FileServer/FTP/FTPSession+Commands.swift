@@ -1,7 +1,7 @@
 import Accounts
 import Files
 import Keyspace
-import Node
+import ShardRuntime
 import Wire
 
 /// What each command of FTP does. The calls to the files check all access.

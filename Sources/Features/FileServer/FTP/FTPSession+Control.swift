@@ -1,10 +1,11 @@
 import Accounts
 import Cluster
+import HTTPServer
 import Keyspace
 import Machine
 import Monitoring
-import Node
 import Safety
+import ShardRuntime
 import Storage
 import TLS
 import Wire

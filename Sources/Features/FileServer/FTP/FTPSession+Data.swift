@@ -3,8 +3,8 @@ import Glibc
 import Identity
 import Machine
 import Monitoring
-import Node
 import Pools
+import ShardRuntime
 import TLS
 import Wire
 

@@ -1,6 +1,6 @@
-import Node
 import Pools
 import Safety
+import ShardRuntime
 
 /// A session handles its control connection, and its passive listener or its data connection.
 extension FTPSession: ConnectionHandler {

@@ -1,7 +1,7 @@
 import Files
 import Monitoring
-import Node
 import Safety
+import ShardRuntime
 import TLS
 import Wire
 

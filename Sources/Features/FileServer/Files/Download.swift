@@ -1,8 +1,8 @@
 import Accounts
 import Buffers
 import Files
-import Node
 import Safety
+import ShardRuntime
 import Storage
 
 /// One version of a file on its way to a client. A worker reads one piece while the other is sent.

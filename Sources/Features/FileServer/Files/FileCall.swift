@@ -3,9 +3,9 @@ import Cluster
 import Files
 import HTTPAPI
 import Keyspace
-import Node
 import Pools
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

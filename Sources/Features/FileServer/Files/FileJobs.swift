@@ -1,8 +1,8 @@
 import Files
 import HTTPAPI
 import Keyspace
-import Node
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

@@ -1,9 +1,9 @@
 import Cluster
 import Files
 import Keyspace
-import Node
 import Replication
 import Safety
+import ShardRuntime
 import Storage
 
 /// The table `files`, and its ties to the node's `FileStore`.

@@ -1,8 +1,8 @@
 import Accounts
 import Files
 import Keyspace
-import Node
 import Safety
+import ShardRuntime
 import Storage
 
 /// The verbs that move no bytes. Each calls `then` once, on this shard, after it has returned.

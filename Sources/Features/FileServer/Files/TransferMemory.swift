@@ -1,7 +1,7 @@
 import Buffers
 import Files
-import Node
 import Pools
+import ShardRuntime
 
 /// The client memory of one upload, download or listing. It is reserved when the transfer is
 /// admitted, within its payer's share, and stays so until the last piece has left the output.

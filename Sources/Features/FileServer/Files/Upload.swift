@@ -2,9 +2,9 @@ import Accounts
 import Buffers
 import Files
 import Keyspace
-import Node
 import Options
 import Safety
+import ShardRuntime
 import Storage
 
 /// A file on its way from a client. The shard fills one piece while workers hash and write the other.

@@ -1,9 +1,10 @@
 import Buffers
 import Files
 import HTTPAPI
+import HTTPServer
 import Monitoring
-import Node
 import Safety
+import ShardRuntime
 import Wire
 
 /// A request for a file and its reply. The connection serves nothing else until it is over.

@@ -2,11 +2,12 @@ import Accounts
 import Buffers
 import Files
 import HTTPAPI
+import HTTPServer
 import Identity
-import Node
 import Pools
 import Replication
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

@@ -1,9 +1,9 @@
 import Cluster
 import Keyspace
-import Node
 import Pusher
 import Replication
 import Safety
+import ShardRuntime
 import Storage
 
 /// Counts one shard's subscriptions to Pusher's channels, and lists the members in its records.

@@ -1,8 +1,9 @@
 import Cluster
 import HTTPAPI
-import Node
+import HTTPServer
 import Pusher
 import Safety
+import ShardRuntime
 import Wire
 
 /// A request of Pusher's HTTP API, or for the admin's list of channels, whose reply is pending.

@@ -1,12 +1,14 @@
 import Accounts
 import Buffers
+import HTTPServer
 import HookDelivery
 import Keyspace
+import Live
 import Machine
 import Monitoring
-import Node
 import Pusher
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

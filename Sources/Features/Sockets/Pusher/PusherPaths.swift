@@ -1,9 +1,10 @@
 import Accounts
 import HTTPAPI
+import HTTPServer
 import Machine
-import Node
 import Pusher
 import Safety
+import ShardRuntime
 import Wire
 
 /// Pusher's HTTP API at `/apps/ID/…`, and its WebSockets at `/app/KEY`, on one shard.

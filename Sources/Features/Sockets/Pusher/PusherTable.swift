@@ -1,7 +1,7 @@
 import Keyspace
-import Node
 import Pusher
 import Safety
+import ShardRuntime
 import Storage
 
 /// The table `pusher`, which the node reads and writes for Pusher's clients and backends.

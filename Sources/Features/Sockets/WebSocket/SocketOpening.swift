@@ -1,9 +1,11 @@
 import Accounts
 import HTTPAPI
+import HTTPServer
+import Live
 import Monitoring
-import Node
 import Pools
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

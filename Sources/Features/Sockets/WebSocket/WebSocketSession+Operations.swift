@@ -1,12 +1,14 @@
 import Accounts
 import Buffers
 import HTTPAPI
+import HTTPServer
 import Keyspace
+import Live
 import Machine
 import Monitoring
-import Node
 import Pools
 import Safety
+import ShardRuntime
 import Storage
 import Wire
 

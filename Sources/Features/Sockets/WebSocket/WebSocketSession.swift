@@ -1,11 +1,13 @@
 import Accounts
 import Cluster
+import HTTPServer
 import Identity
+import Live
 import Monitoring
-import Node
 import Pools
 import Pusher
 import Safety
+import ShardRuntime
 import Wire
 
 /// A connection's life as a WebSocket: opened by a request, kept alive by pings, ended by a Close

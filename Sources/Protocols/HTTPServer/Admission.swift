@@ -1,0 +1,195 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Pools
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// What may delay or refuse a request before it is served: its token's signature, its payer's turn,
+/// the node's check of its memory, and a write of another node that it has to see.
+public enum Admission {
+    /// Whether a request has to wait until a worker has checked its token's signature.
+    @inline(__always)
+    static func awaitsSignature(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
+        -> Bool
+    {
+        guard shard.accounts.signatures != nil else { return false }
+        return mustCheckSignature(connection, raw, on: &shard)
+    }
+
+    @inline(never)
+    private static func mustCheckSignature(
+        _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
+    ) -> Bool {
+        let request = unsafe shard[.http].request(raw)
+        let place = request.tokenPlace ?? 0..<0
+        return shard.awaitsSignature(connection, ofToken: raw.extracting(place))
+    }
+
+    /// Charges a connection to the sender of its request. Only behind a proxy can that change once
+    /// the sender has signed in.
+    @inline(never) @discardableResult
+    static func findPayer(
+        of request: borrowing Request, for connection: Connection, on shard: inout Shard
+    ) -> Payer {
+        guard !shard.isLoading else { return shard.payer(of: connection) }
+        let sender = Authorization.caller(of: request, on: &shard)
+        // Another shard keeps the order of a connection's requests only if they have one payer.
+        guard connection.pendingCount == 0 else {
+            if sender.isSignedIn { shard.replyMemory.payer = Payer(sender) }
+            return shard.replyMemory.payer
+        }
+        if sender.isSignedIn || Router.isFromBackend(request, on: &shard) {
+            shard.setPayer(sender.isSignedIn ? Payer(sender) : .backend, of: connection)
+            if !shard.isProxied(connection) { connection.flags.remove(.needsPayer) }
+        } else if shard.isProxied(connection) || !shard.payer(of: connection).isAddress {
+            shard.setPayer(
+                .address(shard.client(of: request, on: connection).network), of: connection)
+            connection.flags.insert(.needsPayer)
+        }
+        shard.replyMemory.payer = shard.payer(of: connection)
+        return shard.replyMemory.payer
+    }
+
+    /// The error for work that `refusesForMemory`.
+    public static var unexplainedMemory: StaticString {
+        "The node uses more memory than it can account for: try again soon"
+    }
+
+    /// True: the request is answered. Operators, other nodes and logins are still served.
+    @inline(never)
+    static func refuseForMemory(
+        _ route: Route, _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) -> Bool {
+        switch route {
+        case .health, .page, .login, .session, .logout, .revocation, .join, .filePiece: return false
+        case .home where request.method != .post: return false
+        default: if route.isForOperators { return false }
+        }
+        guard shard.refusesForMemory(Authorization.caller(of: request, on: &shard)) else {
+            return false
+        }
+        if Requests.asksForStream(request, on: &shard) {
+            SubscribeRoutes.postponeStream(
+                connection, shape, .serviceUnavailable, ErrorText(unexplainedMemory), on: &shard)
+        } else {
+            var writer = unsafe connection.beginReply(shape, .serviceUnavailable, on: &shard)
+            HTTPReplyHead.field("Retry-After", "1", into: &writer)
+            connection.finishError(
+                shape, .serviceUnavailable, ErrorText(unexplainedMemory), writer, on: &shard)
+        }
+        return true
+    }
+
+    /// Whether the request whose head was just parsed has to wait for its sender's turn. Where the
+    /// sender was known before the head, `serve` has asked that.
+    @inline(never)
+    static func awaitsTurn(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) -> Bool
+    {
+        guard connection.flags.contains(.needsPayer) else { return false }
+        let formerPayer = shard.payer(of: connection)
+        let payer = unsafe findPayer(of: shard[.http].request(raw), for: connection, on: &shard)
+        if shard.isProxied(connection) { return shard.postponeInput(of: connection) }
+        return payer != formerPayer && shard.postponeInput(of: connection, isFirst: true)
+    }
+
+    /// Whether the request whose head is parsed has to wait for a write of another node, or was
+    /// refused.
+    @inline(never)
+    static func awaitsWrite(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) -> Bool
+    {
+        if shard.hasPendingLogWrite(connection) {
+            let kind = pathKind(raw, on: shard)
+            guard shard[.http].head.method == .post, kind == .append || kind == .log else {
+                return true
+            }
+        }
+        let field = shard[.http].head.range(.xNeedletailToken)
+        let stamp = field.flatMap {
+            UInt64(String(decoding: raw.slice($0)))
+        }
+        if shard.store.mapView != nil {
+            // Another node may make the reply to a request about a log, which can't be kept for later.
+            if connection.flags.contains(.defersReplies), pathKind(raw, on: shard) == .log {
+                return true
+            }
+            shard.peers.passing.tokens[connection.number] = stamp.map { Stamp(rawValue: $0) }
+        }
+        let needsTable = listsUnknownTable(raw, on: &shard)
+        let hasWaited = connection.flags.remove(.hasWrite) != nil
+        guard !hasWaited, field != nil || needsTable else { return false }
+        let isHead = shard[.http].head.method == .head
+        if field != nil, stamp == nil {
+            connection.refuseRequest(
+                .badRequest, "X-Needletail-Token takes the value from the reply to a write",
+                toHead: isHead, raw: raw, on: &shard)
+            return true
+        }
+        let resume = suspend(connection, isHead: isHead, on: &shard)
+        let proceed = { (shard: inout Shard) in
+            guard needsTable else { return resume(&shard, nil) }
+            let isWaiting = shard.afterAgreement { resume(&$0, $1 ? nil : Shard.noMajority) }
+            if !isWaiting { resume(&shard, Shard.noMajority) }
+        }
+        guard let stamp else {
+            proceed(&shard)
+            return true
+        }
+        shard.askPeers(shard.subject(ofToken: Stamp(rawValue: stamp))) { shard, result in
+            if result != nil { return proceed(&shard) }
+            resume(
+                &shard,
+                "This node cannot confirm that it has the write that X-Needletail-Token names")
+        }
+        return true
+    }
+
+    /// What the request whose head was just parsed is about.
+    private static func pathKind(_ raw: RawSpan, on shard: borrowing Shard) -> TablePath.Kind {
+        let range = shard[.http].head.path
+        let path = raw.slice(range)
+        return TablePath.parse(path, scratch: shard.requestScratch).kind
+    }
+
+    /// Whether the request is a strong read of many keys in a table that this node does not know. A
+    /// write on another node may have just created the table.
+    private static func listsUnknownTable(_ raw: RawSpan, on shard: inout Shard) -> Bool {
+        let field = shard[.http].head.range(.xConsistency)
+        guard field != nil || shard.store.limits.isStrongByDefault, !shard.isLoading else {
+            return false
+        }
+        let wanted = field.flatMap {
+            Request.consistency(raw.slice($0))
+        }
+        let path = shard[.http].head.path
+        let parts = Array(raw.slice(path)).split(separator: UInt8(ascii: "/"))
+        guard shard.needsAgreement(nil, wanted ?? .inherited, isRead: true), let last = parts.last,
+            parts.count <= 2,
+            ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
+        else { return false }
+        let name = parts.count == 2 ? Array(parts[0]) : Array("\(TableName.defaultName)".utf8)
+        return shard.store.table(name.bytes, adding: false) == nil
+    }
+
+    /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it
+    /// with a reason.
+    private static func suspend(_ connection: Connection, isHead: Bool, on shard: inout Shard) -> (
+        inout Shard, StaticString?
+    ) -> Void {
+        shard.peers.leaseWaiters.lastWait += 1
+        let index = connection.number
+        let wait = ClusterWait.write(wait: shard.peers.leaseWaiters.lastWait)
+        shard.awaitCluster(connection, wait)
+        return { shard, refusal in
+            guard let connection = shard.endWait(of: index, wait) else { return }
+            connection.flags.insert(.hasWrite)
+            guard let refusal else { return }
+            connection.refuseRequest(
+                .serviceUnavailable, ErrorText(refusal), toHead: isHead, on: &shard)
+        }
+    }
+}

@@ -1,0 +1,313 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Machine
+import Monitoring
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// A plain read that another shard has forwarded. It refers to the message in the mailbox.
+@unsafe struct AskedRead {
+    var head: UnsafePointer<Message.Reads>? = nil
+    var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    var table: TableNumber = 0
+    var hash: UInt64 = 0
+    var ticket: UInt64 = 0
+    var record = FetchedRecord.none
+}
+
+/// Plain reads on a node with several shards. A pipeline's reads for one shard travel in one message.
+/// The key's shard sends the complete replies back together, so the connection's shard only copies
+/// them to the output.
+///
+/// Each read has a ticket of its own. So in all other cases (no such key, a locked key, a long value,
+/// a record that is not on disk yet) that read alone takes the general path, which gives the same reply.
+enum AskedReads {
+    // MARK: On the connection's shard
+
+    /// Answers or forwards the first `count` of `aheadReads`, which have the same header fields.
+    /// Returns how many it has served. It stops at a read that must wait, or needs the general path.
+    @inline(always)
+    static func answerOrAsk(
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber,
+        on shard: inout Shard
+    ) -> Int {
+        let reads = shard[.http].aheadReads
+        let remote = unsafe findShards(bytes, count: count, table: table, on: &shard)
+        let forwarded =
+            remote == 0 ? nil : forwardedCaller(connection, reads[0].section, on: &shard)
+        var served = 0
+        while served < count {
+            if reads[served].shard == shard.number {
+                let key = unsafe Key(table, reads[served].name(in: bytes), hash: reads[served].hash)
+                guard
+                    let record = unsafe shard.store.keyspace.get(
+                        key, near: reads[served].record, at: shard.turn.wallMs),
+                    let size = unsafe PlainReads.plainSize(record, on: &shard),
+                    let place = unsafe reservePlainReply(
+                        connection, size, isFirst: served == 0, on: &shard)
+                else { break }
+                unsafe PlainReads.writePlainReply(record, size, to: place, on: &shard)
+                shard.metrics.counters.answers2xx &+= 1
+            } else {
+                guard let forwarded,
+                    let ticket = shard.awaitAnswerIfRoom(connection, forwarded.shape)
+                else {
+                    break
+                }
+                reads[served].ticket = ticket
+            }
+            served &+= 1
+        }
+        if let forwarded {
+            let head = Message.Reads(
+                table: table, payer: shard.payer(of: connection), caller: forwarded.caller)
+            unsafe askReads(remote & firstBits(served), bytes, head, on: &shard)
+        }
+        return served
+    }
+
+    /// Finds the shards of `aheadReads`, and prefetches the records of this one. Returns a bit for each
+    /// read of another shard's key.
+    @inline(always)
+    private static func findShards(
+        _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber, on shard: inout Shard
+    ) -> UInt32 {
+        let reads = shard[.http].aheadReads
+        let offset = shard.store.tables[table].slotOffset
+        let shards = shard.shardCount
+        // This also spares the loop the checks of its division.
+        invariant(shards > 1, "reads are forwarded without other shards")
+        var local: UInt32 = 0
+        for place in 0..<count {
+            let name = unsafe reads[place].name(in: bytes)
+            let slot = unsafe Slot.of(name.bytes, offset: offset)
+            let target = Slot.shard(ofGroup: Slot.group(slot), shards: shards)
+            reads[place].shard = target
+            guard target == shard.number else { continue }
+            local |= 1 &<< UInt32(truncatingIfNeeded: place)
+            let hash = unsafe shard.store.keyspace.hashing.hash(table, name.bytes)
+            reads[place].hash = hash
+            shard.store.keyspace.prepare(hash)
+        }
+        var rest = local
+        while rest != 0 {
+            let place = rest.trailingZeroBitCount
+            rest &= rest &- 1
+            reads[place].record = shard.store.keyspace.fetch(reads[place].hash)
+        }
+        return ~local & firstBits(count)
+    }
+
+    @inline(always)
+    private static func firstBits(_ count: Int) -> UInt32 {
+        (1 &<< UInt32(truncatingIfNeeded: count)) &- 1
+    }
+
+    /// What the general path needs to know, should a forwarded read take it. nil: the identity is
+    /// not cached.
+    @inline(always)
+    private static func forwardedCaller(
+        _ connection: Connection, _ section: HTTPHeadMemo.Section, on shard: inout Shard
+    ) -> (caller: Caller, shape: ReplyShape)? {
+        // Reading a record without an owner needs a permission, even in an open table.
+        guard
+            var caller = shard[.http].callers.caller(
+                section, nowMs: shard.turn.wallMs, ends: shard.accounts.authenticator.ends)
+        else { return nil }
+        if shard[.http].callers.hasLocalHead(section), shard.isOwnUser(connection) {
+            caller = caller.adding(.ownerless)
+        }
+        // The record may turn out to be long enough for compression.
+        let accepted = unsafe shard[.http].heads.field(.acceptEncoding, of: section)
+        let shape: ReplyShape = unsafe accepted.map { unsafe ReplyShape(accepting: $0.bytes) } ?? []
+        return (caller, shape)
+    }
+
+    /// The place for the connection's next reply, which the caller must fill; nil: there is no room.
+    @inline(always)
+    private static func reservePlainReply(
+        _ connection: Connection, _ size: PlainReads.PlainSize, isFirst: Bool, on shard: inout Shard
+    ) -> UnsafeMutableRawPointer? {
+        if connection.flags.contains(.defersReplies) {
+            return unsafe shard.reserveDeferred(connection, count: size.count, room: size.total)
+        }
+        // Only the first reply may add a block, so that `serve` limits the connection's output.
+        guard !isFirst || shard.prepareLastBlock(connection) else { return nil }
+        var output = unsafe shard.restOfLastBlock(connection)
+        guard output.hasRoom(size.total) else { return nil }
+        let place = unsafe UnsafeMutableRawPointer(output.reserve(size.count))
+        shard.commitToLastBlock(connection, output)
+        return unsafe place
+    }
+
+    /// Sends one message to each shard that has keys of the `aheadReads` whose bits are set.
+    @inline(never)
+    private static func askReads(
+        _ chosen: UInt32, _ bytes: UnsafePointer<UInt8>, _ head: Message.Reads,
+        on shard: inout Shard
+    ) {
+        let reads = shard[.http].aheadReads
+        // Less than `Message.requestBytesMax`, for which `serve` has found room in every mailbox.
+        let partBytes = PlainRead.aheadMax &* (MessageParts.headBytes &+ Key.bytesMax)
+        var unsent = chosen
+        while unsent != 0 {
+            let target = reads[unsent.trailingZeroBitCount].shard
+            let box = shard.mailbox(to: target)
+            guard var message = unsafe box.begin(head, partBytes: partBytes) else {
+                return refuseReads(unsent, on: &shard)
+            }
+            var rest = unsent
+            unsent = 0
+            while rest != 0 {
+                let place = rest.trailingZeroBitCount
+                rest &= rest &- 1
+                guard reads[place].shard == target else {
+                    unsent |= 1 &<< UInt32(truncatingIfNeeded: place)
+                    continue
+                }
+                let count = reads[place].keyCount
+                unsafe message.addPart(ticket: reads[place].ticket, count: count)
+                    .copyMemory(from: bytes + reads[place].key, byteCount: count)
+            }
+            box.trim(to: message.count)
+        }
+    }
+
+    @inline(never)
+    private static func refuseReads(_ chosen: UInt32, on shard: inout Shard) {
+        for index in 0..<PlainRead.aheadMax where chosen & (1 << index) != 0 {
+            shard.sendAnswer(
+                .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(.tooBusy),
+                ticket: shard[.http].aheadReads[index].ticket)
+        }
+    }
+
+    @inline(never)
+    static func receiveReadAnswer(_ message: MessageView, on shard: inout Shard) {
+        var replies = MessageParts(of: message, after: MemoryLayout<Message.Kind>.size)
+        var count: UInt64 = 0
+        while let reply = replies.next() {
+            count &+= 1
+            shard.deliverInOrder(reply.ticket, whole: reply.bytes)
+        }
+        shard.metrics.counters.answers2xx &+= count
+        // Each reply counts as a message, and `readMailboxes` has counted one.
+        shard.metrics.counters.messages &+= count &- 1
+    }
+
+    // MARK: On the key's shard
+
+    /// Answers the first `count` of `askedReads`. All of their records are prefetched before the
+    /// first one is needed.
+    @inline(never)
+    static func answerAskedReads(_ count: Int, from sender: Int, on shard: inout Shard) {
+        let asked = unsafe shard[.http].askedReads
+        for place in 0..<count {
+            unsafe asked[place].record = shard.store.keyspace.fetch(asked[place].hash)
+        }
+        // Prefetched records are valid until the keyspace changes, as it may on the general path.
+        var isNear = true
+        var next = 0
+        while next < count {
+            let end = answerTogether(next..<count, isNear: isNear, to: sender, on: &shard)
+            if end == next {
+                unsafe answerAsWork(asked[next], to: sender, on: &shard)
+                isNear = false
+            }
+            next = max(end, next &+ 1)
+        }
+    }
+
+    /// Answers the first of these `askedReads` in one message, as far as they are plain and fit.
+    /// Returns the place of the first one that is left.
+    @inline(always)
+    private static func answerTogether(
+        _ places: Range<Int>, isNear: Bool, to target: Int, on shard: inout Shard
+    ) -> Int {
+        let asked = unsafe shard[.http].askedReads
+        var next = places.lowerBound
+        let table = unsafe asked[next].table
+        // The table may have stopped being public since the read was forwarded.
+        guard shard.store.rules(of: table).read == .open,
+            !(shard.store.agreesOnLogs && shard.hasDivertedWrites),
+            shard.mail.backlogs[target].isEmpty
+        else { return next }
+        let mayWait = shard.hasLocks
+        // It has no room until the first reply is known, so that no message is empty.
+        var message = unsafe ByteWriter(shard.mail.deferBuffer, capacity: 0)
+        while next < places.upperBound, unsafe asked[next].table == table {
+            let hash = unsafe asked[next].hash
+            if mayWait, shard.mustWait(hash) { break }
+            if !isNear { unsafe asked[next].record = shard.store.keyspace.fetch(hash) }
+            let key = unsafe Key(table, asked[next].name, hash: hash)
+            guard
+                let record = unsafe shard.store.keyspace.get(
+                    key, near: asked[next].record, at: shard.turn.wallMs),
+                let size = unsafe PlainReads.plainSize(record, on: &shard)
+            else { break }
+            if !message.hasRoom(MessageParts.headBytes &+ size.total) {
+                // The longest plain reply is a block.
+                guard message.count == 0,
+                    let begun = unsafe shard.mailbox(to: target).begin(
+                        Message.Kind.readAnswer,
+                        partBytes: MessageParts.headBytes &+ BlockPool.blockBytes)
+                else { break }
+                message = begun
+            }
+            let place = unsafe message.addPart(ticket: asked[next].ticket, count: size.count)
+            unsafe PlainReads.writePlainReply(record, size, to: place, on: &shard)
+            next &+= 1
+        }
+        if message.count > 0 { shard.mailbox(to: target).trim(to: message.count) }
+        return next
+    }
+
+    /// Takes the general path.
+    @inline(never)
+    private static func answerAsWork(_ read: AskedRead, to target: Int, on shard: inout Shard) {
+        guard let head = unsafe read.head?.pointee else {
+            invariantBroken("a read without a message")
+        }
+        var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
+        work.caller = head.caller
+        shard.replyMemory.payer = head.payer
+        if shard.hasLocks, unsafe shard.mustWait(read.hash) {
+            return unsafe shard.waitForLock(work, ticket: read.ticket, from: target)
+        }
+        let outcome = unsafe shard.runWork(work)
+        if outcome.mustWait {
+            unsafe shard.waitForRoom(work, ticket: read.ticket, from: target)
+        } else if outcome.status.isTrouble {
+            let refusal = unsafe shard.explain(outcome, of: work, to: target, ticket: read.ticket)
+            unsafe shard.postAnswer(refusal, to: target, ticket: read.ticket)
+        } else {
+            unsafe shard.postAnswer(outcome, to: target, ticket: read.ticket)
+        }
+    }
+
+    /// Adds a message's reads to `askedReads`, and returns their new number. Each counts as a message.
+    @inline(never)
+    static func addAskedReads(_ message: MessageView, after earlier: Int, on shard: inout Shard)
+        -> Int
+    {
+        if shard.isLoading { shard.updateTables() }
+        let head = unsafe message.bytes.unsafeBuffer.baseAddress!.assumingMemoryBound(
+            to: Message.Reads.self)
+        var keys = MessageParts(of: message, after: MemoryLayout<Message.Reads>.size)
+        var count = earlier
+        while let key = keys.next() {
+            let hash = unsafe shard.store.keyspace.hashing.hash(head.pointee.table, key.bytes)
+            unsafe shard[.http].askedReads[count] = AskedRead(
+                head: head, name: key.bytes.unsafeBuffer, table: head.pointee.table, hash: hash,
+                ticket: key.ticket)
+            shard.store.keyspace.prepare(hash)
+            count &+= 1
+        }
+        shard.metrics.counters.messages &+= UInt64(truncatingIfNeeded: count &- earlier)
+        return count
+    }
+}

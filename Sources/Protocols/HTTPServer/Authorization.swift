@@ -1,0 +1,172 @@
+public import Accounts
+public import HTTPAPI
+import Keyspace
+import Machine
+import Safety
+public import ShardRuntime
+import Storage
+import Wire
+
+extension ErrorText {
+    /// The error for a stream that the node has no room for.
+    public static var noRoomForStream: ErrorText {
+        "The node has no room for this stream: see --max-connections and --client-memory"
+    }
+
+    /// For 401. The token itself is never repeated.
+    public init(_ fault: TokenFault) {
+        switch fault {
+        case .missing:
+            self =
+                "This needs a token: get one with POST /auth/NAME and send it as Authorization: Bearer TOKEN"
+        case .refused(let why): self = .tokenRefused(why)
+        case .expired(let seconds):
+            self.init("The token expired at " + Logger.time(epochMs: 1000 * seconds))
+        case .noAdmin:
+            self =
+                "This node has no ADMIN_PASSWORD any more: an admin's token comes from needletail token --admin"
+        case .notLocal:
+            self = "This token is from local mode, and the node is not in local mode: log in again"
+        case .ended: self = "This login has ended: get a new token with POST /auth/NAME"
+        case .revoked(hasIssueTime: true): self = "This token was revoked: sign in again"
+        case .revoked(hasIssueTime: false):
+            self =
+                "This user's earlier tokens were revoked: add the claim iat, in seconds, to show that a token is newer"
+        case .tooManyTopics:
+            self =
+                "The node has reached its limit of distinct topic lists: use fewer different ones"
+        case .noKey:
+            self = "This API key is unknown or has expired: create one with POST /apikeys"
+        }
+    }
+}
+
+public enum Authorization {
+    /// Why the request is not authenticated. Computed only after a refusal. `token` is the value of
+    /// `?access_token=`, on routes that accept it.
+    public static func tokenRefusal(
+        _ request: borrowing Request, _ token: [UInt8]? = nil, on shard: inout Shard
+    ) -> ErrorText {
+        let authorization = request.value(of: .authorization)
+        let apiKey = request.value(of: .xAPIKey)
+        if authorization == nil, apiKey == nil, let token {
+            return ErrorText(
+                shard.accounts.authenticator.fault(
+                    token: token.bytes, nowS: shard.turn.wallMs / 1000))
+        }
+        return ErrorText(
+            shard.accounts.authenticator.fault(
+                authorization: authorization, apiKey: apiKey, nowS: shard.turn.wallMs / 1000
+            ))
+    }
+
+    /// Who sent a request, with the rights of a local client if it is one. `accessToken` is the value of
+    /// `?access_token=`, if the request has one.
+    public static func credential(
+        _ connection: Connection, _ request: borrowing Request, accessToken: [UInt8]?,
+        on shard: inout Shard
+    ) -> Credential {
+        guard let accessToken else {
+            return credential(connection, request, token: nil, on: &shard)
+        }
+        return credential(connection, request, token: accessToken.bytes, on: &shard)
+    }
+
+    /// Also the reply to a client with a valid token that is not the admin's.
+    static func adminNeeded(on shard: borrowing Shard) -> ErrorText {
+        if shard.settings.isLocalMode {
+            return
+                "Only the admin may do this: send {} to POST /auth/admin on the node's machine, or take a token from needletail token --admin"
+        }
+        return shard.settings.hasAdmin
+            ? "Only the admin may do this: log in with POST /auth/admin and the node's ADMIN_PASSWORD"
+            : "Only the admin may do this: start the node with ADMIN_PASSWORD, or take a token from needletail token --admin"
+    }
+
+    /// Whether the query has only parameters that the route knows. If not, the error reply has been
+    /// sent.
+    static func takes(
+        _ known: QueryParameters, _ connection: Connection, _ request: borrowing Request,
+        _ shape: ReplyShape, on shard: inout Shard
+    ) -> Bool {
+        guard let refusal = known.refusal(of: request.queryItems, in: request.span) else {
+            return true
+        }
+        connection.replyError(shape, .badRequest, refusal, on: &shard)
+        return false
+    }
+
+    /// Who sent a request, by its header fields.
+    @inline(__always)
+    public static func authenticate(of request: borrowing Request, on shard: inout Shard)
+        -> Authentication
+    {
+        let authorization = unsafe request.field(.authorization)
+        let apiKey = unsafe request.field(.xAPIKey)
+        if unsafe authorization == nil, unsafe apiKey == nil { return .nobody }
+        return unsafe shard.accounts.authenticator.authenticate(
+            authorization: authorization?.bytes, apiKey: apiKey?.bytes,
+            nowS: shard.turn.wallMs / 1000,
+            owners: shard.store.owners)
+    }
+
+    /// Authenticates a new stream or WebSocket by a header field, or by `?access_token=` where a
+    /// browser cannot set one. An invalid credential counts as anonymous.
+    static func credential(
+        _ connection: Connection, _ request: borrowing Request, token: RawSpan?,
+        on shard: inout Shard
+    ) -> Credential {
+        var authentication = authenticate(of: request, on: &shard)
+        if authentication == .nobody, let token = token {
+            authentication = shard.authenticate(token: token)
+        }
+        var credential = shard.credential(of: authentication)
+        if isLocal(connection, request, on: &shard) { credential.addLocalRights() }
+        return credential
+    }
+
+    /// Who sent a request, by its header fields or by `?access_token=`.
+    static func caller(of request: borrowing Request, on shard: inout Shard) -> Caller {
+        var authentication = authenticate(of: request, on: &shard)
+        var items = request.queryItems
+        while authentication == .nobody, let item = unsafe items.next(in: request.bytes.bytes) {
+            guard request.slice(item.name).equals("access_token") else { continue }
+            authentication = shard.authenticate(token: request.slice(item.value))
+        }
+        return shard.credential(of: authentication).caller(atMs: shard.turn.wallMs)
+    }
+
+    /// Gives a local request access to records without an owner.
+    static func addLocalRights(
+        _ work: inout TableWork, _ connection: Connection, _ request: borrowing Request,
+        on shard: inout Shard
+    ) {
+        addLocalRights(to: &work.caller, connection, request, on: &shard)
+    }
+
+    @inline(always)
+    static func addLocalRights(
+        to caller: inout Caller, _ connection: Connection, _ request: borrowing Request,
+        on shard: inout Shard
+    ) {
+        guard shard.settings.isLocalMode, isLocal(connection, request, on: &shard) else { return }
+        caller = caller.adding(.ownerless)
+    }
+
+    /// Whether a request comes from the OS user who runs the node, on this machine, and not from a
+    /// foreign web page.
+    ///
+    /// The peer address is not enough: a local proxy forwards remote clients, and nginx's usual
+    /// WebSocket configuration passes on neither their address nor the requested host. But the
+    /// proxy runs as another user.
+    public static func isLocal(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) -> Bool {
+        hasLocalHead(request, on: &shard) && shard.isOwnUser(connection)
+    }
+
+    /// The part of `isLocal` that depends only on the header fields.
+    static func hasLocalHead(_ request: borrowing Request, on shard: inout Shard) -> Bool {
+        shard.settings.isLocalMode && request.namesThisMachine
+    }
+}

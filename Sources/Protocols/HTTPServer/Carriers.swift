@@ -1,0 +1,134 @@
+import Buffers
+import HTTP2
+import Monitoring
+import Pools
+import Safety
+import ShardRuntime
+import Synchronization
+import Wire
+
+/// HTTP/2 connections and the connections that they carry.
+enum Carriers {
+    /// False: there is no memory for the session.
+    static func beginHTTP2(_ connection: Connection, on shard: inout Shard) -> Bool {
+        guard shard.mayBeginSession(connection, bytes: MemoryCheck.Allowance.http2Session) else {
+            return false
+        }
+        // A proxy's connection carries many clients, so it loses last.
+        if shard.isProxied(connection) { shard.setPayer(.backend, of: connection) }
+        var limits = shard.settings.http2
+        limits.heartbeat = EventStream.heartbeat
+        // Browsers come over TLS, each on a socket of its own. A proxy's many requests repay the tables.
+        limits.avoidsFieldTables = shard.transport.isSecure(connection)
+        let session = unsafe HTTP2Session(limits, frameBuffer: shard.transport.frameBuffer)
+        unsafe session.connection = connection.number
+        connection.session = unsafe .http2(session)
+        shard.metrics.counters.sessionBytes &+= UInt64(MemoryCheck.Allowance.http2Session)
+        return true
+    }
+
+    /// Counts a session's extra memory in the share of its address. False: it does not fit. A proxy
+    /// carries many clients, so its connection always stays.
+    static func countMemory(
+        of session: HTTP2Session, for connection: Connection, on shard: inout Shard
+    ) -> Bool {
+        let bytes = unsafe session.extraBytes
+        let known = shard.transport.carrierMemory[connection.number]
+        let more = bytes - (known?.count ?? 0)
+        guard more > 0 else {
+            if more < 0 { known?.shrink(by: -more) }
+            return true
+        }
+        let held =
+            known ?? HeldBytes(countedIn: shard.clientMemory, keptBy: shard.payer(of: connection))
+        shard.transport.carrierMemory[connection.number] = held
+        // An ordinary head that arrives in two pieces ends no connection.
+        return held.grow(by: more, isNeeded: true, isIndivisible: true)
+            || bytes <= shard.settings.http2.headBytesMax + 4096
+    }
+
+    /// Handles the stream events of an HTTP/2 connection.
+    static func takeStreamEvents(
+        _ carrier: Connection, _ session: HTTP2Session, on shard: inout Shard
+    ) {
+        while let event = unsafe session.next() {
+            switch unsafe event {
+            case .received(let stream, let bytes):
+                guard let connection = unsafe connection(of: stream, in: carrier, on: &shard) else {
+                    unsafe stream.close()
+                    continue
+                }
+                unsafe shard.received(connection, bytes.bytes)
+            case .ended(let stream):
+                if let number = unsafe stream.connection {
+                    shard.peerEnded(shard.transport.connection(number), result: 0)
+                }
+            case .sent(let stream):
+                if let number = unsafe stream.connection {
+                    shard.sent(shard.transport.connection(number), result: 0)
+                }
+            case .gone(let stream):
+                if let number = unsafe stream.connection {
+                    shard.close(shard.transport.connection(number))
+                } else {
+                    unsafe stream.close()
+                }
+            case .closed(let number): shard.closed(shard.transport.connection(number))
+            }
+        }
+    }
+
+    /// The connection of a stream, created when its first bytes arrive. nil: the node accepts no more
+    /// connections.
+    private static func connection(
+        of stream: HTTP2Stream, in carrier: Connection, on shard: inout Shard
+    ) -> Connection? {
+        if let number = unsafe stream.connection { return shard.transport.connection(number) }
+        guard carrier.state == .open else { return nil }
+        carrier.turnRequests &-= 1
+        // This head is complete, so the next one gets the full timeout.
+        if carrier.deadlineMeaning == .head {
+            shard.setDeadline(carrier, .head, after: shard.settings.headerTimeoutMs)
+        }
+        // A stream burdens its shard as much as a socket does.
+        shard.nodeState.shardConnections[shard.number].add(1, ordering: .relaxed)
+        guard let connection = shard.admit(on: shard.transport.fd(of: carrier), carrier: carrier)
+        else {
+            return nil
+        }
+        unsafe shard.transport.attach(stream, to: connection)
+        connection.session = .http
+        connection.flags.formUnion(
+            carrier.flags.intersection([.needsTLS, .operations, .logsRefusals]))
+        return connection
+    }
+
+    static func produceFrames(
+        _ connection: Connection, _ session: HTTP2Session, on shard: inout Shard
+    ) {
+        unsafe shard.streamServer.sendHeartbeats(in: session, on: &shard)
+        unsafe takeStreamEvents(connection, session, on: &shard)
+        // A write without output may still unblock a stream, so stop only after two in a row.
+        var idleCalls = 0
+        while connection.state == .open, connection.blockCount < ShardSettings.frameBlocksMax,
+            idleCalls < 2,
+            unsafe session.hasOutput
+        {
+            let count = unsafe session.write(into: shard.transport.frameRoom.memory)
+            unsafe takeStreamEvents(connection, session, on: &shard)
+            guard count > 0 else {
+                idleCalls += 1
+                continue
+            }
+            idleCalls = 0
+            let room = shard.transport.frameRoom
+            let frames = room.span.extracting(0..<count)
+            guard shard.append(connection, frames) else { return shard.close(connection) }
+        }
+        guard connection.state == .open, unsafe !session.hasOutput else { return }
+        if unsafe session.isOver || shard.acceptsNoMoreRequests && session.streamCount == 0 {
+            connection.flags.insert(.closeAfterReply)
+        }
+        shard.settle(connection)
+    }
+}

@@ -1,0 +1,75 @@
+import HTTP2
+import Safety
+import ShardRuntime
+
+/// An HTTP/2 connection (a carrier). Each of its streams is a connection that speaks HTTP/1.1.
+enum HTTP2Conversation: Conversation {
+    /// The most bytes parsed in one step, so that the connection's share of the turn is checked
+    /// between requests.
+    private static let stepBytesMax = 4096
+
+    static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+        guard case .http2(let session) = connection.session else { return 0 }
+        let part = bytes.extracting(first: stepBytesMax)
+        let used = unsafe session.receive(part.unsafeBuffer, nowMs: shard.turn.nowMs)
+        // Handle the events first, even if the client is refused. They point into this buffer,
+        // which the next connection will reuse.
+        unsafe Carriers.takeStreamEvents(connection, session, on: &shard)
+        shard.transport.awaitFrames(of: connection.number)
+        // A refused client gets a frame that says why. Then the session is over, which ends the connection.
+        return used ?? bytes.count
+    }
+
+    static func rest(_ connection: Connection, on shard: inout Shard) {
+        guard case .http2(let session) = connection.session else { return }
+        guard unsafe Carriers.countMemory(of: session, for: connection, on: &shard) else {
+            return shard.close(connection)
+        }
+        // A send has a deadline of its own, and a refused connection keeps its first one.
+        if connection.isSending || connection.flags.contains(.refused) { return }
+        guard unsafe session.isWithinHead else {
+            if unsafe session.streamCount > 0, unsafe session.heartbeatDueMs != .max {
+                let dueMs = unsafe max(session.heartbeatDueMs, shard.turn.nowMs)
+                return shard.setDeadline(connection, .beat, after: dueMs - shard.turn.nowMs)
+            }
+            return shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
+        }
+        // Further bytes do not extend the deadline: the whole head must arrive in this time.
+        if connection.deadlineMeaning != .head {
+            shard.setDeadline(connection, .head, after: shard.settings.headerTimeoutMs)
+        }
+    }
+
+    /// Streams have their own deadlines, so only a connection without streams is idle. An
+    /// incomplete head blocks all streams.
+    static func expire(_ connection: Connection, on shard: inout Shard) {
+        guard case .http2(let session) = connection.session else { return }
+        let isStuck = unsafe connection.deadlineMeaning == .head && session.isWithinHead
+        if connection.deadlineMeaning == .beat {
+            // The heartbeats are made with this turn's frames.
+            shard.transport.awaitFrames(of: connection.number)
+            return rest(connection, on: &shard)
+        }
+        if unsafe session.streamCount > 0, !isStuck, !connection.flags.contains(.refused) {
+            return rest(connection, on: &shard)
+        }
+        unsafe session.terminate()
+        shard.transport.awaitFrames(of: connection.number)
+        shard.setDeadline(connection, .linger, after: ShardSettings.lingerMs)
+    }
+
+    static func drain(_ connection: Connection, on shard: inout Shard) {
+        guard case .http2(let session) = connection.session else { return }
+        unsafe session.goAway(isFinal: true)
+        shard.transport.awaitFrames(of: connection.number)
+    }
+
+    static func close(_ connection: Connection, on shard: inout Shard) {
+        guard case .http2(let session) = connection.session else { return }
+        unsafe session.end()
+        unsafe Carriers.takeStreamEvents(connection, session, on: &shard)
+        unsafe session.free()
+        shard.transport.carrierMemory[connection.number] = nil
+        connection.session = .unknown
+    }
+}

@@ -1,0 +1,219 @@
+import Accounts
+import Buffers
+import Glibc
+import HTTP2
+import HTTPAPI
+import Keyspace
+import Live
+import Pools
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// HTTP/1.1 on a connection: requests with their bodies, and event streams.
+enum HTTPConversation: RequestServer {
+    /// Longer keys are not prefetched. They are served correctly, only without the head start.
+    private static var prefetchedKeyBytesMax: Int { 64 }
+
+    @inline(always)
+    static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+        if connection.phase == .body {
+            return RequestBodies.takeBody(connection, bytes, on: &shard)
+        }
+        return Requests.takeRequest(connection, bytes, on: &shard)
+    }
+
+    static func rest(_ connection: Connection, on shard: inout Shard) {
+        if connection.phase == .body {
+            if connection.deadlineMeaning != .body {
+                shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
+            }
+        } else if connection.flags.contains(.awaitsLoading) {
+            shard.setDeadline(connection, .idle, after: ShardSettings.loadingWaitMs)
+        } else if connection.phase == .streaming {
+            if connection.flags.contains(.peerEnded) {
+                shard.liveResponse(on: connection)?.interrupt(on: &shard)
+            }
+            // The client waits for the node here, so pipelined requests get no header deadline.
+            let waitMs =
+                Listings.owesListHead(connection, on: &shard)
+                ? 2 * ShardSettings.roomWaitMs : shard.settings.idleTimeoutMs
+            shard.setDeadline(connection, .idle, after: waitMs)
+        } else if connection.input.count > 0, !connection.flags.contains(.runnable) {
+            // Further bytes do not extend the deadline: the whole head must arrive in this time.
+            if connection.deadlineMeaning != .head {
+                shard.setDeadline(connection, .head, after: shard.settings.headerTimeoutMs)
+            }
+        } else {
+            shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
+        }
+    }
+
+    static func expire(_ connection: Connection, on shard: inout Shard) {
+        switch connection.deadlineMeaning {
+        case .beat: Streams.beat(connection, on: &shard)
+        case .idle where Listings.owesListHead(connection, on: &shard):
+            Listings.refuseListing(connection, on: &shard)
+        case .idle:
+            // The client waits for the node, as for the snapshot of a backup, however long that takes.
+            if case .produced = connection.stream { return rest(connection, on: &shard) }
+            shard.close(connection)
+        case .send, .linger: shard.close(connection)
+        case .head:
+            connection.refuseRequest(
+                .requestTimeout, "The request headers took too long to arrive", on: &shard)
+        case .body:
+            // A minimum number of bytes must arrive in each period. A fast start must not let a
+            // client hold the body budget for long.
+            if let id = connection.arriving {
+                let arrived =
+                    shard[.http].arriving[id].receivedCount
+                    - shard[.http].arriving[id].receivedBefore
+                if arrived >= shard.settings.bodyBytesDue {
+                    shard[.http].arriving[id].receivedBefore =
+                        shard[.http].arriving[id].receivedCount
+                    return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
+                }
+            }
+            if Uploads.upload(for: connection, on: shard)?.checkProgress(of: connection, on: &shard)
+                == true
+            {
+                return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
+            }
+            connection.refuseRequest(
+                .requestTimeout, "The request body took too long to arrive", on: &shard)
+        }
+    }
+
+    static func drain(_ connection: Connection, on shard: inout Shard) {
+        if case .events = connection.stream {
+            Streams.endStream(connection, goesAway: true, on: &shard)
+        } else if let response = shard.liveResponse(on: connection) {
+            response.interrupt(on: &shard)
+        } else {
+            shard.closeIfIdle(connection)
+        }
+    }
+
+    static func close(_ connection: Connection, on shard: inout Shard) {
+        Listings.dropListing(connection, on: &shard)
+        RequestBodies.dropArriving(connection, on: &shard)
+        shard.producer(of: connection)?.cancel(for: connection, on: &shard)
+    }
+
+    // MARK: Connections
+
+    static func hashOfFirstKey(in bytes: RawSpan, on shard: inout Shard) -> UInt64? {
+        guard let input = unsafe bytes.unsafeBuffer.baseAddress else { return nil }
+        let start = unsafe shard[.http].plainTable.anyKeyPlace(
+            in: input.assumingMemoryBound(to: UInt8.self), count: bytes.count)
+        guard start > 0 else { return nil }
+        let key = unsafe input + start
+        let most = min(bytes.count &- start, prefetchedKeyBytesMax)
+        guard let end = unsafe memchr(key, 0x20, most) else { return nil }
+        let name = unsafe UnsafeRawBufferPointer(start: key, count: UnsafeRawPointer(end) - key)
+        return unsafe shard.store.keyspace.hashing.hash(shard[.http].plainTable.number, name.bytes)
+    }
+
+    static func credential(of connection: Connection, on shard: inout Shard) -> Credential? {
+        Listings.listing(of: connection, on: shard)?.credential
+    }
+
+    static func bodyBytes(of connection: Connection, on shard: inout Shard) -> Int? {
+        connection.arriving.map { shard[.http].arriving[$0].bodyCapacity }
+    }
+
+    static func bufferBytes(of connection: Connection, on shard: inout Shard) -> Int {
+        Listings.listing(of: connection, on: shard)?.bufferBytes ?? 0
+    }
+
+    // MARK: HTTP/2
+
+    static var http2: any Conversation.Type { HTTP2Conversation.self }
+
+    static func beginHTTP2(for connection: Connection, on shard: inout Shard) -> Bool {
+        Carriers.beginHTTP2(connection, on: &shard)
+    }
+
+    static func produceFrames(
+        of session: HTTP2Session, for connection: Connection, on shard: inout Shard
+    ) {
+        unsafe Carriers.produceFrames(connection, session, on: &shard)
+    }
+
+    // MARK: Replies
+
+    static func reply(
+        to connection: Connection, shape: ReplyShape, status: HTTPStatus, extras: AnswerExtras,
+        body: ReplyBody, on shard: inout Shard
+    ) {
+        connection.replyBody(shape, status, extras, body, on: &shard)
+    }
+
+    @unsafe static func reply(
+        to connection: Connection, shape: ReplyShape, with answer: WorkAnswer, long: SharedBytes?,
+        on shard: inout Shard
+    ) {
+        unsafe connection.replyAnswer(shape, answer, long, on: &shard)
+    }
+
+    @unsafe static func receive(
+        _ answer: WorkAnswer, long: SharedBytes?, asPart index: Int, of request: UInt32,
+        on shard: inout Shard
+    ) {
+        unsafe ManyKeysRoutes.manyKeysReplied(
+            SlotID(rawValue: request), index, answer, long, on: &shard)
+    }
+
+    static func ticket(of request: UInt32, on shard: inout Shard) -> UInt64 {
+        shard[.http].awaitedKeys[SlotID(rawValue: request)].ticket
+    }
+
+    static func produce(for connection: Connection, on shard: inout Shard) {
+        Requests.produce(connection, on: &shard)
+    }
+
+    static func writeStreamHead(to connection: Connection, shape: ReplyShape, on shard: inout Shard)
+    {
+        SubscribeRoutes.writeStreamHead(connection, shape, on: &shard)
+    }
+
+    static func refuse(_ stream: SubscriberID, with refusal: RequestRefusal, on shard: inout Shard)
+    {
+        SubscribeRoutes.refuseStream(stream, refusal, on: &shard)
+    }
+
+    // MARK: Messages and time
+
+    static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+        if message.kind == .list {
+            Listings.receiveList(message, from: sender, on: &shard)
+        } else {
+            AskedReads.receiveReadAnswer(message, on: &shard)
+        }
+    }
+
+    static func payer(of message: MessageView) -> Payer {
+        message.kind == .read
+            ? message.head(as: Message.Reads.self).payer : message.head(as: Message.List.self).payer
+    }
+
+    static func queueReads(
+        of message: MessageView, after earlier: Int, from sender: Int, on shard: inout Shard
+    ) -> Int {
+        let count = AskedReads.addAskedReads(message, after: earlier, on: &shard)
+        guard count >= PlainRead.aheadMax else { return count }
+        answerReads(count: count, from: sender, on: &shard)
+        return 0
+    }
+
+    static func answerReads(count: Int, from sender: Int, on shard: inout Shard) {
+        AskedReads.answerAskedReads(count, from: sender, on: &shard)
+    }
+
+    static func dateDidChange(on shard: inout Shard) {
+        shard[.http].okHead = ReplyTemplate(.ok, date: shard.turn.date)
+        shard[.http].createdHead = ReplyTemplate(.created, date: shard.turn.date)
+    }
+}

@@ -1,0 +1,17 @@
+public import Machine
+import Monitoring
+public import Options
+public import ShardRuntime
+
+/// HTTP/1.1 with the routes of tables. It must come before the features that add routes.
+public struct HTTPFeature: Feature {
+    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
+
+    public func attach(to shard: inout Shard) {
+        let health = shard.nodeState.facts.health(queueSize: 0)
+        shard.install(HTTPState(health: health, date: shard.turn.date), as: .http)
+        shard.install(Routes(), as: .routes)
+        shard.requestServer = HTTPConversation.self
+        shard.extensions.acceptFlows(of: .page) { $2.serve(PageJob.self, $0, $1) }
+    }
+}

@@ -1,0 +1,35 @@
+import HTTPAPI
+import Machine
+import Replication
+import Safety
+import ShardRuntime
+import Wire
+
+enum JoinRoute {
+    /// `POST /cluster/join`. The cluster's thread answers; a node that was alone starts it now.
+    static func routeJoin(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        // Limit the size: anybody may send this request, and it is queued before it is
+        // authenticated.
+        guard request.bodySpan.count <= 8 * 1024 else {
+            return connection.replyError(
+                shape, .contentTooLarge, "A join request must be at most 8 KiB", on: &shard)
+        }
+        guard !shard.isLoading else { return connection.replyLoading(shape, on: &shard) }
+        guard shard.peers.exchange.start() else {
+            return connection.replyError(
+                shape, .forbidden,
+                "This node runs alone: nobody can join it without CLUSTER_SECRET in its environment",
+                on: &shard)
+        }
+        let body = Array(request.bodySpan)
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        var call = JoinCall(shard: shard.number, ticket: ticket)
+        call.host =
+            SocketAddress.local(of: shard.transport.fd(of: connection)).map(ClusterBootstrap.host)
+            ?? ""
+        shard.peers.exchange.send(.asked(call, body: body))
+    }
+}

@@ -1,0 +1,27 @@
+public import HTTPAPI
+public import ShardRuntime
+
+/// Serves paths that have no row in the route table, such as those of another product's API.
+///
+/// The handler checks the method, the query and `isLoading` itself. A path such as `/NAME/count` goes to a
+/// table, unless `TableName` reserves the name.
+public protocol PathHandler {
+    /// Answers a request that no route and no table has taken. False: it is not this handler's.
+    func serve(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) -> Bool
+
+    /// Whether a request for this path needs its body. Otherwise the body is discarded.
+    func takesBody(at path: RawSpan) -> Bool
+
+    /// Whether a backend has signed the request. No rate applies to it then.
+    func isFromBackend(_ request: borrowing Request, atMs nowMs: Int64) -> Bool
+}
+
+extension PathHandler {
+    /// False.
+    public func takesBody(at path: RawSpan) -> Bool { false }
+    /// False.
+    public func isFromBackend(_ request: borrowing Request, atMs nowMs: Int64) -> Bool { false }
+}

@@ -1,0 +1,131 @@
+import Accounts
+import HTTPAPI
+import Identity
+import Keyspace
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// The fast path of `/v1/kv`: GETs of short values on this shard, by a sender whose identity is
+/// cached. A whole pipeline is counted at once for the rate limit and for usage, because both
+/// counts are behind locks.
+///
+/// Every other request takes the general path (`Shard+OwnRecords`), which gives the same reply.
+enum PlainOwnReads {
+    /// The length of `GET /v1/kv/`.
+    private static var ownKeyPlace: Int { 11 }
+
+    /// Whether the bytes begin with `GET /v1/kv/`.
+    @inline(__always)
+    static func isOwnRead(_ bytes: UnsafeRawPointer, count: Int) -> Bool {
+        unsafe count > ownKeyPlace
+            && bytes.loadUnaligned(as: UInt64.self) == 0x2F31_762F_2054_4547
+            && bytes.loadUnaligned(fromByteOffset: 7, as: UInt32.self) == 0x2F76_6B2F
+    }
+
+    /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
+    @inline(never)
+    static func answerPlainOwnReads(
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, on shard: inout Shard
+    ) -> Int {
+        guard
+            connection.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
+            !shard.acceptsNoMoreRequests, !shard.seemsUnfit, !shard.isLoading, !shard.hasLocks,
+            !(shard.store.isInCluster
+                && (shard.store.limits.isStrongByDefault || shard.store.mapView != nil))
+        else { return 0 }
+        let reads = shard[.http].aheadReads
+        let asked = unsafe parseOwnReads(connection, bytes, count: count, on: &shard)
+        guard asked > 0,
+            let caller = shard[.http].callers.caller(
+                reads[0].section, nowMs: shard.turn.wallMs, ends: shard.accounts.authenticator.ends),
+            caller.isSignedIn
+        else { return 0 }
+        let user = shard.store.owners.identifier(of: caller.principal.rawValue)
+        guard let table = shard.ownTable(of: user) else { return 0 }
+        let access = shard.store.reading(table, caller)
+
+        var allowed = asked
+        var served = 0
+        var bytesOut = 0
+        while served < allowed, shard.hasBlockRoom(connection) {
+            let name = unsafe UnsafeRawBufferPointer(
+                start: bytes + reads[served].key, count: reads[served].keyCount)
+            let key = unsafe Key(
+                table, name, hash: shard.store.keyspace.hashing.hash(table, name.bytes))
+            // A key of another shard is not found here, so it takes the general path.
+            guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs),
+                unsafe record.kind == .bytes,
+                unsafe record.valueCount <= plainValueBytesMax,
+                unsafe access.covers(name.bytes, of: record.owner),
+                unsafe !shard.store.commitPoint.mustDelay(record)
+            else { break }
+            if served == 0, !caller.hasNoUserLimits {
+                allowed = shard.accounts.rates.buckets.take(
+                    upTo: asked, .user(user), nowNs: shard.turn.startNs)
+                if allowed == 0 { break }
+            }
+            unsafe replyPlainValue(connection, record, on: &shard)
+            served &+= 1
+            unsafe bytesOut &+= record.valueCount
+        }
+        guard served > 0 else { return 0 }
+        if served < allowed, !caller.hasNoUserLimits {
+            shard.accounts.rates.buckets.refund(
+                allowed - served, .user(user), nowNs: shard.turn.startNs)
+        }
+        shard.countUse(
+            UsageCounts(reads: UInt64(served), bytesOut: UInt64(bytesOut)),
+            of: caller.principal.rawValue)
+        connection.turnRequests &-= Int32(served)
+        if connection.deadlineMeaning == .head { connection.deadlineMeaning = .idle }
+        return reads[served - 1].end
+    }
+
+    /// Fills `aheadReads` with the first requests that have the same header fields. Returns their
+    /// number.
+    private static func parseOwnReads(
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, on shard: inout Shard
+    ) -> Int {
+        let reads = shard[.http].aheadReads
+        let askedMax = min(PlainRead.aheadMax, Int(connection.turnRequests))
+        var asked = 0
+        var at = 0
+        while asked < askedMax, unsafe isOwnRead(bytes + at, count: count &- at) {
+            let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
+            guard
+                let (keyEnd, headEnd, section) = unsafe shard[.http].heads.recallPlainRead(
+                    raw.bytes, keyPlace: ownKeyPlace, connection: connection.number,
+                    limits: shard.settings.limits),
+                keyEnd > ownKeyPlace, keyEnd &- ownKeyPlace <= Key.bytesMax,
+                asked == 0 || section == reads[0].section
+            else { break }
+            reads[asked].key = at &+ ownKeyPlace
+            reads[asked].keyCount = keyEnd &- ownKeyPlace
+            reads[asked].section = section
+            at &+= headEnd
+            reads[asked].end = at
+            asked &+= 1
+        }
+        return asked
+    }
+
+    /// The head of a reply with the longest content type and ETag.
+    private static var valueHeadBytesMax: Int { ContentTypes.bytesMax + 384 }
+    /// The longest value that fits `replyRoomBytes` together with its reply's head.
+    private static var plainValueBytesMax: Int { ShardSettings.replyRoomBytes - valueHeadBytesMax }
+
+    @inline(__always)
+    private static func replyPlainValue(
+        _ connection: Connection, _ record: Record, on shard: inout Shard
+    ) {
+        var writer = unsafe OwnRecordRoutes.beginValue(
+            connection, [], .ok, type: record.contentType, count: record.valueCount, on: &shard)
+        let tagBytes = unsafe EntityTag.fieldBytes &+ ByteWriter.decimalDigits(of: record.version)
+        _ = unsafe EntityTag.writeField(
+            version: record.version, stamp: record.stamp, to: writer.reserve(tagBytes))
+        unsafe writer.write(record.value)
+        shard.commit(connection, writer)
+    }
+}

@@ -1,0 +1,29 @@
+import Keyspace
+public import ShardRuntime
+import Storage
+public import Wire
+
+/// `--quota-keys` and `--quota-bytes` as clients see them. `Keyspace/Quota` counts, and checks each write.
+public enum QuotaFields {
+    /// Adds the quota limits and the owner's remaining quota to the head of a reply.
+    @inline(never)
+    public static func writeQuota(
+        of owner: UInt32, into writer: inout ByteWriter, on shard: inout Shard
+    ) {
+        guard let quota = shard.store.limits.quota,
+            let used = shard.peers.passing.replyUsage
+                ?? quota.used(by: RecordOwner(rawValue: owner))
+        else { return }
+        let limit = quota.limit
+        if limit.keys != .max {
+            let left = UInt64(clamping: limit.keys - used.keys)
+            HTTPReplyHead.field("Quota-Keys-Limit", decimal: UInt64(limit.keys), into: &writer)
+            HTTPReplyHead.field("Quota-Keys-Remaining", decimal: left, into: &writer)
+        }
+        if limit.bytes != .max {
+            let left = UInt64(clamping: limit.bytes - used.bytes)
+            HTTPReplyHead.field("Quota-Bytes-Limit", decimal: UInt64(limit.bytes), into: &writer)
+            HTTPReplyHead.field("Quota-Bytes-Remaining", decimal: left, into: &writer)
+        }
+    }
+}

@@ -1,0 +1,116 @@
+import Accounts
+import HTTPAPI
+public import Identity
+public import Keyspace
+import Machine
+import Safety
+public import ShardRuntime
+import Storage
+import Wire
+
+/// Enforces `--rate` before a request causes any other work.
+public enum RateLimits {
+    /// Counts the request whose head was just parsed. If it exceeds the rate, this replies with an
+    /// error and returns how many bytes the request was.
+    ///
+    /// The rest of an incomplete body is not read: the connection closes after the reply.
+    @inline(never)
+    static func refuseOverRate(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
+        -> Int?
+    {
+        guard !shard.isLoading, !connection.flags.contains(.refused) else { return nil }
+
+        let request = unsafe shard[.http].request(raw)
+        guard isCounted(request, on: &shard),
+            let sender = subject(of: request, connection, on: &shard)
+        else { return nil }
+        let verdict = shard.accounts.rates.buckets.take(sender, nowNs: shard.turn.startNs)
+        if verdict.allowed { return nil }
+        countRefusal(of: sender, on: &shard)
+        Requests.beginNote(connection, request, on: &shard)
+        defer { shard.endNote(connection) }
+
+        var used = Int(shard[.http].head.headByteCount)
+        switch shard[.http].head.body {
+        case .none: break
+        case .length(let length) where length <= UInt64(raw.count - used): used += Int(length)
+        case .length, .chunked:
+            connection.flags.insert(.closeAfterReply)
+            used = raw.count
+        }
+        var shape = Requests.shape(connection, request, on: &shard)
+        if connection.flags.contains(.closeAfterReply) { shape.insert(.closes) }
+        shard.beginServing(connection)
+        if Requests.asksForStream(request, on: &shard) {
+            SubscribeRoutes.postponeStream(
+                connection, shape, .tooManyRequests, .overRate, on: &shard)
+        } else {
+            var writer = unsafe connection.beginReply(shape, .tooManyRequests, on: &shard)
+            HTTPReplyHead.field("Retry-After", decimal: verdict.retryAfterS, into: &writer)
+            HTTPReplyHead.field("RateLimit-Limit", decimal: verdict.limit, into: &writer)
+            HTTPReplyHead.field("RateLimit-Remaining", decimal: verdict.remaining, into: &writer)
+            HTTPReplyHead.field("RateLimit-Reset", decimal: verdict.resetS, into: &writer)
+            connection.finishError(shape, .tooManyRequests, ErrorText.overRate, writer, on: &shard)
+        }
+        RefusedRequests.endServing(connection, request, on: &shard)
+        return used
+    }
+
+    /// Whether the request whose head was just parsed is for `/v1`.
+    @inline(__always)
+    static func isOwnPath(_ raw: RawSpan, on shard: borrowing Shard) -> Bool {
+        let path = shard[.http].head.path
+        guard path.end >= path.start + 4 else { return false }
+        return raw.integer(at: Int(path.start), as: UInt32.self)
+            == UInt32(littleEndian: 0x2F31_762F)
+    }
+
+    /// Health probes, a browser's preflight requests and those that a backend has signed are not
+    /// counted.
+    static func isCounted(_ request: borrowing Request, on shard: inout Shard) -> Bool {
+        let path = request.path
+        return request.method != .options
+            && !(path.equals("/health") || path.equals("/ready") || path.equals("/metrics"))
+            && !path.equals("/cluster/file") && !Router.isFromBackend(request, on: &shard)
+    }
+
+    static func countRefusal(of subject: RateSubject, on shard: inout Shard) {
+        var user = RecordOwner.anonymous
+
+        if case .user(let id) = subject,
+            let number = shard.store.owners.number(adding: id, name: RawSpan())
+        {
+            user = RecordOwner(rawValue: number)
+        }
+        shard.store.countRefusal(at: .rate, of: user)
+    }
+
+    /// Counts an operation that is no HTTP request. False: it exceeds `--rate`.
+    public static func isWithinRate(_ caller: Caller, at address: IPAddress, on shard: inout Shard)
+        -> Bool
+    {
+        guard shard.accounts.rates.countsAll, !caller.hasNoUserLimits else { return true }
+        let subject: RateSubject =
+            caller.isSignedIn
+            ? .user(shard.store.owners.identifier(of: caller.principal.rawValue))
+            : .address(address)
+        if shard.accounts.rates.buckets.take(subject, nowNs: shard.turn.startNs).allowed {
+            return true
+        }
+        shard.store.countRefusal(at: .rate, of: caller.principal)
+        return false
+    }
+
+    /// nil: no rate applies to the sender.
+    static func subject(
+        of request: borrowing Request, _ connection: Connection, on shard: inout Shard
+    ) -> RateSubject? {
+        let authentication = Authorization.authenticate(of: request, on: &shard)
+        if case .user(let principal) = authentication {
+            return shard.credential(of: authentication).caller(atMs: shard.turn.wallMs)
+                .hasNoUserLimits
+                ? nil : .user(principal.user)
+        }
+        return .address(shard.client(of: request, on: connection))
+    }
+}

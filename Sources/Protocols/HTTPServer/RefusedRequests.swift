@@ -1,0 +1,115 @@
+public import HTTPAPI
+import Machine
+public import Monitoring
+import Safety
+public import ShardRuntime
+import Synchronization
+import Wire
+
+/// Says who sent a refused request, and which topic it was about. See `Shard+Activity`.
+public enum RefusedRequests {
+    /// The counterpart of `beginServing`.
+    @inline(__always)
+    static func endServing(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) {
+        if shard.wasRefused(connection) { recordPendingRefusal(connection, request, on: &shard) }
+    }
+
+    @inline(never)
+    private static func recordPendingRefusal(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) {
+        guard request.fitsHead else {
+            return shard.recordPendingRefusal(of: shard.describe(connection))
+        }
+        // A load balancer asks whether the node is ready, and the console whether it is in local mode.
+        let isProbe =
+            request.path.equals("/ready")
+            || request.path.equals("/auth/admin") && request.bodySpan.equals("{}")
+        shard.recordPendingRefusal(of: isProbe ? nil : describe(connection, request, on: &shard))
+    }
+
+    /// Who sent a request and what it is about, for the record of its refusal.
+    public static func describe(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) -> ActivityEvent {
+        var event = ActivityEvent(from: shard.client(of: request, on: connection))
+        event.request = "\(request.method.name) " + RequestNote.shown(Array(request.path))
+        event.topics = topics(of: request, on: &shard)
+        guard !shard.isLoading, let place = request.tokenPlace else { return event }
+        shard.identify(Authorization.caller(of: request, on: &shard), in: &event)
+        if event.user == nil {
+            shard.identify(refusedToken: request.span.extracting(place), in: &event)
+        }
+        return event
+    }
+
+    private static func topics(of request: borrowing Request, on shard: inout Shard) -> [String] {
+        if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
+        guard Route.frequent(request.path) == nil else { return [] }
+        let path = TablePath.parse(request.path, scratch: shard.requestScratch)
+        let table = Array(path.table)
+        let key = Array(path.key)
+        switch path.kind {
+        case .subscribe: return subscribedTopics(of: request, path)
+        case .key, .subscribers, .publish, .append, .entries, .log, .keys, .store, .count:
+            return [TopicText.of(table: table, key: key, isKey: !key.isEmpty)]
+        case .ownKey, .ownKeys, .ownStream:
+            return [TopicText.of(table: TopicText.privateSpace, key: key, isKey: !key.isEmpty)]
+        case .table, .root, .none, .badTable, .badKey, .badEncoding: return []
+        }
+    }
+
+    private static func subscribedTopics(of request: borrowing Request, _ path: TablePath?)
+        -> [String]
+    {
+        guard let query = try? SubscribeQuery(request, path) else { return [] }
+        return query.topics.prefix(ActivityEvent.topicsMax).map {
+            TopicText.of(table: $0.table, key: $0.bytes, isKey: $0.isKey)
+        }
+    }
+
+    // MARK: Origins
+
+    /// Whether a page has sent the request that is neither the node's own nor in `--cors-origin`.
+    public static func hasForeignOrigin(_ request: borrowing Request, on shard: inout Shard) -> Bool
+    {
+        guard !shard.settings.origins.allowsAny, let origin = request.value(of: .origin) else {
+            return false
+        }
+        if shard.settings.origins.number(of: origin) > 0 { return false }
+        guard let host = request.value(of: .host) else { return true }
+        let scheme = origin.begins(with: "https://") ? 8 : 7
+        return !(origin.begins(with: "http://") || scheme == 8)
+            || !origin.extracting(droppingFirst: scheme).equals(host)
+    }
+
+    /// The node answers such a request, but the browser keeps the reply from the page.
+    @inline(never)
+    static func recordForeignOrigin(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) {
+        guard request.opening == .none, hasForeignOrigin(request, on: &shard), !request.isSameOrigin
+        else {
+            return
+        }
+        shard.record(
+            .refused, describe(connection, request, on: &shard),
+            because: refuseOrigin(of: request, on: &shard))
+    }
+
+    /// Returns the reason. Browsers show it to no script, so the log gets it once a minute.
+    public static func refuseOrigin(of request: borrowing Request, on shard: inout Shard) -> String
+    {
+        let field = request.copiedValue(of: .origin) ?? []
+        let origin = RequestNote.shown(Array(field.prefix { $0 != UInt8(ascii: " ") }))
+        let minute = shard.turn.nowMs / 60_000 + 1
+        if shard.nodeState.originWarningMinute.max(minute, ordering: .relaxed).oldValue < minute {
+            shard.log.warn(
+                "origin refused", ("origin", origin),
+                ("hint", "if this page is yours, add its origin to --cors-origin"))
+        }
+        return "A page of the origin \(origin) may not connect: add it to --cors-origin"
+    }
+}

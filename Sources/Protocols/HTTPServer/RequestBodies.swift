@@ -1,0 +1,196 @@
+import Glibc
+import HTTPAPI
+import Machine
+import Pools
+import Safety
+import ShardRuntime
+import Wire
+
+/// Request bodies that arrive in several pieces. They have memory of their own, under one budget
+/// for the node.
+///
+/// The memory grows with the bytes that have arrived, not with Content-Length, so a client can't
+/// reserve memory by announcing a large body. The body of a request that will be refused is read
+/// and discarded, so that the connection stays usable.
+enum RequestBodies {
+    /// The first allocation for a body. Each later one doubles it.
+    private static let bodyBytesFirst = 16 * 1024
+
+    static func beginBody(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) {
+        if Uploads.isUpload(connection, bytes, on: shard) {
+            return Uploads.answerUpload(connection, bytes, on: &shard)
+        }
+        let headCount = Int(shard[.http].head.headByteCount)
+        let takesBody =
+            !connection.flags.contains(.refused)
+            && Router.takesBody(shard[.http].head, bytes, on: shard)
+        if shard[.http].head.expectsContinue {
+            // The client decides whether it still sends a refused body, so the node could not tell
+            // that body from the next request. This reply is final and closes the connection.
+            guard takesBody else {
+                connection.flags.insert(.closeAfterReply)
+
+                return unsafe Requests.answer(connection, shard[.http].request(bytes), on: &shard)
+            }
+        }
+        var payer = Payer.backend
+        let isLongHead = countedBytes(ofHead: headCount) > 0
+        // The body may have to wait for its sender's turn.
+        if isLongHead || connection.flags.contains(.needsPayer) {
+            payer = unsafe Admission.findPayer(
+                of: shard[.http].request(bytes), for: connection, on: &shard)
+        }
+        if isLongHead {
+            guard shard.reserveBody(headCount, for: payer) else {
+                return connection.refuseBody(bytes, on: &shard)
+            }
+        }
+        if shard[.http].head.expectsContinue, bytes.count == headCount {
+            var writer = unsafe shard.writer(connection)
+            writer.write(HTTPReplyHead.continueLine)
+            shard.commit(connection, writer)
+        }
+
+        var chunks: HTTPChunkedDecoder? = nil
+        var remaining: UInt64 = 0
+        switch shard[.http].head.body {
+        case .chunked: chunks = HTTPChunkedDecoder()
+        case .length(let length): remaining = length
+        case .none: break
+        }
+        // The head and a short body share a block of the pool: in a pipeline, every receive buffer
+        // ends inside some request.
+        let isShort = chunks == nil && Int(clamping: remaining) <= BlockPool.blockBytes - headCount
+        var request: ArrivingRequest
+        if isShort, let block = shard.takeInputBlock() {
+            request = unsafe ArrivingRequest(
+                shard[.http].head, bytes, block: block, at: shard.start(ofInputBlock: block),
+                bodyCapacity: Int(remaining))
+        } else {
+            request = ArrivingRequest(shard[.http].head, bytes)
+        }
+        request.chunks = chunks
+        request.remaining = remaining
+        request.discards = !takesBody
+        request.payer = payer
+        connection.arriving = shard[.http].arriving.insertWithinLimit(request)
+        connection.phase = .body
+    }
+
+    /// Takes bytes of the body and returns how many. The request is answered with its last byte.
+    static func takeBody(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+        guard let id = connection.arriving else {
+            return Uploads.takeUploadBody(connection, bytes, on: &shard)
+        }
+        let count = bytes.count
+        if shard[.http].arriving[id].chunks == nil {
+            let here = Int(min(UInt64(count), shard[.http].arriving[id].remaining))
+            shard[.http].arriving[id].remaining -= UInt64(here)
+            shard[.http].arriving[id].receivedCount += here
+            guard storeBody(connection, id, bytes.extracting(first: here), on: &shard) else {
+                return count
+            }
+            if shard[.http].arriving[id].remaining == 0 { complete(connection, id, on: &shard) }
+            return here
+        }
+        var used = 0
+        while true {
+            let rest = bytes.extracting(droppingFirst: used)
+            let step = shard[.http].arriving[id].chunks!.decode(rest, limits: shard.settings.limits)
+            switch step {
+            case .needMore:
+                shard[.http].arriving[id].receivedCount += count
+                return count
+            case .data(let start, let size):
+                guard storeBody(connection, id, rest.extracting(start..<start + size), on: &shard)
+                else {
+                    return count
+                }
+                used += start + size
+            case .end(let consumed):
+                complete(connection, id, on: &shard)
+                return used + consumed
+            case .violation(let violation):
+                connection.refuseRequest(violation.status, ErrorText(violation.message), on: &shard)
+                return count
+            }
+        }
+    }
+
+    /// False: the request was refused, and the rest of the input is ignored.
+    private static func storeBody(
+        _ connection: Connection, _ id: ArrivingRequestID, _ bytes: RawSpan, on shard: inout Shard
+    ) -> Bool {
+        if shard[.http].arriving[id].discards || bytes.isEmpty { return true }
+        let needed = shard[.http].arriving[id].bodyCount + bytes.count
+        if needed > shard[.http].arriving[id].bodyCapacity {
+            guard growBody(connection, id, to: needed, on: &shard) else { return false }
+        }
+        shard[.http].arriving[id].append(bytes)
+        return true
+    }
+
+    private static func growBody(
+        _ connection: Connection, _ id: ArrivingRequestID, to needed: Int, on shard: inout Shard
+    ) -> Bool {
+        let before = shard[.http].arriving[id].bodyCapacity
+        var capacity = max(needed, 2 * before, bodyBytesFirst)
+        if case .length(let length) = shard[.http].arriving[id].head.body {
+            // The parser has checked the length against the limit, so it fits an Int.
+            capacity = min(capacity, max(Int(length), needed))
+        }
+        if before == 0, countedBytes(ofHead: shard[.http].arriving[id].headCount) == 0 {
+            // A copy, because the shard can't change while one of its requests is lent.
+            let bytes = shard[.http].arriving[id].copyHeadBytes()
+            let copy = ArrivingRequest(shard[.http].arriving[id].head, bytes.bytes)
+            let payer = copy.withRequest {
+                Admission.findPayer(of: $0, for: connection, on: &shard)
+            }
+            shard[.http].arriving[id].payer = payer
+        }
+        if !shard.reserveBody(capacity - before, for: shard[.http].arriving[id].payer) {
+            connection.refuseBody(nil, on: &shard)
+            return false
+        }
+        shard[.http].arriving[id].growBody(to: capacity)
+        return true
+    }
+
+    /// A long head counts against the body budget: over HTTP/2, a few bytes can repeat it on every
+    /// stream.
+    private static func countedBytes(ofHead count: Int) -> Int { count > 1024 ? count : 0 }
+
+    /// The body is complete: answers the request.
+    private static func complete(
+        _ connection: Connection, _ id: ArrivingRequestID, on shard: inout Shard
+    ) {
+        // A route that refuses the request calls `dropArriving`, and the request is read after that.
+        let request = shard[.http].arriving.remove(id)
+        shard[.http].arriving.shrinkIfEmpty()
+        connection.arriving = nil
+        connection.phase = .head
+        connection.deadlineMeaning = .idle
+        shard[.http].heads.forgetSection()
+        request.withRequest { Requests.answer(connection, $0, on: &shard) }
+        releaseMemory(of: request, on: &shard)
+    }
+
+    static func dropArriving(_ connection: Connection, on shard: inout Shard) {
+        guard let id = connection.arriving else { return }
+        connection.arriving = nil
+        if connection.phase == .body { connection.phase = .head }
+        let request = shard[.http].arriving.remove(id)
+        shard[.http].arriving.shrinkIfEmpty()
+        releaseMemory(of: request, on: &shard)
+    }
+
+    private static func releaseMemory(of request: consuming ArrivingRequest, on shard: inout Shard)
+    {
+        let head = countedBytes(ofHead: request.headCount)
+        guard let block = request.block else {
+            return shard.nodeState.releaseBody(head + request.bodyCapacity, of: request.payer)
+        }
+        shard.nodeState.releaseBody(head, of: request.payer)
+        shard.releaseInputBlock(block)
+    }
+}

@@ -1,0 +1,270 @@
+import Accounts
+import Buffers
+public import HTTPAPI
+import Monitoring
+import Safety
+public import ShardRuntime
+import Storage
+import Wire
+
+/// The HTTP/1.1 session of a connection: parses a request, sends it to its route, and writes the
+/// head of the reply.
+public enum Requests {
+    /// Takes one request, with its body if that has arrived completely; otherwise only its head.
+    /// Returns how many bytes were used, or 0 if more are needed.
+    @inline(always)
+    static func takeRequest(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard) -> Int
+    {
+        let count = raw.count
+        let bytes = unsafe raw.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self)
+        // Only a parsed head tells whose turn a proxy's request has to wait for.
+        if !shard.turn.isBusy || !shard.isProxied(connection) {
+            let plain = unsafe PlainReads.answerPlainReads(
+                connection, bytes, count: count, on: &shard)
+            if plain > 0 { return plain }
+            if unsafe PlainOwnReads.isOwnRead(bytes, count: count) {
+                let own = unsafe PlainOwnReads.answerPlainOwnReads(
+                    connection, bytes, count: count, on: &shard)
+                if own > 0 { return own }
+            }
+        }
+
+        if shard[.http].recallHead(
+            raw, connection: connection.number, limits: shard.settings.limits)
+        {
+            return takeHead(connection, raw, on: &shard)
+        }
+        switch HTTPRequestParser.parse(raw, limits: shard.settings.limits, into: &shard[.http].head)
+        {
+        case .needMore: return 0
+        case .violation(let violation):
+            if violation == .bodyTooLarge, Uploads.parsesAsUpload(connection, raw, on: &shard) {
+                return takeLongUpload(connection, raw, on: &shard)
+            }
+            let isToHead = raw.begins(with: "HEAD ")
+            connection.refuseRequest(
+                violation.status, ErrorText(violation.message), toHead: isToHead, raw: raw,
+                on: &shard)
+            return count
+        case .head:
+            shard[.http].rememberHead(raw, connection: connection.number)
+            return takeHead(connection, raw, on: &shard)
+        }
+    }
+
+    /// Continues with a request whose head is parsed.
+    private static func takeHead(_ connection: Connection, _ raw: RawSpan, on shard: inout Shard)
+        -> Int
+    {
+        if mustWait(connection, raw, on: &shard)
+            || Admission.awaitsSignature(connection, raw, on: &shard)
+        {
+            return 0
+        }
+        if shard.turn.isBusy, Admission.awaitsTurn(connection, raw, on: &shard) { return 0 }
+        if shard.store.isInCluster, Admission.awaitsWrite(connection, raw, on: &shard) { return 0 }
+        connection.turnRequests &-= 1
+        // The head is complete, so its deadline ends. The next head gets its own.
+        if connection.deadlineMeaning == .head {
+            connection.deadlineMeaning = .idle
+        }
+        if shard.accounts.rates.countsAll || RateLimits.isOwnPath(raw, on: shard),
+            let refused = RateLimits.refuseOverRate(connection, raw, on: &shard)
+        {
+            return refused
+        }
+        let headCount = Int(shard[.http].head.headByteCount)
+        switch shard[.http].head.body {
+        case .none:
+            unsafe answer(connection, shard[.http].request(raw), on: &shard)
+            let left = connection.turnRequests
+            if left & (Shard.clockedRequests / 4 - 1) == 0 { shard.watchShare(connection) }
+            return headCount
+        case .length(let length) where length <= UInt64(raw.count - headCount):
+            let body = raw.extracting(headCount..<headCount + Int(length))
+            unsafe answer(connection, shard[.http].request(raw, body: body), on: &shard)
+            shard.watchShare(connection)
+            return headCount + Int(length)
+        case .length, .chunked:
+            RequestBodies.beginBody(connection, raw, on: &shard)
+            return headCount
+        }
+    }
+
+    /// Kept apart, so that `takeRequest` stays small.
+    @inline(never)
+    private static func takeLongUpload(
+        _ connection: Connection, _ raw: RawSpan, on shard: inout Shard
+    ) -> Int {
+        takeHead(connection, raw, on: &shard)
+    }
+
+    /// Whether the request must wait until all earlier requests of the connection are answered. A
+    /// list or a stream is produced while the client reads it, so it can't be kept as a finished
+    /// reply.
+    ///
+    /// Mutating so that the shard is passed by address: see docs/internals/compiler-workarounds.md.
+    private static func mustWait(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
+        -> Bool
+    {
+        let defersReplies = connection.flags.contains(.defersReplies)
+        guard defersReplies || shard.isLoading else { return false }
+        // A switch to another protocol has to wait, too.
+        if defersReplies, shard[.http].head.isUpgrade { return true }
+        guard shard[.http].head.method == .get || shard[.http].head.method == .head else {
+            return false
+        }
+        let range = shard[.http].head.path
+        let raw = bytes.slice(range)
+        let path = TablePath.parse(raw, scratch: shard.requestScratch)
+        if path.kind == .subscribe || path.kind == .ownStream || raw.equals("/subscribe") {
+            // While the node loads, other requests are refused. Browsers would not reconnect after
+            // a refusal, so a request for a stream waits.
+            if shard.isLoading, !defersReplies, !shard.acceptsNoMoreRequests {
+                connection.flags.insert(.awaitsLoading)
+            }
+            return true
+        }
+        return defersReplies
+            && (path.kind == .keys || path.kind == .store || path.kind == .ownKeys
+                || path.kind == .log)
+    }
+
+    /// Answers one complete request.
+    static func answer(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) {
+        let shape = Self.shape(connection, request, on: &shard)
+        guard connection.flags.isDisjoint(with: [.refused, .needsTLS, .logsRefusals]) else {
+            return answerUnusual(connection, request, shape, on: &shard)
+        }
+        Router.route(connection, request, shape, on: &shard)
+    }
+
+    /// Lends a request that another node has forwarded as bytes. False: the head is malformed.
+    public static func withRequest(
+        _ head: [UInt8], body: [UInt8], on shard: inout Shard,
+        _ use: (inout Shard, borrowing Request) -> Void
+    ) -> Bool {
+        guard
+            case .head = HTTPRequestParser.parse(
+                head.bytes, limits: shard.settings.limits, into: &shard[.http].head)
+        else { return false }
+        let request = unsafe shard[.http].request(head.bytes, body: body.bytes)
+        withExtendedLifetime((head, body)) { use(&shard, request) }
+        return true
+    }
+
+    @inline(never)
+    private static func answerUnusual(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        beginNote(connection, request, on: &shard)
+        defer { shard.endNote(connection) }
+        if connection.flags.isDisjoint(with: [.refused, .needsTLS]) {
+            return Router.route(connection, request, shape, on: &shard)
+        }
+        shard.beginServing(connection)
+        if !connection.flags.contains(.refused) {
+            InsecureRequests.refuseInsecure(connection, request, shape, on: &shard)
+        } else if asksForStream(request, on: &shard) {
+            SubscribeRoutes.postponeStream(
+                connection, shape, .serviceUnavailable, noRoomForConnection, on: &shard)
+        } else {
+            connection.replyFull(shape, on: &shard)
+        }
+        RefusedRequests.endServing(connection, request, on: &shard)
+    }
+
+    static var noRoomForConnection: ErrorText {
+        "The node has reached --max-connections, or its HTTP/2 streams have filled --client-memory"
+    }
+
+    /// What the reply needs to know about the request, and whether it is the connection's last one.
+    @inline(__always)
+    public static func shape(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) -> ReplyShape {
+        var shape = request.shape { pageShape(connection, request, on: &shard) }
+        if !request.keepAlive || shard.acceptsNoMoreRequests || connection.flags.contains(.refused)
+        {
+            connection.flags.insert(.closeAfterReply)
+            shape.insert(.closes)
+        }
+        return shape
+    }
+
+    @inline(never)
+    private static func pageShape(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) -> ReplyShape {
+        let origin = shard.settings.origins.number(of: request.value(of: .origin))
+        if origin == 0, !shard.settings.origins.allowsAny {
+            RefusedRequests.recordForeignOrigin(connection, request, on: &shard)
+        }
+        return ReplyShape(origin: origin)
+    }
+
+    static func asksForStream(_ request: borrowing Request, on shard: inout Shard) -> Bool {
+        guard request.method == .get, request.opening == .none else { return false }
+        if request.path.equals("/subscribe") { return true }
+        let kind = TablePath.parse(request.path, scratch: shard.requestScratch).kind
+        return kind == .subscribe || kind == .ownStream
+    }
+
+    /// The bytes that begin with a request which is refused before it is routed.
+    static func unserved(_ connection: Connection, _ raw: RawSpan?, on shard: borrowing Shard)
+        -> [UInt8]
+    {
+        if let id = connection.arriving { return shard[.http].arriving[id].copyHeadBytes() }
+        if let raw { return Array(raw) }
+        return connection.input.copyUnread()
+    }
+
+    /// Notes a request that is refused before it is routed. False: no note was needed.
+    static func beginNote(_ connection: Connection, unserved raw: RawSpan?, on shard: inout Shard)
+        -> Bool
+    {
+        guard shard.logsRefusals, !shard.metrics.notes.isOpen else { return false }
+        let head = unserved(connection, raw, on: shard)
+        shard.beginNote(RequestNote(requestLine: head.bytes), connection)
+        return true
+    }
+
+    /// Allows pages of other origins to read the reply, as far as `--cors-origin` permits.
+    static func allowOrigin(
+        _ shape: ReplyShape, into writer: inout ByteWriter, on shard: inout Shard
+    ) {
+        shard.settings.origins.allow(shape.origin, into: &writer)
+        HTTPReplyHead.field(
+            "Access-Control-Expose-Headers",
+            "ETag, Idempotent-Replayed, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
+            into: &writer)
+        guard shard.store.limits.quota != nil else { return }
+        writer.write(
+            ", Quota-Keys-Limit, Quota-Keys-Remaining, Quota-Bytes-Limit, Quota-Bytes-Remaining")
+    }
+
+    /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
+    static func produce(_ connection: Connection, on shard: inout Shard) {
+        shard.replyMemory.payer = shard.payer(of: connection)
+        if let listing = Listings.listing(of: connection, on: shard) {
+            return Listings.continueListing(connection, listing, on: &shard)
+        }
+        if case .filler = connection.stream { TestRoutes.produceFiller(connection, on: &shard) }
+        shard.producer(of: connection)?.produce(for: connection, on: &shard)
+    }
+
+    @inline(never)
+    static func beginNote(
+        _ connection: Connection, _ request: borrowing Request, on shard: inout Shard
+    ) {
+        guard shard.logsRefusals else { return }
+        var note = RequestNote()
+        note.method = "\(request.method.name)"
+        note.path = unsafe RequestNote.shown(Array(request.rawPath))
+        note.principal = shard.principalName(Authorization.caller(of: request, on: &shard))
+        shard.beginNote(note, connection)
+    }
+}

@@ -1,0 +1,54 @@
+public import HTTPAPI
+public import Live
+import Safety
+public import ShardRuntime
+
+/// The handlers of requests that features have registered with one shard.
+public struct Routes {
+    /// Serves a request that has passed the checks of its row in the route table.
+    public typealias Handler = (Connection, borrowing Request, ReplyShape, inout Shard) -> Void
+    /// Answers the handshake of a subscribe URL that asks for a WebSocket, even a malformed one. The topics
+    /// have been admitted; nil: the node has too many tables.
+    public typealias UpgradeHandler = (
+        Connection, borrowing Request, ReplyShape, _ topics: [Streams.Wanted]?, Streams.Listener,
+        inout Shard
+    ) -> Void
+
+    private(set) var handlers: [Route: Handler] = [:]
+    private(set) var pathHandlers: [any PathHandler] = []
+    private(set) var hasPage: ((RawSpan) -> Bool)?
+    private(set) var upgrade: UpgradeHandler?
+    private(set) var uploadPrefix: StaticString?
+
+    /// Serves a row of the route table, other than the node's own. Without a handler it gets 404.
+    public mutating func serve(_ route: Route, with handler: @escaping Handler) {
+        invariant(handlers[route] == nil, "two features serve the route \(route)")
+        handlers[route] = handler
+    }
+
+    /// Says which paths belong to the route `page`, whose row names none.
+    public mutating func findPages(with hasPage: @escaping (_ path: RawSpan) -> Bool) {
+        invariant(self.hasPage == nil, "two features have pages")
+        self.hasPage = hasPage
+    }
+
+    /// Offers the handler each request that no route and no table has taken.
+    public mutating func servePaths(with handler: any PathHandler) { pathHandlers.append(handler) }
+
+    /// Takes the subscriptions that ask for a WebSocket. Without a handler they get Server-Sent Events.
+    public mutating func upgradeSubscriptions(with handler: @escaping UpgradeHandler) {
+        invariant(upgrade == nil, "two features upgrade subscriptions")
+        upgrade = handler
+    }
+
+    /// Routes each PUT below this path before its body has arrived. See `UploadReceiver`.
+    public mutating func acceptUploads(below prefix: StaticString) {
+        invariant(uploadPrefix == nil, "two features accept uploads")
+        uploadPrefix = prefix
+    }
+}
+
+extension StateKey where State == Routes {
+    /// Where a feature registers its routes.
+    @inlinable public static var routes: Self { unsafe Self(.routes) }
+}

@@ -1,0 +1,79 @@
+import Cluster
+import HTTPAPI
+import Keyspace
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// `POST /{t}/append/{k}`, and where a reader of a log would begin.
+enum AppendRoute {
+    @inline(never)
+    static func routeAppend(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath, on shard: inout Shard
+    ) {
+        if shard.seemsUnfit, shard.unfitness == .cutOff {
+            return UnfitNode.replyUnfit(.cutOff, connection, shape, on: &shard)
+        }
+        var shape = shape
+        guard let caller = KeyRoute.identify(request, on: &shard) else {
+            return connection.replyError(
+                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+        }
+        var work = unsafe TableWork(kind: .append, caller: caller, key: path.key.unsafeBuffer)
+        if shard.store.isInCluster { shape.insert(.withToken) }
+        let options: AppendOptions
+        do throws(RequestRefusal) {
+            options = try unsafe prepareAppend(&work, request, on: &shard)
+        } catch {
+            return connection.replyError(shape, error.status, error.message, on: &shard)
+        }
+        guard let table = shard.store.table(path.table, for: work.caller, writes: true) else {
+            return unsafe connection.replyOutcome(
+                shape, shard.tableRefusal(Array(path.table), work), on: &shard)
+        }
+        unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
+        let submitted = unsafe work.with(options) { [shape] work in
+            unsafe shard.submit(work, from: connection) {
+                $0.awaitAnswer(connection, shape, in: $1)
+            }
+        }
+        unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
+    }
+
+    private static func prepareAppend(
+        _ work: inout TableWork, _ request: borrowing Request, on shard: inout Shard
+    ) throws(RequestRefusal) -> AppendOptions {
+        guard let consistency = request.consistency else { throw .bad(.badConsistency) }
+        work.consistency = consistency
+        work.needsSync = consistency == .strong
+        if let refusal = unsafe KeyRoute.prepareWrite(&work, request, on: &shard) {
+            throw RequestRefusal(status: refusal.status, message: refusal.message)
+        }
+        var options = try AppendOptions(request)
+        unsafe work.ifMatch = request.field(.ifMatch)
+        if let field = try request.idempotencyKey() {
+            options.idempotencyKey = unsafe shard.store.digest(
+                ofIdempotencyKey: field, for: work.key, by: work.caller.principal)
+        }
+        return options
+    }
+
+    /// A GET with a query asks for the offset of `from`, or for the count of `after`.
+    @inline(never)
+    static func preparePlace(_ work: inout TableWork, _ request: borrowing Request) -> (
+        status: HTTPStatus, message: ErrorText
+    )? {
+        do throws(RequestRefusal) {
+            guard let text = try LogFrom.text(in: request.queryItems, request.span) else {
+                return nil
+            }
+            work.form = .place
+            unsafe work.from = text.unsafeBuffer
+        } catch {
+            return (error.status, error.message)
+        }
+        return nil
+    }
+}

@@ -1,0 +1,359 @@
+import Accounts
+import Buffers
+import Cluster
+import HTTPAPI
+import Identity
+import Keyspace
+import Monitoring
+import Pools
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// `POST /{t}/append`: one entry for many logs.
+///
+/// It reads the keys, asks whether the client may write each, and then submits an ordinary append
+/// for each. So every log has the guarantees of a single append, wherever it lives. All of this runs
+/// in short steps, in the turn of the client's payer. If the client leaves, the batch stops.
+final class BatchAppend {
+    private enum Phase { case readingKeys, checkingRights, appending }
+
+    /// A step takes about a quarter of a millisecond.
+    private static var keysPerStep: Int { 64 }
+    private static var valueBytesPerStep: Int { 256 << 10 }
+    /// The appends in flight share syncs and rounds of consensus. Each holds a reply slot.
+    private static var inFlightMax: Int { 512 }
+    /// The limit while slots are scarce. A client's connections then bound its slots.
+    private static var inFlightMin: Int { 2 }
+    /// Each append in flight may hold a copy of the value.
+    private static var inFlightBytesMax: Int { 1 << 20 }
+    /// A batch that has met 503 for this long gives up its other keys, each of which could wait as
+    /// long. Its client repeats them, perhaps at another node. Our clients wait 5 s at first.
+    private static var patienceMs: UInt64 { 3000 }
+
+    private let table: TableNumber
+    private let caller: Caller
+    private let parameters: Parameters
+    private let body: BatchBody
+    private let items: ManyKeysItems
+    /// Whose rate the keys count against; nil if none applies.
+    private let rateSubject: RateSubject?
+    /// Counts the body, the check of the keys and the reply.
+    private let held: HeldBytes
+    private let ticket: UInt64
+
+    private var phase = Phase.readingKeys
+    private var inFlight = 0
+    /// A step is running or due, so an answer need not ask for one.
+    private var hasStep = true
+    /// When a key first got 503.
+    private var troubleSinceMs: UInt64?
+    /// Since when the shard has had no room for the next key.
+    private var busySinceMs: UInt64?
+    private var reply = BatchReply()
+    /// Ends the batch before anything is stored.
+    private var refusal: RequestRefusal?
+    private var retryAfterS: UInt32 = 0
+
+    /// What the query and the header fields ask of each append.
+    private struct Parameters {
+        let options: AppendOptions
+        let idempotencyKey: [UInt8]?
+        let consistency: TableConsistency
+        let ttlMs: Int64
+
+        init(_ request: borrowing Request) throws(RequestRefusal) {
+            if let type = request.value(of: .contentType), !Request.isJSON(type) {
+                throw RequestRefusal(status: .unsupportedMediaType, message: .notSentAsJSON)
+            }
+            guard request.value(of: .ifMatch) == nil else {
+                throw .bad("If-Match names the version of one log, so a batch does not take it")
+            }
+            guard let consistency = request.consistency else { throw .bad(.badConsistency) }
+            self.consistency = consistency
+            switch TTL.find(in: request.queryItems, request.span) {
+            case .absent: ttlMs = 0
+            case .lasts(let milliseconds): ttlMs = milliseconds
+            case .malformed: throw .bad(.badTTL)
+            }
+            options = try AppendOptions(request)
+            idempotencyKey = try request.idempotencyKey()
+        }
+    }
+
+    @inline(never)
+    static func serve(
+        _ request: borrowing Request, table: RawSpan, to connection: Connection, shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        if shard.seemsUnfit, shard.unfitness == .cutOff {
+            return UnfitNode.replyUnfit(.cutOff, connection, shape, on: &shard)
+        }
+        do {
+            let batch = try BatchAppend(
+                request, table: table, to: connection, shape: shape, on: &shard)
+            batch.step(on: &shard)
+        } catch {
+            connection.replyError(shape, error.status, error.message, on: &shard)
+        }
+    }
+
+    private init(
+        _ request: borrowing Request, table name: RawSpan, to connection: Connection,
+        shape: ReplyShape, on shard: inout Shard
+    ) throws(RequestRefusal) {
+        guard var caller = KeyRoute.identify(request, on: &shard) else {
+            throw RequestRefusal(
+                status: .unauthorized, message: Authorization.tokenRefusal(request, on: &shard))
+        }
+        let parameters = try Parameters(request)
+        let body = try BatchBody(request.bodySpan)
+        let valueBytesMax = shard.store.limits.valueBytesMax
+        guard body.value.count <= valueBytesMax else {
+            throw RequestRefusal(
+                status: .contentTooLarge,
+                message: .valueTooLong(body.value.count, max: valueBytesMax))
+        }
+        guard let table = shard.store.table(name, for: caller, writes: true) else {
+            let outcome = shard.store.tableRefusal(name, caller)
+            let topic = TopicText.of(table: Array(name), key: [], isKey: false)
+            let message = unsafe outcome.error ?? ""
+            throw RequestRefusal(status: outcome.status, message: message.naming(topic))
+        }
+        let held = HeldBytes(countedIn: shard.clientMemory, for: shard.payer(of: connection))
+        try Self.grow(held, to: request.bodySpan.count, on: &shard)
+        guard let slot = shard.replySlots.reserve(for: .request) else {
+            throw RequestRefusal(status: .serviceUnavailable, message: .tooBusy)
+        }
+        var shape = shape
+        if shard.store.isInCluster { shape.insert(.withToken) }
+        if shard.store.hasStrongLogs(table)
+            || shard.needsAgreement(table, parameters.consistency, isRead: false)
+        {
+            shape.insert(.agreed)
+        }
+        Authorization.addLocalRights(to: &caller, connection, request, on: &shard)
+        self.table = table
+        self.caller = caller
+        self.parameters = parameters
+        self.body = body
+        self.held = held
+        items = ManyKeysItems(body.keys, copying: request.bodySpan)
+        rateSubject =
+            shard.accounts.rates.countsAll
+            ? RateLimits.subject(of: request, connection, on: &shard) : nil
+        ticket = shard.awaitAnswer(connection, shape, in: slot, pauses: true)
+    }
+
+    // MARK: Steps
+
+    private func step(on shard: inout Shard) {
+        guard let connection = shard.connection(of: ticket), refusal == nil else {
+            hasStep = false
+            if inFlight == 0 { finish(on: &shard) }
+            return
+        }
+        shard.replyMemory.payer = held.payer
+        guard phase == .readingKeys else { return submitKeys(from: connection, on: &shard) }
+        do {
+            try readKeys(on: &shard)
+        } catch {
+            refusal = error
+        }
+        scheduleStep(on: &shard)
+    }
+
+    private func scheduleStep(on shard: inout Shard) {
+        hasStep = true
+        items.beginStep()
+        shard.schedule(.job(step), as: .bulk, for: held.payer)
+    }
+
+    private func readKeys(on shard: inout Shard) throws(RequestRefusal) {
+        let fault = items.continueCheck(
+            hashing: shard.store.keyspace.hashing, scratch: shard.requestScratch)
+        if let fault {
+            let text = items.body
+            throw .bad(fault.message(in: text.bytes))
+        }
+        try body.checkSize(keyCount: items.count)
+        try Self.grow(held, to: items.body.count + items.checkBytes, on: &shard)
+        guard items.isChecked else { return }
+        if items.hasRepeatedKey { throw .bad("A key is named more than once") }
+        // The reply repeats each key, and can't be refused once the entries are stored.
+        let keyBytes = items.body.count - body.value.count
+        let replyBytes = keyBytes + items.count * LogOffset.quotedBytes
+        try Self.grow(held, to: items.body.count + replyBytes, on: &shard)
+        try countAgainstRate(on: &shard)
+        phase = .checkingRights
+    }
+
+    private func countAgainstRate(on shard: inout Shard) throws(RequestRefusal) {
+        guard let rateSubject, items.count > 1 else { return }
+        let rates = shard.accounts.rates.buckets
+        let burst = Int(rates.limit.burst)
+        guard items.count <= burst else {
+            throw RequestRefusal(
+                status: .contentTooLarge,
+                message: "Each key counts against --rate: send at most \(burst) keys at a time")
+        }
+        // The request itself has counted as the first append.
+        guard
+            let waitS = rates.take(exactly: items.count - 1, rateSubject, nowNs: shard.turn.startNs)
+        else { return }
+        RateLimits.countRefusal(of: rateSubject, on: &shard)
+        retryAfterS = UInt32(clamping: waitS)
+        throw RequestRefusal(status: .tooManyRequests, message: .overRate)
+    }
+
+    /// Submits the next keys. What follows is another step, or the wait for an answer.
+    private func submitKeys(from connection: Connection, on shard: inout Shard) {
+        let valueBytes = phase == .appending ? body.value.count : 1
+        let windowSize = max(1, min(inFlightLimit(on: &shard), Self.inFlightBytesMax / valueBytes))
+        var keysLeft = max(1, min(Self.keysPerStep, Self.valueBytesPerStep / valueBytes))
+        while keysLeft > 0, inFlight < windowSize, refusal == nil, let item = items.next() {
+            let isSubmitted =
+                phase == .appending
+                ? append(to: item.key, from: connection, on: &shard)
+                : checkRight(to: item.key, from: connection, on: &shard)
+            guard isSubmitted else {
+                items.putBack(item)
+                busySinceMs = busySinceMs ?? shard.turn.nowMs
+                return shard.after(ms: 1, scheduleStep)
+            }
+            keysLeft -= 1
+        }
+        if inFlight >= windowSize || items.isAtEnd && inFlight > 0 {
+            hasStep = false
+            return
+        }
+        if items.isAtEnd {
+            guard phase == .checkingRights else { return finish(on: &shard) }
+            phase = .appending
+            items.restart()
+        }
+        scheduleStep(on: &shard)
+    }
+
+    private func inFlightLimit(on shard: inout Shard) -> Int {
+        // Like deep pipelines, batches leave half of the reply slots to other requests.
+        guard shard.replySlots.hasPlenty else { return Self.inFlightMin }
+        let answersWait =
+            shard.store.isInCluster || shard.store.commitPoint.waitsForDisk
+            || parameters.consistency == .strong || shard.store.consistency(of: table) == .strong
+        // Otherwise more would only queue on the other shards, ahead of the payer's other requests.
+        return answersWait ? Self.inFlightMax : Self.keysPerStep
+    }
+
+    /// False: the shard has no room for the work now.
+    private func checkRight(to key: [UInt8], from connection: Connection, on shard: inout Shard)
+        -> Bool
+    {
+        if shard.store.mayWriteAnyRecord(at: key.bytes, in: table, as: caller) { return true }
+        return unsafe shard.withWork(.check, as: caller, in: table, key: key) { shard, work in
+            unsafe submit(work, for: key, from: connection, on: &shard)
+        }
+    }
+
+    /// False: the shard has no room for the work now.
+    private func append(to key: [UInt8], from connection: Connection, on shard: inout Shard) -> Bool
+    {
+        var options = parameters.options
+        if let field = parameters.idempotencyKey {
+            options.idempotencyKey = shard.store.digest(
+                ofIdempotencyKey: field, for: key, by: caller.principal)
+        }
+        let text = items.body
+        let value = text.bytes.extracting(body.value)
+        return unsafe shard.withWork(.append, as: caller, in: table, key: key, value: value) {
+            shard, work in
+            work.consistency = parameters.consistency
+            work.needsSync = parameters.consistency == .strong
+            work.ttlMs = parameters.ttlMs
+            return unsafe work.with(options) {
+                unsafe submit($0, for: key, from: connection, on: &shard)
+            }
+        }
+    }
+
+    private func submit(
+        _ work: TableWork, for key: [UInt8], from connection: Connection, on shard: inout Shard
+    ) -> Bool {
+        let sinceMs = troubleSinceMs ?? busySinceMs ?? shard.turn.nowMs
+        if shard.turn.nowMs - sinceMs >= Self.patienceMs {
+            let error: ErrorText = "The batch has waited too long, and left this log out: try again"
+            let result = WorkResult(status: .serviceUnavailable, error: error, body: [])
+            record(result, for: key, on: &shard)
+            return true
+        }
+        inFlight += 1
+        let isSubmitted = unsafe shard.submit(part: work, from: connection) { shard, result in
+            self.receive(result, for: key, on: &shard)
+        }
+        if isSubmitted {
+            busySinceMs = nil
+        } else {
+            inFlight -= 1
+        }
+        return isSubmitted
+    }
+
+    // MARK: Answers
+
+    private func receive(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
+        inFlight -= 1
+        record(result, for: key, on: &shard)
+        if !hasStep { scheduleStep(on: &shard) }
+    }
+
+    private func record(_ result: WorkResult, for key: [UInt8], on shard: inout Shard) {
+        if phase == .appending { return addToReply(result, for: key, atMs: shard.turn.nowMs) }
+        guard result.status != .ok, refusal == nil else { return }
+        var message = result.error ?? ""
+        // A 403 has named its key already.
+        if result.status != .forbidden {
+            message = message.naming(shard.store.text(in: table, key: key, isKey: true))
+        }
+        refusal = RequestRefusal(status: result.status, message: message)
+    }
+
+    private func addToReply(_ result: WorkResult, for key: [UInt8], atMs nowMs: UInt64) {
+        if result.status == .created {
+            reply.add(key, singleReply: result.body)
+        } else {
+            // A single 412 has the record in place of an error.
+            reply.add(key, status: result.status, error: result.error ?? "The key exists already")
+        }
+        if result.status == .serviceUnavailable, troubleSinceMs == nil { troubleSinceMs = nowMs }
+        let lackingBytes = items.body.count + reply.memoryBytes - held.count
+        if lackingBytes > 0 { _ = held.grow(by: lackingBytes, isNeeded: true) }
+    }
+
+    private func finish(on shard: inout Shard) {
+        // No token covers the writes of several replicas.
+        if shard.store.isSpread(table) { shard.peers.passing.replyToken = Stamp(rawValue: 0) }
+        defer { shard.peers.passing.replyToken = nil }
+        // The connection's output counts the reply from here on.
+        held.shrink(by: held.count)
+        shard.deliverInOrder(ticket) { shard, connection, shape in
+            guard let refusal else {
+                return connection.replyBody(shape, .ok, .none, .json(reply.text), on: &shard)
+            }
+            let topic = shard.store.text(in: table, key: [], isKey: false)
+            shard.expectRefusal(of: caller, topic: topic, on: connection)
+            let extras = AnswerExtras(retryAfterS: retryAfterS)
+            connection.replyBody(shape, refusal.status, extras, .error(refusal.message), on: &shard)
+        }
+    }
+
+    private static func grow(_ held: HeldBytes, to bytes: Int, on shard: inout Shard)
+        throws(RequestRefusal)
+    {
+        guard bytes > held.count else { return }
+        shard.replyMemory.dropUnusedTexts(for: bytes - held.count)
+        if held.grow(by: bytes - held.count) { return }
+        shard.replyMemory.callForRoom()
+        throw RequestRefusal(status: .serviceUnavailable, message: ErrorText(Outcome.tooMuchHeld))
+    }
+}

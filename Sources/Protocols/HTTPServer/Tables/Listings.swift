@@ -1,0 +1,684 @@
+public import Accounts
+import Buffers
+import Cluster
+import Compression
+public import HTTPAPI
+public import Keyspace
+import Machine
+import Safety
+public import ShardRuntime
+import Storage
+import Wire
+
+/// `GET /{t}/keys` and `GET /{t}/store`: merges the records of all shards in the order of their
+/// keys. It takes one page of each shard at a time, as fast as the client reads. For a spread table
+/// it takes one page of each replica instead.
+public enum Listings {
+    /// `name` is that of a shared table which this node does not know.
+    static func beginListing(
+        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber?, path: [UInt8],
+        withRecords: Bool, _ credential: Credential, _ query: ListQuery,
+        for receiver: KeyPage.Receiver? = nil, exists: Bool = false,
+        consistency: TableConsistency = .inherited, hasToken: Bool = false, name: [UInt8]? = nil,
+        on shard: inout Shard
+    ) {
+        guard table != nil || name != nil else {
+            return connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
+        }
+        guard !connection.flags.contains(.defersReplies) else {
+            return connection.replyError(
+                shape, .serviceUnavailable,
+                "A list request cannot be pipelined behind others: send it on its own connection",
+                on: &shard)
+        }
+        shard[.http].listingSerial &+= 1
+        let listing = Listing(
+            serial: shard[.http].listingSerial, path: path, query, withRecords: withRecords,
+            credential,
+            shape)
+        listing.isConfigured = exists
+        listing.freshness = freshness(of: table, consistency, hasToken: hasToken, on: &shard)
+        listing.receiver = receiver
+        listing.expectPages(count: shard.shardCount)
+        let id = shard[.http].listings.insertWithinLimit(listing)
+        if let handler = connection.handlerID {
+            shard.handlers[handler].listing = id.rawValue
+        } else {
+            connection.phase = .streaming
+            connection.stream = .listing(id.rawValue)
+        }
+        guard let table else { return awaitTable(name ?? [], connection, listing, on: &shard) }
+        startListing(connection, listing, of: table, on: &shard)
+    }
+
+    /// The writes that a read of many keys must see.
+    static func freshness(
+        of table: TableNumber?, _ wanted: TableConsistency, hasToken: Bool, on shard: inout Shard
+    ) -> Freshness {
+        // A token may name a strong write, also for an eventual read.
+        let isAgreed =
+            shard.needsAgreement(table, wanted, isRead: true)
+            || hasToken
+                && table.map { shard.store.isSpread($0) && shard.store.isStrong($0) } == true
+        return Freshness(isAgreed ? [.agreed] : []).union(hasToken ? .heard : [])
+    }
+
+    private static func startListing(
+        _ connection: Connection, _ listing: Listing, of table: TableNumber, on shard: inout Shard
+    ) {
+        let isPublic = shard.store.rules(of: table).showsOnlyPublic(
+            to: listing.credential.caller(atMs: shard.turn.wallMs))
+        listing.table = table
+        listing.isCompressible = listing.receiver == nil && isPublic
+        if shard.store.tables[table].isConfigured { listing.isConfigured = true }
+        if shard.store.isSpread(table), let mapView = shard.store.mapView {
+            // Groups without a replica are a part too, so that the list fails.
+            let parts = (Array(mapView.sources.values) + [mapView.orphans]).filter { !$0.isEmpty }
+            listing.parts = parts
+            listing.expectPages(count: parts.count)
+        } else if listing.freshness.contains(.agreed) {
+            return awaitAgreement(connection, listing, on: &shard)
+        }
+        continueListing(connection, listing, on: &shard)
+    }
+
+    /// A step for a result that comes later. It runs only if the listing is still in progress.
+    private static func resuming<Value>(
+        _ connection: Connection, _ listing: Listing,
+        _ step: @escaping (inout Shard, Connection, Listing, Value) -> Void
+    ) -> (inout Shard, Result<Value, GatherFailure>) -> Void {
+        let index = connection.number
+        let serial = listing.serial
+        return { shard, result in
+            let connection = shard.transport.connection(index)
+            guard connection.state == .open, let listing = Self.listing(of: connection, on: shard),
+                listing.serial == serial
+            else { return }
+            switch result {
+            case .success(let value): step(&shard, connection, listing, value)
+            case .failure(let failure): fail(connection, listing, failure, on: &shard)
+            }
+            if connection.state == .open { shard.makeRunnable(connection) }
+        }
+    }
+
+    private static func fail(
+        _ connection: Connection, _ listing: Listing, _ failure: GatherFailure,
+        on shard: inout Shard
+    ) {
+        fail(connection, listing, .serviceUnavailable, ErrorText(failure.message), on: &shard)
+    }
+
+    /// A reply that has begun ends with its connection, so that no client takes it for complete.
+    private static func fail(
+        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus, _ why: ErrorText,
+        on shard: inout Shard
+    ) {
+        guard listing.stage != .streaming else { return shard.close(connection) }
+        refuseListing(connection, listing, status, why, on: &shard)
+    }
+
+    private static func awaitTable(
+        _ name: [UInt8], _ connection: Connection, _ listing: Listing, on shard: inout Shard
+    ) {
+        listing.stage = .awaitsAgreement
+        let found = resuming(connection, listing) {
+            (shard, connection, listing, table: TableNumber?) in
+            listing.stage = .begun
+            guard let table else {
+                return refuseListing(connection, listing, .notFound, .noSuchTable, on: &shard)
+            }
+            let caller = listing.credential.caller(atMs: shard.turn.wallMs)
+            let prefix = listing.prefix
+            guard
+                let refusal = TableRoutes.refusal(
+                    ofPrefix: prefix.bytes, in: table, to: caller, on: &shard)
+            else {
+                return startListing(connection, listing, of: table, on: &shard)
+            }
+            refuseListing(
+                connection, listing, refusal.status, ErrorText(refusal.message), on: &shard)
+        }
+        shard.findTable(name, having: listing.freshness, then: found)
+    }
+
+    private static func gatherPage(
+        _ connection: Connection, _ listing: Listing, part: Int, of groups: GroupSet,
+        after: [UInt8], on shard: inout Shard
+    ) {
+        listing.isAsked[part] = true
+        guard shard.replyMemory.admits(ListingPage.bytesMax) else {
+            let again = resuming(connection, listing) {
+                (shard, connection, listing, _: Void) in
+                listing.isAsked[part] = false
+                continueListing(connection, listing, on: &shard)
+            }
+            return shard.after(ms: 20) { again(&$0, .success(())) }
+        }
+        let job = PageJob(
+            table: listing.table, caller: listing.credential.caller(atMs: shard.turn.wallMs),
+            prefix: listing.prefix, after: after, withRecords: listing.withRecords)
+        let take = resuming(connection, listing) {
+            (shard, connection, listing, page: GatheredPage) in
+            listing.freshness.remove(.heard)
+            listing.receive(page.page(countedIn: shard.clientMemory), from: part)
+            continueListing(connection, listing, on: &shard)
+        }
+        shard.gather(job, from: groups, having: listing.freshness, then: take)
+    }
+
+    /// Begins the listing once this node has all strong writes that were acknowledged.
+    private static func awaitAgreement(
+        _ connection: Connection, _ listing: Listing, on shard: inout Shard
+    ) {
+        listing.stage = .awaitsAgreement
+        let index = connection.number
+        let serial = listing.serial
+        let isWaiting = shard.afterAgreement { shard, isAgreed in
+            let connection = shard.transport.connection(index)
+            guard connection.state == .open, let listing = Self.listing(of: connection, on: shard),
+                listing.serial == serial
+            else { return }
+            listing.stage = .begun
+            if isAgreed {
+                continueListing(connection, listing, on: &shard)
+            } else {
+                refuseListing(
+                    connection, listing, .serviceUnavailable, ErrorText(Shard.noMajority),
+                    on: &shard)
+            }
+            if connection.state == .open { shard.makeRunnable(connection) }
+        }
+        if !isWaiting {
+            refuseListing(connection, listing, .serviceUnavailable, .tooBusy, on: &shard)
+        }
+    }
+
+    /// Ends a listing with an error, before any of its reply was sent.
+    private static func refuseListing(
+        _ connection: Connection, _ listing: Listing, _ status: HTTPStatus, _ message: ErrorText,
+        on shard: inout Shard
+    ) {
+        let shape = listing.shape
+        let receiver = listing.receiver
+        dropListing(connection, on: &shard)
+        guard let receiver else { return connection.replyError(shape, status, message, on: &shard) }
+        receiver(&shard, .failure(RequestRefusal(status: status, message: message)))
+    }
+
+    /// Continues as far as the pages and the client's reading allow.
+    static func continueListing(_ connection: Connection, _ listing: Listing, on shard: inout Shard)
+    {
+        guard listing.stage != .awaitsAgreement, fillPages(connection, listing, on: &shard) else {
+            return
+        }
+        // A handler's page is gathered first, so it needs no room in the connection's
+        // output yet.
+        let isMessage = listing.receiver != nil
+        if listing.stage == .begun {
+            // Other replies may have filled the output while a page was in flight.
+            guard isMessage || shard.hasReplyRoom(connection) else {
+                return shard.makeRunnable(connection)
+            }
+            guard answerBegins(connection, listing, on: &shard) else { return }
+        }
+        while isMessage || connection.blockCount < ShardSettings.streamBlocksMax {
+            guard isMessage || shard.hasReplyRoom(connection) else {
+                return shard.makeRunnable(connection)
+            }
+            guard fillPages(connection, listing, on: &shard) else { return }
+            guard let source = listing.nextSource, listing.left > 0, !isFull(listing, on: &shard)
+            else {
+                return endListing(connection, listing, on: &shard)
+            }
+            let page = listing.pages[source]
+            let separator: StaticString = listing.written > 0 ? "," : ""
+            guard sendPart(connection, listing, separator.bytes, on: &shard),
+                sendPart(connection, listing, page.firstText, page.firstLongText, on: &shard)
+            else { return shard.close(connection) }
+            if listing.limit > 0 { listing.lastKey = Array(page.firstKey) }
+            listing.pages[source].dropFirst()
+            listing.written += 1
+            listing.left -= 1
+        }
+    }
+
+    /// Requests the next page of every shard whose last page is used up. True: no page is missing.
+    private static func fillPages(
+        _ connection: Connection, _ listing: Listing, on shard: inout Shard
+    ) -> Bool {
+        var isComplete = true
+        for index in 0..<listing.pages.count {
+            // An empty page that is not the last one had only records that are expired or hidden.
+            while listing.pages[index].isEmpty, !listing.pages[index].isLast {
+                if listing.isAsked[index] {
+                    isComplete = false
+                    break
+                }
+                // Without its token's rights, the rest of the list would lack records in silence.
+                guard shard.turn.wallMs < listing.credential.endsAtMs else {
+                    fail(
+                        connection, listing, .unauthorized, "The token expired during the request",
+                        on: &shard)
+                    return false
+                }
+                let before = listing.pages[index].lastKey
+                let after = before.isEmpty ? listing.after : before
+                if let groups = listing.parts?[index] {
+                    gatherPage(
+                        connection, listing, part: index, of: groups, after: after, on: &shard)
+                } else if shard.store.lacksGroups(of: listing.table) {
+                    fail(connection, listing, .moved, on: &shard)
+                    return false
+                } else if index == shard.number {
+                    let made = makePage(
+                        listing.table, prefix: listing.prefix, after: after,
+                        withRecords: listing.withRecords,
+                        caller: listing.credential.caller(atMs: shard.turn.wallMs), on: &shard)
+                    guard let next = made else {
+                        // Once there is memory, the page is delivered like a page from another
+                        // shard.
+                        waitForPage(connection, listing, after: after, on: &shard)
+                        isComplete = false
+                        break
+                    }
+                    listing.receive(next, from: index)
+                } else {
+                    if postList(connection, listing, after: after, to: index, on: &shard) {
+                        listing.isAsked[index] = true
+                    } else {
+                        shard.makeRunnable(connection)
+                    }
+                    isComplete = false
+                    break
+                }
+            }
+        }
+        return isComplete
+    }
+
+    /// Whether a page with a limit must end here: it is long enough, or the memory for clients is
+    /// used up.
+    private static func isFull(_ listing: Listing, on shard: inout Shard) -> Bool {
+        guard listing.stage == .collecting else { return false }
+        let gathered = listing.gathered.text.count
+        let more = gathered - listing.heldBytes
+        if more >= ReplyMemory.copiedBytesMax {
+            // The text is copied once more when it is sent.
+            guard shard.replyMemory.reserve(2 * more) else { return true }
+            listing.heldBytes = gathered
+        }
+        return listing.gathered.count >= Listing.gatheredBytesMax
+    }
+
+    // MARK: The answer
+
+    /// Checks that the table exists, and writes the head if the reply is streamed. False: there is
+    /// nothing more to send.
+    private static func answerBegins(
+        _ connection: Connection, _ listing: Listing, on shard: inout Shard
+    ) -> Bool {
+        let shape = listing.shape
+        var total = 0
+        for page in listing.pages { total += page.tableCount }
+        if total == 0, !listing.isConfigured {
+            refuseListing(connection, listing, .notFound, .noSuchTable, on: &shard)
+            return false
+        }
+        guard listing.limit == 0 else {
+            listing.stage = .collecting
+            listing.gathered = LongText([
+                UInt8(ascii: listing.withRecords ? "{" : "[")
+            ])
+            return true
+        }
+        listing.stage = .streaming
+        let isFramed = !shape.contains(.version10)
+        if !isFramed { connection.flags.formUnion([.unframed, .closeAfterReply]) }
+        var writer = unsafe connection.beginReply(
+            isFramed ? shape : shape.union(.closes), .ok, on: &shard)
+        HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
+        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
+        beginCompression(listing, into: &writer, on: &shard)
+        HTTPReplyHead.finish(into: &writer)
+        shard.commit(connection, writer)
+        if shape.contains(.headOnly) {
+            dropListing(connection, on: &shard)
+            return false
+        }
+        let opening: StaticString = listing.withRecords ? "{" : "["
+        return sendPart(connection, listing, opening.bytes, on: &shard)
+    }
+
+    /// Decides whether a streamed list is compressed, and writes the matching header fields.
+    private static func beginCompression(
+        _ listing: Listing, into writer: inout ByteWriter, on shard: inout Shard
+    ) {
+        guard listing.isCompressible else { return }
+        HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer)
+        let coding = listing.shape.coding
+        var hasMore = false
+        var count = 0
+        for page in listing.pages {
+            count += page.textCount
+            hasMore = hasMore || !page.isLast
+        }
+        // Two copies of a part are held at most: the one that grows and the one that is sent.
+        guard coding != .identity, hasMore || count >= ShardSettings.compressedListBytesMin,
+            shard.replyMemory.reserve(2 * ListingPage.bytesMax)
+        else { return }
+        HTTPReplyHead.field("Content-Encoding", coding.name, into: &writer)
+        listing.heldBytes = ListingPage.bytesMax
+        listing.coded = CodedReply(coding)
+    }
+
+    /// Sends the text that was collected for a compressed list.
+    private static func sendCoded(
+        _ connection: Connection, _ listing: Listing, _ reply: CodedReply, endsReply: Bool,
+        on shard: inout Shard
+    ) -> Bool {
+        let text = listing.gathered
+        listing.gathered = LongText()
+        return shard.append(connection, text, of: reply, endsReply: endsReply)
+    }
+
+    private static func sendPart(
+        _ connection: Connection, _ listing: Listing, _ bytes: RawSpan, _ long: SharedBytes? = nil,
+        on shard: inout Shard
+    ) -> Bool {
+        if bytes.isEmpty { return true }
+        if listing.stage == .collecting {
+            listing.gathered.append(bytes)
+            if let long { listing.gathered.append(LongPart(long)) }
+            return true
+        }
+        if let reply = listing.coded {
+            listing.gathered.append(bytes)
+            if let long { listing.gathered.append(LongPart(long)) }
+            return listing.gathered.count < ListingPage.bytesMax
+                || sendCoded(connection, listing, reply, endsReply: false, on: &shard)
+        }
+        let isFramed = !connection.flags.contains(.unframed)
+        if isFramed {
+            var head = unsafe shard.writer(connection)
+            HTTPChunkWriter.head(bytes.count + (long?.count ?? 0), into: &head)
+            shard.commit(connection, head)
+        }
+        guard shard.append(connection, bytes) else { return false }
+        if let long, !shard.append(connection, LongPart(long)) { return false }
+        guard isFramed else { return true }
+        let tail: StaticString = "\r\n"
+        return shard.append(connection, tail.bytes)
+    }
+
+    private static func endListing(
+        _ connection: Connection, _ listing: Listing, on shard: inout Shard
+    ) {
+        let closing: StaticString = listing.withRecords ? "}" : "]"
+        if let reply = listing.coded {
+            listing.gathered.append(closing.bytes[0])
+            if !sendCoded(connection, listing, reply, endsReply: true, on: &shard) {
+                return shard.close(connection)
+            }
+            return dropListing(connection, on: &shard)
+        }
+        guard sendPart(connection, listing, closing.bytes, on: &shard) else {
+            return shard.close(connection)
+        }
+        if listing.stage == .collecting {
+            guard sendGathered(connection, listing, on: &shard) else {
+                return shard.close(connection)
+            }
+        } else if !connection.flags.contains(.unframed) {
+            var writer = unsafe shard.writer(connection)
+            HTTPChunkWriter.last(into: &writer)
+            shard.commit(connection, writer)
+        }
+        dropListing(connection, on: &shard)
+    }
+
+    /// Sends a page with its length, and with a link to the next page if there is one.
+    private static func sendGathered(
+        _ connection: Connection, _ listing: Listing, on shard: inout Shard
+    ) -> Bool {
+        if let receiver = listing.receiver {
+            let last = listing.nextSource == nil ? nil : listing.lastKey
+            receiver(&shard, .success(KeyPage(json: listing.gathered.text, last: last)))
+            return true
+        }
+        let shape = listing.shape
+        let count = listing.gathered.count
+        let isCoded =
+            listing.isCompressible && shape.coding != .identity
+            && count >= ShardSettings.compressedListBytesMin
+        var writer = unsafe connection.beginReply(shape, .ok, on: &shard)
+        HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
+        HTTPReplyHead.framing(isCoded ? .chunked : .length(UInt64(count)), into: &writer)
+        if listing.isCompressible {
+            HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer)
+        }
+        if isCoded { HTTPReplyHead.field("Content-Encoding", shape.coding.name, into: &writer) }
+        if listing.nextSource != nil {
+            HTTPReplyHead.begin("Link", into: &writer)
+            shard.commit(connection, writer)
+            guard appendLink(connection, listing, on: &shard) else { return false }
+            writer = unsafe shard.writer(connection)
+        }
+        HTTPReplyHead.finish(into: &writer)
+        shard.commit(connection, writer)
+        if shape.contains(.headOnly) { return true }
+        if isCoded {
+            return sendCoded(
+                connection, listing, CodedReply(shape.coding), endsReply: true, on: &shard)
+        }
+        return shard.append(connection, listing.gathered)
+    }
+
+    private static func appendLink(
+        _ connection: Connection, _ listing: Listing, on shard: inout Shard
+    ) -> Bool {
+        let prefix = listing.prefix
+        let path = listing.path
+        let last = listing.lastKey
+        var writer = shard.requestScratch
+        var query = ListQuery()
+        query.prefix = prefix.bytes
+        query.limit = listing.limit
+        query.writeLink(path: path.bytes, last: last.bytes, into: &writer)
+        return shard.append(connection, writer.bytes())
+    }
+
+    /// Whether a listing is in progress and has sent nothing yet.
+    @inline(never)
+    static func owesListHead(_ connection: Connection, on shard: inout Shard) -> Bool {
+        guard let listing = Self.listing(of: connection, on: shard) else { return false }
+        return listing.stage != .streaming
+    }
+
+    /// Replies with 503 to a listing that has waited too long for memory.
+    static func refuseListing(_ connection: Connection, on shard: inout Shard) {
+        guard let shape = listing(of: connection, on: shard)?.shape else {
+            return shard.close(connection)
+        }
+        dropListing(connection, on: &shard)
+        connection.replyError(
+            shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld), on: &shard)
+    }
+
+    /// Ends a listing, whether it is complete or its client has gone.
+    static func dropListing(_ connection: Connection, on shard: inout Shard) {
+        guard let id = shard.listingID(of: connection).map(ListingID.init) else { return }
+        let listing = shard[.http].listings.remove(id)
+        if let handler = connection.handlerID {
+            shard.handlers[handler].listing = nil
+        } else {
+            connection.stream = .none
+        }
+        if connection.phase == .streaming { connection.phase = .head }
+        for index in 0..<listing.pages.count {
+            listing.pages[index].release()
+        }
+        shard.clientMemory.releaseBuffer(2 * listing.heldBytes)
+
+    }
+
+    // MARK: Pages
+
+    /// A page of this shard's own records. Nil: there is no memory for it now.
+    static func makePage(
+        _ table: TableNumber, prefix: [UInt8], after: [UInt8], withRecords: Bool, caller: Caller,
+        of groups: GroupSet? = nil, on shard: inout Shard
+    ) -> ListingPage? {
+        guard shard.replyMemory.admits(ListingPage.bytesMax) else { return nil }
+        let isAsked = unsafe groups.map { unsafe shard.store.filter($0, in: table) }
+        let access = shard.store.reading(table, caller)
+        var page = ListingPage()
+        page.tableCount = shard.store.keyspace.count(of: table)
+        var scan = shard.store.keyspace.list(
+            table, prefix: prefix.bytes, after: after.bytes, steps: ShardSettings.walkStepsMax)
+        var last: Record?
+        while !page.isFull,
+            let record = unsafe shard.store.keyspace.next(&scan, at: shard.turn.wallMs)
+        {
+            if unsafe isAsked?(record) != false, unsafe access.covers(record),
+                unsafe !add(record, of: table, withRecords: withRecords, to: &page, on: &shard)
+            {
+                // These records are sent now. The next page brings the rest.
+                guard !page.isEmpty, let last = unsafe last else { return nil }
+                unsafe page.end(after: last.key.bytes)
+                page.hold(countedIn: shard.clientMemory)
+                return page
+            }
+            unsafe last = record
+        }
+        page.isLast = scan.isAtEnd
+        if let last = unsafe scan.last { unsafe page.end(after: last.key.bytes) }
+        page.hold(countedIn: shard.clientMemory)
+        return page
+    }
+
+    /// False: there is no memory for its text.
+    private static func add(
+        _ record: Record, of table: TableNumber, withRecords: Bool, to page: inout ListingPage,
+        on shard: inout Shard
+    ) -> Bool {
+        let keyCount = unsafe LooseText.byteCount(record.key.bytes)
+        let owner = unsafe shard.store.owners.name(of: record.owner.rawValue)
+        var detail = RecordText.Detail.whole
+        var textCount = keyCount + (withRecords ? 1 : 0)
+        var long: SharedBytes? = nil
+        if withRecords {
+            switch unsafe shard.store.render(
+                .record, record, of: table, .text, mayWait: true,
+                measure: { unsafe RecordText.byteCount(record, owner: owner) },
+                write: { unsafe RecordText.write(record, owner: owner, into: &$0) })
+            {
+            case .later: return false
+            case .text(let text): long = text
+            case .length(let count): textCount += count
+            case .tooLong:
+                detail = .tooLong
+                unsafe textCount += RecordText.byteCount(record, owner: owner, detail)
+            }
+        }
+        unsafe page.add(record.key.bytes, textCount: textCount, long) { [long, detail] writer in
+            unsafe LooseText.write(record.key.bytes, into: &writer)
+            guard withRecords else { return }
+            writer.write(byte: UInt8(ascii: ":"))
+            if long == nil {
+                unsafe RecordText.write(record, owner: owner, detail, into: &writer)
+            }
+        }
+        return true
+    }
+
+    private static func waitForPage(
+        _ connection: Connection, _ listing: Listing, after: [UInt8], on shard: inout Shard
+    ) {
+        listing.isAsked[shard.number] = true
+        let message = pageRequest(connection, listing, after: after, on: &shard)
+        shard.waitForRoom(message.view, from: shard.number)
+    }
+
+    private static func postList(
+        _ connection: Connection, _ listing: Listing, after: [UInt8], to target: Int,
+        on shard: inout Shard
+    ) -> Bool {
+        let message = pageRequest(connection, listing, after: after, on: &shard)
+        return shard.mailbox(to: target).post(copyOf: message.view)
+    }
+
+    /// The message that asks a shard for its next page.
+    private static func pageRequest(
+        _ connection: Connection, _ listing: Listing, after: [UInt8], on shard: inout Shard
+    ) -> KeptMessage {
+        let head = Message.List(
+            connection: connection.number, serial: listing.serial, table: listing.table,
+            withRecords: listing.withRecords,
+            caller: listing.credential.caller(atMs: shard.turn.wallMs),
+            payer: shard.payer(of: connection), prefixCount: UInt32(listing.prefix.count),
+            afterCount: UInt32(after.count))
+        let names = listing.prefix + after
+        return KeptMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
+    }
+
+    static func receiveList(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+        let head = message.head(as: Message.List.self)
+        shard.replyMemory.payer = head.payer
+        var body = message.body(after: head)
+        let prefix = body.take(head.prefixCount)
+        let after = body.take(head.afterCount)
+        let ticks = Clock.ticks()
+        defer {
+            if shard.tookLong(since: ticks) {
+                shard.charge(head.caller, since: ticks, for: "a list")
+            }
+        }
+        let made = makePage(
+            head.table, prefix: Array(prefix), after: Array(after), withRecords: head.withRecords,
+            caller: head.caller, on: &shard)
+        guard let page = made else { return shard.waitForRoom(message, from: sender) }
+        shard.run(on: sender, for: head.payer) { [number = shard.number] in
+            receivePage(page, for: head, from: number, on: &$0)
+        }
+    }
+
+    private static func receivePage(
+        _ page: ListingPage, for request: Message.List, from sender: Int, on shard: inout Shard
+    ) {
+        guard Int(request.connection) < shard.transport.slotCount,
+            let listing = Self.listing(
+                of: shard.transport.connection(request.connection), on: shard),
+            listing.serial == request.serial
+        else {
+            var unwanted = page
+            return unwanted.release()
+        }
+        let connection = shard.transport.connection(request.connection)
+        listing.receive(page, from: sender)
+        continueListing(connection, listing, on: &shard)
+        shard.advance(connection)
+    }
+
+    /// The listing in progress on the connection.
+    static func listing(of connection: Connection, on shard: borrowing Shard) -> Listing? {
+        shard.listingID(of: connection).map { shard[.http].listings[ListingID(rawValue: $0)] }
+    }
+
+    /// Collects a page of keys for the connection's handler. `name` is that of a shared table which
+    /// this node does not know.
+    public static func listKeys(
+        of table: TableNumber?, named name: [UInt8]?, _ query: ListQuery, as credential: Credential,
+        for connection: Connection, on shard: inout Shard, then: @escaping KeyPage.Receiver
+    ) {
+        beginListing(
+            connection, [], table, path: [], withRecords: false, credential, query, for: then,
+            name: name, on: &shard)
+    }
+
+    /// Whether a page of `listKeys` is being collected. A connection may have only one.
+    public static func isListingKeys(for connection: Connection, on shard: borrowing Shard) -> Bool
+    {
+        shard.listingID(of: connection) != nil
+    }
+}

@@ -1,0 +1,129 @@
+public import HTTPAPI
+public import Identity
+public import Keyspace
+import Safety
+public import ShardRuntime
+import Storage
+import Wire
+
+/// `/v1/kv`: keys and raw values in the user's private space.
+public enum OwnRecordRoutes {
+    /// The user who sent the request. nil: the request is not authenticated, and the error reply
+    /// has been sent.
+    public static func tenant(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) -> (user: Identifier, caller: Caller)? {
+        guard let caller = KeyRoute.identify(request, on: &shard) else {
+            connection.replyError(
+                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+            return nil
+        }
+        return (shard.store.owners.identifier(of: caller.principal.rawValue), caller)
+    }
+
+    /// `/v1/kv/{key}`
+    static func routeOwnKey(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath, on shard: inout Shard
+    ) {
+        var work = unsafe TableWork(kind: .get, form: .value, key: path.key.unsafeBuffer)
+        switch request.method {
+        case .get, .head: work.kind = .get
+        case .put: work.kind = .put
+        default: work.kind = .delete
+        }
+        let shape = shard.store.isInCluster && work.kind != .get ? shape.union(.withToken) : shape
+        guard let (user, caller) = tenant(connection, request, shape, on: &shard) else { return }
+        work.caller = caller
+        unsafe work.ifMatch = request.field(.ifMatch)
+        unsafe work.ifNoneMatch = request.field(.ifNoneMatch)
+        if let refusal = unsafe prepareValue(&work, request, on: &shard) {
+            shard.countUse(by: work.caller, isServed: false)
+            return connection.replyError(shape, refusal.status, refusal.message, on: &shard)
+        }
+        guard let table = shard.ownTable(of: user) else {
+            return connection.replyError(shape, .insufficientStorage, .tooManyTables, on: &shard)
+        }
+        unsafe work.address(to: table, shard.store.keyspace.hashing)
+        work.isHead = shape.contains(.headOnly)
+        let submitted = unsafe shard.submit(
+            work, from: connection, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
+        unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
+    }
+
+    /// Checks the query, the size and the consistency, which needs no record. nil: all are valid.
+    private static func prepareValue(
+        _ work: inout TableWork, _ request: borrowing Request, on shard: inout Shard
+    ) -> (status: HTTPStatus, message: ErrorText)? {
+        guard let consistency = request.consistency else { return (.badRequest, .badConsistency) }
+        work.consistency = consistency
+        // On one node 'strong' means that the write is on the disk.
+        work.needsSync = consistency == .strong
+        if work.kind == .get {
+            // The only parameter is `local`. A replica answers from its own copy.
+            let all = request.span
+            var items = request.queryItems
+            while let item = items.next(in: all) {
+                if !all.slice(item.value).equals("1") { return (.badRequest, "local must be 1") }
+                work.consistency = .eventual
+            }
+        }
+        guard work.kind == .put else { return nil }
+        switch TTL.find(in: request.queryItems, request.span) {
+        case .absent: break
+        case .lasts(let milliseconds): work.ttlMs = milliseconds
+        case .malformed: return (.badRequest, .badTTL)
+        }
+        unsafe work.value = request.body
+        let count = work.valueCount
+        if count > shard.store.limits.valueBytesMax {
+            return (.contentTooLarge, .valueTooLong(count, max: shard.store.limits.valueBytesMax))
+        }
+        if let type = request.value(of: .contentType) {
+            guard let number = shard.store.contentTypes.number(of: type, for: work.caller) else {
+                return (
+                    .unsupportedMediaType,
+                    "The content type is over 255 bytes, or you already use 256 content types"
+                )
+            }
+            work.contentType = number
+        }
+        return nil
+    }
+
+    /// Writes the head of a reply whose body is user data. The data comes from our origin, so
+    /// browsers must neither run it as one of our pages nor sniff its type.
+    @unsafe @_lifetime(immortal)
+    static func beginValue(
+        _ connection: Connection, _ shape: ReplyShape, _ status: HTTPStatus, type: UInt16,
+        count: Int, on shard: inout Shard
+    ) -> ByteWriter {
+        var writer = unsafe connection.beginReply(shape, status, on: &shard)
+        HTTPReplyHead.begin("Content-Type", into: &writer)
+        writer.write(shard.store.contentTypes.text(type))
+        HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
+        HTTPReplyHead.field(
+            "Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
+        HTTPReplyHead.framing(.length(UInt64(count)), into: &writer)
+        return writer
+    }
+
+    /// `GET /v1/kv`: lists the user's keys.
+    static func routeOwnKeys(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) {
+        // The rate limiter recognises only a literal `/v1/`, so a percent-encoded one is refused.
+        guard request.path.begins(with: "/v1/") else {
+            return connection.replyError(
+                shape, .notFound, "There is nothing at this path: try /v1/kv", on: &shard)
+        }
+        guard let (user, _) = tenant(connection, request, shape, on: &shard) else { return }
+        guard let table = shard.ownTable(of: user) else {
+            return connection.replyError(shape, .insufficientStorage, .tooManyTables, on: &shard)
+        }
+        TableRoutes.listTable(
+            connection, request, shape, table, withRecords: false, isOwn: true, on: &shard)
+    }
+}

@@ -1,0 +1,126 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Pools
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// `GET /{t}/count` and `DELETE /{t}/keys`: every shard goes through its own records with the prefix.
+/// For a spread table, the shards of one replica of each group do.
+enum PrefixRoutes {
+    /// Addresses are cheap, so clients without a token must leave some places to those with one.
+    private static func placesForStrangers(on shard: borrowing Shard) -> Int {
+        shard.settings.capacities.prefixRequests / 4 * 3
+    }
+
+    @inline(never)
+    static func routePrefix(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath, on shard: inout Shard
+    ) {
+        let deletes = request.method == .delete
+        // Read before the token is checked, so that no revocation falls between the two.
+        let endsSeen = shard.accounts.authenticator.endsSoFar
+        let credential = Authorization.credential(connection, request, token: nil, on: &shard)
+        let caller = credential.caller(atMs: shard.turn.wallMs)
+        if deletes, !caller.isSignedIn {
+            return connection.replyError(
+                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+        }
+        guard let consistency = request.consistency else {
+            return connection.replyError(shape, .badRequest, .badConsistency, on: &shard)
+        }
+        // The query is decoded into the memory that has the table's name.
+        let table = shard.store.table(path.table, adding: false)
+        let name = table == nil && shard.mayBeElsewhere(path.table) ? Array(path.table) : nil
+        let query: ListQuery
+        switch ListQuery.parse(request.queryItems, request.span, scratch: shard.requestScratch)
+        {
+        case .malformed(let message):
+            return connection.replyError(shape, .badRequest, ErrorText(message), on: &shard)
+        case .query(let parsed): query = parsed
+        }
+        if let table,
+            let (status, why) = TableRoutes.refusal(
+                ofPrefix: query.prefix, in: table, to: caller, deletes: deletes, on: &shard)
+        {
+            let topic = shard.store.text(in: table, key: Array(query.prefix), isKey: false)
+            return connection.replyError(
+                shape, status,
+                caller.isSignedIn
+                    ? ErrorText(why).naming(topic)
+                    : Authorization.tokenRefusal(request, on: &shard), on: &shard)
+        }
+        if deletes, !query.hasPrefix {
+            return connection.replyError(
+                shape, .badRequest,
+                "Say which keys to delete with ?prefix=P: an empty prefix is the whole table",
+                on: &shard)
+        }
+        let isStrong = shard.needsAgreement(table, consistency, isRead: !deletes)
+        if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : shard.writeRefusal {
+            return unsafe connection.replyOutcome(shape, refusal, on: &shard)
+        }
+        let address = shard.client(of: request, on: connection)
+        let payer = Payer(caller, network: address.network)
+        guard caller.isSignedIn || shard.mail.prefixRequests.count < placesForStrangers(on: shard),
+            let slot = shard.replySlots.reserve(for: .request),
+            shard.mail.prefixRequests.take(1, for: payer)
+        else { return connection.replyError(shape, .serviceUnavailable, .tooBusy, on: &shard) }
+        // Later requests of the connection must see the result.
+        let ticket = shard.awaitAnswer(
+            connection, shard.store.isInCluster && deletes ? shape.union(.withToken) : shape,
+            in: slot,
+            pauses: true
+        )
+        let finish = { (shard: inout Shard, result: Result<PrefixResult, GatherFailure>) in
+            shard.mail.prefixRequests.give(1, from: payer)
+            replyPrefixResult(
+                PrefixResult(result), as: deletes ? "deleted" : "count", ticket: ticket, on: &shard)
+        }
+        let prefix = Array(query.prefix)
+        let hasToken = request.value(of: .xNeedletailToken) != nil
+        let freshness = Listings.freshness(
+            of: table, deletes ? .eventual : consistency, hasToken: hasToken, on: &shard)
+        let run = { (shard: inout Shard, table: TableNumber) in
+            let walk = PrefixWalk(table, prefix: prefix)
+            guard deletes else {
+                let client = (shard: shard.number, ticket: ticket, askedMs: shard.turn.nowMs)
+                let job = PrefixCount(walk: walk, credential: credential, client: client)
+                return shard.gather(job, in: table, having: freshness, then: finish)
+            }
+            let job = PrefixDeletion(
+                walk, credential, endsSeen: endsSeen, needsSync: consistency == .strong)
+            shard.gather(job, in: table, having: freshness, then: finish)
+        }
+        if let table { return run(&shard, table) }
+        guard let name else { return finish(&shard, .success(PrefixResult(count: 0))) }
+        shard.findTable(name, having: freshness) { shard, result in
+            guard case .success(let table?) = result else {
+                return finish(&shard, result.map { _ in PrefixResult(count: 0) })
+            }
+            let refusal = TableRoutes.refusal(
+                ofPrefix: prefix.bytes, in: table, to: caller, deletes: deletes, on: &shard)
+            guard let (status, why) = refusal else { return run(&shard, table) }
+            unsafe finish(&shard, .success(PrefixResult(.error(status, why))))
+        }
+    }
+
+    private static func replyPrefixResult(
+        _ result: PrefixResult, as name: String, ticket: UInt64, on shard: inout Shard
+    ) {
+        let count = result.count
+        let failure = result.failure
+        shard.deliverInOrder(ticket) { shard, connection, shape in
+            guard let (status, message) = failure else {
+                return connection.replyText(
+                    shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)), on: &shard)
+            }
+            let warning = name == "deleted" ? " (some of the records may have been deleted)" : ""
+            connection.replyError(shape, status, ErrorText(message + warning), on: &shard)
+        }
+    }
+}

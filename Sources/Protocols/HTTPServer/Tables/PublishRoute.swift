@@ -1,0 +1,31 @@
+import HTTPAPI
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+enum PublishRoute {
+    /// `POST /{t}/publish/{k}`. Nothing is stored, so the cluster has nothing to agree on.
+    @inline(never)
+    static func routePublish(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath, on shard: inout Shard
+    ) {
+        guard let caller = KeyRoute.identify(request, on: &shard) else {
+            return connection.replyError(
+                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+        }
+        var work = unsafe TableWork(kind: .publish, caller: caller, key: path.key.unsafeBuffer)
+        if let refusal = unsafe KeyRoute.prepareWrite(&work, request, on: &shard) {
+            return connection.replyError(shape, refusal.status, refusal.message, on: &shard)
+        }
+        guard let table = shard.store.table(path.table, for: work.caller, writes: true) else {
+            return unsafe connection.replyOutcome(
+                shape, shard.tableRefusal(Array(path.table), work), on: &shard)
+        }
+        unsafe KeyRoute.address(&work, to: table, connection, request, on: &shard)
+        let submitted = unsafe shard.submit(
+            work, ticket: { $0.awaitAnswer(connection, shape, in: $1) })
+        unsafe KeyRoute.replyUnlessPending(connection, shape, submitted, on: &shard)
+    }
+}

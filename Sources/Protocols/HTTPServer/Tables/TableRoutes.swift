@@ -1,0 +1,255 @@
+import Accounts
+import HTTPAPI
+import Keyspace
+import Replication
+import Safety
+public import ShardRuntime
+import Storage
+import Wire
+
+/// The table API for more than one key: lists, many keys at once, a table's settings.
+public enum TableRoutes {
+    /// Lists a table's keys, or its records.
+    static func routeListing(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath, withRecords: Bool, on shard: inout Shard
+    ) {
+        let table = shard.store.table(path.table, adding: false)
+        let name = table == nil && shard.mayBeElsewhere(path.table) ? Array(path.table) : nil
+        listTable(
+            connection, request, shape, table, withRecords: withRecords, name: name, on: &shard)
+    }
+
+    /// `isOwn`: the table is the user's private space, which exists even if it is empty.
+    static func listTable(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ table: TableNumber?, withRecords: Bool, isOwn: Bool = false, name: [UInt8]? = nil,
+        on shard: inout Shard
+    ) {
+        let shape = request.shapeOfLongReply(shape)
+        guard let consistency = request.consistency else {
+            return connection.replyError(shape, .badRequest, .badConsistency, on: &shard)
+        }
+        let credential = Authorization.credential(connection, request, token: nil, on: &shard)
+        let caller = credential.caller(atMs: shard.turn.wallMs)
+        // The decoded parts of the path are no longer needed, so the scratch memory is free again.
+        switch ListQuery.parse(request.queryItems, request.span, scratch: shard.requestScratch)
+        {
+        case .malformed(let message):
+            if isOwn { shard.countUse(by: caller, isServed: false) }
+            connection.replyError(shape, .badRequest, ErrorText(message), on: &shard)
+        case .query(let query):
+            if let table, unsafe !shard.store.reading(table, caller).admits(prefix: query.prefix) {
+                if isOwn { shard.countUse(by: caller, isServed: false) }
+                return caller.isSignedIn
+                    ? connection.replyError(
+                        shape, .forbidden,
+                        shard.mayNotRead(table, key: Array(query.prefix), isKey: false, caller),
+                        on: &shard)
+                    : connection.replyError(
+                        shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard),
+                        on: &shard)
+            }
+            if isOwn { shard.countUse(by: caller, isServed: true) }
+            Listings.beginListing(
+                connection, shape, table, path: Array(request.path), withRecords: withRecords,
+                credential, query, exists: isOwn, consistency: consistency,
+                hasToken: request.value(of: .xNeedletailToken) != nil, name: name, on: &shard)
+        }
+    }
+
+    /// `/{t}`: shows a table's settings, and lets the admin change them.
+    static func routeSettings(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath, on shard: inout Shard
+    ) {
+        guard request.method == .put else {
+            guard let table = shard.store.table(path.table, adding: false) else {
+                return shard.mayBeElsewhere(path.table)
+                    ? replySettings(connection, shape, ofUnknown: Array(path.table), on: &shard)
+                    : connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
+            }
+            return replySettings(connection, shape, table, on: &shard)
+        }
+        switch TableSettingsBody.parse(request.bodySpan) {
+        case .refused(let refusal):
+            connection.replyError(
+                shape, .badRequest, refusal.message(in: request.bodySpan), on: &shard)
+        case .settings(var settings):
+            guard let table = shard.store.table(path.table, adding: true) else {
+                return connection.replyError(
+                    shape, .insufficientStorage, .tooManyTables, on: &shard)
+            }
+            if shard.store.rules(of: table).write == .folder, settings.write ?? .owner != .owner {
+                return connection.replyError(
+                    shape, .conflict,
+                    "The write rule of files is owner: a token's write list opens other folders",
+                    on: &shard)
+            }
+            if shard.store.rules(of: table).write == .folder, settings.spread == true {
+                return connection.replyError(
+                    shape, .conflict,
+                    "File records are on every node, and file contents are spread without this rule",
+                    on: &shard)
+            }
+            let rule = shard.store.spreadRule(of: table)
+            if settings.spread == rule,
+                shard.store.mapView == nil || shard.store.isSpread(table) == rule
+            {
+                settings.spread = nil
+            }
+            storeSettings(connection, shape, table, settings, on: &shard)
+        }
+    }
+
+    private static func replySettings(
+        _ connection: Connection, _ shape: ReplyShape, ofUnknown name: [UInt8],
+        on shard: inout Shard
+    ) {
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        shard.findTable(name, having: []) { shard, result in
+            shard.deliverInOrder(ticket) { shard, connection, shape in
+                switch result {
+                case .success(let table?): replySettings(connection, shape, table, on: &shard)
+                case .success: connection.replyError(shape, .notFound, .noSuchTable, on: &shard)
+                case .failure(let failure):
+                    connection.replyError(
+                        shape, .serviceUnavailable, ErrorText(failure.message), on: &shard)
+                }
+            }
+        }
+    }
+
+    /// Why a caller may not read, or delete, the keys with a prefix.
+    static func refusal(
+        ofPrefix prefix: RawSpan, in table: TableNumber, to caller: Caller, deletes: Bool = false,
+        on shard: inout Shard
+    ) -> (status: HTTPStatus, message: StaticString)? {
+        let access =
+            deletes ? shard.store.writing(table, caller) : shard.store.reading(table, caller)
+        if unsafe access.admits(prefix: prefix) { return nil }
+        guard caller.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
+        let rules = shard.store.rules(of: table)
+        return (
+            .forbidden, deletes ? Store.mayNotWrite(rules, caller) : Store.mayNotRead(rules, caller)
+        )
+    }
+
+    /// Whether the admin sent the request. If not, the error reply has been sent.
+    static func isAdmin(
+        _ connection: Connection, _ request: borrowing Request, _ shape: ReplyShape,
+        on shard: inout Shard
+    ) -> Bool {
+        guard let caller = KeyRoute.identify(request, on: &shard) else {
+            connection.replyError(
+                shape, .unauthorized, Authorization.tokenRefusal(request, on: &shard), on: &shard)
+            return false
+        }
+        if !caller.mayAdminister {
+            connection.replyError(
+                shape, .forbidden, Authorization.adminNeeded(on: shard), on: &shard)
+            return false
+        }
+        return true
+    }
+
+    static func replySettings(
+        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber, on shard: inout Shard
+    ) {
+        var writer = shard.requestScratch
+        let name =
+            unsafe shard.store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
+        unsafe TableSettingsBody.write(
+            name.bytes, rules: shard.store.tables[table].rules,
+            consistency: shard.store.consistency(of: table),
+            spread: shard.store.spreadRule(of: table),
+            logs: shard.store.logsRule(of: table), retention: shard.store.retention(of: table),
+            into: &writer)
+        connection.replyJSON(shape, writer.bytes(), on: &shard)
+    }
+
+    /// Stores the settings that an admin has sent for a table. They take effect, and the admin gets
+    /// a reply, when they are on the disk.
+    static func storeSettings(
+        _ connection: Connection, _ shape: ReplyShape, _ table: TableNumber,
+        _ settings: TableSettings, on shard: inout Shard
+    ) {
+        let changesLogs = settings.logs.map { $0 != shard.store.logsRule(of: table) } ?? false
+        if changesLogs, !shard.clusterNodes.allSatisfy(\.isAlive) {
+            return unsafe connection.replyOutcome(shape, Shard.needsAllNodes, on: &shard)
+        }
+        guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
+        let isStrong = shard.store.isStrong(table)
+        let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
+        if shard.store.isInCluster,
+            changesConsistency || settings.spread == false && shard.store.mapView != nil
+        {
+            return shard.checkConsistencyChange(of: table) { shard, refusal in
+                guard let refusal else {
+                    return storeSettings(table, settings, ticket: ticket, on: &shard)
+                }
+                shard.deliverInOrder(ticket) { unsafe $1.replyOutcome($2, refusal, on: &$0) }
+            }
+        }
+        shard.withMajority { shard, hasMajority in
+            if hasMajority { return storeSettings(table, settings, ticket: ticket, on: &shard) }
+            shard.deliverInOrder(ticket) { shard, connection, shape in
+                connection.replyError(
+                    shape, .serviceUnavailable, ErrorText(Shard.noMajority), on: &shard)
+            }
+        }
+    }
+
+    private static func storeSettings(
+        _ table: TableNumber, _ settings: TableSettings, ticket: UInt64, on shard: inout Shard
+    ) {
+        var info = shard.store.tables[table]
+        settings.apply(to: &info, inherited: shard.store.tables.inherited)
+        let value = [UInt8](capacity: TableSettingsBody.rulesBytesMax) {
+            TableSettingsBody.writeStored(info, into: &$0)
+        }
+        let name = unsafe shard.store.tables.name(table).map { unsafe Array($0) } ?? []
+        shard.pinLease()
+        shard.store(name, value, in: ReservedTable.settings) { shard, answer in
+            shard.unpinLease()
+            guard let answer else { return deliverStoreBusy(ticket, on: &shard) }
+            if answer.status == .created {
+                return settingsStored(ticket, table, settings, on: &shard)
+            }
+            shard.deliverInOrder(ticket) { unsafe $1.replyAnswer($2, answer, nil, on: &$0) }
+        }
+    }
+
+    /// Replies 503 to a request whose internal record was not stored.
+    public static func deliverStoreBusy(_ ticket: UInt64, on shard: inout Shard) {
+        shard.deliverInOrder(ticket) { $1.replyError($2, .serviceUnavailable, .tooBusy, on: &$0) }
+    }
+
+    /// A table's settings are on the disk, so they take effect now.
+    private static func settingsStored(
+        _ ticket: UInt64, _ table: TableNumber, _ settings: TableSettings, on shard: inout Shard
+    ) {
+        let makesLogsStrong = settings.logs == .strong && shard.store.logsRule(of: table) != .strong
+        shard.store.registry.change(table, settings)
+        shard.store.registry.update(&shard.store.tables)
+        // An idle shard must end the streams that the new rules deny.
+        shard.nodeState.wakeAll()
+        let reply = { (shard: inout Shard, isKnown: Bool) in
+            shard.deliverInOrder(ticket) { shard, connection, shape in
+                if isKnown { return replySettings(connection, shape, table, on: &shard) }
+                connection.replyError(
+                    shape, .serviceUnavailable, ErrorText(Shard.unconfirmed), on: &shard)
+            }
+        }
+        shard.afterReceipts { shard, receipts in
+            let isKnown =
+                settings.consistency == .strong || makesLogsStrong
+                ? receipts.count == receipts.others : receipts.isMajority
+            guard isKnown, shard.store.mapView != nil, let spread = settings.spread else {
+                return reply(&shard, isKnown)
+            }
+            let name = unsafe Array(shard.store.tableName(table))
+            shard.askPeers(.spread(table: name, spread)) { reply(&$0, $1 != nil) }
+        }
+    }
+}

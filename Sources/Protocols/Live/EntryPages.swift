@@ -1,0 +1,208 @@
+import Buffers
+import HTTPAPI
+import Keyspace
+import Safety
+public import ShardRuntime
+import Storage
+
+/// Reads a log for a subscriber, a page at a time, on the log's shard.
+public enum EntryPages {
+    enum EntriesAdded {
+        case done
+        /// The key is answered like any other.
+        case noLog
+        case lacksMemory
+    }
+
+    static func addEntries(
+        _ topic: Topic, _ ask: Message.Ask, _ logRequest: Message.Ask.OfLog,
+        _ page: inout EventPage, on shard: inout Shard
+    ) -> EntriesAdded {
+        let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
+        var record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs)
+        let access = shard.store.reading(topic.table, ask.caller)
+        let isHidden = unsafe record.map { unsafe !access.covers($0) } ?? false
+        // To a client that may see other users' records, a hidden one looks absent.
+        if isHidden, access.reach.contains(.others) { unsafe record = nil }
+        let isLog = unsafe record?.kind == .log && !isHidden
+        // The client may come from a node that is ahead of this one.
+        let mayBeBehind = shard.store.isInCluster && logRequest.hasAllWrites != true
+        let hasRead = logRequest.from.offset ?? .zero != .zero
+        if !isLog, hasRead, mayBeBehind {
+            return lacksWrites(logRequest, &page)
+        }
+        switch logRequest.dialect {
+        case .events: break
+        case .durable:
+            return unsafe addRendered(isLog ? record : nil, key, logRequest, &page, on: &shard)
+        case .poll:
+            let log = unsafe isLog ? record.map { unsafe Log($0) } : nil
+            page.head.endsStream =
+                unsafe log.map { unsafe $0.isClosed || $0.end != logRequest.from.offset } ?? true
+            return .done
+        }
+        guard let record = unsafe record else {
+            guard logRequest.isExpected else { return .noLog }
+            page.head.logEnd = .zero
+            if hasRead || ask.missing == .stale {
+                Publishing.addAbsence(of: topic, &page, on: &shard)
+            }
+            if logRequest.announces { add(.following, at: .zero, topic, &page, on: &shard) }
+            return .done
+        }
+        guard isLog else { return .noLog }
+        guard shard.replyMemory.admits(EventPage.bytesMax) else {
+            return .lacksMemory
+        }
+
+        let log = unsafe Log(record)
+        var cursor = unsafe shard.store.seek(log, from: logRequest.from)
+        var floor = LogOffset.zero
+        if cursor.state == .gone || cursor.state == .ahead {
+            if mayBeBehind, unsafe cursor.offset > log.start {
+                return lacksWrites(logRequest, &page)
+            }
+            floor = unsafe shard.store.offset(afterLosing: cursor.offset, in: log)
+            cursor = unsafe shard.store.seek(log, .beyond(floor))
+            guard cursor.state == .ready else { return lacksWrites(logRequest, &page) }
+            if !logRequest.isAfterReset || floor != logRequest.from.offset {
+                add(.reset, at: floor, topic, &page, on: &shard)
+            }
+        }
+        cursor.holesLeft = LogCursor.holesPerStep
+        if let framing = logRequest.framing, page.entries.isEmpty,
+            unsafe EntryRuns.addRun(framing, of: log, topic, &cursor, &page, on: &shard)
+        {
+            page.head.logEnd = cursor.offset
+            page.head.isLast = false
+            return .done
+        }
+        var idBytes = 0
+        while cursor.state == .ready {
+            page.head.logEnd = max(floor, cursor.offset)
+            guard page.hasRoom(besides: idBytes) else { break }
+            guard let entry = unsafe shard.store.next(&cursor) else {
+                guard cursor.state == .ready else { break }
+                let end = unsafe max(floor, log.end)
+                page.head.logEnd = end
+                if unsafe log.isClosed { add(.closed, at: end, topic, &page, on: &shard) }
+                if logRequest.announces { add(.following, at: end, topic, &page, on: &shard) }
+                return .done
+            }
+            guard unsafe add(entry, of: log, topic, &page, on: &shard) else {
+                if page.entries.isEmpty { return .lacksMemory }
+                break
+            }
+            idBytes += logRequest.idBytes
+        }
+        if cursor.state == .paused { page.head.logEnd = cursor.offset }
+        page.head.isLast = false
+        let isStuck = page.entries.isEmpty && cursor.state != .ready && cursor.state != .paused
+        return isStuck ? lacksWrites(logRequest, &page) : .done
+    }
+
+    private static func addRendered(
+        _ record: Record?, _ key: Key, _ logRequest: Message.Ask.OfLog, _ page: inout EventPage,
+        on shard: inout Shard
+    ) -> EntriesAdded {
+        guard let renderer = shard[.live].entryRenderer, let record = unsafe record,
+            let offset = logRequest.from.offset
+        else {
+            page.head.endsStream = true
+            return .done
+        }
+        switch unsafe renderer.render(
+            record, at: key, after: offset, cursor: logRequest.cursor, on: &shard)
+        {
+        case .ended: page.head.endsStream = true
+        case .missing: return lacksWrites(logRequest, &page)
+        case .lacksMemory: return .lacksMemory
+        case .page(let text, let end, let isUpToDate, let isFinal):
+            if let text {
+                guard shard.replyMemory.admits(max(text.count, EventPage.bytesMax)) else {
+                    return .lacksMemory
+                }
+                unsafe page.add(Array(record.key), seq: 0, textCount: text.count, text.write)
+            }
+            page.head.logEnd = end
+            page.head.isLast = isUpToDate
+            page.head.endsStream = isFinal
+        }
+        return .done
+    }
+
+    /// The answer needs writes of other nodes. If they do not come, the client should try elsewhere.
+    static func lacksWrites(_ logRequest: Message.Ask.OfLog, _ page: inout EventPage)
+        -> EntriesAdded
+    {
+        page.head.awaitsWrites = logRequest.hasAllWrites == nil
+        page.head.endsStream = true
+        return .done
+    }
+
+    /// Answers a request again once this node has what the others have acknowledged.
+    @inline(never)
+    static func answerAfterWrites(
+        _ ask: Message.Ask, _ key: [UInt8], from sender: Int, on shard: inout Shard
+    ) {
+        let again = { (me: inout Shard, hasAll: Bool) in
+            var ask = ask
+            ask.log?.hasAllWrites = hasAll
+            Publishing.answer(ask, key, after: [], from: sender, on: &me)
+        }
+        shard.afterAllEntries(of: RecordName(table: ask.table, key: key), again)
+    }
+
+    private static func add(
+        _ kind: LogEventHead.Kind, at offset: LogOffset, _ topic: Topic, _ page: inout EventPage,
+        on shard: inout Shard
+    ) {
+        let text = unsafe LogEventText(
+            LogEventHead(kind, at: offset), table: shard.store.tableName(topic.table),
+            key: topic.key.bytes.unsafeBuffer)
+        unsafe page.add(topic.key, text, count: text.byteCount)
+    }
+
+    /// False: there is no memory for a long entry now.
+    private static func add(
+        _ entry: LogEntry, of log: Log, _ topic: Topic, _ page: inout EventPage,
+        on shard: inout Shard
+    ) -> Bool {
+        var text = unsafe LogEventText(
+            LogEventHead(.appended, at: entry.offset), table: shard.store.tableName(topic.table),
+            key: topic.key.bytes.unsafeBuffer, entry: entry, isJSON: log.holdsJSON)
+        let name = SharedTexts.Name(
+            form: .entry, table: topic.table, hash: topic.hash &+ UInt64(entry.offset.ordinal),
+            stamp: entry.offset.stamp.rawValue)
+        let isLong = unsafe entry.bytes.count > ReplyMemory.inlineBytesMax
+        var event = isLong ? shard.replyMemory.texts.find(name) : nil
+        if event == nil {
+            if isLong, shard.replyMemory.hasMadeEnoughText() { return false }
+            var count = unsafe text.byteCount
+            if unsafe count
+                > shard.store.textBytesMax(isCopied: log.holdsJSON && entry.kind == .data)
+            {
+                text.entry = nil
+                count = unsafe text.byteCount
+            }
+            if count <= ReplyMemory.inlineBytesMax {
+                unsafe page.add(topic.key, text, count: count)
+                return true
+            }
+            event = shard.replyMemory.sharedText(name, count: LongEvent.count(count), mayWait: true)
+            {
+                writer in
+                LongEvent.write(into: &writer) { unsafe text.write(into: &$0) }
+            }
+        }
+        guard let event else { return false }
+        page.add(topic.key, text.logHead, event)
+        return true
+    }
+
+    /// Lets a feature write the events of streams in the dialect `durable`.
+    public static func render(with renderer: any EntryRenderer, on shard: inout Shard) {
+        invariant(shard[.live].entryRenderer == nil, "two features render entries")
+        shard[.live].entryRenderer = renderer
+    }
+}

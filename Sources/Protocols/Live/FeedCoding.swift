@@ -1,0 +1,72 @@
+import Cluster
+import HTTPAPI
+import Keyspace
+import ShardRuntime
+
+/// The parts of a feed's messages.
+extension Packer {
+    mutating func put(raw bytes: UnsafeRawBufferPointer) { put(unsafe Array(bytes)) }
+
+    mutating func put(offset: LogOffset) {
+        put(offset.stamp)
+        put(offset.ordinal)
+    }
+
+    mutating func put(place: ListPlace?) {
+        put(place != nil)
+        guard let place else { return }
+        put(place.left.rawValue)
+        put(place.current.rawValue)
+    }
+
+    mutating func put(logRequest: Message.Ask.OfLog?) {
+        put(logRequest != nil)
+        guard let logRequest else { return }
+        let (kind, count): (UInt8, Int) =
+            switch logRequest.from {
+            case .start: (0, 0)
+            case .end: (1, 0)
+            case .last(let count): (2, count)
+            case .after: (3, 0)
+            }
+        put(kind)
+        put(UInt16(clamping: count))
+        put(offset: logRequest.from.offset ?? .zero)
+        put(logRequest.dialect.rawValue)
+        put(logRequest.isExpected)
+        put(logRequest.announces)
+        put(UInt16(clamping: logRequest.idBytes))
+        put(logRequest.cursor)
+    }
+}
+
+extension Unpacker {
+    mutating func takeOffset() -> LogOffset {
+        LogOffset(stamp: takeStamp(), ordinal: take(UInt32.self))
+    }
+
+    mutating func takeListPlace() -> ListPlace? {
+        guard takeFlag() else { return nil }
+        return ListPlace(
+            left: GroupSet(rawValue: take(UInt128.self)),
+            current: GroupSet(rawValue: take(UInt128.self)))
+    }
+
+    mutating func takeLogRequest() -> Message.Ask.OfLog? {
+        guard takeFlag() else { return nil }
+        let kind = take(UInt8.self)
+        let count = take(UInt16.self)
+        let offset = takeOffset()
+        let from: LogFrom =
+            switch kind {
+            case 0: .start
+            case 1: .end
+            case 2: .last(Int(count))
+            default: .after(offset)
+            }
+        return Message.Ask.OfLog(
+            from: from, dialect: LogDialect(rawValue: take(UInt8.self)) ?? .events,
+            isExpected: takeFlag(), announces: takeFlag(), idBytes: Int(take(UInt16.self)),
+            cursor: take(UInt64.self))
+    }
+}

@@ -1,0 +1,107 @@
+package import Cluster
+import Keyspace
+import Safety
+package import ShardRuntime
+package import Storage
+import Wire
+
+/// Presence at keys whose records other nodes have. The stream's node counts the clients and writes
+/// its marker, which every node gets. A node that serves the key checks, creates and ends the
+/// record.
+package enum ForeignPresence {
+    enum PresenceCall: UInt8 { case check, keep }
+
+    /// The answers to a call, by their number on the wire.
+    private static var presenceAnswers: [Reply.Status] {
+        [.found, .notOwner, .outOfMemory, .overQuota, .unwritable, .strongLog]
+    }
+
+    package static func place(of name: RecordName, on shard: inout Shard) -> Place {
+        shard.store.place(of: name.key.bytes, in: name.table)
+    }
+
+    /// The living nodes that have a present record, in the order in which they act; nil: all nodes.
+    static func replicas(of name: RecordName, on shard: inout Shard) -> [Origin]? {
+        guard let mapView = shard.store.mapView, shard.store.isSpread(name.table) else {
+            return nil
+        }
+        let group = shard.store.group(of: name.key.bytes, in: name.table)
+        return mapView.map.replicas(of: group).filter {
+            $0 == mapView.me || mapView.living.contains($0)
+        }
+    }
+
+    /// Neither call does harm if it runs twice, so both are repeated like reads.
+    static func callReplica(
+        _ kind: PresenceCall, _ name: RecordName, _ caller: Caller, _ terms: PresenceMarker.Terms,
+        retry: Retry? = nil, on shard: inout Shard,
+        then: @escaping (inout Shard, Reply.Status) -> Void
+    ) {
+        let retry = retry ?? Retry(at: shard.turn.nowMs)
+        let group = shard.store.group(of: name.key.bytes, in: name.table)
+        guard let node = shard.replica(of: group, attempts: retry.attempts) else {
+            return then(&shard, .unwritable)
+        }
+        var packer = Packer()
+        packer.put(kind.rawValue)
+        shard.pack(table: name.table, into: &packer)
+        packer.put(name.key)
+        shard.pack(caller, into: &packer)
+        packer.put(terms.reach.rawValue)
+        packer.put(terms.lingerMs)
+        if !terms.value.isEmpty { packer.put(terms.value) }
+        shard.call(node, shard: group, kind: .presence, packer.bytes) { shard, result in
+            if case .success(let answer) = result, let number = answer.first {
+                return then(
+                    &shard, presenceAnswers[min(Int(number), presenceAnswers.count - 1)])
+            }
+            var next = retry
+            guard next.failed(isWrite: false, mayHaveRun: true, at: shard.turn.nowMs) == .again
+            else {
+                return then(&shard, .unwritable)
+            }
+            shard.after(ms: next.pauseMs) { [next] in
+                callReplica(kind, name, caller, terms, retry: next, on: &$0, then: then)
+            }
+        }
+    }
+
+    static func acceptPresenceCall(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
+        var from = Unpacker(first)
+        guard let kind = PresenceCall(rawValue: from.take(UInt8.self)),
+            let table = shard.takeTable(&from, adding: true), case let key = from.takeBytes(),
+            let caller = shard.takeCaller(&from, for: flow)
+        else { return shard.refuse(flow) }
+        let name = RecordName(table: table, key: key)
+        let terms = PresenceMarker.Terms(
+            principal: caller.principal, reach: OwnerSet(rawValue: from.take(UInt8.self)),
+            lingerMs: from.take(Int64.self), value: from.left > 0 ? from.takeBytes() : [])
+        guard from.isWhole, key.count <= Key.bytesMax, place(of: name, on: &shard) == .here,
+            !(shard.hasLocks && shard.mustWait(shard.store.hash(of: name))),
+            shard.writeRefusal == nil
+        else { return shard.refuse(flow) }
+        let reply = { (shard: inout Shard, status: Reply.Status) in
+            let answer = presenceAnswers.firstIndex(of: status.isDone ? .found : status)
+            shard.send([UInt8(answer ?? presenceAnswers.count - 1)], tag: 0, on: flow)
+            shard.close(flow)
+        }
+        guard kind == .keep else {
+            let check = KeyPresence.checkPresence(of: name, caller, on: &shard)
+            guard !check.mustWait, check.status != .serviceUnavailable else {
+                return shard.refuse(flow)
+            }
+            return reply(&shard, check.status == .ok ? .found : .notOwner)
+        }
+        // The other node's own marker may never arrive, and a record without one would stay for
+        // ever.
+        let marker = PresenceMarker(origin: flow.peer, terms: terms)
+        shard.store.events.hasSubscribers = true
+        if shard.store.events.presences[shard.store.hash(of: name)]?.has(marker) != true,
+            case let status = shard.store.write(marker, of: marker.origin, for: name),
+            !status.isDone
+        {
+            return reply(&shard, status)
+        }
+        KeyPresence.writePresent(name, on: &shard, { $0.keep(name, terms) }, then: reply)
+    }
+}

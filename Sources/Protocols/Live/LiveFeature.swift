@@ -1,0 +1,32 @@
+public import Machine
+public import Options
+public import ShardRuntime
+
+/// Live updates: streams of events, presence, and messages that are not stored.
+public struct LiveFeature: Feature {
+    private let shared: SharedLiveState
+    /// Identifies the node and this run of it in event ids.
+    private let origin = UInt64.random(in: .min ... .max)
+
+    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {
+        shared = SharedLiveState(shardCount: shardCount)
+    }
+
+    public func attach(to shard: inout Shard) {
+        shard.install(LiveState(shared, for: shard), as: .live)
+        shard.install(Subscribers(origin: origin, for: shard), as: .subscribers)
+        shard.streamServer = LiveStreams.self
+        shard.extensions.acceptFlows(of: .feed) { FeedOutlets.acceptFeed($0, on: &$2) }
+        shard.extensions.acceptFlows(of: .presence, with: ForeignPresence.acceptPresenceCall)
+    }
+}
+
+/// What the shards of a node share about live updates.
+final class SharedLiveState: Sendable {
+    let fullTopics = FullTopics()
+    let subscriptionsInFlight: SubscriptionsInFlight
+    /// With `--bandwidth`: the numbers of owners who have published a message as a backend.
+    let publishingBackends = Guarded(Set<UInt32>())
+
+    init(shardCount: Int) { subscriptionsInFlight = SubscriptionsInFlight(shardCount: shardCount) }
+}

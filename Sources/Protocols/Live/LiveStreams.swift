@@ -1,0 +1,236 @@
+import Buffers
+import Cluster
+import HTTP2
+import Keyspace
+import Machine
+import Pools
+import Safety
+import ShardRuntime
+import Storage
+
+/// Takes the runtime's calls, and passes each to the type whose work it is.
+enum LiveStreams: StreamServer {
+    /// Changes are sent before replies if they go to at most this many subscribers.
+    private static var subscribersFirstMax: Int { 8 }
+    /// Only a stream with little to send takes a long event, so that is among its first pieces.
+    private static var countedPiecesMax: Int { 32 }
+
+    // MARK: One stream
+
+    static func settle(_ connection: Connection, on shard: inout Shard) {
+        Streams.settleStream(connection, on: &shard)
+    }
+
+    static func holdsEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool {
+        shard[.subscribers][stream].firstPiece != .null
+    }
+
+    static func flush(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard) {
+        StreamOutput.flushStream(connection, stream, on: &shard)
+    }
+
+    static func didSend(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard) {
+        StreamOutput.streamSent(connection, stream, on: &shard)
+    }
+
+    static func resume(_ stream: SubscriberID, on shard: inout Shard) {
+        CatchUps.continueCatchUp(of: stream, on: &shard)
+    }
+
+    static func deliverWaiting(to connection: Connection, on shard: inout Shard) {
+        FanOut.deliverWaiting(to: connection, on: &shard)
+    }
+
+    static func didClose(_ connection: Connection, on shard: inout Shard) {
+        Streams.dropStream(connection, on: &shard)
+    }
+
+    static func sendHeartbeats(in session: HTTP2Session, on shard: inout Shard) {
+        unsafe Streams.beatStreams(of: session, on: &shard)
+    }
+
+    static func summary(of stream: SubscriberID, on shard: inout Shard) -> StreamSummary {
+        let subscriber = shard[.subscribers][stream]
+        return StreamSummary(
+            credential: subscriber.credential, network: subscriber.network,
+            subscriptionCount: Int(subscriber.subscriptionCount),
+            heldBytes: Int(subscriber.heldBytes), openedS: UInt64(subscriber.openedS),
+            lastEventMs: subscriber.lastEventMs, hasEnded: subscriber.flags.contains(.ended))
+    }
+
+    static func topics(of stream: SubscriberID, most: Int, on shard: inout Shard) -> [Topic] {
+        var topics: [Topic] = []
+        shard[.subscribers].forEachTopic(of: stream, most: most) { topics.append($0) }
+        return topics
+    }
+
+    // MARK: A turn
+
+    static func didCommit(on shard: inout Shard) {
+        if shard.store.events.hasSubscribers { Publishing.deliverChanges(on: &shard) }
+        guard FanOut.hasToFanOut(on: &shard) else { return }
+        let replies = shard.transport.dirty.count
+        FanOut.fanOut(on: &shard)
+        // A few subscribers get their events before the writer gets its reply, because the send is the
+        // slowest part of a delivery. Many would delay all replies.
+        let count = shard.transport.dirty.count - replies
+        if count > 0, count <= subscribersFirstMax { shard.transport.dirty.bringForward(count) }
+    }
+
+    static func endTurn(on shard: inout Shard) -> Bool {
+        if !shard.store.heldTables.isEmpty { Streams.releaseHeldTables(on: &shard) }
+        let frameBytes = frameBytes(on: &shard)
+        if frameBytes != shard[.subscribers].countedFrameBytes {
+            shard.clientMemory.holdBuffer(frameBytes - shard[.subscribers].countedFrameBytes)
+            shard[.subscribers].countedFrameBytes = frameBytes
+        }
+        let storeBytes = shard.store.events.interest.lingeringBytes &+ shard.store.hooked.bytes
+        if storeBytes != shard[.live].countedStoreBytes {
+            shard.clientMemory.holdBuffer(storeBytes - shard[.live].countedStoreBytes)
+            shard[.live].countedStoreBytes = storeBytes
+        }
+        return shard[.subscribers].frames.value.mayGiveBack
+    }
+
+    static func nextWorkMs(on shard: inout Shard) -> UInt64 {
+        if Publishing.hasUndelivered(on: &shard) || FanOut.hasToFanOut(on: &shard) { return 0 }
+        let awaitsMailbox = shard[.live].publisher.behindCount > 0
+        return awaitsMailbox ? shard.turn.nowMs + Shard.backlogRetryMs : .max
+    }
+
+    static func hasEventsToDeliver(on shard: inout Shard) -> Bool {
+        FanOut.hasToFanOut(on: &shard)
+    }
+
+    static func queuedEventCount(on shard: inout Shard) -> Int {
+        let sorted = shard[.subscribers].queues.values.reduce(0) { $0 + $1.count }
+        return shard[.subscribers].queue.count + sorted
+    }
+
+    static func deliveryBudget(on shard: inout Shard) -> Int {
+        FanOut.fanOutBudget(on: shard)
+    }
+
+    static func hasPausedTopics(on shard: inout Shard) -> Bool {
+        !shard[.subscribers].paused.isEmpty
+    }
+
+    static func resumePausedTopics(on shard: inout Shard) {
+        for queue in shard[.subscribers].paused.resume() { shard[.subscribers].giveTurn(to: queue) }
+    }
+
+    // MARK: Messages
+
+    static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+        switch message.kind {
+        case .listen: Publishing.receiveListen(message, from: sender, on: &shard)
+        case .ask: Publishing.receiveAsk(message, from: sender, on: &shard)
+        case .event: FanOut.receiveEvent(message, from: sender, on: &shard)
+        case .lost: shard[.subscribers].queue.append(.lost(from: sender))
+        default: invariantBroken("a message has reached the wrong server")
+        }
+    }
+
+    static func payer(of message: MessageView) -> Payer? {
+        let ask = message.head(as: Message.Ask.self)
+        // Other answers tell a stream where "now" is, which must not be much later than its head.
+        let isPage = ask.missing == .stale || ask.missing != .fromNow && ask.log == nil
+        return isPage ? ask.payer : nil
+    }
+
+    static func subscription(of message: MessageView) -> SubscriptionID {
+        message.head(as: Message.Ask.self).subscription
+    }
+
+    @unsafe static func publish(_ work: TableWork, on shard: inout Shard) -> Outcome {
+        unsafe Messages.publish(work, isJSON: true, on: &shard)
+    }
+
+    static func delay(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+        Messages.delayMessage(message, from: sender, on: &shard)
+    }
+
+    // MARK: The node and its cluster
+
+    static func didLoad(on shard: inout Shard) {
+        Streams.resumeAwaitingStreams(on: &shard)
+    }
+
+    static func rulesDidChange(after generation: Int, on shard: inout Shard) {
+        Streams.recheckStreams(forRulesAfter: generation, on: &shard)
+    }
+
+    static func loginsDidEnd(on shard: inout Shard) {
+        StreamTokens.endSessions(on: &shard)
+    }
+
+    static func didJoinCluster(on shard: inout Shard) {
+        KeyPresence.reviewPresences(on: &shard)
+    }
+
+    static func mapDidChange(from former: MapView?, on shard: inout Shard) {
+        FeedSources.adoptSources(after: former, on: &shard)
+    }
+
+    static func dismissListeners(on shard: inout Shard) {
+        Interruptions.dismissListeners(on: &shard)
+    }
+
+    static func deliver(_ message: TopicMessage, on shard: inout Shard) {
+        Messages.receive(message, on: &shard)
+    }
+
+    static func reportMissed(_ counts: MessageCounts, on shard: inout Shard) {
+        Interruptions.reportMissed(counts, on: &shard)
+    }
+
+    static func shedStreams(on shard: inout Shard) {
+        Shedding.shedStreams(on: &shard)
+    }
+
+    static func hasLastEvents(on shard: inout Shard) -> Bool {
+        LastEvents.hasLastEvents(on: &shard)
+    }
+
+    // MARK: Memory
+
+    static func isCharged(_ stream: SubscriberID, to payer: Payer, on shard: inout Shard) -> Bool {
+        StreamMemory.isStreamCharged(stream, to: payer, on: &shard)
+    }
+
+    static func addBuffers(
+        of stream: SubscriberID, to count: inout BufferCount, on shard: inout Shard
+    ) {
+        let subscriber = shard[.subscribers][stream]
+        var unsent = Int(subscriber.heldBytes)
+        var next = subscriber.firstPiece
+        for _ in 0..<countedPiecesMax where next != .null {
+            let piece = shard[.subscribers].pieces[next]
+            if let long = piece.frame.shared {
+                count.add(long, to: subscriber.connection)
+                unsent -= Int(piece.end - piece.start)
+            }
+            next = piece.next
+        }
+        count.add(eventBytes: unsent, to: subscriber.connection)
+    }
+
+    static func frameBytes(on shard: inout Shard) -> Int {
+        shard[.subscribers].frames.value.bytesInUse
+    }
+
+    static func excessOfSubscriptions(on shard: inout Shard) -> Pool.Excess? {
+        shard[.subscribers].furtherTopics.excess
+    }
+
+    static func releaseMemory(most: Int, on shard: inout Shard) -> Bool {
+        let frames = shard[.subscribers].frames
+        return frames.value.giveBack(most: most, freed: &shard.transport.freedFrames)
+    }
+
+    static func leftovers(on shard: inout Shard) -> Leftovers {
+        Leftovers(
+            counts: [("ended_polls", shard[.live].endedPolls.count)],
+            lastingBytes: StreamMemory.lastingClientBytes(on: &shard))
+    }
+}

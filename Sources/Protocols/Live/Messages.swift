@@ -1,0 +1,271 @@
+import Buffers
+import Cluster
+import Identity
+package import Keyspace
+import Machine
+import Pools
+import Replication
+import Safety
+package import ShardRuntime
+package import Storage
+import Synchronization
+import Wire
+
+/// Messages that are not stored. The key's shard checks the sender's rights, and puts the message
+/// among the key's events. Every shard delivers it to its own Redis subscribers.
+package enum Messages {
+    /// How long a publisher waits before it is refused.
+    package static var messageWaitMs: UInt64 { 1000 }
+    /// The most bytes of one payer's waiting messages that are published in one turn.
+    private static var resumedBytesMax: Int { 64 * 1024 }
+
+    /// Why a message can't be accepted now.
+    package enum MessageDelay {
+        case ownFlood
+        /// The messages of other users fill the topic.
+        case fullTopic
+        /// Memory, or the way to other shards or nodes, has no room.
+        case busyNode
+    }
+
+    /// nil: the node can send one more message of `valueBytes` to the listeners of the work's key.
+    package static func messageDelay(
+        _ work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
+    ) -> MessageDelay? {
+        let fullTopics = shard[.live].shared.fullTopics
+        let publisher = work.caller == .pusherClient ? MessageShares.pusherClients : owner
+        if unsafe fullTopics.cover(work, of: publisher) { return .ownFlood }
+        let payer = WaitingMessages.payer(work.caller)
+        // Each listener that has stopped reading can keep a long message, until it has to give way.
+        guard shard.clientMemory.admits(valueBytes, for: payer) else {
+            shard.replyMemory.callForRoom()
+            return .busyNode
+        }
+        if payer != .backend, unsafe fullTopics.cover(work, of: nil) { return .fullTopic }
+        return shard.store.hasRoomForMessage && maySpread(on: shard) ? nil : .busyNode
+    }
+
+    package static func countRefusedMessage(
+        of caller: Caller, _ delay: MessageDelay, on shard: borrowing Shard
+    ) {
+        shard[.live].waitingMessages.countRefusal(
+            for: WaitingMessages.payer(caller), isFlood: delay == .ownFlood)
+    }
+
+    /// Publishes for a client that may write the key. The outcome is `later` if the message must
+    /// wait, unless it `hasWaited` before it came here.
+    @inline(never)
+    package static func publish(
+        _ work: TableWork, isJSON: Bool, hasWaited: Bool = false, on shard: inout Shard
+    ) -> Outcome {
+        if let refusal = shard.publishRefusal { return refusal }
+        // Pusher's HTTP API has applied its own limit.
+        let isChecked = work.caller == .node(.pusher)
+        guard unsafe work.value.count <= TopicMessage.valueBytesMax || isChecked else {
+            return .error(.contentTooLarge, "A published message must be at most 64 KiB")
+        }
+        guard shard.store.hasRoomForMessage else { return .later }
+        let owner = isJSON ? work.caller.principal : work.caller.author
+        if !hasWaited, !shard[.live].resumesMessage {
+            let name = WaitingMessages.Name(
+                payer: WaitingMessages.payer(work.caller), hash: work.hash)
+            guard shard[.live].waitingMessages.queues[name] == nil,
+                unsafe messageDelay(work, by: owner, valueBytes: work.value.count, on: &shard)
+                    == nil
+            else { return .later }
+        }
+        if shard.transport.isPaced, work.caller.isPrivileged {
+            _ = shard[.live].shared.publishingBackends.withLock { $0.insert(owner.rawValue) }
+        }
+        unsafe distribute(work, by: owner, isJSON: isJSON, on: &shard)
+        return Outcome(status: .accepted, body: .text("{\"message\":\"Published\"}"))
+    }
+
+    /// Only other shards, other nodes and Redis channels need a copy of the message.
+    private static func distribute(
+        _ work: TableWork, by owner: RecordOwner, isJSON: Bool, on shard: inout Shard
+    ) {
+        guard
+            shard.shardCount > 1 || shard.store.isInCluster
+                || shard.commandServer?.hasSubscribers(on: &shard) == true
+        else {
+            let message = unsafe LentMessage(
+                table: shard.store.tableName(work.table).bytes, key: work.key.bytes,
+                value: work.value.bytes,
+                ownerName: shard.store.owners.name(of: owner.rawValue), isJSON: isJSON,
+                timeMs: shard.turn.wallMs)
+            return shard.store.publish(message, in: work.table, by: owner)
+        }
+        let id = shard.store.owners.identifier(of: owner.rawValue)
+        let message = unsafe TopicMessage(
+            table: Array(shard.store.tableName(work.table)), key: Array(work.key),
+            value: Array(work.value), isJSON: isJSON, timeMs: shard.turn.wallMs, ownerHigh: id.high,
+            ownerLow: id.low, ownerName: Array(shard.store.owners.name(of: owner.rawValue)))
+        spread(message, on: &shard)
+        let subscribing = shard[.live].shared.subscriptionsInFlight.possibleSenders(
+            to: shard.number)
+        shard.store.publish(message, in: work.table, by: owner, alsoTo: subscribing)
+        shard.commandServer?.deliver(message, in: work.table, by: owner, on: &shard)
+    }
+
+    /// Keeps the work of a publisher until its topic has room, behind its earlier messages to the key.
+    @inline(never)
+    static func delayMessage(_ work: MessageView, from sender: Int, on shard: inout Shard) {
+        let head = work.head(as: Message.Work.self)
+        let name = WaitingMessages.Name(payer: WaitingMessages.payer(head.caller), hash: head.hash)
+        guard shard[.live].waitingMessages.take(heldBytes(of: work), for: name.payer) else {
+            return refuseMessage(work, from: sender, on: &shard)
+        }
+        shard.clientMemory.hold(work.count, for: name.payer)
+        let copy = KeptMessage(copying: work)
+        scheduleWaitingMessages(on: &shard)
+        if shard[.live].waitingMessages.queues[name] == nil {
+            let queue = WaitingMessages.Queue(name)
+            shard[.live].waitingMessages.queues[name] = queue
+            shard[.live].waitingMessages.turns.append(queue)
+        }
+        shard[.live].waitingMessages.queues[name]?.waiters.append(
+            Shard.RoomWaiter(
+                message: copy, from: sender, payer: name.payer, sinceMs: shard.turn.nowMs))
+    }
+
+    /// A long value lies outside its work.
+    private static func heldBytes(of work: MessageView) -> Int {
+        let head = work.head(as: Message.Work.self)
+        return unsafe work.count + (head.valueMemory == nil ? 0 : Int(head.valueCount))
+    }
+
+    /// Lets the waiting messages try again in the next turn.
+    static func scheduleWaitingMessages(on shard: inout Shard) {
+        guard !shard[.live].waitingMessages.isScheduled else { return }
+        shard[.live].waitingMessages.isScheduled = true
+        shard.runLater(on: shard.number) { resumeMessages(on: &$0) }
+    }
+
+    /// Wakes the shard when its oldest message has to be refused. No later message is due earlier.
+    private static func setMessageTimer(on shard: inout Shard) {
+        guard !shard[.live].waitingMessages.hasTimer else { return }
+        let arrivals = shard[.live].waitingMessages.turns.compactMap { $0.waiters.first?.sinceMs }
+        guard let sinceMs = arrivals.min() else { return }
+        let dueMs = max(sinceMs + messageWaitMs, shard.turn.nowMs)
+        shard[.live].waitingMessages.hasTimer = true
+        shard.after(ms: dueMs - shard.turn.nowMs) { shard in
+            shard[.live].waitingMessages.hasTimer = false
+            scheduleWaitingMessages(on: &shard)
+        }
+    }
+
+    /// Gives each queue a turn, those of backends first. One that has sent goes to the back.
+    private static func resumeMessages(on shard: inout Shard) {
+        shard[.live].waitingMessages.isScheduled = false
+        guard !shard[.live].waitingMessages.queues.isEmpty else { return }
+        // Before the topics are looked at, so that none can get room unnoticed.
+        shard[.live].shared.fullTopics.addWaitingShard(shard.number)
+        let turns = Swift.exchange(&shard[.live].waitingMessages.turns, with: [])
+        let ofBackends = turns.filter { $0.name.payer == .backend }
+        var sentBytes: [Payer: Int] = [:]
+        var served: [WaitingMessages.Queue] = []
+        for queue in ofBackends + turns.filter({ $0.name.payer != .backend }) {
+            let before = sentBytes[queue.name.payer, default: 0]
+            let bytes = resumeMessages(of: queue, bytesMax: resumedBytesMax - before, on: &shard)
+            sentBytes[queue.name.payer] = before + bytes
+            if queue.waiters.isEmpty {
+                shard[.live].waitingMessages.queues[queue.name] = nil
+            } else if bytes > 0 {
+                served.append(queue)
+            } else {
+                shard[.live].waitingMessages.turns.append(queue)
+            }
+        }
+        shard[.live].waitingMessages.turns += served
+        setMessageTimer(on: &shard)
+    }
+
+    /// Publishes what has room, and refuses what has waited too long. Returns the published bytes.
+    private static func resumeMessages(
+        of queue: WaitingMessages.Queue, bytesMax: Int, on shard: inout Shard
+    ) -> Int {
+        var bytes = 0
+        while let waiter = queue.waiters.first {
+            let message = waiter.message
+            let work = message.view
+            let head = work.head(as: Message.Work.self)
+            var body = work.body(after: head)
+            let key = unsafe body.take(head.keyCount).unsafeBuffer
+            let target = unsafe TableWork(
+                kind: .publish, caller: head.caller, table: head.table, hash: head.hash, key: key)
+            var delay: MessageDelay? = .ownFlood
+            if bytes < bytesMax {
+                delay = unsafe messageDelay(
+                    target, by: head.caller.principal, valueBytes: Int(head.valueCount), on: &shard)
+            }
+            if delay == .ownFlood { queue.isFlood = true }
+            if delay == nil, !shard.hasWaitingWrite(head.hash),
+                !shard.hasLocks || !shard.mustWait(head.hash)
+            {
+                bytes += Int(head.valueCount) + 256
+                shard[.live].resumesMessage = true
+                shard.receive(work, from: waiter.from)
+                shard[.live].resumesMessage = false
+            } else if shard.turn.nowMs >= waiter.sinceMs + messageWaitMs {
+                if let delay {
+                    countRefusedMessage(
+                        of: head.caller, queue.isFlood ? .ownFlood : delay, on: shard)
+                }
+                refuseMessage(work, from: waiter.from, on: &shard)
+            } else {
+                // Only a topic announces that it has room again.
+                let waitsForTopic = bytes < bytesMax && (delay == .ownFlood || delay == .fullTopic)
+                if !waitsForTopic { scheduleWaitingMessages(on: &shard) }
+                break
+            }
+            queue.waiters.removeFirst()
+            shard[.live].waitingMessages.give(heldBytes(of: work), from: queue.name.payer)
+            shard.clientMemory.give(work.count, from: queue.name.payer)
+        }
+        return bytes
+    }
+
+    private static func refuseMessage(_ work: MessageView, from sender: Int, on shard: inout Shard)
+    {
+        unsafe shard.refuseWork(
+            work, from: sender,
+            with: .error(
+                .tooManyRequests, "Too many messages are queued for this topic: try again"))
+    }
+
+    /// Delivers a message from another shard or node.
+    static func receive(_ message: TopicMessage, on shard: inout Shard) {
+        let id = Identifier(high: message.ownerHigh, low: message.ownerLow)
+        let owners = shard.store.owners
+        guard !shard.isLoading,
+            let table = shard.store.table(.shared, message.table.bytes),
+            let owner = owners.number(adding: id, name: message.ownerName.bytes)
+        else { return }
+        if !message.isLost {
+            shard.commandServer?.deliver(
+                message, in: table, by: Principal(rawValue: owner), on: &shard)
+        }
+        guard shard.store.shard(of: message.key.bytes, in: table) == shard.number else { return }
+        let subscribing = shard[.live].shared.subscriptionsInFlight.possibleSenders(
+            to: shard.number)
+        // The other node has accepted the message, so it can't wait.
+        shard.store.publish(
+            shard.store.hasRoomForMessage ? message : message.lost, in: table,
+            by: Principal(rawValue: owner), alsoTo: subscribing)
+    }
+
+    /// The most memory of messages that wait for the shards.
+    private static var queuedMessageBytesMax: Int { 32 << 20 }
+
+    /// False: too many messages wait for the shards already.
+    static func maySpread(on shard: borrowing Shard) -> Bool {
+        shard.peers.exchange.mergingBytes.load(ordering: .relaxed) < queuedMessageBytesMax
+    }
+
+    /// Sends a message to the other shards and nodes.
+    static func spread(_ message: TopicMessage, on shard: inout Shard) {
+        shard.peers.exchange.deliver(message, except: shard.number)
+        if shard.store.isInCluster { shard.peers.exchange.send(.message(message)) }
+    }
+}

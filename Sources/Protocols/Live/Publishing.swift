@@ -1,0 +1,446 @@
+import Buffers
+import Cluster
+import Keyspace
+import Machine
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// Publishes changes of this shard's keyspace to every shard that has subscribers.
+///
+/// A change is rendered as text when it happens, and published in order once it is committed.
+/// Catch-up answers follow the same order: an answer that shows the state after change 17 is sent
+/// after that change and before the next. So a subscriber takes every change that follows the
+/// answer, ignores those before it, and compares nothing.
+enum Publishing {
+    // MARK: Delivering
+
+    /// Delivers the changes that have become safe: to this shard's own subscribers, and into the
+    /// mailboxes of other shards.
+    static func deliverChanges(on shard: inout Shard) {
+        if let dueMs = shard.store.events.feedsDueMs, dueMs <= shard.turn.nowMs {
+            FeedSources.pollFeeds(on: &shard)
+        }
+        shard.store.writeLateEvents()
+        if shard[.live].publisher.behindCount > 0 { catchUpOutlets(on: &shard) }
+        let limit = shard.store.deliverable
+        var cursor = shard[.live].publisher.deliveredCursor
+        var answered = 0
+        while true {
+            let change = shard.store.events.recent.look(&cursor)
+            // Changes that were numbered but not recorded count as delivered with the change before
+            // them.
+            shard[.live].publisher.deliveredSeq =
+                change.map { $0.entry.seq - 1 } ?? shard.store.events.recent.lastSeq
+            while answered < shard[.live].publisher.answers.count,
+                shard[.live].publisher.answers[answered].seq <= shard[.live].publisher.deliveredSeq,
+                shard[.live].publisher.answers[answered].position <= limit
+            {
+                deliverPage(shard[.live].publisher.answers[answered], on: &shard)
+                answered += 1
+            }
+            if answered < shard[.live].publisher.answers.count,
+                shard[.live].publisher.answers[answered].seq <= shard[.live].publisher.deliveredSeq
+            {
+                break
+            }
+            guard let change, change.entry.position <= limit else { break }
+            unsafe deliverChange(change, at: cursor, on: &shard)
+            shard.store.events.recent.advance(&cursor, over: change)
+        }
+        shard[.live].publisher.deliveredCursor = cursor
+        if answered > 0 { shard[.live].publisher.answers.removeFirst(answered) }
+        shard.store.events.recent.trim(
+            told: shard[.live].publisher.toldSeq(recentBytes: shard.store.events.recent.bytes))
+        // Dropping a large change drops everything before it as well, which may include the change
+        // at this cursor.
+        if !shard.store.events.recent.holds(shard[.live].publisher.deliveredCursor) {
+            shard[.live].publisher.deliveredCursor = shard.store.events.recent.start
+        }
+        if !shard.store.events.presences.isEmpty { KeyPresence.advancePresences(on: &shard) }
+        let place = shard.storePlace
+        shard[.live].publisher.forget(at: shard.turn.nowMs, in: &place.value.events)
+    }
+
+    /// Whether a queued answer is ready for delivery in the next turn.
+    static func hasUndelivered(on shard: inout Shard) -> Bool {
+        guard let first = shard[.live].publisher.answers.first else { return false }
+        return first.position <= shard.store.deliverable
+    }
+
+    @unsafe private static func deliverChange(
+        _ change: RecentChanges.Look, at cursor: RecentChanges.Cursor, on shard: inout Shard
+    ) {
+        var shards = change.entry.interest
+        while let bit = shards.popFirst() {
+            if bit == Feeds.interestBit { unsafe FeedOutlets.sendToOutlets(change, on: &shard) }
+            var target = bit
+            while target < shard.shardCount {
+                if target == shard.number {
+                    unsafe FanOut.enqueue(
+                        change.entry, key: change.key.bytes, text: change.text.bytes,
+                        from: shard.number, on: &shard)
+                } else if !shard[.live].publisher.outlets[target].isBehind,
+                    unsafe !post(change, to: target, on: &shard)
+                {
+                    shard[.live].publisher.outlets[target].isBehind = true
+                    shard[.live].publisher.outlets[target].cursor = cursor
+                    shard[.live].publisher.outlets[target].seq = change.entry.seq
+                    shard[.live].publisher.behindCount += 1
+                }
+                target += ShardSet.shardsMax
+            }
+        }
+    }
+
+    private static func deliverPage(_ answer: Publisher.PendingPage, on shard: inout Shard) {
+        if answer.target == shard.number {
+            shard[.subscribers].queue.append(.page(answer.page))
+        } else if answer.target >= Feeds.firstOutlet {
+            FeedOutlets.sendToOutlet(answer, on: &shard)
+        } else if shard[.live].publisher.outlets[answer.target].isBehind {
+            shard[.live].publisher.outlets[answer.target].answers.append(answer)
+        } else {
+            post(answer, on: &shard)
+        }
+    }
+
+    private static func post(_ answer: Publisher.PendingPage, on shard: inout Shard) {
+        shard.run(on: answer.target) { $0[.subscribers].queue.append(.page(answer.page)) }
+    }
+
+    /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
+    @unsafe private static func post(
+        _ change: RecentChanges.Look, to target: Int, on shard: inout Shard
+    ) -> Bool {
+        let entry = change.entry
+        let isInline = entry.textCount <= ReplyMemory.inlineBytesMax
+        let bodyCount = Int(entry.keyCount) + (isInline ? Int(entry.textCount) : 0)
+        guard shard.mail.backlogs[target].isEmpty,
+            shard.mailbox(to: target).hasRoom(Message.Event.messageBytes(bodyCount: bodyCount))
+        else { return false }
+        if isInline {
+            shard.postMessage(Message.Event(change: entry), to: target, bodyCount: bodyCount) {
+                body in
+                unsafe body.write(change.key.bytes)
+                unsafe body.write(change.text.bytes)
+            }
+        } else {
+            let key = unsafe Array(change.key)
+            let text = SharedBytes(Int(entry.textCount), countedIn: shard.clientMemory) {
+                unsafe $0.write(change.text.bytes)
+            }
+            shard.run(on: target) { [number = shard.number] in
+                FanOut.enqueue(entry, key: key.bytes, text: text.span, from: number, on: &$0)
+            }
+        }
+        return true
+    }
+
+    /// Sends the shards whose mailbox was full as many of the missed changes as there is room for.
+    private static func catchUpOutlets(on shard: inout Shard) {
+        for target in 0..<shard[.live].publisher.outlets.count
+        where shard[.live].publisher.outlets[target].isBehind {
+            catchUp(target, on: &shard)
+        }
+    }
+
+    private static func catchUp(_ target: Int, on shard: inout Shard) {
+        var cursor = shard[.live].publisher.outlets[target].cursor
+        guard shard.store.events.recent.holds(cursor) else {
+            // The subscribers on that shard restart from the current state.
+            let message = Message.Lost()
+            shard.postMessage(message, to: target)
+            return isCaughtUp(target, on: &shard)
+        }
+        while let change = shard.store.events.recent.look(&cursor),
+            change.entry.seq <= shard[.live].publisher.deliveredSeq
+        {
+            answerWaiting(target, before: change.entry.seq, on: &shard)
+            if change.entry.interest.contains(target % ShardSet.shardsMax),
+                unsafe !post(change, to: target, on: &shard)
+            {
+                shard[.live].publisher.outlets[target].cursor = cursor
+                shard[.live].publisher.outlets[target].seq = change.entry.seq
+                return
+            }
+            shard.store.events.recent.advance(&cursor, over: change)
+        }
+        isCaughtUp(target, on: &shard)
+    }
+
+    private static func answerWaiting(_ target: Int, before seq: UInt64, on shard: inout Shard) {
+        while let answer = shard[.live].publisher.outlets[target].answers.first, answer.seq < seq {
+            post(answer, on: &shard)
+            shard[.live].publisher.outlets[target].answers.removeFirst()
+        }
+    }
+
+    private static func isCaughtUp(_ target: Int, on shard: inout Shard) {
+        answerWaiting(target, before: UInt64.max, on: &shard)
+        shard[.live].publisher.outlets[target].isBehind = false
+        shard[.live].publisher.behindCount -= 1
+    }
+
+    // MARK: Requests of subscriptions
+
+    static func receiveListen(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+        let head = message.head(as: Message.Listen.self)
+        var body = message.body(after: head)
+        let topic = Topic(
+            head.table, isKey: head.isKey, hash: head.hash, Array(body.take(head.byteCount)))
+        listen(
+            topic, head.subscription, from: sender, begins: head.begins, isLast: head.isLast,
+            on: &shard)
+        if head.begins { shard[.live].shared.subscriptionsInFlight.countReceived(by: shard.number) }
+    }
+
+    static func listen(
+        _ topic: Topic, _ subscription: SubscriptionID, from sender: Int, begins: Bool,
+        isLast: Bool, on shard: inout Shard
+    ) {
+        let bit = sender % ShardSet.shardsMax
+        if begins {
+            shard.store.events.hasSubscribers = true
+            shard.store.events.interest.add(
+                topic, of: bit, after: shard.store.events.recent.lastSeq)
+        } else {
+            shard.endWaiting(of: subscription, from: sender)
+            // If a shard shares its bit with another or with feeds, it stays set for them.
+            let mayClear = isLast && shard.shardCount < ShardSet.shardsMax
+            shard.store.events.interest.remove(
+                topic, of: bit, isLast: mayClear, at: shard.turn.nowMs)
+        }
+    }
+
+    static func receiveAsk(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+        let head = message.head(as: Message.Ask.self)
+        var body = message.body(after: head)
+        let topic = body.take(head.byteCount)
+        let after = body.take(head.afterCount)
+        answer(head, Array(topic), after: Array(after), from: sender, on: &shard)
+    }
+
+    /// Answers a subscription's catch-up request. The answer is delivered in order with the
+    /// changes.
+    static func answer(
+        _ ask: Message.Ask, _ bytes: [UInt8], after: [UInt8], from sender: Int,
+        on shard: inout Shard
+    ) {
+        let topic = Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
+        shard.store.learn(ask.table)
+        let earlierPayer = Swift.exchange(&shard.replyMemory.payer, with: ask.payer)
+        defer { shard.replyMemory.payer = earlierPayer }
+        var ask = ask
+        ask.checkExpiry(atMs: shard.turn.wallMs)
+        if let feeds = shard[.live].feeds,
+            !FeedSources.route(&ask, topic, after: after, from: sender, feeds, on: &shard)
+        {
+            return
+        }
+        shard.store.writeLateEvents(of: topic)
+        var page = EventPage(head(answering: ask, on: shard))
+        var last: [UInt8] = []
+        let hasRoom: Bool
+        page.head.wantsEntries = ask.log != nil
+        let entries =
+            ask.log.map { EntryPages.addEntries(topic, ask, $0, &page, on: &shard) } ?? .noLog
+        if page.head.awaitsWrites {
+            return EntryPages.answerAfterWrites(ask, bytes, from: sender, on: &shard)
+        }
+        switch ask.missing {
+        case _ where entries != .noLog: hasRoom = entries == .done
+        case .fromNow where !ask.isKey: hasRoom = true
+        case .fromNow: hasRoom = addRecord(topic, ask, &page, on: &shard)
+        case _ where !shard.replyMemory.admits(EventPage.bytesMax):
+            hasRoom = false
+        case .records, .stale:
+            if ask.isKey {
+                hasRoom = addRecord(topic, ask, &page, on: &shard)
+            } else if let end = addRecords(topic, ask, after: after, &page, on: &shard) {
+                last = end
+                hasRoom = true
+            } else {
+                hasRoom = false
+            }
+        case .replay: hasRoom = addMissed(topic, ask, &page, on: &shard)
+        }
+        guard hasRoom else {
+            // The stream waits for memory. The records may have changed by then.
+            return CatchUps.withMessage(ask, bytes, after, on: &shard) {
+                $0.waitForRoom($1, from: sender)
+            }
+        }
+        if let place = ask.place {
+            page.head.place = page.head.isLast ? place.finishingCurrent : place
+            page.head.isLast = page.head.isLast && place.left == place.current
+        }
+        // The answer about a stale key names the key, even if the page has no entry for it.
+        if ask.isKeyUnderPrefix { last = bytes }
+        page.finish(after: last, countedIn: shard.clientMemory)
+        // The request may have waited for memory until after the last subscriber had left.
+        shard.store.events.hasSubscribers = true
+        shard[.live].publisher.answers.append(
+            Publisher.PendingPage(
+                target: sender, seq: shard.store.events.recent.lastSeq,
+                position: isAllSynced(on: &shard) ? 0 : shard.store.keyspace.position, page: page))
+    }
+
+    static func head(answering ask: Message.Ask, on shard: borrowing Shard) -> EventPage.Head {
+        EventPage.Head(
+            connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
+            serial: ask.serial, from: UInt16(truncatingIfNeeded: shard.number),
+            missing: ask.missing,
+            isKeyUnderPrefix: ask.isKeyUnderPrefix, seq: shard.store.events.recent.lastSeq)
+    }
+
+    /// Whether every change of this shard is synced to disk.
+    private static func isAllSynced(on shard: inout Shard) -> Bool {
+        shard.store.keyspace.clock.last <= shard.store.commitPoint.syncedStamp
+    }
+
+    /// Adds the record of a single-key topic to the page. False: there is no memory for it now.
+    private static func addRecord(
+        _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage, on shard: inout Shard
+    ) -> Bool {
+        let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
+        guard let record = unsafe shard.store.keyspace.get(key, at: shard.turn.wallMs) else {
+            if ask.missing == .stale { addAbsence(of: topic, &page, on: &shard) }
+            return true
+        }
+        let access = shard.store.reading(topic.table, ask.caller)
+        guard unsafe access.covers(record) else {
+            // If the client may see other users' records, a hidden record without an owner looks
+            // absent.
+            page.head.isRefused = !access.reach.contains(.others)
+            return true
+        }
+        guard ask.missing != .fromNow else { return true }
+        return unsafe add(
+            record, of: topic.table, isInitial: ask.missing == .records, &page, on: &shard)
+    }
+
+    static func addAbsence(of topic: Topic, _ page: inout EventPage, on shard: inout Shard) {
+        let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
+        let name = unsafe shard.store.tableName(topic.table)
+        let version = unsafe shard.store.keyspace.tombstoneVersion(of: key) ?? 0
+        let text = unsafe EventText(
+            gone: topic.key.bytes.unsafeBuffer, table: name, version: version)
+        unsafe page.add(topic.key, seq: page.head.seq, textCount: text.byteCount) {
+            unsafe text.write(into: &$0)
+        }
+    }
+
+    private static func add(
+        _ record: Record, of table: TableNumber, isInitial: Bool, _ page: inout EventPage,
+        on shard: inout Shard
+    ) -> Bool {
+        var text = unsafe EventText(
+            .updated, table: shard.store.tableName(table), record: record,
+            owner: shard.store.owners.name(of: record.owner.rawValue).unsafeBuffer,
+            version: record.version, isInitial: isInitial)
+        let count: Int
+        switch unsafe shard.store.render(text, record, of: table, .text, mayWait: true) {
+        case .later: return false
+        case .text(let event):
+            unsafe page.add(Array(record.key), seq: page.head.seq, event)
+            return true
+        case .length(let length): count = length - LongEvent.count(0)
+        case .tooLong:
+            text.isTooLong = true
+            count = unsafe text.byteCount
+        }
+        unsafe page.add(Array(record.key), seq: page.head.seq, textCount: count) {
+            unsafe text.write(into: &$0)
+        }
+        return true
+    }
+
+    /// Adds a page of the records with a prefix. Returns the key at which the page ends; nil if
+    /// there is no memory now.
+    private static func addRecords(
+        _ topic: Topic, _ ask: Message.Ask, after: [UInt8], _ page: inout EventPage,
+        on shard: inout Shard
+    ) -> [UInt8]? {
+        let access = shard.store.reading(topic.table, ask.caller)
+        var scan = shard.store.keyspace.list(
+            topic.table, prefix: topic.key.bytes, after: after.bytes,
+            steps: ShardSettings.walkStepsMax)
+        var last = after
+        while !page.isFull,
+            let record = unsafe shard.store.keyspace.next(&scan, at: shard.turn.wallMs)
+        {
+            if unsafe access.covers(record),
+                unsafe ask.place?.current.has(
+                    shard.store.group(of: record.key.bytes, in: topic.table))
+                    ?? true,
+                unsafe !add(record, of: topic.table, isInitial: true, &page, on: &shard)
+            {
+                // These records are sent now. The next page brings the rest.
+                guard !page.entries.isEmpty else { return nil }
+                page.head.isLast = false
+                return last
+            }
+            last.removeAll(keepingCapacity: true)
+            unsafe last += record.key
+        }
+        page.head.isLast = scan.isAtEnd
+        return unsafe scan.last.map { unsafe Array($0.key) } ?? after
+    }
+
+    /// Adds the changes of a topic that a client has missed. False: there is no memory for them
+    /// now.
+    private static func addMissed(
+        _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage, on shard: inout Shard
+    ) -> Bool {
+        guard let since = shard.store.events.interest.since(topic), since <= ask.seq,
+            var cursor = shard.store.events.recent.cursor(after: ask.seq)
+        else {
+            page.head.isForgotten = true
+            return true
+        }
+        let access = shard.store.reading(topic.table, ask.caller)
+        while let change = shard.store.events.recent.look(&cursor) {
+            if page.isFull {
+                page.head.isLast = false
+                return true
+            }
+            if unsafe topic.covers(change.entry.table, change.entry.hash, change.key.bytes),
+                unsafe access.covers(change.key.bytes, of: change.entry.owner),
+                !change.entry.isMessage, unsafe !add(change, &page, on: &shard)
+            {
+                guard !page.entries.isEmpty else { return false }
+                page.head.isLast = false
+                return true
+            }
+            page.head.seq = change.entry.seq
+            shard.store.events.recent.advance(&cursor, over: change)
+        }
+        page.head.seq = shard.store.events.recent.lastSeq
+        return true
+    }
+
+    @unsafe private static func add(
+        _ change: RecentChanges.Look, _ page: inout EventPage, on shard: inout Shard
+    ) -> Bool {
+        let text = unsafe change.text
+        guard text.count > ReplyMemory.inlineBytesMax else {
+            unsafe page.add(Array(change.key), seq: change.entry.seq, textCount: text.count) {
+                unsafe $0.write(text)
+            }
+            return true
+        }
+        let name = SharedTexts.Name(
+            form: .change, table: change.entry.table, hash: change.entry.hash,
+            stamp: change.entry.seq)
+        let event = shard.replyMemory.sharedText(
+            name, count: LongEvent.count(text.count), mayWait: true
+        ) { writer in
+            LongEvent.write(into: &writer) { unsafe $0.write(text) }
+        }
+        guard let event else { return false }
+        unsafe page.add(Array(change.key), seq: change.entry.seq, event)
+        return true
+    }
+}

@@ -1,0 +1,260 @@
+import Buffers
+import Keyspace
+import Monitoring
+import Pools
+import Safety
+import ShardRuntime
+
+/// Subscribers that read more slowly than events come: they skip events and get the newest state later.
+/// The same happens to the streams of a payer that has too many for a late topic.
+enum SlowSubscribers {
+    /// How many of a late topic's events are looked at, to learn who writes and who reads them.
+    static var sampledEventsMax: Int { 256 }
+
+    private static var tooManyStreams: StaticString {
+        "The topic was late, and this user or address has too many streams: the client missed events"
+    }
+    private static var clientFellBehind: StaticString {
+        "The client read too slowly: it missed events, and gets the newest state of each key"
+    }
+    static var nodeFellBehind: StaticString {
+        "The node could not deliver every event: the client gets the newest state of each key"
+    }
+
+    /// The stream's buffer is full, or the event is withheld. The stream does not get it, but the
+    /// newest state later.
+    static func markStale(
+        _ event: TopicQueue.Event, to subscription: SubscriptionID, _ stream: SubscriberID,
+        isWithheld: Bool, on shard: inout Shard
+    ) {
+        if let translator = Translation.translator(of: stream, on: &shard) {
+            return translator.miss(in: &shard)
+        }
+        shard[.subscribers][stream].skipped &+= event.changeCount
+        shard[.subscribers][stream].flags.insert(.lagging)
+        shard.metrics.counters.eventsConflated &+= 1
+        if isWithheld {
+            recordLag(of: stream, subscription: subscription, because: tooManyStreams, on: &shard)
+        } else if !StreamOutput.hasExpired(stream, on: shard) {
+            let isSlow =
+                shard[.subscribers][stream].heldBytes > 0 && !event.isLost
+                && !event.frame.json.isEmpty
+            recordLag(
+                of: stream, subscription: subscription,
+                because: isSlow ? clientFellBehind : nodeFellBehind, on: &shard)
+        }
+        requestLater(event.frame, to: subscription, stream, isWithheld: isWithheld, on: &shard)
+    }
+
+    /// Tells a stream how many events it has missed since the last report.
+    @inline(never)
+    static func reportLag(_ stream: SubscriberID, on shard: inout Shard) {
+        StreamOutput.sendLagged(stream, UInt64(shard[.subscribers][stream].skipped), on: &shard)
+        shard[.subscribers][stream].skipped = 0
+        shard[.subscribers][stream].flags.remove(.lagging)
+    }
+
+    /// Makes the event's key stale: the stream asks for it when it has room.
+    static func requestLater(
+        _ frame: EventFrame, to subscription: SubscriptionID, _ stream: SubscriberID,
+        isWithheld: Bool = false, on shard: inout Shard
+    ) {
+        // Stale keys are requested when a send completes. An empty stream has no send in flight,
+        // so schedule a flush. For a withheld event, `wakeLater` does that.
+        if shard[.subscribers][stream].heldBytes == 0, !isWithheld {
+            shard.makeDirty(shard.transport.connection(shard[.subscribers][stream].connection))
+        }
+        // A message that is not stored is lost, and leaves the record as the client knows it.
+        if frame.change.isMessage { return }
+        shard[.subscribers][stream].flags.remove(.isCurrent)
+        if shard[.subscribers].topics.isOfKey(subscription) {
+            let state = shard[.subscribers].topics[subscription].state
+            if state.isAsked { shard[.subscribers][stream].asked -= 1 }
+            if state.isLive { shard[.subscribers][stream].pending += 1 }
+            shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: .stale)
+            return
+        }
+        var catchUp: CatchUp
+        if let note = shard[.subscribers].catchUps[subscription] {
+            // The subscription was in a listing or a replay, which has to restart as well.
+            guard note.missing == .stale else { return restart(stream, on: &shard) }
+            catchUp = note
+        } else {
+            catchUp = CatchUp(.stale, shards: 0)
+            shard[.subscribers].catchUps[subscription] = catchUp
+            shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: .stale)
+            shard[.subscribers][stream].pending += 1
+        }
+        let key = frame.topic.key
+        guard catchUp.stale.updateValue(0, forKey: key) == nil else { return }
+        let held = catchUp.held ?? StreamMemory.memory(for: stream, on: &shard)
+        catchUp.held = held
+        guard held.grow(by: CatchUp.staleKeyBytes + key.count, isNeeded: true),
+            catchUp.stale.count <= CatchUp.staleKeysMax, held.count <= CatchUp.staleBytesMax
+        else { return restart(stream, on: &shard) }
+    }
+
+    /// Restarts a stream from the present state, and notifies its client. `keepsMessages`: only the
+    /// source of records has changed. Messages reach every node by themselves.
+    static func restart(_ stream: SubscriberID, keepsMessages: Bool = false, on shard: inout Shard)
+    {
+        let translator = Translation.translator(of: stream, on: &shard)
+        if let translator, !keepsMessages { return translator.miss(in: &shard) }
+        translator?.beginListing()
+        shard[.subscribers][stream].logs?.places.removeAll { !$0.isNamed }
+        var count: UInt16 = 0
+        for subscription in shard[.subscribers].subscriptions(of: stream) {
+            shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: .records)
+            shard[.subscribers].catchUps[subscription] = nil
+            if !shard[.subscribers].topics.isOfKey(subscription) {
+                let shards = shard.shardCount
+                shard[.subscribers].catchUps[subscription] = CatchUp(.records, shards: shards)
+            } else if translator != nil {
+                shard[.subscribers].topics[subscription].state = SubscriptionState(
+                    waitingFor: .fromNow)
+            }
+            count += 1
+        }
+        // The present state does not replace the messages among the skipped events.
+        if shard[.subscribers][stream].skipped > 0 { reportLag(stream, on: &shard) }
+        shard[.subscribers][stream].pending = count
+        shard[.subscribers][stream].asked = 0
+        shard[.subscribers][stream].flags.subtract([.lagging, .isCurrent])
+        // Logs that are named by key go on from their offsets.
+        guard shard[.subscribers][stream].logs?.places.count != Int(count),
+            !shard[.subscribers][stream].flags.contains(.headWaits)
+        else { return }
+        shard.metrics.counters.streamsReset &+= 1
+        StreamOutput.sendControl(stream, "reset", on: &shard)
+    }
+
+    // MARK: Payers with too many streams
+
+    /// Whether the round's next subscriber has to go without its events: see `StreamShares`.
+    @inline(__always)
+    static func mustWithhold(in queue: TopicQueue, on shard: inout Shard) -> Bool {
+        let waitedMs = shard.turn.nowMs &- queue.oldestMs
+        return StreamShares.isLate(waitedMs: waitedMs, slowsPublisher: queue.name != nil)
+            && judgeNextSubscriber(of: queue, on: &shard) == .withhold
+    }
+
+    @inline(never)
+    private static func judgeNextSubscriber(of queue: TopicQueue, on shard: inout Shard)
+        -> StreamShares.Verdict
+    {
+        let nowMs = shard.turn.nowMs
+        let payer = Self.payer(ofSubscription: queue.nextSubscription, on: &shard)
+        var shares = queue.streamShares.take() ?? StreamShares()
+        if shard.transport.isPaced, shares.needsBacklog(atMs: nowMs) {
+            shares.noteBacklog(
+                bytesByWriter: PacedTopics.bytesByWriter(in: queue, on: &shard), atMs: nowMs)
+        }
+        let verdict = shares.visit(streamOf: payer, queuedMs: queue.oldestMs, nowMs: nowMs) {
+            let sockets = shard.withLimit(.connections) { $0.listeners.held(by: payer) }
+            return sockets + shard.withLimit(.http2Streams) { $0.listeners.held(by: payer) }
+        }
+        let mustSearch = payer != .backend && shares.beginSearch(atMs: nowMs)
+        queue.streamShares = shares
+        if mustSearch { searchAudience(of: queue, besides: payer, on: &shard) }
+        if shard.transport.isPaced, verdict != .deliver {
+            PoolName.bandwidth.counters.countRefusal(isUnfair: verdict == .deliverOverdue)
+        }
+        return verdict
+    }
+
+    /// A client may have signed in since its stream was opened, so the connection's payer counts.
+    private static func payer(ofSubscription subscription: SubscriptionID, on shard: inout Shard)
+        -> Payer
+    {
+        let stream = shard[.subscribers].topics[subscription].stream
+        return shard.payer(of: shard.transport.connection(shard[.subscribers][stream].connection))
+    }
+
+    /// Looks on all shards for another payer who subscribes to the keys of a queue's events. Such a
+    /// payer suffers too, because a full queue on one shard makes the publisher wait.
+    private static func searchAudience(
+        of queue: TopicQueue, besides payer: Payer, on shard: inout Shard
+    ) {
+        var byHash: [UInt64: Topic] = [:]
+        for event in queue.waitingEvents.prefix(queue.isOfKey ? 1 : sampledEventsMax) {
+            byHash[event.frame.change.hash] = event.frame.topic
+        }
+        let keys = Array(byHash.values)
+        if hasSubscriber(to: keys, besides: payer, on: &shard) {
+            queue.streamShares?.noteOtherPayer(atMs: shard.turn.nowMs)
+            return
+        }
+        let home = shard.number
+        let topic = queue.topic
+        for other in 0..<shard.shardCount where other != home {
+            shard.run(on: other) { shard in
+                guard hasSubscriber(to: keys, besides: payer, on: &shard) else { return }
+                shard.run(on: home) { shard in
+                    let queue = shard[.subscribers].queues[topic]
+                    queue?.streamShares?.noteOtherPayer(atMs: shard.turn.nowMs)
+                }
+            }
+        }
+    }
+
+    /// Backends don't count. Otherwise an open console would make a crowd with one token lose events.
+    private static func hasSubscriber(to keys: [Topic], besides payer: Payer, on shard: inout Shard)
+        -> Bool
+    {
+        var topics = Set<TopicID>()
+        for key in keys {
+            let bytes = key.key
+            topics.formUnion(shard[.subscribers].topics.matches(key.table, key.hash, bytes.bytes))
+        }
+        for topic in topics {
+            var subscription = shard[.subscribers].topics.firstSubscription(ofTopic: topic)
+            while subscription != .null {
+                let other = Self.payer(ofSubscription: subscription, on: &shard)
+                if other != payer, other != .backend { return true }
+                subscription = shard[.subscribers].topics[subscription].next
+            }
+        }
+        return false
+    }
+
+    /// Makes sure that a stream gets its `lagged` and its stale keys, even if no event follows.
+    static func wakeLater(_ stream: SubscriberID, on shard: inout Shard) {
+        guard shard[.live].withheldStreams.add(shard[.subscribers][stream].connection) else {
+            return
+        }
+        shard.after(ms: WithheldStreams.pauseMs) { wakeWithheldStreams(on: &$0) }
+    }
+
+    private static func wakeWithheldStreams(on shard: inout Shard) {
+        let batch = shard[.live].withheldStreams.takeBatch()
+        for index in batch.connections {
+            // The slot may have another stream by now, to which a flush does no harm.
+            let connection = shard.transport.connection(index)
+            guard connection.state == .open, case .events = connection.stream else { continue }
+            shard.makeDirty(connection)
+        }
+        guard let pauseMs = batch.againAfterMs else { return }
+        shard.after(ms: pauseMs) { wakeWithheldStreams(on: &$0) }
+    }
+
+    /// A stream that keeps lagging is recorded once in this time.
+    private static var lagPeriodS: UInt32 { 10 }
+
+    /// `subscription` names the topic, if only one is concerned.
+    static func recordLag(
+        of stream: SubscriberID, subscription: SubscriptionID? = nil, because reason: StaticString,
+        on shard: inout Shard
+    ) {
+        let nowS = UInt32(truncatingIfNeeded: shard.turn.wallMs / 1000)
+        guard nowS &- shard[.subscribers][stream].laggedS >= lagPeriodS else { return }
+        shard[.subscribers][stream].laggedS = nowS
+        var event = shard.describeStream(
+            shard.transport.connection(shard[.subscribers][stream].connection))
+        if let subscription {
+            event.topics = [
+                shard.store.text(of: shard[.subscribers].topics.topic(of: subscription))
+            ]
+        }
+        shard.record(.lagged, event, because: "\(reason)")
+    }
+}

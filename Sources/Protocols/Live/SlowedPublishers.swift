@@ -1,0 +1,54 @@
+package import Keyspace
+package import ShardRuntime
+
+struct SlowedPublisher: Hashable {
+    let publisher: Principal
+    let topic: FullTopics.Name
+}
+
+/// Redis' subscribers have no rounds, so their messages wait for the link in their own output. The
+/// publisher then pauses for a time. If it waited instead, a busy subscriber could block it for ever.
+package enum SlowedPublishers {
+    /// A subscriber keeps up as long as it gets one eighth of the link.
+    private static var linkShareDivisor: Int { 8 }
+    /// Publishers on other nodes do not pause, and must not add up for ever.
+    package static var pauseNsMax: UInt64 { 10_000_000_000 }
+
+    /// Makes a topic full for a publisher, whose `bytes` wait for the link.
+    @inline(never)
+    package static func slowPublisher(
+        _ publisher: Principal, of topic: FullTopics.Name, forBytes bytes: Int,
+        on shard: inout Shard
+    ) {
+        let slowed = SlowedPublisher(publisher: publisher, topic: topic)
+        let known = shard[.live].slowedUntilNs[slowed]
+        let weighedBytes = linkShareDivisor * bytes
+        // Without `--bandwidth`, the shard itself is the link: it sends about a byte a nanosecond.
+        let pauseNs =
+            shard.transport.isPaced
+            ? shard.transport.pacer.bandwidth.ns(of: weighedBytes) : UInt64(weighedBytes)
+        shard[.live].slowedUntilNs[slowed] = min(
+            (known ?? shard.turn.startNs) + pauseNs, shard.turn.startNs + pauseNsMax)
+        guard known == nil else { return }
+        FanOut.announce(.init(publisher: publisher, isFull: true), to: topic, on: &shard)
+        resumeInTime(slowed, on: &shard)
+    }
+
+    private static func resumeInTime(_ slowed: SlowedPublisher, on shard: inout Shard) {
+        if let untilNs = shard[.live].slowedUntilNs[slowed], untilNs > shard.turn.startNs {
+            return shard.after(ms: 1 + (untilNs - shard.turn.startNs) / 1_000_000) {
+                resumeInTime(slowed, on: &$0)
+            }
+        }
+        shard[.live].slowedUntilNs[slowed] = nil
+        FanOut.announce(
+            .init(publisher: slowed.publisher, isFull: false), to: slowed.topic, on: &shard)
+    }
+
+    /// Whether a publisher must wait before its next message to a channel.
+    package static func isSlowed(
+        _ publisher: Principal, in channel: RawSpan, on shard: borrowing Shard
+    ) -> Bool {
+        shard[.live].shared.fullTopics.cover(channel: channel, of: publisher)
+    }
+}

@@ -1,0 +1,88 @@
+public import Buffers
+import HookDelivery
+import Keyspace
+import Pools
+public import ShardRuntime
+import Storage
+
+/// Counts what a stream keeps as client memory, in the share of its user or address.
+public enum StreamMemory {
+    /// A subscription, and its topic in the indexes of the subscriber's shard and the key's shard.
+    private static let subscriptionBytes = 192
+    /// What a prefix takes on each shard.
+    private static let prefixBytes = 64
+    /// A first topic up to this length is part of what every connection costs.
+    private static let shortTopicBytesMax = 128
+
+    /// The client memory that outlives clients: lingering topics and holds, and that of hooks.
+    static func lastingClientBytes(on shard: inout Shard) -> Int {
+        shard[.live].countedStoreBytes + shard.store.events.presences.bytes
+            + (shard.number == 0 ? shard.hooks.service.heldBytes : 0)
+    }
+
+    /// An empty reservation in the share of a stream's client.
+    public static func memory(for stream: SubscriberID, on shard: inout Shard) -> HeldBytes {
+        let subscriber = shard[.subscribers][stream]
+        return HeldBytes(
+            countedIn: shard.clientMemory,
+            keptBy: shard.payer(of: shard.transport.connection(subscriber.connection)))
+    }
+
+    /// Whether a payer pays for the topics of a stream.
+    static func isStreamCharged(_ stream: SubscriberID, to payer: Payer, on shard: inout Shard)
+        -> Bool
+    {
+        shard[.subscribers][stream].payer == payer
+            || shard[.live].topicMemory[stream]?.payer == payer
+    }
+
+    /// Call before a topic is added. False: client memory, or the client's share, is used up.
+    static func reserve(
+        _ topic: Topic, for stream: SubscriberID, isFirst: Bool, on shard: inout Shard
+    ) -> Bool {
+        let count = bytes(of: topic, isOnly: isFirst, on: &shard)
+        guard count > 0 else { return true }
+        let held = shard[.live].topicMemory[stream] ?? memory(for: stream, on: &shard)
+        shard.replyMemory.dropUnusedTexts(for: count)
+        guard held.grow(by: count) else {
+            if !held.isOverShare { shard.replyMemory.callForRoom() }
+            return false
+        }
+        shard[.live].topicMemory[stream] = held
+        return true
+    }
+
+    /// Charges a stream's topics to its new payer, if that one has room for them.
+    public static func moveTopicMemory(of stream: SubscriberID, on shard: inout Shard) {
+        guard let old = shard[.live].topicMemory[stream] else { return }
+        let held = memory(for: stream, on: &shard)
+        if held.grow(by: old.count) { shard[.live].topicMemory[stream] = held }
+    }
+
+    static func release(
+        _ topic: Topic, of stream: SubscriberID, isLast: Bool, on shard: inout Shard
+    ) {
+        guard let held = shard[.live].topicMemory[stream] else { return }
+        held.shrink(by: bytes(of: topic, isOnly: isLast, on: &shard))
+        if isLast { shard[.live].topicMemory[stream] = nil }
+    }
+
+    private static func bytes(of topic: Topic, isOnly: Bool, on shard: inout Shard) -> Int {
+        let length = topic.key.count
+        let text = length > shortTopicBytesMax ? length : 0
+        if isOnly { return text }
+        return text + subscriptionBytes
+            + (topic.isKey ? FollowedLogs.placeBytes + length : prefixBytes * shard.shardCount)
+    }
+
+    /// The logs that a stream follows. The first call makes them.
+    static func logs(of stream: SubscriberID, on shard: inout Shard) -> FollowedLogs {
+        if let logs = shard[.subscribers][stream].logs { return logs }
+        let logs = FollowedLogs(
+            heldBy: HeldBytes(countedIn: shard.clientMemory, for: shard[.subscribers][stream].payer)
+        )
+        shard[.subscribers][stream].logs = logs
+        shard[.subscribers][stream].flags.insert(.followsLogs)
+        return logs
+    }
+}

@@ -1,0 +1,597 @@
+public import Accounts
+import HTTP2
+public import HTTPAPI
+public import Keyspace
+import Monitoring
+public import Pools
+public import Safety
+public import ShardRuntime
+import Storage
+public import Wire
+
+/// The life of a stream: opened on a connection, kept alive, ended.
+public enum Streams {
+    /// The reconnect delay and jitter when the node has no room for the stream.
+    private static let retryFullMs: UInt64 = 1_000
+    private static let retryFullSpreadMs: UInt64 = 9_000
+    /// The reconnect delay and jitter at shutdown. They are short, because another node, or this
+    /// one after a restart, is available soon.
+    private static let retryByeMs: UInt64 = 200
+    private static let retryByeSpreadMs: UInt64 = 1_800
+
+    /// A topic that a client wants to subscribe to.
+    public struct Wanted {
+        /// The table, which need not exist yet.
+        public let table: TableNumber
+        /// False for a prefix.
+        public let isKey: Bool
+        /// The key, or the prefix.
+        public let key: [UInt8]
+        /// Where to begin if the key holds a log; nil if the client does not say.
+        var from: LogFrom?
+
+        /// A key, or else a prefix.
+        public init(table: TableNumber, isKey: Bool, key: [UInt8], from: LogFrom? = nil) {
+            self.table = table
+            self.isKey = isKey
+            self.key = key
+            self.from = from
+        }
+    }
+
+    /// The credential and options of a subscribing client.
+    public struct Listener {
+        /// Decides which events the client gets.
+        public package(set) var credential = Credential()
+        /// The stream ends when its token does.
+        public var needsToken = false
+        package var form = StreamForm()
+        package var presences: [StreamPresence] = []
+        /// The reply's head waits for the keys' shards, which know the owners of the records.
+        public var mustAsk = false
+        /// The client wants no records that exist already, only changes.
+        public var skipsInitial = false
+        /// The last event id that the client has received.
+        public var lastID: EventID.Parsed? = nil
+        /// The client sent a last id that is not valid.
+        public var hasForeignID = false
+        /// The client's network, whose share of the shard's subscriptions is charged: see
+        /// `IPAddress.network`.
+        package var network: UInt64 = 0
+        /// The form in which the stream follows a log.
+        public var dialect = LogDialect.events
+        /// For the dialect `durable`: the cursor that its events carry at least.
+        public var cursor: UInt64 = 0
+
+        /// A client that has set no options.
+        public init(credential: Credential = Credential(), network: UInt64 = 0) {
+            self.credential = credential
+            self.network = network
+        }
+    }
+
+    // MARK: Opening
+
+    /// Opens a stream on a connection. False: there are too many.
+    public static func openStream(
+        _ connection: Connection, format: Subscriber.Format, _ wanted: [Wanted],
+        _ listener: Listener, mayGrow: Bool = false, on shard: inout Shard
+    ) -> Bool {
+        let caller = listener.credential.caller(atMs: shard.turn.wallMs)
+        guard shard.mayListen(connection, as: Payer(caller, network: listener.network)) else {
+            return false
+        }
+        var flags: Subscriber.Flags = []
+        if listener.needsToken { flags.insert(.needsToken) }
+        if listener.mustAsk { flags.insert(.headWaits) }
+        if listener.skipsInitial { flags.insert(.skipsInitial) }
+        if mayGrow { flags.insert(.mayGrow) }
+        let isOne = !mayGrow || shard.shardCount == 1
+        let target = isOne ? shardOfAll(wanted, on: &shard) : Subscriber.spansShards
+        var subscriber = Subscriber(
+            connection: connection.number, serial: shard[.subscribers].nextStreamSerial(),
+            format: format,
+            flags: flags, shard: target, credential: listener.credential,
+            payer: shard.payer(of: connection))
+        subscriber.served = shard[.subscribers].order
+        subscriber.network = listener.network
+        subscriber.openedS = UInt32(truncatingIfNeeded: shard.turn.nowMs / 1000)
+        guard let stream = shard[.subscribers].insert(subscriber) else { return false }
+        if format != .webSocket { connection.phase = .streaming }
+        connection.stream = .events(stream)
+        shard.metrics.counters.streamsOpened &+= 1
+        shard.metrics.counters.streamsOpen &+= 1
+        if listener.dialect != .poll { limitSendBuffer(connection, on: &shard) }
+        if listener.dialect != .events {
+            StreamMemory.logs(of: stream, on: &shard).dialect = listener.dialect
+            shard[.subscribers][stream].logs?.cursor = listener.cursor
+        }
+        if !listener.form.isUsual { StreamForms.setForm(listener.form, of: stream, on: &shard) }
+
+        let resume = resumption(stream, listener, on: &shard)
+        // If missed changes can't be replayed, the client gets the present state, even if it asked
+        // for no initial records.
+        let skipsInitial = listener.skipsInitial && listener.lastID == nil && !listener.hasForeignID
+        for topic in wanted {
+            guard listen(stream, topic, resume, skipsInitial: skipsInitial, on: &shard) else {
+                dropStream(connection, on: &shard)
+                return false
+            }
+        }
+        let beatMs = shard.turn.nowMs + shard[.subscribers].roll(shard.settings.heartbeatMs) + 1
+        if format != .webSocket, listener.dialect != .poll,
+            let carrier = shard.transport.carrier(of: connection),
+            case .http2(let session) = carrier.session
+        {
+            if unsafe session.heartbeatDueMs == .max { unsafe session.heartbeatDueMs = beatMs }
+            shard[.subscribers][stream].flags.insert(.sharesBeat)
+        }
+        shard[.subscribers][stream].scheduleBeat(atMs: beatMs)
+        return true
+    }
+
+    /// Starts a stream once its head is written, or while the head waits for the keys' shards.
+    public static func startStream(
+        _ connection: Connection, _ listener: Listener, on shard: inout Shard
+    ) {
+        guard case .events(let stream) = connection.stream else {
+            return
+        }
+        let isResumed = resumption(stream, listener, on: &shard) != nil
+        if !isResumed, listener.lastID != nil || listener.hasForeignID {
+            StreamOutput.sendControl(stream, "reset", on: &shard)
+            shard.metrics.counters.streamsReset &+= 1
+        }
+        PresentClients.beginPresences(stream, listener.presences, on: &shard)
+        setStreamDeadline(connection, stream, on: &shard)
+        CatchUps.askNext(stream, on: &shard)
+    }
+
+    /// The one shard that all topics are on, or `spansShards`.
+    private static func shardOfAll(_ wanted: [Wanted], on shard: inout Shard) -> UInt16 {
+        if shard.shardCount == 1 { return UInt16(shard.number) }
+        var found: Int? = nil
+        for topic in wanted {
+            guard topic.isKey else { return Subscriber.spansShards }
+            let target = shard.store.shard(of: topic.key.bytes, in: topic.table)
+            if let found, found != target { return Subscriber.spansShards }
+            found = target
+        }
+        return UInt16(found ?? shard.number)
+    }
+
+    /// Where the replay of each shard's changes begins; nil if not all of them can be replayed.
+    static func resumption(_ stream: SubscriberID, _ listener: Listener, on shard: inout Shard)
+        -> [EventID.Position]?
+    {
+        guard let id = listener.lastID, id.origin == shard[.subscribers].origin else { return nil }
+        let shards = shard.shardCount
+        for position in id.positions where position.shard >= shards { return nil }
+        if shard[.subscribers][stream].spansShards {
+            for other in 0..<shards where !id.positions.contains(where: { $0.shard == other }) {
+                return nil
+            }
+        } else {
+            let other = Int(shard[.subscribers][stream].shard)
+            guard id.positions.contains(where: { $0.shard == other }) else { return nil }
+        }
+        return id.positions
+    }
+
+    /// Adds a topic to a stream. No event of the topic is sent before its shards have answered.
+    static func listen(
+        _ stream: SubscriberID, _ wanted: Wanted, _ resume: [EventID.Position]?, skipsInitial: Bool,
+        on shard: inout Shard
+    ) -> Bool {
+        let resume = wanted.from == nil ? resume : nil
+        let topic = Topic(
+            wanted.table, isKey: wanted.isKey, wanted.key, shard.store.keyspace.hashing)
+        let payer = shard[.subscribers][stream].payer
+        // Behind a proxy, all clients have one address. So a short first topic needs no share.
+        let isFirst = shard[.subscribers][stream].subscriptionCount == 0
+        guard isFirst || shard[.subscribers].furtherTopics.take(1, for: payer) else {
+            return false
+        }
+        let hasMemory = StreamMemory.reserve(topic, for: stream, isFirst: isFirst, on: &shard)
+        guard hasMemory,
+            let subscription = shard[.subscribers].topics.subscribe(topic, stream.rawValue)
+        else {
+            if hasMemory { StreamMemory.release(topic, of: stream, isLast: isFirst, on: &shard) }
+            if !isFirst { shard[.subscribers].furtherTopics.give(1, from: payer) }
+            return false
+        }
+        if shard.store.tables[wanted.table].isAwaited {
+            shard.store.registry.listen(to: wanted.table, begins: true)
+        }
+        if let last = shard[.subscribers].subscriptions(of: stream).last {
+            shard[.subscribers].topics[last].nextOfStream = subscription
+        } else {
+            shard[.subscribers][stream].firstSubscription = subscription
+        }
+        shard[.subscribers][stream].subscriptionCount += 1
+        shard[.subscribers][stream].pending += 1
+        shard[.subscribers][stream].flags.remove(.isCurrent)
+        var missing: SubscriptionState.Missing = skipsInitial ? .fromNow : .records
+        if resume != nil { missing = .replay }
+        shard[.subscribers].topics[subscription].state = SubscriptionState(waitingFor: missing)
+        let shards = shard.shardCount
+        if !wanted.isKey || resume != nil {
+            let catchUp = CatchUp(missing, shards: shards)
+            if wanted.isKey {
+                let own = shard.store.shard(of: topic.key.bytes, in: topic.table)
+                for other in 0..<shards where other != own {
+                    catchUp.parts[other].state = .live
+                }
+            }
+            for position in resume ?? [] where position.shard < shards {
+                catchUp.parts[position.shard].seq = position.seq
+            }
+            shard[.subscribers].catchUps[subscription] = catchUp
+        }
+        if let from = wanted.from { LogFollowing.follow(topic, from: from, stream, on: &shard) }
+        informOwners(of: subscription, topic, begins: true, isLast: false, on: &shard)
+        return true
+    }
+
+    /// Notifies a topic's shards that this shard has gained or lost a subscription.
+    private static func informOwners(
+        of subscription: SubscriptionID, _ topic: Topic, begins: Bool, isLast: Bool,
+        on shard: inout Shard
+    ) {
+        if topic.isKey {
+            let owner = shard.store.shard(of: topic.key.bytes, in: topic.table)
+            return informOwner(
+                owner, of: subscription, topic, begins: begins, isLast: isLast, on: &shard)
+        }
+        for owner in 0..<shard.shardCount {
+            informOwner(owner, of: subscription, topic, begins: begins, isLast: isLast, on: &shard)
+        }
+    }
+
+    private static func informOwner(
+        _ owner: Int, of subscription: SubscriptionID, _ topic: Topic, begins: Bool, isLast: Bool,
+        on shard: inout Shard
+    ) {
+        guard owner != shard.number else {
+            return Publishing.listen(
+                topic, subscription, from: shard.number, begins: begins, isLast: isLast, on: &shard)
+        }
+        if begins { shard[.live].shared.subscriptionsInFlight.countSent(to: owner) }
+        let count = topic.key.count
+        let head = Message.Listen(
+            subscription: subscription, begins: begins, isLast: isLast, isKey: topic.isKey,
+            table: topic.table,
+            byteCount: UInt32(count), hash: topic.hash)
+        shard.postMessage(head, to: owner, bodyCount: count) { $0.write(topic.key.bytes) }
+    }
+
+    /// A client that does not read must not make the kernel keep megabytes for it.
+    private static func limitSendBuffer(_ connection: Connection, on shard: inout Shard) {
+        if shard.transport.hasSocket(connection) {
+            KernelBuffers.limitAll(
+                of: shard.transport.fd(of: connection), to: Subscribers.sendBufferBytes)
+        } else if let carrier = shard.transport.carrier(of: connection),
+            case .http2(let session) = carrier.session, unsafe session.heartbeatDueMs == .max
+        {
+            // This is the first listener on a socket that may carry downloads too.
+            KernelBuffers.limitUnsent(
+                of: shard.transport.fd(of: connection), to: Subscribers.unsentBytesMax)
+        }
+    }
+
+    /// The node has loaded: serves the requests for streams that waited for that.
+    static func resumeAwaitingStreams(on shard: inout Shard) {
+        for number in shard.transport.connectionNumbers {
+            let connection = shard.transport.connection(number)
+            guard connection.flags.contains(.awaitsLoading) else { continue }
+            connection.flags.remove(.awaitsLoading)
+            if connection.state == .open { shard.makeRunnable(connection) }
+        }
+    }
+
+    /// The number of a table that need not exist yet: a subscription can wait for it.
+    public static func awaitedTable(_ name: RawSpan, for payer: Payer, on shard: inout Shard)
+        -> TableNumber?
+    {
+        if let known = shard.store.tables.number(of: name, in: .shared),
+            !shard.store.tables[known].isAwaited
+        {
+            return known
+        }
+        let number = shard.store.registry.number(
+            awaiting: name, for: payer, updating: &shard.store.tables)
+        if let number, shard.store.tables[number].isAwaited {
+            shard.store.heldTables.append(number)
+        }
+        return number
+    }
+
+    /// Releases the tables that this turn's requests named. From now on, only subscriptions hold
+    /// them.
+    static func releaseHeldTables(on shard: inout Shard) {
+        for table in shard.store.heldTables {
+            shard.store.registry.listen(to: table, begins: false)
+        }
+        shard.store.heldTables.removeAll(keepingCapacity: shard.store.heldTables.count < 1024)
+    }
+
+    // MARK: Heads
+
+    package static func retryOfAll(on shard: inout Shard) -> UInt64 {
+        Shedding.takesNoStreams(on: &shard)
+            ? retryByeMs + shard[.subscribers].roll(retryByeSpreadMs)
+            : retryFullMs + shard[.subscribers].roll(retryFullSpreadMs)
+    }
+
+    /// Sends the reply's head once the read access to all keys is confirmed.
+    static func sendHeadIfChecked(_ stream: SubscriberID, on shard: inout Shard) {
+        guard shard[.subscribers][stream].flags.contains(.headWaits),
+            shard[.subscribers][stream].logs?.dialect != .poll
+        else { return }
+        guard PresentClients.presences(of: stream, on: &shard).allSatisfy({ $0.request == nil })
+        else { return }
+        let subscriptions = shard[.subscribers].subscriptions(of: stream)
+        for subscription in subscriptions {
+            guard shard[.subscribers].topics.isOfKey(subscription) else { break }
+            let state = shard[.subscribers].topics[subscription].state
+            guard state.isChecked || state.isLive else { return }
+        }
+        for subscription in subscriptions {
+            let state = shard[.subscribers].topics[subscription].state
+            if state.isChecked { shard[.subscribers].topics[subscription].state = state.waiting }
+        }
+        sendWaitingHead(stream, on: &shard)
+    }
+
+    private static func sendWaitingHead(_ stream: SubscriberID, on shard: inout Shard) {
+        shard[.subscribers][stream].flags.remove(.headWaits)
+        let connection = shard.transport.connection(shard[.subscribers][stream].connection)
+        shard.requestServer.writeStreamHead(
+            to: connection, shape: shard[.subscribers][stream].shape, on: &shard)
+    }
+
+    // MARK: Time
+
+    static func setStreamDeadline(
+        _ connection: Connection, _ stream: SubscriberID, on shard: inout Shard
+    ) {
+        guard case .http = connection.session else { return shard.settle(connection) }
+        var dueMs = shard[.subscribers][stream].beatDueMs(nowMs: shard.turn.nowMs)
+        if let tokenDueMs = StreamTokens.tokenIsDueMs(connection, on: &shard) {
+            dueMs = min(dueMs, shard.turn.nowMs &+ UInt64(max(0, tokenDueMs - shard.turn.wallMs)))
+        }
+        guard dueMs != .max else { return shard.clearDeadline(connection, .beat) }
+        shard.setDeadline(
+            connection, .beat, after: dueMs > shard.turn.nowMs ? dueMs - shard.turn.nowMs : 0)
+    }
+
+    /// Handles the stream's deadline: sends a heartbeat, or ends the stream if its token has
+    /// expired.
+    package static func beat(_ connection: Connection, on shard: inout Shard) {
+        guard case .events(let stream) = connection.stream else {
+            return shard.close(connection)
+        }
+        if shard[.subscribers][stream].flags.contains(.ended) { return shard.close(connection) }
+        let isDue =
+            shard[.subscribers][stream].beatDueMs(nowMs: shard.turn.nowMs) == shard.turn.nowMs
+        if isDue, LogFollowing.endPoll(connection, stream, on: &shard) { return }
+        if StreamTokens.endIfTokenHasExpired(connection, on: &shard) { return }
+        if isDue {
+            shard[.subscribers][stream].scheduleBeat(
+                atMs: shard.turn.nowMs + shard.settings.heartbeatMs)
+            // A heartbeat tells the client that the present state is complete. The client then
+            // deletes every record that it has not received.
+            if shard[.subscribers][stream].heldBytes == 0, shard[.subscribers][stream].pending == 0
+            {
+                StreamOutput.sendHeartbeat(stream, on: &shard)
+            }
+        }
+        setStreamDeadline(connection, stream, on: &shard)
+    }
+
+    /// The streams of an HTTP/2 connection get their heartbeats together. So they need no timers,
+    /// and share one send.
+    static func beatStreams(of session: HTTP2Session, on shard: inout Shard) {
+        guard unsafe session.heartbeatDueMs <= shard.turn.nowMs else { return }
+        var hasListeners = false
+        unsafe session.forEachStream { carried, index in
+            let connection = shard.transport.connection(index)
+            guard connection.state == .open, case .events(let stream) = connection.stream else {
+                return
+            }
+            let subscriber = shard[.subscribers][stream]
+            guard subscriber.flags.contains(.sharesBeat) else { return }
+            hasListeners = true
+            guard subscriber.heldBytes == 0, subscriber.pending == 0,
+                connection.firstBlock == ConnectionSlot.noBlock,
+                subscriber.flags.isDisjoint(with: [.ended, .headWaits])
+            else { return }
+            if subscriber.flags.contains(.isUnended) {
+                return StreamOutput.sendHeartbeat(stream, on: &shard)
+            }
+            unsafe carried.sendHeartbeat()
+        }
+        unsafe session.heartbeatDueMs =
+            hasListeners ? shard.turn.nowMs + shard.settings.heartbeatMs : .max
+    }
+
+    // MARK: Ending
+
+    /// Ends a stream with a message. `goesAway`: the node shuts down, so its clients should try
+    /// another one.
+    package static func endStream(
+        _ connection: Connection, goesAway: Bool = false, on shard: inout Shard
+    ) {
+        guard case .events(let stream) = connection.stream else {
+            return
+        }
+        if LogFollowing.endPoll(connection, stream, on: &shard) { return }
+        if let handler = shard.streamHandler(of: connection) {
+            if goesAway { return handler.drain(connection, on: &shard) }
+            let reason: StaticString = "A valid token is needed to continue reading"
+            return handler.endStream(because: reason, mayRetry: false, on: &shard)
+        }
+        guard !shard[.subscribers][stream].flags.contains(.ended) else { return }
+        if shard[.subscribers][stream].flags.contains(.headWaits) {
+            sendWaitingHead(stream, on: &shard)
+        }
+        guard connection.state == .open else { return }
+        if goesAway {
+            let milliseconds = retryOfAll(on: &shard)
+            StreamOutput.sendEvent(stream, capacity: 32, on: &shard) {
+                EventStream.retry(milliseconds, into: &$1)
+            }
+            StreamOutput.sendControl(stream, "bye", on: &shard)
+        }
+        if shard[.subscribers][stream].format == .chunked {
+            shard[.subscribers][stream].format = .bare
+            StreamOutput.sendEvent(stream, capacity: 8, on: &shard) {
+                HTTPChunkWriter.last(into: &$1)
+            }
+        }
+        shard[.subscribers][stream].flags.insert(.ended)
+        stopListening(stream, on: &shard)
+        shard.makeDirty(connection)
+        // A client that does not even read the goodbye must not hold up a drain.
+        shard.setDeadline(connection, .send, after: ShardSettings.lingerMs)
+    }
+
+    /// Sends a stream its last bytes, behind all events that are on their way.
+    public static func sendLast(
+        to stream: SubscriberID, capacity: Int, on shard: inout Shard,
+        _ write: (inout ByteWriter) -> Void
+    ) {
+        StreamOutput.sendEvent(stream, capacity: capacity, on: &shard) { _, writer in write(&writer)
+        }
+        shard[.subscribers][stream].flags.insert(.ended)
+        stopListening(stream, on: &shard)
+        shard.makeDirty(shard.transport.connection(shard[.subscribers][stream].connection))
+    }
+
+    /// All output of an ended stream is sent.
+    static func finishStream(_ connection: Connection, on shard: inout Shard) {
+        dropStream(connection, on: &shard)
+        // A WebSocket ends with Close frames from both sides.
+        if case .http = connection.session {
+            connection.flags.insert(.closeAfterReply)
+        }
+        shard.settle(connection)
+    }
+
+    /// Releases what a stream holds. The driver must be done with the stream's bytes.
+    package static func dropStream(_ connection: Connection, on shard: inout Shard) {
+        guard case .events(let stream) = connection.stream else { return }
+        invariant(
+            shard[.subscribers][stream].connection == connection.number,
+            "a stream is of another connection"
+        )
+        stopListening(stream, on: &shard)
+        StreamOutput.releasePieces(stream, on: &shard)
+        if shard[.subscribers][stream].flags.contains(.hasForm) {
+            StreamForms.setForm(nil, of: stream, on: &shard)
+        }
+        shard[.subscribers].remove(stream)
+        connection.stream = .none
+        if connection.phase == .streaming { connection.phase = .head }
+        shard.metrics.counters.streamsOpen &-= 1
+        shard.metrics.counters.streamsClosed &+= 1
+    }
+
+    static func stopListening(_ stream: SubscriberID, on shard: inout Shard) {
+        if shard[.subscribers][stream].flags.contains(.hasPresence) {
+            PresentClients.releasePresences(of: stream, on: &shard) { _ in true }
+        }
+        shard[.subscribers][stream].logs?.places = []
+        for subscription in shard[.subscribers].subscriptions(of: stream) {
+            endListening(subscription, on: &shard)
+        }
+        shard[.subscribers][stream].firstSubscription = .null
+        shard[.subscribers][stream].pending = 0
+    }
+
+    /// Ends a subscription that its stream does not refer to any more.
+    static func endListening(_ subscription: SubscriptionID, on shard: inout Shard) {
+        shard[.subscribers].catchUps[subscription] = nil
+        let stream = shard[.subscribers].topics[subscription].stream
+        invariant(
+            shard[.subscribers][stream].subscriptionCount > 0, "a subscription is not counted")
+        shard[.subscribers][stream].subscriptionCount -= 1
+        let isLast = shard[.subscribers][stream].subscriptionCount == 0
+        if !isLast {
+            shard[.subscribers].furtherTopics.give(1, from: shard[.subscribers][stream].payer)
+        }
+        let topic = shard[.subscribers].topics.topic(of: subscription)
+        StreamMemory.release(topic, of: stream, isLast: isLast, on: &shard)
+        if shard.store.tables[topic.table].isAwaited {
+            shard.store.registry.listen(to: topic.table, begins: false)
+        }
+        informOwners(
+            of: subscription, topic, begins: false,
+            isLast: shard[.subscribers].topics.isLast(subscription), on: &shard)
+        FanOut.skipInRound(subscription, on: &shard)
+        shard[.subscribers].topics.unsubscribe(subscription)
+    }
+
+    /// Called when something has happened to a stream's connection.
+    static func settleStream(_ connection: Connection, on shard: inout Shard) {
+        if connection.flags.contains(.peerEnded) { shard.close(connection) }
+    }
+
+    /// Ends the streams that a new rule denies a topic or a held key.
+    static func recheckStreams(forRulesAfter generation: Int, on shard: inout Shard) {
+        guard shard[.subscribers].count > 0 else { return }
+        for index in shard.transport.connectionNumbers {
+            let connection = shard.transport.connection(index)
+            guard case .events(let stream) = connection.stream, connection.state == .open else {
+                continue
+            }
+            if PresentClients.endIfPresenceIsLost(connection, stream, on: &shard) { continue }
+            recheckTopics(of: stream, for: connection, forRulesAfter: generation, on: &shard)
+        }
+    }
+
+    private static func recheckTopics(
+        of stream: SubscriberID, for connection: Connection, forRulesAfter generation: Int,
+        on shard: inout Shard
+    ) {
+        let credential = shard[.subscribers][stream].credential
+        let caller = credential.caller(atMs: shard.turn.wallMs)
+        var needsToken = false
+        for subscription in shard[.subscribers].subscriptions(of: stream) {
+            let table = shard[.subscribers].topics.table(of: subscription)
+            guard shard.store.tables[table].readRuleGeneration > generation else { continue }
+            let topic = shard[.subscribers].topics.topic(of: subscription)
+            guard
+                shard.store.maySubscribe(
+                    to: topic.key.bytes, isKey: topic.isKey, in: table, as: caller)
+            else {
+                if credential.endsAtMs <= shard.turn.wallMs {
+                    return StreamTokens.expireStream(connection, stream, on: &shard)
+                }
+                return endDeniedStream(connection, on: &shard)
+            }
+            if topic.isKey, !shard.store.reading(table, caller).reach.contains(.others) {
+                CatchUps.requestOwnerCheck(for: subscription, on: &shard)
+            }
+            if shard.store.reading(table, .nobody).reach == .nothing { needsToken = true }
+        }
+        guard needsToken else { return }
+        shard[.subscribers][stream].flags.insert(.needsToken)
+        setStreamDeadline(connection, stream, on: &shard)
+    }
+
+    static func endDeniedStream(_ connection: Connection, on shard: inout Shard) {
+        shard.recordEnding(
+            connection, because: "A new read rule denies the stream one of its topics")
+        // Only the refusal of its next request tells an EventSource why the stream has ended.
+        if case .events(let stream) = connection.stream,
+            shard[.subscribers][stream].format != .webSocket
+        {
+            let milliseconds = retryByeMs + shard[.subscribers].roll(retryByeSpreadMs)
+            StreamOutput.sendEvent(stream, capacity: 32, on: &shard) {
+                EventStream.retry(milliseconds, into: &$1)
+            }
+        }
+        endStream(connection, on: &shard)
+    }
+}

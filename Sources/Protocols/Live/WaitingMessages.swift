@@ -1,0 +1,63 @@
+public import Keyspace
+import Pools
+import ShardRuntime
+import Storage
+
+/// The messages that a shard has not accepted yet. Their publishers wait for the answer.
+struct WaitingMessages {
+    struct Name: Hashable {
+        let payer: Payer
+        let hash: UInt64
+    }
+
+    /// One payer's messages to one key, in their order.
+    final class Queue {
+        let name: Name
+        var waiters: ArraySlice<Shard.RoomWaiter> = []
+        /// It has waited for its payer's own earlier messages.
+        var isFlood = false
+
+        init(_ name: Name) { self.name = name }
+    }
+
+    /// A pool gives backends no share, but their flood must leave room for users.
+    private static let backendsPart = 3
+
+    var queues: [Name: Queue] = [:]
+    /// The queue that has waited longest for its turn comes first.
+    var turns: [Queue] = []
+    /// The queues try again in the next turn.
+    var isScheduled = false
+    var hasTimer = false
+    private var pool: Pool
+
+    init(bytesMax: Int) { pool = Pool(.waitingMessages, capacity: bytesMax) }
+
+    static func payer(_ caller: Caller) -> Payer {
+        if caller == .pusherClient { return .user(caller.principal.rawValue) }
+        // A publisher has signed in, or is on this machine.
+        return Payer(caller, network: 0)
+    }
+
+    /// False: the message is refused.
+    mutating func take(_ bytes: Int, for payer: Payer) -> Bool {
+        if payer == .backend, case let own = pool.held(by: payer), own > 0 {
+            guard own + bytes <= pool.capacity / Self.backendsPart, pool.hasRoom(bytes, for: payer)
+            else { return false }
+        }
+        return pool.take(bytes, for: payer, isIndivisible: true)
+    }
+
+    mutating func give(_ bytes: Int, from payer: Payer) { pool.give(bytes, from: payer) }
+
+    /// Counts a message that has waited in vain. A payer's own flood is no problem of the node.
+    func countRefusal(for payer: Payer, isFlood: Bool) {
+        if isFlood, payer == .backend { return }
+        pool.countRefusal(of: isFlood ? pool.capacity : 0, for: payer)
+    }
+}
+
+extension Caller {
+    /// Publishes the events of Pusher's clients, which together wait as one user.
+    public static var pusherClient: Caller { Caller(.pusher, [.admin, .ownerless]) }
+}

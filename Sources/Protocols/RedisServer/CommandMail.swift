@@ -1,0 +1,380 @@
+import Buffers
+import Keyspace
+import Machine
+import Pools
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+extension Message {
+    /// A RESP command, sent to the shard that owns its keys. The packed words follow in the same
+    /// message, or are in memory of their own if they are long.
+    ///
+    /// It is safe because each use of its unmanaged reference needs an `unsafe` mark.
+    @safe struct Command: MessageHead {
+        static var kind: Kind { .command }
+        let kind = Self.kind
+        /// 0: no reply is expected.
+        var ticket: UInt64
+        var context: RESPContext
+        var facts: CommandFacts
+        var packedBytes: UInt32
+        /// The words of a long command, retained for the receiver.
+        var memory: Unmanaged<OwnedBytes>?
+    }
+
+    /// The complete reply to a command, as the client receives it.
+    ///
+    /// It is safe because each use of its unmanaged reference needs an `unsafe` mark.
+    @safe struct CommandReply: MessageHead {
+        static var kind: Kind { .commandReply }
+        let kind = Self.kind
+        var ticket: UInt64
+        var count: UInt32
+        /// The position of the last record that the command's transaction has in the journal of the
+        /// replying shard; 0: none.
+        var last: CommitPosition
+        /// The write that this reply reveals did not reach the journal. The client gets an error
+        /// instead.
+        var isWithheld = false
+        /// Retained for the receiver. nil: the reply's bytes follow in the same message.
+        var long: Unmanaged<LongReply>?
+    }
+}
+
+/// Sends commands to other shards, and their replies back.
+enum CommandMail {
+    // MARK: Sending
+
+    /// Like `awaitAnswer`. A command whose reply is discarded takes a slot too, which limits how
+    /// many commands are in flight.
+    @inline(__always)
+    static func awaitCommandReply(
+        _ connection: Connection, in slot: consuming SlotReservation, pauses: Bool = false,
+        on shard: inout Shard
+    ) -> UInt64 {
+        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: pauses)
+        shard.mail.pending[connection.lastPending].command = ErrorCounting.lastCommand(
+            of: connection, on: shard)
+        if shard[.redis].mutes {
+            shard.mail.pending[connection.lastPending].isMuted = true
+        }
+        return ticket
+    }
+
+    /// Sends a command to the shard that owns its keys. The reply gets the next place in the
+    /// connection's order of replies. False: there is no room now, so the command must be tried
+    /// again next turn.
+    static func sendCommand(
+        _ connection: Connection, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        to target: Int, on shard: inout Shard
+    ) -> Bool {
+        let packed = words.packedBytes
+        let isInline = packed <= ReplyMemory.inlineBytesMax
+        let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
+        let mustSend = shard[.redis].mustSend
+        guard mustSend || target == shard.number || shard.mailbox(to: target).hasRoom(size) else {
+            return false
+        }
+        guard let slot = shard.replySlots.reserve(for: .request) else {
+            guard mustSend else { return false }
+            shard[.redis].out.error(TransactionJournal.busy)
+            return true
+        }
+        if !isInline, !shard.replyMemory.admits(packed) {
+            shard[.redis].out.error(RedisError.outOfRoom)
+            return true
+        }
+        Sessions.flushReplies(connection, on: &shard)
+        guard connection.state == .open else { return true }
+        let blocks = facts.flags.contains(.blocking)
+        let ticket = awaitCommandReply(connection, in: slot, pauses: blocks, on: &shard)
+        if blocks {
+            shard.mail.pending[connection.lastPending].waitsOn = UInt8(target + 1)
+            connection.flags.insert(.waiting)
+        }
+        post(facts, words, context, to: target, ticket: ticket, on: &shard)
+        return true
+    }
+
+    /// Puts a command into a shard's mailbox, or into the backlog if the mailbox is full. A command
+    /// for this shard itself runs at once, or waits while its keys are locked.
+    static func post(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, to target: Int,
+        ticket: UInt64, on shard: inout Shard
+    ) {
+        let packed = words.packedBytes
+        let isInline = packed <= ReplyMemory.inlineBytesMax
+        var memory: Unmanaged<OwnedBytes>? = nil
+        if !isInline {
+            shard.clientMemory.hold(packed, for: Payer(context.caller))
+            unsafe memory = .passRetained(OwnedBytes(packing: words))
+        }
+        let head = unsafe Message.Command(
+            ticket: ticket, context: context, facts: facts, packedBytes: UInt32(packed),
+            memory: memory)
+        let bodyCount = isInline ? packed : 0
+        func writeBody(_ body: inout ByteWriter) {
+            if isInline { unsafe words.pack(to: body.reserve(packed)) }
+        }
+        if target == shard.number {
+            head.withMessage(bodyCount: bodyCount, body: { writeBody(&$0) }) {
+                receiveCommand($0, from: target, on: &shard)
+            }
+        } else {
+            shard.postMessage(head, to: target, bodyCount: bodyCount, body: { writeBody(&$0) })
+        }
+    }
+
+    // MARK: Receiving
+
+    /// `isFollower`: the command has waited among its transaction's `Followers`, and is next.
+    static func receiveCommand(
+        _ message: MessageView, from sender: Int, isFollower: Bool = false, on shard: inout Shard
+    ) {
+        var head = message.head(as: Message.Command.self)
+        shard.replyMemory.payer = Payer(head.context.caller)
+        let packed =
+            unsafe head.memory.map { unsafe UnsafeRawPointer($0.takeUnretainedValue().start) }
+            ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
+        let words = unsafe RESPWords(packed: packed)
+        if head.context.ownsLocks {
+            if head.context.step == .weigh {
+                shard.turn.isClockDue = true
+                Weighing.replyWeight(head, words, to: sender, on: &shard)
+                return freeWords(head, on: &shard)
+            }
+            if !shard.transactions.unlockedKeys.isEmpty {
+                CommandLocks.restrictToLocked(&head, words, on: &shard)
+            }
+        } else if shard.hasLocks, CommandLocks.mustWait(head.facts, words, head.context, on: &shard)
+        {
+            guard
+                head.facts.hasOneKey
+                    || CommandLocks.mayLock(head.facts, words, head.context, on: &shard)
+            else {
+                return refuseToWait(head, from: sender, RedisError.noPermission, on: &shard)
+            }
+            if Scripting.hasOverdueScript(on: &shard) {
+                return refuseToWait(head, from: sender, Scripting.busyScript, on: &shard)
+            }
+            guard shard.replyMemory.admits(message.count) else {
+                return refuseToWait(head, from: sender, RedisError.outOfRoom, on: &shard)
+            }
+            let lockSet = CommandLocks.lockSet(head.facts, words, head.context, on: &shard)
+            return shard.queueBehindLock(message, lockSet, from: sender)
+        }
+        if head.context.ownsLocks, !isFollower, Followers.hasFollowers(on: &shard),
+            Followers.queueAsFollower(
+                message, of: head.context.transaction, from: sender, on: &shard)
+        {
+            return
+        }
+        if shard.store.agreesOnLogs,
+            StrongStreams.mustDivert(head.facts, words, head.context, on: &shard)
+        {
+            if let why = StrongStreams.refusalToDivert(head.facts, words, head.context, on: &shard)
+            {
+                return refuseToWait(head, from: sender, why, on: &shard)
+            }
+            StrongStreams.divert(
+                head.facts, words, head.context, ticket: head.ticket, from: sender, on: &shard)
+            return freeWords(head, on: &shard)
+        }
+        if head.context.step == .whole,
+            LongCommands.isLong(head.facts, words, head.context, on: &shard)
+        {
+            guard CommandLocks.mayLock(head.facts, words, head.context, on: &shard) else {
+                return refuseToWait(head, from: sender, RedisError.noPermission, on: &shard)
+            }
+            return LongCommands.beginLong(head, words, from: sender, on: &shard)
+        }
+        if head.context.step == .borrow,
+            RemoteKeys.isLongWithLent(head.facts, words, head.context, on: &shard)
+        {
+            return LongCommands.beginLong(head, words, from: sender, on: &shard)
+        }
+        let state = unsafe shard.address(of: .redis)
+        let start = shard[.redis].out.count
+        let revealedBefore = shard.store.revealedWrite
+        shard.store.revealedWrite = 0
+        shard[.redis].out.version = head.context.version
+        let range = shard.store.journalRange
+        shard.store.journalRange = JournalRange(transaction: head.context.transaction)
+        // An earlier step has reserved journal space for this one. Release it, so that this step
+        // can use it.
+        if head.context.ownsLocks { shard.store.releaseJournalRoom(for: head.context.transaction) }
+        shard[.redis].scratch.mayWait =
+            head.facts.flags.contains(.blocking) && !head.context.ownsLocks && head.ticket != 0
+        unsafe Execution.execute(
+            head.facts, words, head.context, into: &state.pointee.out, on: &shard)
+        shard[.redis].scratch.mayWait = false
+        if let wait = shard[.redis].scratch.waits {
+            shard[.redis].scratch.waits = nil
+            Blocking.beginWaiting(head, words, wait, from: sender, on: &shard)
+            shard.store.journalRange = range
+            shard.store.revealedWrite = revealedBefore
+            return freeWords(head, on: &shard)
+        }
+        let last = shard.store.journalRange.last
+        shard.store.noteUncommitted(shard.store.journalRange)
+        shard.store.journalRange = range
+        let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
+        if head.ticket != 0 {
+            postReply(
+                reply, LongReplies.parts(shard[.redis].out, from: start),
+                telling: shard.store.revealedWrite, last: last, to: sender, ticket: head.ticket,
+                on: &shard)
+        }
+        shard.store.revealedWrite = revealedBefore
+        if start == 0 {
+            shard[.redis].out.removeAll()
+        } else {
+            shard[.redis].out.rewind(to: start)
+        }
+        freeWords(head, on: &shard)
+        Blocking.serveWaiting(on: &shard)
+    }
+
+    private static func freeWords(_ head: Message.Command, on shard: inout Shard) {
+        guard let memory = unsafe head.memory else { return }
+        shard.turn.isClockDue = true
+        unsafe memory.release()
+        shard.clientMemory.give(Int(head.packedBytes), from: Payer(head.context.caller))
+    }
+
+    /// Refuses a command that would have to wait for a lock, or to take one.
+    private static func refuseToWait(
+        _ head: Message.Command, from sender: Int, _ why: StaticString, on shard: inout Shard
+    ) {
+        if head.ticket != 0 {
+            let refusal = RESPText.error(why)
+            postReply(refusal.bytes, telling: 0, to: sender, ticket: head.ticket, on: &shard)
+        }
+        freeWords(head, on: &shard)
+    }
+
+    /// Sends a reply to the shard that waits for it: now, or once the write it reveals is durable.
+    static func postReply(
+        _ bytes: RawSpan, _ parts: [LongText.Part] = [], telling position: CommitPosition,
+        last: CommitPosition = 0, to target: Int, ticket: UInt64, on shard: inout Shard
+    ) {
+        if shard.store.commitPoint.waitsForDisk, shard.store.commitPoint.mustDelay(position) {
+            return delayReply(
+                bytes, parts, telling: position, last: last, to: target, ticket: ticket, on: &shard)
+        }
+        if target == shard.number {
+            return deliverReply(ticket, bytes, parts, last, from: shard.number, on: &shard)
+        }
+        let head = Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
+        shard.postMessage(head, to: target, revealsWrite: position > 0, bodyCount: Int(head.count))
+        {
+            if head.count > 0 { $0.write(bytes) }
+        }
+    }
+
+    /// Holds a reply back until the write that it reveals, at `position`, is durable.
+    static func delayReply(
+        _ bytes: RawSpan, _ parts: [LongText.Part] = [], telling position: CommitPosition,
+        last: CommitPosition = 0, to target: Int, ticket: UInt64, on shard: inout Shard
+    ) {
+        let head = Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
+        let message = KeptMessage(head, bodyCount: Int(head.count)) {
+            if head.count > 0 { $0.write(bytes) }
+        }
+        shard.store.commitPoint.hold(message.storage, until: position, for: target)
+    }
+
+    /// A long reply is copied, and its message has no body.
+    @inline(always)
+    private static func head(
+        ofReply bytes: RawSpan, _ parts: [LongText.Part], last: CommitPosition, ticket: UInt64
+    ) -> Message.CommandReply {
+        var head = unsafe Message.CommandReply(ticket: ticket, count: 0, last: last, long: nil)
+        if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
+            head.count = UInt32(bytes.count)
+        } else {
+            unsafe head.long = .passRetained(LongReply(LongText(Array(bytes), parts)))
+        }
+        return head
+    }
+
+    static func receiveReply(_ message: MessageView, from sender: Int, on shard: inout Shard) {
+        let head = message.head(as: Message.CommandReply.self)
+        let long = unsafe head.long?.takeRetainedValue()
+        if head.isWithheld {
+            let refusal: StaticString = "-MISCONF The node cannot write to its disk\r\n"
+            return deliverReply(head.ticket, refusal.bytes, [], head.last, from: sender, on: &shard)
+        }
+        if let long {
+            let text = long.text.text
+            return deliverReply(
+                head.ticket, text.bytes, long.text.parts, head.last, from: sender, on: &shard)
+        }
+        var body = message.body(after: head)
+        deliverReply(head.ticket, body.take(head.count), [], head.last, from: sender, on: &shard)
+    }
+
+    private static func deliverReply(
+        _ ticket: UInt64, _ bytes: RawSpan, _ parts: [LongText.Part], _ last: CommitPosition,
+        from sender: Int, on shard: inout Shard
+    ) {
+        guard let place = shard.mail.pending.place(of: ticket) else { return }
+        if case .transaction(let id, let slot) = shard.mail.pending.recipient(place) {
+            shard.mail.pending.give(place)
+            return deliverToTransaction(
+                SlotID(rawValue: id), slot: Int(slot), bytes, parts, last, from: sender, on: &shard)
+        }
+        // Replies that have only waited for the disk name no command, and are counted already.
+        if bytes.first == UInt8(ascii: "-"),
+            let command = shard.mail.pending[place].command,
+            let connection = shard.connection(of: ticket)
+        {
+            ErrorCounting.countError(Array(bytes), of: command, connection, on: &shard)
+        }
+        let isMuted = shard.mail.pending[place].isMuted
+        if parts.isEmpty, !isMuted,
+            shard.connection(of: ticket)?.flags.contains(.logsRefusals) == false
+        {
+            return shard.deliverInOrder(ticket, whole: bytes)
+        }
+        shard.deliverInOrder(ticket) { shard, connection, _ in
+            if connection.flags.contains(.logsRefusals) {
+                RefusedCommands.logRefusal(connection, ticket, reply: bytes, on: &shard)
+            }
+            if isMuted { return }
+            if !shard.append(connection, bytes, parts) { shard.close(connection) }
+        }
+    }
+
+    @inline(never)
+    private static func deliverToTransaction(
+        _ id: SlotID<RESPTransaction>, slot: Int, _ bytes: RawSpan, _ parts: [LongText.Part],
+        _ last: CommitPosition, from sender: Int, on shard: inout Shard
+    ) {
+        let transaction = shard[.redis].coordinated[id]
+        if last > 0 { transaction.note(last, of: sender) }
+        if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
+            let reply = Coordinator.keep(bytes, of: transaction, isNeeded: last > 0, on: &shard)
+            return Coordinator.transactionReplied(transaction, slot, reply, on: &shard)
+        }
+        if transaction.passesOn(slot) {
+            transaction.longReplies[slot] = LongText(Array(bytes), parts)
+            return Coordinator.transactionReplied(transaction, slot, [], on: &shard)
+        }
+        let all = LongText(Array(bytes), parts).flattened(
+            heldBy: transaction.heldReplies, isNeeded: last > 0)
+        if all == nil { shard.replyMemory.callForRoom() }
+        Coordinator.transactionReplied(
+            transaction, slot, all ?? RESPTransaction.outOfRoom, on: &shard)
+    }
+}
+
+extension OwnedBytes {
+    convenience init(packing words: RESPWords) {
+        unsafe self.init(uninitializedCount: words.packedBytes)
+        unsafe words.pack(to: start)
+    }
+}

@@ -1,0 +1,58 @@
+import HTTPAPI
+import Keyspace
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Synchronization
+import Wire
+
+enum Databases {
+    enum Selection {
+        case table(TableNumber)
+        case refused(StaticString)
+    }
+
+    /// The table that SELECT's argument means. Selecting gives no rights: each command checks the
+    /// table's rules. A missing table is created if a write over HTTP could create it.
+    static func table(
+        selectedBy word: RawSpan, _ context: RESPContext, mayCreate: Bool = true,
+        on shard: inout Shard
+    ) -> Selection {
+        guard RESPDatabases.isName(word) else {
+            guard let number = RESPNumber.integer(word) else {
+                return .refused(RedisError.notInteger)
+            }
+            return shard.store.databaseTable(number, beside: context.table).map { .table($0) }
+                ?? .refused("ERR DB index is out of range")
+        }
+        guard TableName.judge(word) == .good else {
+            return .refused(
+                "ERR a table name must be 1 to 128 of A-Za-z0-9._-, not begin with . or _, and not be reserved"
+            )
+        }
+        if let number = DumpNames.database(of: Array(word)),
+            let table = shard.store.databaseTable(Int64(number), beside: context.table)
+        {
+            return .table(table)
+        }
+        guard shard.store.space(of: context.table) == .shared else {
+            return .refused("ERR the space of an API key has only the databases 0 to 15")
+        }
+        guard let table = shard.store.table(word, for: context.caller, writes: mayCreate) else {
+            return .refused("NOPERM there is no such table, and this user may not create another")
+        }
+        shard[.redis].shared.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)
+        return .table(table)
+    }
+
+    /// Whether a tracking client may have read from a table. Until a client selects a table by
+    /// name, writes to tables that only HTTP uses do not invalidate the caches of Redis clients.
+    static func mayBeCached(_ table: TableNumber, on shard: inout Shard) -> Bool {
+        if shard[.redis].shared.hasSelectedByName.load(ordering: .sequentiallyConsistent) {
+            return table >= ReservedTable.count && shard.store.space(of: table) == .shared
+        }
+        return shard.store.space(of: table) == .shared
+            && shard.store.selectArgument(of: table).flatMap { Int($0) } != nil
+    }
+}

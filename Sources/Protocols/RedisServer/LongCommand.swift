@@ -1,0 +1,454 @@
+import Buffers
+import Keyspace
+import Machine
+import Monitoring
+import Pools
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// A command that is too slow for one turn: it goes through a long list, a large collection, or all
+/// keys of a table.
+///
+/// The shard that owns the key runs the command in slices, between other requests, and sends one
+/// reply at the end. The key is locked meanwhile, as in a transaction, so other requests for the
+/// key wait. KEYS locks nothing.
+final class LongCommand {
+    enum Work {
+        case list(ListWalk)
+        case members(MembersWalk)
+        case keys(KeysWalk)
+        /// Runs in one step, in the part of a turn that is reserved for long commands.
+        case whole
+        /// The command's client has disconnected.
+        case abandoned
+        /// The command ends with this error, before it has changed anything.
+        case refused(StaticString)
+    }
+
+    let head: Message.Command
+    /// The command's words, packed, in memory of its own.
+    private let memory: OwnedBytes
+    /// Set if the words also carry records of other shards.
+    let lent: LentRecords?
+    let caller: Int
+    /// The id under which the command holds its lock. 0: it needs no lock, or its transaction holds
+    /// one.
+    let lock: UInt64
+    var work: Work
+    /// The positions of the keys that existed when the command began, each key once.
+    var presentKeys: [Int] = []
+    /// The last changes of those keys at that time, as one number.
+    var seen: UInt64 = 0
+    /// How often the command has begun, including the first time.
+    var beginnings = 0
+    /// The members that the command has collected so far. During a step they are in
+    /// `RESPState.members`.
+    var gathered = MemberBuffer()
+    /// The client memory that `gathered` takes.
+    var held: HeldBytes? = nil
+    /// The command changes its key in several steps, and has written the first of them to the
+    /// journal.
+    var isWriting = false
+    /// The journal position of the command's last change, which its transaction needs.
+    var last: CommitPosition = 0
+    var out: RESPWriter
+    let sinceMs: UInt64
+    /// When the client's shard was last asked whether the client is still there.
+    var askedMs: UInt64 = 0
+
+    var payer: Payer { Payer(head.context.caller) }
+
+    /// `memory` must hold packed words.
+    @unsafe init(
+        _ head: Message.Command, _ memory: OwnedBytes, caller: Int, lock: UInt64,
+        _ work: Work, nowMs: UInt64, countedIn clientMemory: ClientMemory
+    ) {
+        out = RESPWriter(capacity: 4096, countedIn: clientMemory)
+        sinceMs = nowMs
+        var whole = head
+        whole.context.step = .whole
+        self.head = whole
+        lent =
+            head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory.start)) : nil
+        self.memory = memory
+        self.caller = caller
+        self.lock = lock
+        self.work = work
+    }
+
+    var words: RESPWords {
+        @_lifetime(borrow self) borrowing get {
+            let message = unsafe RESPWords(packed: memory.start)
+            return lent == nil ? message : LentRecords.command(in: message)
+        }
+    }
+
+    /// The command's writes need a transaction of their own, and it has not begun.
+    var mustBeginWriting: Bool { head.facts.changesInSlices && lock != 0 && !isWriting }
+
+    /// Whether the next step may write. A command that stores a result only reads while it gathers.
+    var isReadyToWrite: Bool {
+        guard case .members(let walk) = work else { return false }
+        return !head.facts.storesResult || walk.isGathered
+    }
+}
+
+/// Runs long commands in slices.
+enum LongCommands {
+    /// The same threshold for all commands of a transaction together.
+    private static var longQueueEffortUs: Int { 2000 }
+    /// The time that each turn has for slices.
+    private static var slicesNs: UInt64 { 500_000 }
+    /// Collected members are counted as client memory in steps of this size.
+    private static var uncountedBytesMax: Int { 256 * 1024 }
+    /// How many long commands run concurrently, slice by slice, in the order of their arrival.
+    private static var concurrentMax: Int { 4 }
+    /// Extra slots, one for each user who has no running command. They keep one user from delaying
+    /// all others.
+    private static var extraSlotsMax: Int { 4 }
+    /// How often a union and its like may begin. Otherwise sources that expire one after
+    /// another would keep all its keys locked.
+    private static var beginningsMax: Int { 4 }
+    private static var overtaken: StaticString {
+        "ERR the command's keys keep expiring or being evicted while it runs: try again"
+    }
+
+    // MARK: How long
+
+    @inline(__always)
+    static func isLong(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+    ) -> Bool {
+        facts.flags.intersection([.costly, .blocking]) == .costly
+            && Execution.effort(facts, words, context, on: shard) > Call.longEffortUs
+    }
+
+    /// Whether a transaction's commands together take too long for one turn.
+    static func isLong(_ queue: CommandQueue, on shard: inout Shard) -> Bool {
+        var effort = 0
+        for number in queue.entries.indices {
+            let entry = queue.entries[number]
+            let one = queue.withWords(number) {
+                Execution.effort(entry.facts, $0, entry.context, on: shard)
+            }
+            effort += one
+            let isCostly = entry.facts.flags.contains(.costly)
+            if entry.context.caller.isOrdinaryUser {
+                // Only a coordinated transaction is weighed, and reads the clock between commands.
+                if isCostly || !entry.facts.hasKeys || shard.store.isJournalBehind { return true }
+                let stored = queue.withWords(number) {
+                    Execution.inspect(entry.facts, $0, entry.context, on: shard).size()
+                }
+                effort += (stored.bytes + queue.bytes) / 4096
+            }
+            if effort > longQueueEffortUs || (isCostly && one > Call.longEffortUs) {
+                return true
+            }
+        }
+        return false
+    }
+
+    // MARK: Slices
+
+    /// Starts a command that runs in slices. Takes ownership of the message's memory.
+    static func beginLong(
+        _ head: Message.Command, _ words: RESPWords, from sender: Int, on shard: inout Shard
+    ) {
+        let memory = unsafe head.memory?.takeRetainedValue() ?? OwnedBytes(packing: words)
+        var lock: UInt64 = 0
+        if head.context.ownsLocks {
+            Followers.blockFollowers(of: head.context.transaction, on: &shard)
+        } else {
+            let lockSet = CommandLocks.lockSet(head.facts, words, head.context, on: &shard)
+            if !lockSet.isEmpty {
+                lock = shard.store.nextTransaction()
+                shard.transactions.locks.lock(lockSet, for: lock)
+            }
+        }
+        let long = unsafe LongCommand(
+            head, memory, caller: sender, lock: lock, head.facts.longWork,
+            nowMs: shard.turn.nowMs, countedIn: shard.clientMemory)
+        shard[.redis].longCommands.append(long)
+    }
+
+    static func hasLongCommands(on shard: inout Shard) -> Bool {
+        !shard[.redis].longCommands.isEmpty
+    }
+
+    /// Whether a long command can take a step in the next turn.
+    @inline(never)
+    static func hasReadyLongCommand(on shard: inout Shard) -> Bool {
+        guard shard.scheduling.isActive else { return true }
+        guard !shard.turn.isPaused else { return false }
+        admitOtherUsers(on: &shard)
+        let scheduler = shard.scheduling.scheduler
+        let running = shard[.redis].longCommands.prefix(shard[.redis].runningLongCount)
+        return running.contains { !scheduler.isResting($0.payer) }
+    }
+
+    /// Runs the slices of this turn.
+    static func continueLongCommands(on shard: inout Shard) {
+        guard hasLongCommands(on: &shard), !shard.turn.isPaused else { return }
+        let startNs = Clock.monotonicNs()
+        admitOtherUsers(on: &shard)
+        var place = shard[.redis].nextLongPlace
+        var restingCount = 0
+        repeat {
+            if place >= shard[.redis].runningLongCount { place = 0 }
+            let payer = shard[.redis].longCommands[place].payer
+            guard shard.mayTakeStep(for: payer) else {
+                restingCount += 1
+                place += 1
+                continue
+            }
+            restingCount = 0
+            shard.beginStep()
+            defer { shard.endStep(of: payer) }
+            AbandonedCommands.endIfAbandoned(shard[.redis].longCommands[place], on: &shard)
+            shard.metrics.counters.longSteps &+= 1
+            let isDone = continueCommand(shard[.redis].longCommands[place], on: &shard)
+            if isDone {
+                endLongCommand(at: place, on: &shard)
+                admitInOrder(on: &shard)
+            } else {
+                place += 1
+            }
+        } while restingCount < shard[.redis].runningLongCount
+            && Clock.monotonicNs() &- startNs < slicesNs
+        shard[.redis].nextLongPlace = place
+    }
+
+    /// Starts the oldest waiting commands, until `concurrentMax` are running.
+    private static func admitInOrder(on shard: inout Shard) {
+        let least = min(shard[.redis].longCommands.count, concurrentMax)
+        shard[.redis].runningLongCount = max(shard[.redis].runningLongCount, least)
+    }
+
+    /// Also starts the oldest waiting command of each user who has none running.
+    private static func admitOtherUsers(on shard: inout Shard) {
+        admitInOrder(on: &shard)
+        func user(_ place: Int) -> Principal {
+            shard[.redis].longCommands[place].head.context.caller.principal
+        }
+        for place in shard[.redis].runningLongCount..<shard[.redis].longCommands.count {
+            let running = shard[.redis].runningLongCount
+            // A snapshot waits for transactions, while commands that wait for it may fill all slots.
+            let isAwaited =
+                shard.transactions.blocksLongWriters
+                && shard[.redis].longCommands[place].head.context.ownsLocks
+            if !isAwaited, running >= concurrentMax + extraSlotsMax { continue }
+            if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
+            let long = shard[.redis].longCommands.remove(at: place)
+            shard[.redis].longCommands.insert(long, at: running)
+            shard[.redis].runningLongCount += 1
+        }
+    }
+
+    /// Runs one step of a command. True: the command is done, and its reply has been sent.
+    private static func continueCommand(_ long: LongCommand, on shard: inout Shard) -> Bool {
+        shard.replyMemory.payer = long.payer
+        let head = long.head
+        let start = Clock.ticks()
+        defer { shard.charge(head.context.caller, since: start, for: head.facts.command) }
+        guard prepareStep(long, on: &shard) else { return false }
+        let revealedBefore = shard.store.revealedWrite
+        shard.store.revealedWrite = 0
+        shard.store.commandClient = head.context.client
+        let range = shard.store.journalRange
+        shard.store.journalRange = JournalRange(
+            transaction: long.isWriting ? long.lock : head.context.transaction)
+        long.out.version = head.context.version
+        if !head.facts.takesOut { long.out.countMax = .max }
+        let step = runStep(long, on: &shard)
+        long.out.countMax = 0
+        let isDone = step.isDone || long.out.isFull
+        shard.store.noteUncommitted(shard.store.journalRange)
+        long.last = max(long.last, shard.store.journalRange.last)
+        // The reply may resume a transaction, whose next command must not overtake these events.
+        shard.announceChanges()
+        if isDone {
+            if !step.isCounted { InfoCommand.countCommand(head.facts, on: &shard) }
+            let last = long.last
+            if long.isWriting {
+                TransactionJournal.endWriting(long.lock, hasWritten: last > 0, on: &shard)
+            }
+            if long.out.count > ReplyMemory.copiedBytesMax || long.out.isFull {
+                LongReplies.settleReply(head.facts, from: 0, &long.out, on: &shard)
+            }
+            if head.ticket != 0 {
+                unsafe CommandMail.postReply(
+                    long.out.written.bytes, LongReplies.parts(long.out),
+                    telling: shard.store.revealedWrite, last: last, to: long.caller,
+                    ticket: head.ticket, on: &shard)
+            }
+        }
+        shard.store.journalRange = range
+        shard.store.commandClient = Store.noCommand
+        shard.store.revealedWrite = revealedBefore
+        return isDone
+    }
+
+    /// Does what must come before a step. False: the step has to wait for a later turn.
+    private static func prepareStep(_ long: LongCommand, on shard: inout Shard) -> Bool {
+        let head = long.head
+        let words = long.words
+        // Expired fields of a hash are removed first. None are removed while the command iterates
+        // over it.
+        if long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
+            let record = unsafe Execution.inspect(head.facts, words, head.context, on: shard)
+                .hashWithExpired(),
+            unsafe shard.store.expireFields(of: record) == .more
+        {
+            return false
+        }
+        if case .members(let walk) = long.work, !walk.isChanging, hasChanged(long, on: &shard) {
+            long.beginnings += 1
+            let givesUp = walk.combination != nil && long.beginnings > beginningsMax
+            long.work = givesUp ? .refused(overtaken) : .members(MembersWalk())
+        }
+        if long.mustBeginWriting, long.isReadyToWrite {
+            if shard.store.isHeldBack(head.context.caller) {
+                long.work = .refused(Store.heldBack)
+            } else {
+                // The write may have to wait for a snapshot to end.
+                guard TransactionJournal.beginWriting(long.lock, on: &shard) else { return false }
+                long.isWriting = true
+            }
+        }
+        return true
+    }
+
+    /// Does one slice of the command's work. `isCounted`: the caller must not count the command.
+    private static func runStep(_ long: LongCommand, on shard: inout Shard) -> (
+        isDone: Bool, isCounted: Bool
+    ) {
+        let head = long.head
+        let words = long.words
+        var isDone: Bool
+        var isCounted = false
+        switch long.work {
+        case .list(var walk):
+            // Drops the second reference to the walk's arrays, so that changing them does not copy
+            // them.
+            long.work = .keys(KeysWalk())
+            if hasChanged(long, on: &shard) { walk = ListWalk() }
+            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
+            {
+                $0.step(&walk)
+            }
+            long.work = .list(walk)
+        case .members(var walk):
+            let mayStore = !long.mustBeginWriting
+            shard[.redis].scratch.lent = long.lent
+            swap(&shard[.redis].scratch.members, &long.gathered)
+            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
+            {
+                $0.step(&walk, mayStore: mayStore)
+            }
+            swap(&shard[.redis].scratch.members, &long.gathered)
+            shard[.redis].scratch.lent = nil
+            long.work = .members(walk)
+            if !isDone, !walk.isChanging, !countGathered(long, on: &shard) { isDone = true }
+        case .keys(var walk):
+            long.work = .list(ListWalk())
+            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
+            {
+                $0.step(&walk)
+            }
+            long.work = .keys(walk)
+        case .whole:
+            Execution.execute(head.facts, words, head.context, into: &long.out, on: &shard)
+            isDone = true
+            isCounted = true
+        case .refused(let why):
+            long.out.error(why)
+            isDone = true
+        case .abandoned:
+            long.out.removeAll()
+            long.out.error("ERR the client stopped sending during a long command")
+            isDone = true
+            isCounted = true
+        }
+        return (isDone, isCounted)
+    }
+
+    /// Whether a key of the command has changed since its last step: it has expired or was evicted.
+    /// Then the command starts again with the current data.
+    private static func hasChanged(_ long: LongCommand, on shard: inout Shard) -> Bool {
+        if long.seen == lastChanges(long, on: &shard) { return false }
+        let head = long.head
+        let words = long.words
+        var hashes = Set<UInt64>()
+        long.presentKeys = head.facts.keys(words).filter { place in
+            let key = unsafe Key(
+                head.context.table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
+            return unsafe shard.store.keyspace.trace(of: key, at: shard.turn.wallMs)?.isThere
+                == true
+                && hashes.insert(key.hash).inserted
+        }
+        long.seen = lastChanges(long, on: &shard)
+        long.out.removeAll()
+        return true
+    }
+
+    private static func lastChanges(_ long: LongCommand, on shard: inout Shard) -> UInt64 {
+        let table = long.head.context.table
+        let words = long.words
+        var changes: UInt64 = 1
+        for place in long.presentKeys {
+            let key = unsafe Key(table, words[place].unsafeBuffer, shard.store.keyspace.hashing)
+            let number =
+                unsafe shard.store.keyspace.trace(of: key, at: shard.turn.wallMs)?.number ?? 0
+            changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
+        }
+        return changes
+    }
+
+    /// Counts the members that a command has collected as client memory. False: client memory is full,
+    /// and the reply is now an error.
+    private static func countGathered(_ long: LongCommand, on shard: inout Shard) -> Bool {
+        let more = long.gathered.usedBytes - (long.held?.count ?? 0)
+        guard more > uncountedBytesMax else { return true }
+        let held = long.held ?? shard.memory(for: long.head.context.caller)
+        long.held = held
+        shard.replyMemory.dropUnusedTexts(for: more)
+        if held.grow(by: more) { return true }
+        shard.replyMemory.callForRoom()
+        long.out.removeAll()
+        long.out.error(RedisError.outOfRoom)
+        return false
+    }
+
+    /// Frees a command, releases its lock, and runs the requests that waited for it.
+    private static func endLongCommand(at place: Int, on shard: inout Shard) {
+        invariant(place < shard[.redis].runningLongCount, "a long command ends that has not begun")
+        let lock = shard[.redis].longCommands[place].lock
+        // The words of a long command are counted as client memory until here, because many such
+        // commands may wait.
+        let head = shard[.redis].longCommands[place].head
+        if unsafe head.memory != nil {
+            shard.clientMemory.give(Int(head.packedBytes), from: Payer(head.context.caller))
+        }
+        // This is the last reference, so the memory is free before the waiting requests run.
+        shard[.redis].longCommands.remove(at: place)
+        shard[.redis].runningLongCount -= 1
+        if lock != 0 { shard.releaseLocks(lock) }
+        if head.context.ownsLocks {
+            Followers.unblockFollowers(of: head.context.transaction, on: &shard)
+        }
+    }
+}
+
+extension CommandFacts {
+    fileprivate var longWork: LongCommand.Work {
+        switch slices {
+        case .none: .whole
+        case .list: .list(ListWalk())
+        case .members: .members(MembersWalk())
+        case .keys: .keys(KeysWalk())
+        }
+    }
+}

@@ -1,0 +1,170 @@
+import Buffers
+import Keyspace
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// A reply that is too long for a message between shards.
+final class LongReply {
+    let text: LongText
+
+    init(_ text: LongText) { self.text = text }
+
+}
+
+/// The replies to the commands of a MULTI, until they are sent.
+struct TransactionReplies {
+    /// How many bytes are collected before they are handed to the connection.
+    static let pieceBytes = 256 * 1024
+
+    var short: [[UInt8]]
+    let long: [Int: LongText]
+    let held: HeldBytes
+}
+
+/// Counts long RESP replies as client memory, and drops those that have no room.
+enum LongReplies {
+    private static var replyDropped: StaticString {
+        "OOM the command was executed, but its reply does not fit in --client-memory"
+    }
+    private static var replyTooLong: StaticString {
+        "ERR the reply would exceed both 64 MiB and twice --max-value: ask for it in parts"
+    }
+
+    /// Appends the reply to EXEC, piece by piece. Each command's reply is freed on the way, so that
+    /// the node never holds two copies of all replies.
+    static func append(
+        _ connection: Connection, replies: inout TransactionReplies, on shard: inout Shard
+    ) -> Bool {
+        var piece = LongText(RESPText.array(replies.short.count))
+        for number in replies.short.indices {
+            if let long = replies.long[number] {
+                piece.append(long)
+            } else {
+                let reply = replies.short[number]
+                piece.append(reply.bytes)
+                replies.short[number] = []
+            }
+            guard piece.text.count >= TransactionReplies.pieceBytes else { continue }
+            replies.held.shrink(by: piece.text.count)
+            guard shard.append(connection, piece) else { return false }
+            piece = LongText()
+        }
+        return shard.append(connection, piece)
+    }
+
+    /// Moves the output from `start` on to counted client memory, so that the writer can go on.
+    /// False: client memory is full, and nothing has changed.
+    @discardableResult @inline(never)
+    static func moveToClientMemory(
+        _ out: inout RESPWriter, from start: Int, isNeeded: Bool, on shard: inout Shard
+    ) -> Bool {
+        // One byte stays in the writer, and the moved text is inserted after it.
+        let first = start + 1
+        let count = out.count - first
+        let text: SharedBytes
+        let inserts: [RESPWriter.Insert]
+        var from = 0
+        if count > max(first, RESPWriter.keptBytesMax) {
+            // The writer has counted the text already. A copy would need as much memory again.
+            guard isNeeded || shard.replyMemory.admits(0) else { return false }
+            let taken = unsafe out.takeBuffer(keeping: first)
+            text = unsafe SharedBytes(taking: taken.0, countedIn: shard.clientMemory)
+            inserts = unsafe taken.1
+            from = first
+        } else {
+            let isHeld = shard.replyMemory.reserve(count)
+            guard isHeld || isNeeded else { return false }
+            let bytes = unsafe UnsafeRawBufferPointer(rebasing: out.written[first...])
+            text = SharedBytes(count, countedIn: shard.clientMemory, isCounted: isHeld) {
+                unsafe $0.write(bytes)
+            }
+            inserts = out.takeInserts(after: first)
+        }
+        let shift = from - first
+        for insert in inserts {
+            let at = insert.at + shift
+            if at > from { out.insert(text, from..<at) }
+            out.insert(insert.value, insert.range)
+            from = at
+        }
+        if from < text.count { out.insert(text, from..<text.count) }
+        return true
+    }
+
+    /// Lets the writer refuse the reply of a command that runs in one step, until `countMax` is
+    /// 0 again. A full writer then needs `settleReply`.
+    @inline(__always)
+    static func limitReply(
+        _ facts: CommandFacts, _ context: RESPContext, _ out: inout RESPWriter,
+        on shard: inout Shard
+    ) {
+        if facts.takesOut { return }
+        out.countMax = context.caller.isOrdinaryUser ? shard.store.limits.replyBytesMax : .max
+    }
+
+    /// Moves a long reply to counted client memory. An error replaces a reply that has no room.
+    @inline(never)
+    static func settleReply(
+        _ facts: CommandFacts, from start: Int, _ out: inout RESPWriter, on shard: inout Shard
+    ) {
+        if !out.isFull, moveToClientMemory(&out, from: start, isNeeded: facts.takesOut, on: &shard)
+        {
+            return
+        }
+        let isTooLong = out.isFull && out.isTooLong
+        if !isTooLong { shard.replyMemory.callForRoom() }
+        out.dropReply(from: start)
+        let mayHaveWritten = facts.flags.contains(.write) || facts.command.mayWriteByScript
+        if mayHaveWritten { return out.error(replyDropped) }
+        out.error(isTooLong ? replyTooLong : RedisError.outOfRoom)
+    }
+
+    /// The values that the output refers to, from position `start` on.
+    static func parts(_ out: borrowing RESPWriter, from start: Int = 0) -> [LongText.Part] {
+        if out.inserts.isEmpty { return [] }
+        return out.inserts.filter { start == 0 || $0.at > start }.map {
+            LongText.Part(
+                at: $0.at - start,
+                part: unsafe LongPart(
+                    unsafeDowncast($0.value, to: SharedBytes.self), $0.range))
+        }
+    }
+}
+
+extension LongText {
+    /// The whole text in one piece, as a RESP reply. nil: client memory is full.
+    func flattened(heldBy held: HeldBytes, isNeeded: Bool) -> [UInt8]? {
+        var size = text.count
+        // The RESP text of an element is rarely longer than three times its stored form.
+        for one in parts {
+            size += one.part.range.count * (one.part.bytes.form == .elements ? 3 : 1)
+        }
+        // Counts three copies, because a reply is split, joined and sent.
+        guard held.grow(by: 3 * size, isNeeded: isNeeded) else { return nil }
+        var all: [UInt8] = []
+        all.reserveCapacity(size)
+        var from = 0
+        for one in parts {
+            all += text[from..<one.at]
+            from = one.at
+            guard one.part.bytes.form == .elements else {
+                unsafe all.append(contentsOf: one.part.raw)
+                continue
+            }
+            let list = unsafe ListForm(elements: one.part.bytes.bytes)
+            var place = one.part.range.lowerBound
+            while place < one.part.range.upperBound {
+                let (bytes, next) = unsafe list.element(at: place)
+                all += "$\(bytes.count)\r\n".utf8
+                unsafe all.append(contentsOf: bytes)
+                all += "\r\n".utf8
+                place = next
+            }
+        }
+        all += text[from...]
+        return all
+    }
+}

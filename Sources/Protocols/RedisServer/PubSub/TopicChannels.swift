@@ -1,0 +1,149 @@
+import Cluster
+import HTTPAPI
+import Keyspace
+import Live
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// The channels `__topic__:table/key`, which Redis clients share with the listeners of a key. The
+/// table's rules hold for them.
+enum TopicChannels {
+    private static var topicPrefix: StaticString { "__topic__:" }
+
+    static func isTopicChannel(_ channel: RawSpan) -> Bool {
+        channel.begins(with: topicPrefix)
+    }
+
+    static func topic(ofChannel channel: RawSpan) -> RecordPath? {
+        guard isTopicChannel(channel) else { return nil }
+        return RecordPath(Array(channel.extracting(droppingFirst: topicPrefix.utf8CodeUnitCount)))
+    }
+
+    /// Runs a client's PUBLISH or SPUBLISH once its channel has room. A topic refuses it after a
+    /// second. Any other channel never does, as in Redis. False: the command is tried again later.
+    @inline(never)
+    static func publishInTurn(
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ words: RESPWords, on shard: inout Shard
+    ) -> Bool {
+        let caller = shard[.sessions][session].context.caller
+        let delay =
+            facts.command == .publish ? messageDelay(of: words, by: caller, on: &shard) : nil
+        let isSlowed = SlowedPublishers.isSlowed(caller.author, in: words[1], on: shard)
+        let waitMs = delay == nil ? SlowedPublishers.pauseNsMax / 1_000_000 : Messages.messageWaitMs
+        let sinceMs = shard[.sessions][session].publishWaitsSinceMs.take() ?? shard.turn.nowMs
+        if delay != nil || isSlowed, shard.turn.nowMs < sinceMs + waitMs {
+            shard[.sessions][session].publishWaitsSinceMs = sinceMs
+            if shard[.sessions][session].isPaused { return false }
+            shard[.sessions][session].isPaused = true
+            let id = shard[.sessions][session].id
+            shard.after(ms: 1) { shard in
+                guard let session = Sessions.session(of: connection, withClientID: id, on: shard)
+                else {
+                    return
+                }
+                shard[.sessions][session].isPaused = false
+                shard.makeRunnable(connection)
+            }
+            return false
+        }
+        if let delay {
+            Messages.countRefusedMessage(of: caller, delay, on: shard)
+            shard[.redis].out.error(topicIsFull)
+            return true
+        }
+        shard[.sessions][session].context.hasWaited = true
+        defer { shard[.sessions][session].context.hasWaited = false }
+        return Dispatch.runAnywhere(connection, session, facts, words, on: &shard)
+    }
+
+    private static var topicIsFull: StaticString {
+        "TRYAGAIN too many messages are queued for this topic"
+    }
+
+    private static func messageDelay(of words: RESPWords, by caller: Caller, on shard: inout Shard)
+        -> Messages.MessageDelay?
+    {
+        guard !shard.isLoading, let path = topic(ofChannel: words[1]),
+            let table = shard.store.table(path.table.bytes, for: caller, writes: true)
+        else { return nil }
+        return unsafe path.key.withUnsafeBytes { key in
+            let work = unsafe TableWork(
+                kind: .publish, caller: caller, table: table,
+                hash: shard.store.keyspace.hashing.hash(table, key.bytes), key: key)
+            return unsafe Messages.messageDelay(
+                work, by: caller.author, valueBytes: words[2].count, on: &shard)
+        }
+    }
+
+    /// PUBLISH, which every shard runs. The key's shard sends the message, and each shard counts its
+    /// own subscribers.
+    static func publishToTopic(
+        _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter,
+        on shard: inout Shard
+    ) {
+        let caller = context.caller
+        guard let path = topic(ofChannel: words[1])
+        else { return out.error("ERR the channel name must be __topic__:TABLE/KEY") }
+        guard !shard.isLoading else { return out.error("LOADING the node is still loading") }
+        let table = shard.store.table(path.table.bytes, for: caller, writes: true)
+        guard let table else { return out.error(RedisError.noPermission) }
+        unsafe path.key.withUnsafeBytes { key in
+            var count = 0
+            _ = unsafe PubSub.deliverToSubscribers(words[1], key.bytes, on: &shard) {
+                shard, reader in
+                if unsafe shard.store.reading(table, reader).covers(key.bytes, of: caller.author) {
+                    count += 1
+                }
+                return false
+            }
+            guard unsafe shard.store.shard(of: key.bytes, in: table) == shard.number else {
+                return out.integer(count)
+            }
+            // Only a node that has the record knows who may write its key.
+            guard unsafe shard.store.place(of: key.bytes, in: table) == .here else {
+                return out.error("TRYAGAIN another node holds this topic's key")
+            }
+            var work = unsafe TableWork(
+                kind: .check, caller: caller, table: table,
+                hash: shard.store.keyspace.hashing.hash(table, key.bytes), key: key)
+            var outcome = unsafe shard.runWork(work)
+            unsafe work.value = words[2].unsafeBuffer
+            if outcome.status == .ok {
+                outcome = unsafe Messages.publish(
+                    work, isJSON: false, hasWaited: context.hasWaited, on: &shard)
+            }
+            switch outcome.status {
+            case .accepted: out.integer(count)
+            case .contentTooLarge: out.error("ERR a message to a topic must be at most 64 KiB")
+            case .serviceUnavailable: out.error(topicIsFull)
+            default: out.error(RedisError.noPermission)
+            }
+        }
+    }
+
+    /// Delivers a message to those of this shard's subscribers that could read it as a record.
+    static func deliverToChannel(
+        _ message: TopicMessage, in table: TableNumber, by owner: Principal, on shard: inout Shard
+    ) {
+        guard !shard[.redis].channels.isEmpty else { return }
+        let start = Array("\(topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
+        let key = message.key
+        let channel = start + key
+        let broadcast = PubSub.deliverToSubscribers(channel.bytes, message.value.bytes, on: &shard)
+        {
+            unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
+        }
+        guard broadcast.laggingCount > 0,
+            shard.transport.isPaced || !PubSub.hasMemoryForBacklogs(on: shard)
+        else { return }
+        let hash = shard.store.keyspace.hashing.hash(table, key.bytes)
+        SlowedPublishers.slowPublisher(
+            owner, of: broadcast.hasLaggingPattern ? .prefix(table, []) : .key(hash: hash),
+            forBytes: broadcast.laggingCount
+                * Bandwidth.wireBytes(channel.count + message.value.count), on: &shard)
+    }
+}

@@ -1,0 +1,485 @@
+import Buffers
+import Keyspace
+import Machine
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Synchronization
+import Wire
+
+/// Keys whose values changed in one turn of a shard.
+struct InvalidatedKeys {
+    struct Entry {
+        let key: [UInt8]
+        let hash: UInt64
+        let table: TableNumber
+        let owner: RecordOwner
+        /// The id of the connection that changed the key; 0: none.
+        let writer: UInt64
+    }
+
+    /// Above this many keys, clients get one invalidation for all keys.
+    static let keysMax = 256
+
+    var entries: [Entry] = []
+    /// Clients must invalidate their whole cache.
+    private(set) var isAll = false
+    /// The one connection that these keys are redirected to; nil: they go to every client that
+    /// tracks them.
+    var receiver: (id: UInt64, place: ClientPlace)? = nil
+
+    var isEmpty: Bool { entries.isEmpty && !isAll }
+
+    static let everything: InvalidatedKeys = {
+        var all = InvalidatedKeys()
+        all.isAll = true
+        return all
+    }()
+
+    mutating func append(_ change: ChangedKey, hash: UInt64, writer: UInt64) {
+        if isAll { return }
+        if entries.count == Self.keysMax {
+            isAll = true
+            entries = []
+        } else {
+            entries.append(
+                Entry(
+                    key: change.key, hash: hash, table: change.table,
+                    owner: change.owner, writer: writer))
+        }
+    }
+}
+
+extension Message {
+    /// Tells every other shard which keys have changed, while any client uses tracking.
+    ///
+    /// It is safe because each use of its unmanaged reference needs an `unsafe` mark.
+    @safe struct Invalidated: MessageHead {
+        static var kind: Kind { .invalidated }
+        let kind = Self.kind
+        /// Retained for the receiver.
+        var keys: Unmanaged<InvalidatedBox>
+    }
+}
+
+final class InvalidatedBox {
+    let keys: InvalidatedKeys
+    /// Counts redirected keys as client memory, because each tracking client has its own list of
+    /// them.
+    let held: HeldBytes?
+
+    init(_ keys: InvalidatedKeys, heldBy held: HeldBytes? = nil) {
+        self.keys = keys
+        self.held = held
+    }
+}
+
+/// CLIENT TRACKING: clients that cache what they read are notified when it changes.
+///
+/// Every shard learns of every changed key, and the shard of a connection remembers which keys
+/// that client has read. The notification leaves at the end of the turn, after all replies made
+/// before the change.
+enum Tracking {
+    static func invalidate(_ changed: ChangedKey, writer: UInt64, on shard: inout Shard) {
+        guard Databases.mayBeCached(changed.table, on: &shard) else { return }
+        let hash = trackedHash(changed.key.bytes, on: shard)
+        shard[.redis].invalidated.append(changed, hash: hash, writer: writer)
+    }
+
+    /// A notification names no database, so equal keys of all databases count as one.
+    private static func trackedHash(_ key: RawSpan, on shard: borrowing Shard) -> UInt64 {
+        shard.store.keyspace.hashing.hash(0, key)
+    }
+
+    // MARK: Reads
+
+    /// Remembers the keys that a command or a transaction is about to read.
+    static func trackReads(
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+    ) {
+        guard let tracking = shard[.sessions][session].tracking, facts.command != .client,
+            facts.command != .multi
+        else { return }
+        if let queue = shard[.sessions][session].queue, facts.command != .discard {
+            guard facts.command == .exec else { return }
+            // CLIENT CACHING may be one of the queued commands.
+            let mayCache = queue.entries.contains { $0.facts.command == .client }
+            for number in queue.entries.indices where mayCache || tracking.cachesNext {
+                queue.withWords(number) {
+                    remember(queue.entries[number].facts, $0, tracking, on: &shard)
+                }
+            }
+        } else if tracking.cachesNext {
+            remember(facts, words, tracking, on: &shard)
+        }
+        tracking.hasCachingOverride = false
+    }
+
+    /// Remembers the keys that a script's command reads. `ticket` identifies the connection.
+    @inline(never)
+    static func trackReads(
+        ofScript ticket: UInt64, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+    ) {
+        guard let session = shard.connection(of: ticket)?.resp,
+            let tracking = shard[.sessions][session].tracking
+        else { return }
+        remember(facts, words, tracking, on: &shard)
+    }
+
+    private static func remember(
+        _ facts: CommandFacts, _ words: RESPWords, _ tracking: ClientTracking, on shard: inout Shard
+    ) {
+        // In a cluster a script may run in a draft on another shard, so track its declared keys.
+        let reads =
+            facts.command.runsScript ? shard.store.isInCluster : facts.flags.contains(.readonly)
+        guard reads, !tracking.wantsAll
+        else { return }
+        guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
+        for place in facts.keys(words) where words[place].count <= Key.bytesMax {
+            tracking.remember(trackedHash(words[place], on: shard))
+        }
+    }
+
+    // MARK: Notifications
+
+    /// An admin has changed who may read what. A client may have cached that a key does not exist
+    /// because it could not read the record, so this shard's clients must forget everything.
+    static func forgetTracked(on shard: inout Shard) {
+        if shard.store.hasTrackers { sendInvalidation(.everything, on: &shard) }
+    }
+
+    /// Notifies the clients of all shards of the keys that changed in this turn.
+    @inline(__always)
+    static func sendInvalidations(on shard: inout Shard) {
+        if !shard[.redis].invalidated.isEmpty { sendInvalidatedKeys(on: &shard) }
+    }
+
+    @inline(never)
+    private static func sendInvalidatedKeys(on shard: inout Shard) {
+        let keys = shard[.redis].invalidated
+        shard[.redis].invalidated = InvalidatedKeys()
+        let box = InvalidatedBox(keys)
+        for other in 0..<shard.shardCount where other != shard.number {
+            post(box, to: other, on: &shard)
+        }
+        sendInvalidation(keys, on: &shard)
+    }
+
+    private static func post(_ box: InvalidatedBox, to target: Int, on shard: inout Shard) {
+        let message = unsafe Message.Invalidated(keys: .passRetained(box))
+        shard.postMessage(message, to: target)
+    }
+
+    static func receiveInvalidated(_ message: MessageView, on shard: inout Shard) {
+        let box = unsafe message.head(as: Message.Invalidated.self).keys
+        let keys = unsafe box.takeRetainedValue().keys
+        if keys.receiver == nil {
+            sendInvalidation(keys, on: &shard)
+        } else {
+            deliverRedirected(keys, on: &shard)
+        }
+    }
+
+    private static func sendInvalidation(_ invalidated: InvalidatedKeys, on shard: inout Shard) {
+        let trackers = shard[.redis].trackers
+        for index in trackers {
+            let connection = shard.transport.connection(index)
+            guard let session = connection.resp, let tracking = shard[.sessions][session].tracking,
+                tracking.mayHaveCached
+            else { continue }
+            let context = shard[.sessions][session].context
+            // A tracked read that is still in flight may see the new value. Keep tracking its key,
+            // or the client would miss the next change.
+            let isReading =
+                connection.input.count > 0
+                || !connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply])
+            var keys = invalidated
+            keys.entries = []
+            for entry in invalidated.entries where tracking.wants(entry.key, hash: entry.hash) {
+                // The key stays tracked, because the client may cache what it has written.
+                if tracking.options.hasNoLoop, entry.writer == context.client { continue }
+                guard mayLearn(context.caller, of: entry, on: &shard) else { continue }
+                keys.entries.append(entry)
+                if !isReading { tracking.forget(entry.hash) }
+            }
+            if keys.isEmpty { continue }
+            if keys.isAll, !isReading { tracking.forgetAll() }
+            notify(connection, session, of: keys, on: &shard)
+        }
+    }
+
+    private static func notify(
+        _ connection: Connection, _ session: RESPSessionID, of keys: InvalidatedKeys,
+        on shard: inout Shard
+    ) {
+        guard let tracking = shard[.sessions][session].tracking else { return }
+        let context = shard[.sessions][session].context
+        if tracking.options.redirect != 0 {
+            redirect(keys, of: connection, tracking, context, on: &shard)
+        } else if context.version == 3 || shard[.sessions][session].isGuest {
+            // A RESP2 client could not tell the notification from a reply.
+            PubSub.push(to: connection, on: &shard) {
+                $0.version = 3
+                write(keys, into: &$0)
+            }
+        }
+    }
+
+    /// Hands a guest's notification on to its client. nil stands for all keys.
+    static func passInvalidation(
+        _ notification: [UInt8]?, to connection: Connection, on shard: inout Shard
+    ) {
+        guard let session = connection.resp else { return }
+        var parser = RESPReplyParser()
+        parser.feed(notification ?? [])
+        guard case .reply(.push(let parts)) = parser.next(), case .array(let names)? = parts.last
+        else { return notify(connection, session, of: .everything, on: &shard) }
+        let context = shard[.sessions][session].context
+        var keys = InvalidatedKeys()
+        for case .bulk(let key) in names {
+            keys.entries.append(
+                .init(
+                    key: key, hash: 0, table: context.table, owner: context.caller.principal,
+                    writer: 0))
+        }
+        notify(connection, session, of: keys, on: &shard)
+    }
+
+    /// A client that may not read a record must not learn that it changed.
+    private static func mayLearn(
+        _ caller: Caller, of entry: InvalidatedKeys.Entry, on shard: inout Shard
+    ) -> Bool {
+        unsafe shard.store.reading(entry.table, caller).covers(entry.key.bytes, of: entry.owner)
+    }
+
+    private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
+        if out.version == 3 {
+            out.push(2)
+            out.bulk("invalidate")
+        } else {
+            out.push(3)
+            out.bulk("message")
+            out.bulk("__redis__:invalidate")
+        }
+        if keys.isAll { return out.null() }
+        out.array(keys.entries.count)
+        for entry in keys.entries { out.bulk(entry.key) }
+    }
+
+    // MARK: REDIRECT
+
+    /// Finds a connection of the same user. A client must not send anything to other users.
+    private static func ownClient(_ id: UInt64, of caller: Caller, on shard: borrowing Shard)
+        -> ClientPlace?
+    {
+        let place = shard[.redis].shared.clients.withLock { $0[id] }
+        return place?.user == caller.principal ? place : nil
+    }
+
+    private static func redirect(
+        _ keys: InvalidatedKeys, of connection: Connection, _ tracking: ClientTracking,
+        _ context: RESPContext, on shard: inout Shard
+    ) {
+        let id = tracking.options.redirect
+        guard let place = ownClient(id, of: context.caller, on: shard) else {
+            tracking.isRedirectBroken = true
+            guard context.version == 3 else { return }
+            return PubSub.push(to: connection, on: &shard) { out in
+                out.push(2)
+                out.bulk("tracking-redir-broken")
+                out.integer(Int64(id))
+            }
+        }
+        let held = shard.memory(for: context.caller)
+        let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
+        var keys = held.grow(by: bytes) ? keys : .everything
+        keys.receiver = (id, place)
+        if place.shard == shard.number { return deliverRedirected(keys, on: &shard) }
+        post(InvalidatedBox(keys, heldBy: held), to: place.shard, on: &shard)
+    }
+
+    private static func deliverRedirected(_ keys: InvalidatedKeys, on shard: inout Shard) {
+        guard let (id, place) = keys.receiver else { return }
+        let connection = shard.transport.connection(place.connection)
+        // The connection may have closed or changed its user while the keys were in the mailbox.
+        guard let session = Sessions.session(of: connection, withClientID: id, on: shard),
+            shard[.sessions][session].context.caller.principal == place.user,
+            shard[.sessions][session].context.version == 3 || shard[.sessions][session].isSubscribed
+        else { return }
+        // The receiver may have a weaker credential than the client that read the keys.
+        let caller = shard[.sessions][session].context.caller
+        let keys =
+            keys.entries.allSatisfy { mayLearn(caller, of: $0, on: &shard) } ? keys : .everything
+        PubSub.push(to: connection, on: &shard) { write(keys, into: &$0) }
+    }
+
+    // MARK: Commands
+
+    static func track(
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        let isOn = words[2].isOption("on")
+        guard isOn || words[2].isOption("off") else { return out.error(RedisError.syntax) }
+        let caller = shard[.sessions][session].context.caller
+        guard var options = trackingOptions(words, caller, into: &out, on: &shard) else { return }
+        guard isOn else {
+            stopTracking(connection, session, on: &shard)
+            return out.ok()
+        }
+        let before = shard[.sessions][session].tracking
+        if let earlier = before?.options {
+            guard (earlier.mode == .broadcast) == (options.mode == .broadcast) else {
+                return out.error(
+                    "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a different mode."
+                )
+            }
+            let known = Set(earlier.prefixes)
+            options.prefixes = earlier.prefixes + options.prefixes.filter { !known.contains($0) }
+        }
+        guard
+            options.prefixes.joined().count + options.prefixes.count
+                <= TrackingOptions.prefixBytesMax
+        else { return out.error("ERR The prefixes are too long") }
+        let tracking =
+            before ?? ClientTracking(heldBy: Sessions.memory(forRedis: connection, on: &shard))
+        shard.replyMemory.dropUnusedTexts(for: options.bytes)
+        guard tracking.adopt(options) else {
+            shard.replyMemory.callForRoom()
+            return out.error(RedisError.outOfRoom)
+        }
+        if before == nil {
+            // Tracking was off when EXEC began, so the transaction's reads were not remembered.
+            if shard[.sessions][session].lastCommand == .exec { tracking.wantAll() }
+            shard[.sessions][session].tracking = tracking
+            shard[.redis].trackers.insert(connection.number)
+            countTrackers(1, on: shard)
+        }
+        out.ok()
+    }
+
+    static func stopTracking(
+        _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
+    ) {
+        guard shard[.sessions][session].tracking != nil else { return }
+        shard[.sessions][session].tracking = nil
+        shard[.redis].trackers.remove(connection.number)
+        countTrackers(-1, on: shard)
+    }
+
+    /// The lock keeps the flag in step with the count when two shards change them at once.
+    private static func countTrackers(_ change: Int, on shard: borrowing Shard) {
+        let shared = shard[.redis].sharedState
+        shared.value.clients.withLock { _ in
+            let count = shard.store.shared.trackers.add(change, ordering: .sequentiallyConsistent)
+            shared.value.set(.trackers, count.newValue > 0)
+        }
+    }
+
+    /// Parses the options after ON or OFF. nil: they are invalid, and the error has been written.
+    private static func trackingOptions(
+        _ words: RESPWords, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+    ) -> TrackingOptions? {
+        var tracking = TrackingOptions()
+        var modes: [TrackingOptions.Mode] = []
+        var place = 3
+        while place < words.count {
+            let word = words[place]
+            place += 1
+            if word.isOption("bcast") {
+                modes.append(.broadcast)
+            } else if word.isOption("optin") {
+                modes.append(.optIn)
+            } else if word.isOption("optout") {
+                modes.append(.optOut)
+            } else if word.isOption("noloop") {
+                tracking.hasNoLoop = true
+            } else if word.isOption("prefix"), place < words.count {
+                tracking.prefixes.append(Array(words[place]))
+                place += 1
+            } else if word.isOption("redirect"), place < words.count {
+                guard let id = out.requireInteger(words[place]) else { return nil }
+                guard id > 0, ownClient(UInt64(id), of: caller, on: shard) != nil else {
+                    out.error("ERR The client ID you want redirect to does not exist")
+                    return nil
+                }
+                tracking.redirect = UInt64(id)
+                place += 1
+            } else {
+                out.error(RedisError.syntax)
+                return nil
+            }
+        }
+        if modes.contains(.optIn), modes.contains(.optOut) {
+            out.error("ERR You can't specify both OPTIN mode and OPTOUT mode")
+            return nil
+        }
+        if modes.contains(.broadcast), modes.contains(where: { $0 != .broadcast }) {
+            out.error("ERR OPTIN and OPTOUT are not compatible with BCAST")
+            return nil
+        }
+        tracking.mode = modes.first ?? .reads
+        guard tracking.mode == .broadcast || tracking.prefixes.isEmpty else {
+            out.error("ERR PREFIX option requires BCAST mode to be enabled")
+            return nil
+        }
+        if tracking.mode == .broadcast, tracking.prefixes.isEmpty { tracking.prefixes = [[]] }
+        return tracking
+    }
+
+    /// CLIENT CACHING says whether the next command's reads are tracked.
+    static func cache(
+        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter,
+        on shard: inout Shard
+    ) {
+        let tracking = shard[.sessions][session].tracking
+        let mode = tracking?.options.mode
+        guard mode == .optIn || mode == .optOut else {
+            return out.error(
+                "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
+            )
+        }
+        if words[2].isOption(mode == .optIn ? "yes" : "no") {
+            // Inside a transaction, the override must not carry over to the command after EXEC.
+            tracking?.hasCachingOverride = shard[.sessions][session].lastCommand != .exec
+            out.ok()
+        } else if words[2].isOption("yes") {
+            out.error(
+                "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.")
+        } else if words[2].isOption("no") {
+            out.error(
+                "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
+        } else {
+            out.error(RedisError.syntax)
+        }
+    }
+
+    static func trackingInfo(
+        _ session: RESPSessionID, into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        let tracking = shard[.sessions][session].tracking
+        var flags: [String] = [tracking == nil ? "off" : "on"]
+        switch tracking?.options.mode {
+        case .broadcast: flags.append("bcast")
+        case .optIn: flags.append("optin")
+        case .optOut: flags.append("optout")
+        case .reads, nil: break
+        }
+        if let tracking, tracking.hasCachingOverride {
+            flags.append(tracking.cachesNext ? "caching-yes" : "caching-no")
+        }
+        if tracking?.options.hasNoLoop == true { flags.append("noloop") }
+        if tracking?.isRedirectBroken == true { flags.append("broken_redirect") }
+        out.map(3)
+        out.bulk("flags")
+        out.set(flags.count)
+        for flag in flags { out.bulk(flag) }
+        out.bulk("redirect")
+        out.integer(shard[.sessions][session].shownRedirect)
+        out.bulk("prefixes")
+        let prefixes = tracking?.options.prefixes ?? []
+        out.array(prefixes.count)
+        for prefix in prefixes { out.bulk(prefix) }
+    }
+}

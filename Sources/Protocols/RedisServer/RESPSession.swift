@@ -1,0 +1,262 @@
+import Accounts
+import Buffers
+import Cluster
+import Keyspace
+import RedisCommands
+import Safety
+import ShardRuntime
+import Wire
+
+/// Names a session until its connection's slot is released, which never happens during a command. The
+/// ID is then reused, so code that runs later finds the session with `session(of:withClientID:)`.
+typealias RESPSessionID = SlotID<RESPSession>
+
+/// The state of a RESP connection, in addition to its connection slot. HTTP connections have none.
+struct RESPSession: ~Copyable {
+    let id: UInt64
+    var context: RESPContext
+    var limits = RESPLimits()
+    /// Served without AUTH: the client connects from loopback, to a listener that no other machine
+    /// can reach.
+    var isTrusted: Bool
+    var address: String
+    let local: String
+    let createdMs: UInt64
+    var lastMs: UInt64
+    var lastCommand = RESPCommand.ping
+    var name: [UInt8] = []
+    var libName: [UInt8] = []
+    var libVersion: [UInt8] = []
+    /// The user name of the last successful login.
+    var user: [UInt8] = []
+    /// The lower half of the identifier of the API key that logged in; 0: the login used a user's
+    /// secret.
+    var apiKey: UInt64 = 0
+    var apiKeyEndsAtMs = Int64.max
+    /// The user name of a login that is in progress.
+    var userAsked: [UInt8] = []
+    /// The other options of a HELLO with AUTH. They are applied once the login succeeds.
+    var helloAsked: (version: UInt8, name: [UInt8]?)? = nil
+
+    /// A long command of which only a part has arrived.
+    var arriving: ArrivingCommand? = nil
+    /// The commands queued since MULTI; nil outside a transaction.
+    var queue: CommandQueue? = nil
+    var watched: [WatchedKey] = []
+    /// The client memory that the watched keys use.
+    var watchedBytes: HeldBytes? = nil
+    var channels = Channels.Own()
+    var patterns = Channels.Own()
+    var shardedChannels = Channels.Own()
+    /// The client memory of these three.
+    var subscriptionMemory: HeldBytes? = nil
+    var isMonitor = false
+    /// READONLY: reads of strong tables get what this node has.
+    var readsLocally = false
+    /// The result of the next command's wait: for this node to catch up with the strong log, or for
+    /// the check that FLUSHDB meets no strong log.
+    var agreement: Bool? = nil
+    var leaderWrites = LeaderWrites.none
+    /// The groups whose replicas WAIT counts. The first write after a WAIT that succeeded starts
+    /// anew.
+    var writtenGroups: GroupSet = []
+    var hasWaited = false
+    /// CLIENT PAUSE is delaying this connection's next command.
+    var isPaused = false
+    /// Since when a PUBLISH waits for room in its topic.
+    var publishWaitsSinceMs: UInt64? = nil
+    /// The subcommand of `lastCommand`, if that has any.
+    var lastSubcommand = ""
+    /// CLIENT TRACKING; nil while it is off.
+    var tracking: ClientTracking? = nil
+    /// CLIENT REPLY: whether replies are sent.
+    var replies = Replies.on { didSet { updateIsUnusual() } }
+    var logsRefusals = false { didSet { updateIsUnusual() } }
+    /// The next command had to wait, after MONITOR had shown it.
+    var isNextMonitored = false { didSet { updateIsUnusual() } }
+    /// One of the three above needs attention. An ordinary command tests only this.
+    private(set) var isUnusual = false
+    /// Set once the client has used a spread table.
+    var passing: PassedCommands? = nil
+    /// Set for a guest: the groups whose commands it bounces. See `GuestTalk.elsewhere`.
+    var refusedGroups: GroupSet? = nil
+
+    enum Replies: UInt8 { case on, off, skipNext, skip }
+
+    init(
+        id: UInt64, context: RESPContext, isTrusted: Bool, address: String, local: String,
+        nowMs: UInt64
+    ) {
+        self.id = id
+        self.context = context
+        self.isTrusted = isTrusted
+        self.address = address
+        self.local = local
+        createdMs = nowMs
+        lastMs = nowMs
+        self.context.client = id
+    }
+
+    /// Leaves MULTI, and forgets its commands and the watched keys.
+    mutating func discardTransaction() {
+        queue = nil
+        unwatch()
+    }
+
+    /// Forgets the watched keys.
+    mutating func unwatch() {
+        watched = []
+        watchedBytes = nil
+    }
+
+    /// Whether this client may run commands that need authentication.
+    var isServed: Bool { isTrusted || context.caller.isSignedIn }
+    /// The reply to CLIENT GETREDIR.
+    var shownRedirect: Int64 { tracking.map { Int64($0.options.redirect) } ?? -1 }
+    /// The session runs the commands of a client of another node.
+    var isGuest: Bool { refusedGroups != nil }
+    var isSubscribed: Bool { subscriptionCount > 0 }
+    var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
+
+    var summary: CommandSession {
+        CommandSession(
+            credential: Credential(caller: context.caller, login: apiKey),
+            subscriptionCount: subscriptionCount, bodyBytes: arriving?.capacity ?? 0,
+            waitsToPublish: isPaused && publishWaitsSinceMs != nil,
+            payers: (subscriptionMemory?.payer, watchedBytes?.payer))
+    }
+
+    private mutating func updateIsUnusual() {
+        isUnusual = logsRefusals || replies != .on || isNextMonitored
+    }
+}
+
+/// The commands of a transaction. Short ones are packed into blocks; a long one keeps the buffer
+/// that it arrived in.
+struct CommandQueue {
+    struct Entry {
+        var facts: CommandFacts
+        var context: RESPContext
+        var place = Place.packed(block: 0, offset: 0)
+    }
+
+    /// Where the words of a command are.
+    enum Place {
+        /// `block` is an index in `fullBlocks`. One past the last index means `words`.
+        case packed(block: Int, offset: Int)
+        case adopted(index: Int)
+    }
+
+    /// A block grows by doubling up to this size. Copying a larger one would hold up the shard.
+    private static let blockBytesMax = 1 << 20
+    /// From this size on, MULTI adopts a command and does not pack it.
+    static let adoptedBytesMin = 128 << 10
+
+    var entries: [Entry] = []
+    /// A command was refused while queueing, so EXEC refuses the whole transaction.
+    var isBroken = false
+    /// How many SELECT commands name a table. EXEC looks them all up in one turn.
+    var selectsByName = 0
+    static let selectsByNameMax = 1024
+    /// Counts the queue as client memory if the client controls its length; nil: not counted.
+    let held: HeldBytes?
+    /// The packed commands: the block that is being filled, and the earlier ones.
+    private var words: [UInt64] = []
+    private var fullBlocks: [[UInt64]] = []
+    private var adopted: [ArrivingCommand] = []
+
+    init(heldBy held: HeldBytes? = nil) { self.held = held }
+
+    private(set) var bytes = 0
+
+    /// Whether any queued command may write.
+    var writes: Bool {
+        entries.contains { $0.facts.flags.contains(.write) || $0.facts.command.mayWriteByScript }
+    }
+
+    /// Whether the work of any queued command may depend on stored values.
+    private(set) var isCostly = false
+
+    private(set) var runsScripts = false
+
+    /// False: client memory is full, and the command was not added.
+    @discardableResult
+    mutating func append(
+        _ facts: CommandFacts, _ context: RESPContext, _ command: RESPWords
+    ) -> Bool {
+        let size = command.packedBytes + MemoryLayout<Entry>.stride
+        // Reserves twice the size, because the array grows by doubling.
+        if let held, !held.grow(by: 2 * size) { return false }
+        if !words.isEmpty, 8 * words.count + command.packedBytes > Self.blockBytesMax {
+            fullBlocks.append(words)
+            words = []
+        }
+        bytes += command.packedBytes
+        let offset = words.count
+        words.append(contentsOf: repeatElement(0, count: command.packedBytes / 8))
+        unsafe words.withUnsafeMutableBytes { room in
+            unsafe command.pack(to: room.baseAddress.unsafelyUnwrapped + offset * 8)
+        }
+        let place = Place.packed(block: fullBlocks.count, offset: offset * 8)
+        if facts.flags.contains(.costly) { isCostly = true }
+        if facts.command.runsScript { runsScripts = true }
+        entries.append(Entry(facts: facts, context: context, place: place))
+        return true
+    }
+
+    /// Adds a long command. It stays in its own buffer, because copying megabytes would block the
+    /// shard. False: client memory is full.
+    /// The command must be complete, and must not change while its words are lent.
+    @unsafe mutating func adopt(
+        _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
+    ) -> Bool {
+        if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
+        unsafe bytes += command.words.packedBytes
+        if facts.flags.contains(.costly) { isCostly = true }
+        if facts.command.runsScript { runsScripts = true }
+        entries.append(Entry(facts: facts, context: context, place: .adopted(index: adopted.count)))
+        adopted.append(command)
+        return true
+    }
+
+    /// The client memory for an adopted command: its bytes, plus a position and a lock hash for
+    /// each word.
+    static func bytes(adopting command: ArrivingCommand) -> Int {
+        command.capacity + 16 * command.wordCount
+    }
+
+    /// Passes the words of a queued command to `body`. They are valid only during the call.
+    func withWords<Result>(_ number: Int, _ body: (RESPWords) -> Result) -> Result {
+        switch entries[number].place {
+        case .adopted(let index):
+            let command = adopted[index]
+            return withExtendedLifetime(command) { unsafe body(command.words) }
+        case .packed(let index, let offset):
+            let block = index < fullBlocks.count ? fullBlocks[index] : words
+            return unsafe block.withUnsafeBytes { room in
+                body(unsafe RESPWords(packed: room.baseAddress.unsafelyUnwrapped + offset))
+            }
+        }
+    }
+}
+
+/// A watched key, and the stamp that its record had at WATCH.
+struct WatchedKey {
+    var table: TableNumber
+    var key: [UInt8]
+    /// 0: the key did not exist.
+    var stamp: UInt64
+}
+
+extension StateKey where State == Slab<RESPSession> {
+    static var sessions: Self { unsafe Self(.sessions) }
+}
+
+extension Connection {
+    /// The session, if the connection speaks RESP.
+    @inline(always)
+    var resp: RESPSessionID? {
+        guard case .resp(let number) = session else { return nil }
+        return RESPSessionID(rawValue: number)
+    }
+}

@@ -1,0 +1,112 @@
+import Buffers
+import Cluster
+import Keyspace
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Synchronization
+import Wire
+
+/// The state that a shard needs to serve RESP. Its buffers are reused for every command.
+///
+/// It is safe because `scratchMemory`, its only pointer, is never freed.
+@safe struct RESPState: ~Copyable {
+    /// Makes the type address-only, so that reading a field never copies the others.
+    private let pinned = Atomic(false)
+    let sharedState: Immortal<SharedRedisState>
+    let lookup: CommandLookup
+    let scratchMemory = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
+    var out: RESPWriter
+    var arguments = RESPArguments()
+    /// Clients that wait for elements of this shard's keys.
+    var waiting = WaitingClients()
+    /// Blocked commands of this shard's clients that wait on several shards, by reply ticket; and
+    /// the tickets of those that were woken.
+    var parked: [UInt64: ParkedCommand] = [:]
+    var called: [UInt64] = []
+    var isServingWaiting = false
+    /// Interpreters that are ready for a script.
+    var machines = IdleMachines()
+    /// The script that was asked for last, and the value of `Scripts.forgotten` at that time.
+    var lastScript: (ScriptText, Int)? = nil
+    /// How many commands this shard had executed when their rate was last computed.
+    var ratedCommands: UInt64 = 0
+    /// Connections of this shard that have a session, for CLIENT LIST.
+    var sessionConnections: [UInt32] = []
+    var nextID: UInt64
+    var channels: Channels
+    /// A buffer to write a subscriber's message in.
+    var pushed = RESPWriter(capacity: 1024)
+    /// The transactions that this shard coordinates, from their beginning to their end.
+    var coordinated = Slab<RESPTransaction>(countMax: Int(Int32.max))
+    /// The users, apart from the admin, whose long transaction is writing.
+    var longUsers = Set<Principal>()
+    /// Writing transactions that wait, without locks, for a snapshot or for their user's long one.
+    var waitingWriters: [RESPTransaction] = []
+    /// Long commands, which run in slices. Those that wait are in the order of their arrival.
+    var longCommands: [LongCommand] = []
+    /// How many commands at the start of `longCommands` are running.
+    var runningLongCount = 0
+    /// Which of them takes the next step. One step may fill a turn, so the next turn goes on here.
+    var nextLongPlace = 0
+    /// One queue for each transaction whose commands wait behind its long command.
+    var followers: [Followers] = []
+    /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.
+    var stalled: [RESPTransaction] = []
+    /// Connections that wait for the reply to SAVE.
+    var saves: [SaveWaiter] = []
+    /// A message to another shard must be sent now, even if the mailbox is full: the command's
+    /// bytes are freed right after.
+    var mustSend = false
+    /// The client does not want a reply to the current command.
+    var mutes = false
+    /// Transactions that are complete, in the order of their end records in the journal. The client
+    /// gets the reply once the end record is durable.
+    var decided: [RESPTransaction] = []
+    /// The last output confirms a subscription, which CLIENT REPLY does not suppress.
+    var confirms = false
+    /// Connections of this shard that sent CLIENT TRACKING ON.
+    var trackers: Set<UInt32> = []
+    /// Connections of this shard that sent MONITOR.
+    var monitors: Set<UInt32> = []
+    /// Connections of this shard whose next command is delayed by CLIENT PAUSE.
+    var paused: [UInt32] = []
+    /// The connection of the current command; nil: the connection is on another shard.
+    var served: UInt32? = nil
+    /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
+    var invalidated = InvalidatedKeys()
+    /// Guests that wait until this node has the writes of all others.
+    var catchUps: [(inout Shard, Bool) -> Void] = []
+    /// How many DBSIZE and FLUSHDB are going through spread tables.
+    var tableWalks = 0
+    /// The groups that have just got a new primary.
+    var settling: (groups: GroupSet, untilMs: UInt64) = ([], 0)
+
+    init(_ shared: Immortal<SharedRedisState>, for shard: borrowing Shard) {
+        sharedState = shared
+        lookup = shard.transport.commandNames
+        out = RESPWriter(capacity: 16 * 1024, countedIn: shard.clientMemory)
+        nextID = UInt64(shard.number) + 1
+        channels = Channels(
+            hashing: shard.store.keyspace.hashing, namesOfNode: shared.value.subscribedNames)
+        unsafe scratchMemory.initialize(
+            to: CommandScratch(lookup: lookup, tunables: shared.value.tunables))
+    }
+
+    var shared: SharedRedisState { @_transparent _read { yield sharedState.value } }
+
+    /// What a command uses while it runs.
+    var scratch: CommandScratch {
+        unsafeAddress { unsafe UnsafePointer(scratchMemory) }
+        unsafeMutableAddress { unsafe scratchMemory }
+    }
+
+    func facts(of command: RESPCommand) -> CommandFacts? {
+        command.rawValue.withBytes { lookup.find($0) }
+    }
+}
+
+extension StateKey where State == RESPState {
+    static var redis: Self { unsafe Self(.redis) }
+}

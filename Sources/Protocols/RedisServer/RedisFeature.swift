@@ -1,0 +1,34 @@
+public import Buffers
+public import Machine
+public import Options
+import RedisCommands
+import Safety
+public import ShardRuntime
+public import Storage
+
+/// Redis' protocol: its sessions, transactions, scripts and channels.
+public struct RedisFeature: Feature, @unchecked Sendable {
+    private let shared = Immortal(SharedRedisState())
+    private let log: Logger
+
+    public init(_ configuration: Configuration, shardCount: Int, log: Logger) {
+        self.log = log
+        if let refusal = ScriptMachine.timerRefusal {
+            log.warn("only the admin may run scripts", ("why", "\(refusal)"))
+        }
+    }
+
+    public func attach(to shard: inout Shard) {
+        shard.install(RESPState(shared, for: shard), as: .redis)
+        shard.install(Slab(countMax: Int(Int32.max)), as: .sessions)
+        shard.commandServer = RESPConversation.self
+        shard.extensions.acceptFlows(of: .redis, with: Guests.acceptRedisGuest)
+        shard.extensions.observe(.membersChanged, with: ServerCommands.publishTopology)
+        RESPConversation.membershipDidChange(on: &shard)
+    }
+
+    public func didLoad(_ stored: StoredValues, memory: ClientMemory) {
+        FunctionLibraries.adopt(
+            stored.libraries, into: shared.value.scripts, countedIn: memory, log)
+    }
+}

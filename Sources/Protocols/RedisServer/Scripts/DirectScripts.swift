@@ -1,0 +1,193 @@
+import Buffers
+import Journal
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// Most scripts are short. If their keys are on the connection's shard, nothing can come between
+/// their commands, so they run like a local MULTI: without locks and messages. A script that needs
+/// more time or another shard takes its locks at that moment, and continues as a transaction.
+enum DirectScripts {
+    /// The most words in a directly run script command. Each key that the script uses is compared
+    /// with each declared key.
+    private static var directWordsMax: Int { 64 }
+
+    /// Runs a script without locks. False: nothing has run, and the script needs a transaction from
+    /// the start.
+    @inline(never)
+    static func runDirectly(
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ words: RESPWords, on shard: inout Shard
+    ) -> Bool {
+        guard allowsDirectRun(session, words, on: &shard) else { return false }
+        var context = shard[.sessions][session].context
+        let shards = shard.shardCount
+        let needsAll = !Scripting.locksDeclaredKeys(facts, words, isAlone: true, on: &shard)
+        if needsAll ? shards > 1 : Dispatch.reach(of: facts, words, context, on: &shard) != .here {
+            return false
+        }
+        if shard.hasLocks, needsAll || CommandLocks.mustWait(facts, words, context, on: &shard) {
+            return false
+        }
+        let reservedBytes = TransactionEnd.bytes(others: shards - 1)
+        guard shard.store.reserveJournal(reservedBytes) else { return false }
+        context.transaction = shard.store.nextTransaction()
+        let isAdmin = Dispatch.mayAdminister(session, on: &shard)
+        guard
+            case .success(let run) = Scripting.beginScript(
+                facts.command, words, context, mayAdminister: isAdmin, on: &shard)
+        else {
+            shard.store.releaseJournalRoom(reservedBytes)
+            return false
+        }
+        shard.store.journalRange = JournalRange(transaction: context.transaction)
+        let event = runLocalCommands(of: run, facts, words, needsAll: needsAll, on: &shard)
+        shard[.redis].out.version = context.version
+        if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
+            shard.store.releaseJournalRoom(reservedBytes)
+            shard.store.endAtomicWrites()
+            // A write to a strong table is durable only once the end record is synced.
+            if shard.store.commitPoint.waitsForDisk { shard.store.syncBeforeRevealing() }
+            unsafe shard[.redis].out.add(reply: run.machine.replyBytes.bytes)
+            shard[.redis].machines.give(run.machine)
+            Blocking.serveWaiting(on: &shard)
+        } else {
+            run.unhandled = event
+            var queue = CommandQueue()
+            queue.append(facts, context, words)
+            let lockSet =
+                needsAll
+                ? KeyLocks.LockSet(isAll: true)
+                : CommandLocks.lockSet(facts, words, context, on: &shard)
+            continueWithLocks(
+                run, connection, queue, lockSet, reservedBytes: reservedBytes, on: &shard)
+        }
+        shard.watchShare(connection)
+        return true
+    }
+
+    /// Whether a script may run without locks. It must be able to become a transaction at any
+    /// moment, and neither MONITOR nor CLIENT TRACKING may be watching it.
+    private static func allowsDirectRun(
+        _ session: RESPSessionID, _ words: RESPWords, on shard: inout Shard
+    ) -> Bool {
+        guard words.count <= directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
+            shard.replySlots.admits(.request), !shard.store.commitPoint.waitsForDisk,
+            !Scripting.hasOverdueScript(on: &shard),
+            !shard.transactions.blocksLongWriters
+        else { return false }
+        return shard[.sessions][session].tracking == nil
+            && !shard[.redis].shared.hooks.contains(.monitors)
+    }
+
+    /// Runs a script until it ends, or until the first event that only a transaction can handle.
+    private static func runLocalCommands(
+        of run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords, needsAll: Bool,
+        on shard: inout Shard
+    ) -> ScriptMachine.Event {
+        let machine = run.machine
+        let table = run.context.table
+        machine.beginSlice(ns: ScriptLimits.directNs)
+        var event = unsafe machine.run(run.text.bytes)
+        while event == .calls {
+            switch Scripting.verdict(run, on: &shard) {
+            case .answer(let reply): event = machine.run(reply: reply)
+            case .command(let called):
+                let call = unsafe machine.words
+                guard isShortAndLocal(called, call, run.context, on: &shard) else { return event }
+                if !needsAll {
+                    let isDeclared = called.keys(call).allSatisfy { key in
+                        facts.keys(words).contains { words[$0].equals(call[key]) }
+                    }
+                    guard isDeclared, run.context.table == table,
+                        !called.command.writesUnnamedRecords
+                    else { return event }
+                }
+                event = executeAndResume(run, called, call, on: &shard)
+            }
+        }
+        return event
+    }
+
+    private static func isShortAndLocal(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+    ) -> Bool {
+        guard facts.hasKeys, !facts.flags.contains(.pubsub) else { return facts.command == .time }
+        if shard.store.isInCluster,
+            StrongCommands.strongUse(facts, words, context, on: &shard) != .none
+        {
+            return false
+        }
+        if shard.store.agreesOnLogs,
+            StrongStreams.strongLogUse(facts, words, context, on: &shard) != .none
+        {
+            return false
+        }
+        guard !KeyBatches.isDivided(facts, words),
+            Dispatch.reach(of: facts, words, context, on: &shard) == .here
+        else {
+            return false
+        }
+        return !LongCommands.isLong(facts, words, context, on: &shard)
+    }
+
+    /// Executes the script's command and resumes the script. The script reads the reply in place,
+    /// after the client's replies in the output buffer.
+    private static func executeAndResume(
+        _ run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+    ) -> ScriptMachine.Event {
+        let state = unsafe shard.address(of: .redis)
+        var context = run.context
+        context.version = run.machine.version
+        if facts.flags.contains(.write) { run.noteWrite() }
+        let start = shard[.redis].out.count
+        defer { shard[.redis].out.rewind(to: start) }
+        shard[.redis].out.version = context.version
+        unsafe Execution.execute(facts, words, context, into: &state.pointee.out, on: &shard)
+        let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
+        let parts = LongReplies.parts(shard[.redis].out, from: start)
+        if parts.isEmpty { return run.machine.run(replyBytes: reply) }
+        let whole = LongText(Array(reply), parts).flattened(
+            heldBy: shard.memory(for: run.context.caller), isNeeded: facts.flags.contains(.write))
+        if whole == nil { shard.replyMemory.callForRoom() }
+        return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
+    }
+
+    /// Makes a transaction of a direct run. This must not fail, because the script may have
+    /// written. Its keys were free when it began, and no other request has run since.
+    private static func continueWithLocks(
+        _ run: ScriptRun, _ connection: Connection, _ queue: CommandQueue,
+        _ lockSet: KeyLocks.LockSet, reservedBytes: Int, on shard: inout Shard
+    ) {
+        let range = shard.store.journalRange
+        shard.store.journalRange = JournalRange()
+        shard.store.noteUncommitted(range)
+        if !lockSet.isEmpty { shard.transactions.locks.lock(lockSet, for: range.transaction) }
+        Sessions.flushReplies(connection, on: &shard)
+        shard.store.revealedWrite = 0
+        var ticket = PendingReplies.noTicket
+        if connection.state == .open, let slot = shard.reserveSlot(orDisconnect: connection) {
+            ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        }
+        let transaction = RESPTransaction(
+            id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
+            heldReplies: shard.memory(for: run.context.caller))
+        transaction.reservedBytes = reservedBytes
+        transaction.isMuted = shard[.redis].mutes
+        transaction.caller = run.context.caller
+        transaction.lockSets = lockSet.isEmpty ? [] : [(shard.number, lockSet)]
+        transaction.scanned.command = .max
+        transaction.lockedCount = transaction.lockSets.count
+        transaction.lockedSinceMs = shard.turn.nowMs
+        transaction.script = run
+        transaction.hasBegunWriting = run.hasWritten
+        if range.last > 0 { transaction.note(range.last, of: shard.number) }
+        transaction.isLong = true
+        Coordinator.register(transaction, on: &shard)
+        Weighing.beginWriter(transaction, on: &shard)
+        ClusterCommands.pinLease(for: transaction, on: &shard)
+        Coordinator.continueTransaction(transaction, on: &shard)
+    }
+}

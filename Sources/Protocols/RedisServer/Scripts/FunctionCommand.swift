@@ -1,0 +1,194 @@
+import Journal
+import Keyspace
+import Machine
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Synchronization
+import Wire
+
+/// FUNCTION: libraries of functions, which FCALL runs as EVAL runs scripts.
+enum FunctionCommand {
+    static func functionCommand(
+        _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        guard let row = out.subcommand(of: .function, words) else { return }
+        switch row.name {
+        case "flush" where words.count > 3, "restore" where words.count > 4:
+            let text = "ERR unknown subcommand or wrong number of arguments for '\(row.name)'."
+            out.error("", text + " Try FUNCTION HELP.")
+        case "load" where Monitors.isOverMemoryMax(on: &shard),
+            "restore" where Monitors.isOverMemoryMax(on: &shard):
+            out.error(RedisError.refusal(.outOfMemory, isInCluster: shard.store.isInCluster))
+        case "load":
+            let replaces = words.count == 4 && words[2].isOption("replace")
+            guard words.count == 3 || replaces else {
+                return out.error("ERR Unknown option given")
+            }
+            switch FunctionLibrary.read(
+                Array(words[words.count - 1]), countedIn: shard.clientMemory)
+            {
+            case .success(let library):
+                guard
+                    changeLibraries(into: &out, on: &shard, { $0.add(library, replaces: replaces) })
+                else {
+                    return
+                }
+                out.bulk(library.name)
+            case .failure(let mistake): out.error("", mistake.text)
+            }
+        case "list": shard[.redis].shared.scripts.libraries.withLock { $0 }.list(words, into: &out)
+        case "delete":
+            let name = Array(words[2])
+            let isDone = changeLibraries(into: &out, on: &shard) {
+                $0.remove(name) ? nil : "ERR Library not found"
+            }
+            if isDone { out.ok() }
+        case "flush":
+            guard
+                words.count == 2
+                    || words.count == 3
+                        && (words[2].isOption("sync") || words[2].isOption("async"))
+            else { return out.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option") }
+            let isDone =
+                libraryTexts(on: shard).isEmpty
+                || changeLibraries(into: &out, on: &shard) {
+                    $0.removeAll()
+                    return nil
+                }
+            guard isDone else { return }
+            shard[.redis].shared.scripts.forgotten.add(1, ordering: .relaxed)
+            out.ok()
+        case "dump":
+            out.bulk(RDBPayload.make(libraries: libraryTexts(on: shard)))
+        case "restore": restoreLibraries(words, into: &out, on: &shard)
+        case "kill": ScriptCommand.killScript(isFunction: true, into: &out, on: &shard)
+        case "stats":
+            let all = shard[.redis].shared.scripts.libraries.withLock { $0.all }
+            out.map(2)
+            out.bulk("running_script")
+            describeRunning(into: &out, on: shard)
+            out.bulk("engines")
+            out.map(1)
+            out.bulk("LUA")
+            out.map(2)
+            out.bulk("libraries_count")
+            out.integer(all.count)
+            out.bulk("functions_count")
+            out.integer(all.reduce(0) { $0 + $1.functions.count })
+        default: out.help(.function)
+        }
+    }
+
+    /// The function that has run for the longest time.
+    private static func describeRunning(into out: inout RESPWriter, on shard: borrowing Shard) {
+        let oldest = shard[.redis].shared.scripts.runningFunctions.withLock { all in
+            all.values.min { $0.startedMs < $1.startedMs }
+        }
+        guard let oldest else { return out.null() }
+        out.map(3)
+        out.bulk("name")
+        out.bulk(oldest.words[1])
+        out.bulk("command")
+        out.array(oldest.words.count)
+        for word in oldest.words { out.bulk(word) }
+        out.bulk("duration_ms")
+        out.integer(max(0, Int(shard.turn.nowMs) - Int(oldest.startedMs)))
+    }
+
+    // MARK: Loading
+
+    static func libraryTexts(on shard: borrowing Shard) -> [[UInt8]] {
+        shard[.redis].shared.scripts.libraries.withLock { $0.texts }
+    }
+
+    /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
+    static func changesLibraries(_ words: RESPWords) -> Bool {
+        let name = words[1]
+        return name.isOption("load") || name.isOption("delete") || name.isOption("flush")
+            || name.isOption("restore")
+    }
+
+    /// The shard that has the record of all libraries.
+    static func librariesShard(on shard: inout Shard) -> Int {
+        let name = StoredSetting.functionsName
+        return shard.store.shard(of: name.bytes, in: ReservedTable.settings)
+    }
+
+    /// Changes a copy of the libraries, journals it, and then activates it. `body` returns an error
+    /// to refuse the change. False: the error has been written.
+    private static func changeLibraries(
+        into out: inout RESPWriter, on shard: inout Shard,
+        _ body: (inout FunctionLibraries) -> String?
+    ) -> Bool {
+        var next = shard[.redis].shared.scripts.libraries.withLock { $0 }
+        if let refusal = body(&next) {
+            out.error("", refusal)
+            return false
+        }
+        // Journal the record outside any transaction, because other clients can call the function
+        // at once.
+        let range = shard.store.journalRange
+        shard.store.journalRange = JournalRange()
+        defer { shard.store.journalRange = range }
+        let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
+            unsafe RDBPayload.make(libraries: next.texts).withUnsafeBytes { bytes in
+                let key = unsafe Key(ReservedTable.settings, name, shard.store.keyspace.hashing)
+                let reach = unsafe shard.store.writing(ReservedTable.settings, .admin).reach(
+                    at: name.bytes)
+                let reply = unsafe shard.store.change(
+                    Command(
+                        .put, key, by: Caller.admin.author, reach: reach,
+                        value: Value(.bytes, bytes)
+                    ))
+                guard reply.status == .created || reply.status == .updated else {
+                    out.error(
+                        RedisError.refusal(reply.status, isInCluster: shard.store.isInCluster))
+                    return false
+                }
+                shard.store.revealedWrite = reply.position
+                return true
+            }
+        }
+        let libraries = next
+        if isStored { shard[.redis].shared.scripts.libraries.withLock { $0 = libraries } }
+        return isStored
+    }
+
+    private static func restoreLibraries(
+        _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        guard let texts = try? RDBPayload.readLibraries(words[2]) else {
+            return out.error("ERR DUMP payload version or checksum are wrong")
+        }
+        let isFlushing = words.count == 4 && words[3].isOption("flush")
+        let isReplacing = words.count == 4 && words[3].isOption("replace")
+        guard
+            words.count == 3
+                || words.count == 4
+                    && (isFlushing || isReplacing || words[3].isOption("append"))
+        else {
+            return out.error(
+                "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
+        }
+        var read: [FunctionLibrary] = []
+        for text in texts {
+            switch FunctionLibrary.read(text, countedIn: shard.clientMemory) {
+            case .success(let library): read.append(library)
+            case .failure(let mistake): return out.error("", mistake.text)
+            }
+        }
+        let isDone = changeLibraries(into: &out, on: &shard) { all in
+            if isFlushing { all.removeAll() }
+            for library in read {
+                if let refusal = all.add(library, replaces: isReplacing) {
+                    // Redis prints the library's name without quotes in this error.
+                    return refusal.filter { $0 != "'" }
+                }
+            }
+            return nil
+        }
+        if isDone { out.ok() }
+    }
+}

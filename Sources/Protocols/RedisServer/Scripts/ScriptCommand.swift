@@ -1,0 +1,78 @@
+import Keyspace
+import Machine
+import RedisCommands
+import Safety
+import ShardRuntime
+import Synchronization
+import Wire
+
+/// SCRIPT: the scripts that the node knows.
+enum ScriptCommand {
+    static func scriptCommand(
+        _ words: RESPWords, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        guard let row = out.subcommand(of: .script, words) else { return }
+        switch row.name {
+        case "load": loadScript(words, caller, into: &out, on: &shard)
+        case "exists":
+            out.array(words.count - 2)
+            for place in 2..<words.count {
+                let name = ScriptName(words[place])
+                let isKnown = shard[.redis].shared.scripts.texts.withLock { texts in
+                    name.map { texts.knows($0) } ?? false
+                }
+                out.boolean(isKnown)
+            }
+        case "flush":
+            guard
+                words.count == 2
+                    || words.count == 3
+                        && (words[2].isOption("sync") || words[2].isOption("async"))
+            else { return out.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option") }
+            shard[.redis].shared.scripts.texts.withLock { $0.flush() }
+            shard[.redis].shared.scripts.forgotten.add(1, ordering: .relaxed)
+            out.ok()
+        case "kill": killScript(isFunction: false, into: &out, on: &shard)
+        default: out.help(.script)
+        }
+    }
+
+    private static func loadScript(
+        _ words: RESPWords, _ caller: Caller, into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        let text = Array(words[2])
+        if let mistake = ScriptMachine.mistake(in: text) {
+            return out.error("ERR Error compiling script (new function): ", mistake)
+        }
+        // A user's script can be evicted, like one from EVAL. Otherwise one user could fill the
+        // shared cache.
+        switch Scripting.addScript(text, isLoaded: !caller.isOrdinaryUser, on: &shard) {
+        case .success(let known): out.bulk(known.name.digits)
+        case .failure(let mistake):
+            out.error("", mistake.text)
+        }
+    }
+
+    /// Ends all running scripts that have not written. Each checks `kills` at the end of its slice.
+    static func killScript(isFunction: Bool, into out: inout RESPWriter, on shard: inout Shard) {
+        let running = shard[.redis].shared.scripts.running.load(ordering: .relaxed)
+        let written = shard[.redis].shared.scripts.written.load(ordering: .relaxed)
+        guard running > 0 else {
+            return out.error("NOTBUSY No scripts in execution right now.")
+        }
+        let functions = shard[.redis].shared.scripts.runningFunctions.withLock { $0.count }
+        if isFunction, functions == 0 { return out.error(Scripting.busyScript) }
+        if !isFunction, functions >= running {
+            return out.error(
+                "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE."
+            )
+        }
+        guard running > written else {
+            return out.error(
+                "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command."
+            )
+        }
+        shard[.redis].shared.scripts.kills.add(1, ordering: .relaxed)
+        out.ok()
+    }
+}

@@ -1,0 +1,143 @@
+import Machine
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// CLIENT and its subcommands.
+enum ClientCommand {
+    static func client(
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        on shard: inout Shard
+    ) {
+        let state = unsafe shard.address(of: .redis)
+        let name = words[1]
+        guard let row = shard[.redis].out.subcommand(of: .client, words) else { return }
+        switch row.name {
+        case "id": shard[.redis].out.integer(Int64(shard[.sessions][session].id))
+        case "getname":
+            if shard[.sessions][session].name.isEmpty {
+                shard[.redis].out.null()
+            } else {
+                shard[.redis].out.bulk(shard[.sessions][session].name)
+            }
+        case "setname":
+            guard SessionCommands.isName(words[2]) else {
+                return shard[.redis].out.error(SessionCommands.badName)
+            }
+            shard[.sessions][session].name = Array(words[2])
+            shard[.redis].out.ok()
+        case "setinfo": unsafe setInfo(session, words, into: &state.pointee.out, on: &shard)
+        case "getredir":
+            shard[.redis].out.integer(shard[.sessions][session].shownRedirect)
+        case "tracking":
+            unsafe Tracking.track(connection, session, words, into: &state.pointee.out, on: &shard)
+        case "caching": unsafe Tracking.cache(session, words, into: &state.pointee.out, on: &shard)
+        case "trackinginfo":
+            unsafe Tracking.trackingInfo(session, into: &state.pointee.out, on: &shard)
+        case "no-evict", "no-touch":
+            let word = words[2]
+            guard word.isOption("on") || word.isOption("off") else {
+                return shard[.redis].out.error(RedisError.syntax)
+            }
+            shard[.redis].out.ok()
+        case "reply":
+            let word = words[2]
+            if word.isOption("on") {
+                shard[.sessions][session].replies = .on
+                shard[.redis].out.ok()
+            } else if word.isOption("off") {
+                shard[.sessions][session].replies = .off
+            } else if word.isOption("skip") {
+                switch shard[.sessions][session].replies {
+                case .on: shard[.sessions][session].replies = .skip
+                case .skip: shard[.sessions][session].replies = .skipNext
+                case .off, .skipNext: break
+                }
+            } else {
+                shard[.redis].out.error(RedisError.syntax)
+            }
+        case "info":
+            let text = clientLine(connection, session, on: &shard)
+            shard[.redis].out.verbatim("txt", text + "\n")
+        case "pause", "unpause":
+            unsafe Monitors.pauseClients(words, into: &state.pointee.out, on: &shard)
+        case "list", "kill", "unblock":
+            unsafe ClientList.listOrKillClients(
+                session, words, into: &state.pointee.out, on: &shard)
+        case "help": shard[.redis].out.help(.client)
+        default: shard[.redis].out.unknownSubcommand(.client, name)
+        }
+    }
+
+    private static func setInfo(
+        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter,
+        on shard: inout Shard
+    ) {
+        guard SessionCommands.isName(words[3]) else {
+            let isName = words[2].isOption("lib-name")
+            return out.error(
+                isName
+                    ? "ERR lib-name cannot contain spaces, newlines or special characters."
+                    : "ERR lib-ver cannot contain spaces, newlines or special characters.")
+        }
+        if words[2].isOption("lib-name") {
+            shard[.sessions][session].libName = Array(words[3])
+        } else if words[2].isOption("lib-ver") {
+            shard[.sessions][session].libVersion = Array(words[3])
+        } else {
+            return out.error("ERR Unrecognized option '", word: words[2], "'")
+        }
+        out.ok()
+    }
+
+    static func clientLine(
+        _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
+    ) -> String {
+        let age = (shard.turn.nowMs - shard[.sessions][session].createdMs) / 1000
+        let idle = (shard.turn.nowMs - shard[.sessions][session].lastMs) / 1000
+        let queued = shard[.sessions][session].queue.map { $0.entries.count } ?? -1
+        let user =
+            shard[.sessions][session].user.isEmpty
+            ? "default" : String(decoding: shard[.sessions][session].user, as: UTF8.self)
+        let input = connection.input
+        let multiBytes = shard[.sessions][session].queue?.bytes ?? 0
+        let arriving = shard[.sessions][session].arriving?.capacity ?? 0
+        let outputBytes = Int(connection.blockCount) * BlockPool.blockBytes
+        let ownBytes = MemoryLayout<ConnectionSlot>.stride + MemoryLayout<RESPSession>.stride
+        let total = ownBytes + Int(input.capacity) + arriving + multiBytes + outputBytes
+        var text = "id=\(shard[.sessions][session].id) addr=\(shard[.sessions][session].address)"
+        text += " laddr=\(shard[.sessions][session].local) fd=\(shard.transport.fd(of: connection))"
+        text += " name=\(String(decoding: shard[.sessions][session].name, as: UTF8.self))"
+        text += " age=\(age) idle=\(idle)"
+        var flags = shard[.sessions][session].isSubscribed ? "P" : ""
+        if shard[.sessions][session].isMonitor { flags += "O" }
+        if shard[.sessions][session].isPaused { flags += "b" }
+        if queued >= 0 { flags += "x" }
+        if let tracking = shard[.sessions][session].tracking {
+            flags += tracking.options.mode == .broadcast ? "tB" : "t"
+        }
+        text += " flags=\(flags.isEmpty ? "N" : flags)"
+        // Client libraries read `db` as a number.
+        let selected =
+            shard.store.selectArgument(of: shard[.sessions][session].context.table) ?? "0"
+        text += Int(selected) == nil ? " db=-1 table=\(selected)" : " db=\(selected)"
+        text += " sub=\(shard[.sessions][session].channels.count)"
+        text += " psub=\(shard[.sessions][session].patterns.count)"
+        text += " ssub=\(shard[.sessions][session].shardedChannels.count) multi=\(queued)"
+        text += " qbuf=\(input.count) qbuf-free=\(Int(input.capacity) - input.count)"
+        text += " argv-mem=\(arriving) multi-mem=\(multiBytes) rbs=0 rbp=0 obl=\(outputBytes)"
+        text += " oll=0 omem=0 tot-mem=\(total) events=r"
+        let command = shard[.sessions][session].lastCommand
+        let hasSubcommands = !CommandTable.row(command).subcommands.isEmpty
+        text += " cmd=\(command.rawValue)"
+        if hasSubcommands { text += "|\(shard[.sessions][session].lastSubcommand)" }
+        text += " user=\(user)"
+        text += " redir=\(shard[.sessions][session].shownRedirect)"
+        text += " resp=\(shard[.sessions][session].context.version)"
+        text += " lib-name=\(String(decoding: shard[.sessions][session].libName, as: UTF8.self))"
+        text += " lib-ver=\(String(decoding: shard[.sessions][session].libVersion, as: UTF8.self))"
+        return text
+    }
+}

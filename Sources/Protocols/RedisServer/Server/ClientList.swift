@@ -1,0 +1,84 @@
+import RedisCommands
+import Safety
+import ShardRuntime
+import Wire
+
+/// CLIENT LIST and CLIENT KILL, for the connections of all shards. Each shard lists or closes its
+/// own.
+enum ClientList {
+    /// Whether a CLIENT command involves the other shards, too.
+    static func asksForClients(_ words: RESPWords) -> Bool {
+        guard words.count > 1 else { return false }
+        return words[1].isOption("list") || words[1].isOption("kill")
+            || words[1].isOption("unblock")
+    }
+
+    /// CLIENT LIST and CLIENT KILL on a node with one shard.
+    static func listOrKillClients(
+        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter,
+        on shard: inout Shard
+    ) {
+        guard let filter = ClientFilter.read(words, into: &out) else { return }
+        filter.reply(
+            to: [clients(filter, caller: shard[.sessions][session].id, on: &shard)], into: &out)
+    }
+
+    /// This shard's part of the reply: its lines of CLIENT LIST, or how many clients it has closed.
+    static func clients(_ filter: ClientFilter, caller: UInt64, on shard: inout Shard) -> [UInt8] {
+        filter.kills
+            ? RESPText.integer(killClients(filter, caller: caller, on: &shard))
+            : Array(clientList(filter, caller: caller, on: &shard).utf8)
+    }
+
+    private static func clientList(_ filter: ClientFilter, caller: UInt64, on shard: inout Shard)
+        -> String
+    {
+        var text = ""
+        for place in 0..<shard[.redis].sessionConnections.count {
+            let index = shard[.redis].sessionConnections[place]
+            guard let session = shard.transport.connection(index).resp,
+                filter.matches(shard[.sessions][session], caller: caller)
+            else { continue }
+            text +=
+                ClientCommand.clientLine(shard.transport.connection(index), session, on: &shard)
+                + "\n"
+        }
+        return text
+    }
+
+    private static func killClients(_ filter: ClientFilter, caller: UInt64, on shard: inout Shard)
+        -> Int
+    {
+        var killed = 0
+        for place in 0..<shard[.redis].sessionConnections.count {
+            let connection = shard.transport.connection(shard[.redis].sessionConnections[place])
+            guard connection.state == .open, let session = connection.resp,
+                filter.matches(shard[.sessions][session], caller: caller)
+            else { continue }
+            if let how = filter.unblocks {
+                if Blocking.unblock(
+                    connection, error: how == .error ? Blocking.unblocked : nil, on: &shard)
+                {
+                    killed += 1
+                }
+                continue
+            }
+            killed += 1
+            if shard[.sessions][session].id == caller {
+                // The client still gets the reply before its connection closes.
+                connection.flags.insert(.closeAfterReply)
+            } else {
+                shard.close(connection)
+            }
+        }
+        return killed
+    }
+}
+
+extension ClientFilter {
+    fileprivate func matches(_ session: borrowing RESPSession, caller: UInt64) -> Bool {
+        matches(
+            id: session.id, address: session.address, local: session.local,
+            user: session.user, isSubscribed: session.isSubscribed, caller: caller)
+    }
+}

@@ -1,0 +1,74 @@
+import Monitoring
+import Safety
+import ShardRuntime
+import Wire
+
+/// Counts error replies for INFO, on the shard of their connection.
+enum ErrorCounting {
+    /// More than the code and the reason of the node's own errors.
+    private static var errorBytesMax: Int { 256 }
+    /// Redis gives these errors before a command runs, and counts them as `rejected_calls`.
+    private static let rejections: Set<String> = [
+        "BUSY", "CLUSTERDOWN", "CROSSSLOT", "DENIED", "LOADING", "MISCONF", "MOVED", "NOAUTH",
+        "NOPERM", "OOM", "TRYAGAIN",
+    ]
+
+    /// These go into the node's activity. Their reasons quote no argument.
+    private static let refusals: Set<String> = ["DENIED", "NOAUTH", "NOPERM", "OOM", "WRONGPASS"]
+
+    /// Counts a reply if it is an error. `command` is nil if the input was no known command.
+    @inline(never)
+    static func countError(
+        _ reply: [UInt8], of command: RESPCommand?, _ connection: Connection, on shard: inout Shard
+    ) {
+        guard RESPText.kind(of: reply) == .error,
+            let (code, reason) = RESPText.refusal(Array(reply.prefix(errorBytesMax)))
+        else { return }
+        let facts = command.flatMap { shard[.redis].facts(of: $0) }
+        let isRejected =
+            rejections.contains(code) || reason.starts(with: "wrong number of arg".utf8)
+        shard.metrics.shown.countError(of: facts, isRejected: isRejected)
+        // The node that has passed a command here records it.
+        guard refusals.contains(code), shard.transport.flow(of: connection) == nil else { return }
+        shard.chargeRefusal(to: connection)
+        var event = shard.describe(connection)
+        event.request = command?.rawValue.uppercased()
+        // A script may put a value into an error of its own.
+        let isScript = ["EVAL", "FCALL"].contains { event.request?.hasPrefix($0) == true }
+        shard.record(
+            .refused, event, because: isScript ? code : "\(code) \(RequestNote.shown(reason))")
+    }
+
+    /// Counts the error that the present command has written, if there is one.
+    @inline(never)
+    static func countWrittenError(
+        _ connection: Connection, of command: RESPCommand?, on shard: inout Shard
+    ) {
+        guard let reply = shard[.redis].out.takeError(bytesMax: errorBytesMax) else {
+            return
+        }
+        countError(reply, of: command, connection, on: &shard)
+    }
+
+    /// Without `reply`, the client gets the replies to the single commands.
+    static func countErrors(
+        of transaction: RESPTransaction, _ reply: [UInt8]?, _ connection: Connection,
+        on shard: inout Shard
+    ) {
+        if let reply {
+            return countError(
+                reply, of: lastCommand(of: connection, on: shard), connection, on: &shard)
+        }
+        for (entry, reply) in zip(transaction.queue.entries, transaction.replies)
+        where RESPText.kind(of: reply) == .error {
+            countError(reply, of: entry.facts.command, connection, on: &shard)
+        }
+    }
+
+    /// The command that runs, or for whose reply the connection is paused.
+    @inline(__always)
+    static func lastCommand(of connection: Connection, on shard: borrowing Shard) -> RESPCommand? {
+        guard let session = connection.resp else { return nil }
+        return shard[.sessions][session].lastCommand
+    }
+}

@@ -1,0 +1,101 @@
+import Options
+import Replication
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// CONFIG SET for cluster-wide options. Like a change of a table's rule, it needs a majority. The
+/// reply waits for the disk and for all live members.
+enum OptionChanges {
+    /// The option change that a CONFIG SET asks for; nil unless the command sets exactly one shared
+    /// option to a valid value.
+    @inline(never)
+    static func optionChange(_ words: RESPWords, on shard: inout Shard) -> (
+        option: SharedOption, value: String
+    )? {
+        guard words.count == 4, words[1].isOption("set"), !shard[.redis].mutes,
+            !shard.isLoading
+        else { return nil }
+        let name = String(decoding: words[2]).lowercased()
+        guard let option = SharedOption(rawValue: name) else { return nil }
+        let value = String(decoding: words[3]).lowercased()
+        if wouldEvictStrong(option, value, on: shard) { return nil }
+        return option.code(of: value).map { (option, option.value(ofCode: $0)) }
+    }
+
+    private static func wouldEvictStrong(
+        _ option: SharedOption, _ value: String, on shard: borrowing Shard
+    ) -> Bool {
+        shard.store.limits.isStrongByDefault && option == .eviction && value.lowercased() == "lru"
+    }
+
+    /// Why a CONFIG SET that did not reach `changeOption` cannot set this value.
+    static func optionRefusal(_ option: SharedOption, _ value: String, on shard: borrowing Shard)
+        -> String
+    {
+        if option == .consistency {
+            return "it is fixed at the first start; PUT /TABLE makes one empty table strong"
+        }
+        if wouldEvictStrong(option, value, on: shard) {
+            return "strong tables are never evicted, and --consistency strong is in force"
+        }
+        guard option.canChange else {
+            return "it is read at startup: restart each node once with all --token-* flags"
+        }
+        guard option.code(of: value.lowercased()) != nil else {
+            return "argument(s) must be \(option.expects)"
+        }
+        return shard.isLoading
+            ? "the node is loading: try again"
+            : "set it with a command of its own, outside MULTI and SUBSCRIBE"
+    }
+
+    /// Starts a change of a cluster-wide option. False: the command must be tried again.
+    @inline(never)
+    static func changeOption(
+        _ connection: Connection, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+    ) -> Bool {
+        Sessions.flushReplies(connection, on: &shard)
+        guard connection.state == .open, let (option, value) = optionChange(words, on: &shard)
+        else {
+            return true
+        }
+        if !shard[.redis].mustSend, shard.pauseForEarlier(connection) { return false }
+        guard let slot = shard.replySlots.reserve(for: .clusterRequest) else {
+            _ = StrongCommands.refuseCommand(TransactionJournal.busy, on: &shard)
+            return true
+        }
+        InfoCommand.countCommand(facts, on: &shard)
+        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        shard.withMajority { shard, hasMajority in
+            if hasMajority { return storeOption(option, value, ticket: ticket, on: &shard) }
+            Blocking.answerWaiting(ticket, "-CLUSTERDOWN \(Shard.noMajority)\r\n", on: &shard)
+        }
+        return true
+    }
+
+    /// Stores an option, applies it, and replies to the client.
+    private static func storeOption(
+        _ option: SharedOption, _ value: String, ticket: UInt64, on shard: inout Shard
+    ) {
+        shard.pinLease()
+        let text = StoredSetting.value(value)
+        shard.store(option.storedName, text, in: ReservedTable.settings) { shard, answer in
+            shard.unpinLease()
+            guard answer?.status == .created, let stamp = answer?.tag?.stamp else {
+                return Blocking.answerWaiting(
+                    ticket,
+                    "-ERR The node could not store the option: see /ready, and try again\r\n",
+                    on: &shard)
+            }
+            shard.enforce(option, value, at: stamp)
+            shard.afterReceipts { shard, receipts in
+                Blocking.answerWaiting(
+                    ticket,
+                    receipts.isMajority ? "+OK\r\n" : "-UNCONFIRMED \(Shard.unconfirmed)\r\n",
+                    on: &shard)
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+import Monitoring
+import RedisCommands
+import ShardRuntime
+import Storage
+import Synchronization
+import Wire
+
+/// SAVE, BGSAVE and LASTSAVE work on dumps in the format of Redis. BGREWRITEAOF starts a snapshot,
+/// which compacts the journal as a rewrite compacts Redis' append-only file.
+enum SaveCommands {
+    private static var isSaving: StaticString { "ERR Background save already in progress" }
+
+    /// SAVE: requests a dump, and replies once the dump is written. Other clients are served
+    /// meanwhile. Later commands on this connection wait, as in Redis.
+    static func save(_ connection: Connection, _ session: RESPSessionID, on shard: inout Shard) {
+        guard let slot = shard.replySlots.reserve(for: .request) else {
+            return shard[.redis].out.error(TransactionJournal.busy)
+        }
+        guard
+            let dump = shard.store.durability.dumper?.request(
+                at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard))
+        else {
+            return shard[.redis].out.error(isSaving)
+        }
+        // Without a reply, SAVE is the same as BGSAVE.
+        if shard[.redis].mutes { return }
+        Sessions.flushReplies(connection, on: &shard)
+        guard connection.state == .open else { return }
+        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        shard[.redis].saves.append(SaveWaiter(ticket: ticket, dump: dump))
+    }
+
+    /// Replies to the clients whose dumps have ended.
+    static func answerSaves(on shard: inout Shard) {
+        guard !shard[.redis].saves.isEmpty, let dumper = shard.store.durability.dumper else {
+            return
+        }
+        let ended = shard.store.durability.signals.dumpsEnded.load(ordering: .acquiring)
+        let waiters = shard[.redis].saves
+        shard[.redis].saves.removeAll()
+        let reply = dumper.metrics.lastFailed ? "-ERR\r\n" : "+OK\r\n"
+        for waiter in waiters {
+            guard waiter.dump <= ended else {
+                shard[.redis].saves.append(waiter)
+                continue
+            }
+            Blocking.answerWaiting(waiter.ticket, reply, on: &shard)
+        }
+    }
+
+    /// BGSAVE, LASTSAVE and BGREWRITEAOF, which reply immediately.
+    static func saveCommand(
+        _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        if facts.command == .lastsave {
+            let startedS = shard.nodeState.facts.startedMs / 1000
+            return out.integer(shard.store.durability.dumper?.metrics.lastSaveS ?? startedS)
+        }
+        if facts.command == .bgsave, words.count > 1,
+            words.count > 2 || !words[1].isOption("schedule")
+        {
+            return out.error(RedisError.syntax)
+        }
+        if facts.command == .bgsave {
+            guard
+                shard.store.durability.dumper?.request(
+                    at: shard.turn.nowMs, libraries: FunctionCommand.libraryTexts(on: shard)) != nil
+            else {
+                return out.error(isSaving)
+            }
+            // Redis waits for the end of a transaction before it forks, and its reply says so.
+            return out.simple(
+                shard[.redis].scratch.isInTransaction
+                    ? "Background saving scheduled" : "Background saving started")
+        }
+        guard !shard.store.durability.signals.isRunning else {
+            return out.error("ERR Background append only file rewriting already in progress")
+        }
+        guard shard.store.durability.snapshotter?.request(at: shard.turn.nowMs) == true else {
+            return out.error(
+                "ERR Can't execute an AOF background rewriting. Please check the server logs for more information."
+            )
+        }
+        out.simple(
+            shard[.redis].scratch.isInTransaction
+                ? "Background append only file rewriting scheduled"
+                : "Background append only file rewriting started")
+    }
+}
+
+/// A connection that waits for the reply to SAVE, and the dump it asked for.
+struct SaveWaiter: BitwiseCopyable {
+    var ticket: UInt64
+    var dump: UInt64
+}

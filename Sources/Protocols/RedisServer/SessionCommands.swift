@@ -1,0 +1,313 @@
+import Accounts
+import Identity
+import Keyspace
+import Machine
+import Monitoring
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// Commands about the connection itself: its user, its database, its protocol version.
+enum SessionCommands {
+    static func sessionCommand(
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ words: RESPWords, on shard: inout Shard
+    ) {
+        let state = unsafe shard.address(of: .redis)
+        switch facts.command {
+        case .select: unsafe select(session, words, into: &state.pointee.out, on: &shard)
+        case .readonly, .readwrite:
+            shard[.sessions][session].readsLocally = facts.command == .readonly
+            shard[.redis].out.ok()
+        case .quit:
+            // The session exists until the client closes, but it must get no more redirected
+            // notifications.
+            let id = shard[.sessions][session].id
+            shard[.redis].shared.clients.withLock { $0[id] = nil }
+            shard[.redis].out.ok()
+            connection.flags.insert(.closeAfterReply)
+        case .reset: unsafe reset(connection, session, into: &state.pointee.out, on: &shard)
+        case .auth: auth(connection, session, words, on: &shard)
+        case .hello: hello(connection, session, words, on: &shard)
+        case .client: ClientCommand.client(connection, session, words, on: &shard)
+        case .monitor:
+            unsafe Monitors.monitor(connection, session, into: &state.pointee.out, on: &shard)
+        case .acl:
+            ACLCommand.run(
+                words, user: shard[.sessions][session].user,
+                mayAdminister: Dispatch.mayAdminister(session, on: &shard),
+                lookup: shard[.redis].lookup, into: &shard[.redis].out)
+        default: invariantBroken("not a command about the session")
+        }
+    }
+
+    private static func select(
+        _ session: RESPSessionID, _ words: RESPWords, into out: inout RESPWriter,
+        on shard: inout Shard
+    ) {
+        switch Databases.table(selectedBy: words[1], shard[.sessions][session].context, on: &shard)
+        {
+        case .refused(let why): out.error(why)
+        case .table(let table):
+            shard[.sessions][session].context.table = table
+            out.ok()
+        }
+    }
+
+    private static func reset(
+        _ connection: Connection, _ session: RESPSessionID, into out: inout RESPWriter,
+        on shard: inout Shard
+    ) {
+        Tracking.stopTracking(connection, session, on: &shard)
+        Monitors.stopMonitoring(connection, session, on: &shard)
+        PubSub.dropSubscriptions(session, on: &shard)
+        shard[.sessions][session].discardTransaction()
+        shard[.sessions][session].name = []
+        shard[.sessions][session].user = []
+        shard[.sessions][session].apiKey = 0
+        shard[.sessions][session].apiKeyEndsAtMs = .max
+        shard[.sessions][session].replies = .on
+        shard[.sessions][session].readsLocally = false
+        shard[.sessions][session].context.version = 2
+        shard[.sessions][session].context.caller =
+            shard[.sessions][session].isTrusted ? .defaultUser : .nobody
+        if let table = shard.store.databaseTable(0) {
+            shard[.sessions][session].context.table = table
+        }
+        Sessions.applyLogin(connection, session, on: &shard)
+        out.version = 2
+        out.simple("RESET")
+    }
+
+    // MARK: Logging in
+
+    private static func auth(
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        on shard: inout Shard
+    ) {
+        let state = unsafe shard.address(of: .redis)
+        switch words.count {
+        case 2 where APIKey.digest(of: words[1]) != nil:
+            unsafe logIn(
+                connection, session, apiKey: words[1], into: &state.pointee.out, on: &shard)
+        // A client with the URL `redis://:PASSWORD@HOST` sends only a password.
+        case 2 where shard.settings.hasAdmin:
+            logIn(connection, session, name: adminName.bytes, secret: words[1], on: &shard)
+        case 2:
+            shard[.redis].out.error(
+                "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
+            )
+        case 3:
+            logIn(connection, session, name: words[1], secret: words[2], on: &shard)
+        default: shard[.redis].out.error(RedisError.syntax)
+        }
+    }
+
+    /// Logs in with an API key. The client then sees its user's private space: the same keys as
+    /// `/v1/kv`.
+    private static func logIn(
+        _ connection: Connection, _ session: RESPSessionID, apiKey: RawSpan,
+        into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        let authentication = shard.authenticate(token: apiKey)
+        guard case .user(let principal) = authentication,
+            let table = shard.ownTable(of: principal.user)
+        else {
+            return out.error(wrongPassword)
+        }
+        if let met = shard.accounts.authenticator.takeNewOwner() {
+            shard.storeOwner(met.id, met.name)
+        }
+        shard[.sessions][session].user = Array(shard.store.owners.name(of: principal.owner))
+        shard[.sessions][session].context.caller = authentication.caller
+        shard[.sessions][session].apiKey = principal.credential.low
+        shard[.sessions][session].apiKeyEndsAtMs = shard.credential(of: authentication).endsAtMs
+        shard[.sessions][session].context.table = table
+        Sessions.applyLogin(connection, session, on: &shard)
+        out.ok()
+    }
+
+    static var wrongPassword: StaticString {
+        "WRONGPASS invalid username-password pair or user is disabled."
+    }
+
+    private static var adminName: StaticString { "admin" }
+    /// Sends a name and a secret to shard 0, which handles logins. Later commands on the connection
+    /// wait for the answer, because they may depend on who the client is.
+    private static func logIn(
+        _ connection: Connection, _ session: RESPSessionID, name: RawSpan, secret: RawSpan,
+        on shard: inout Shard
+    ) {
+        // Clients that have only a password send Redis' user name `default`.
+        if shard.settings.hasAdmin, name.equals("default") {
+            return logIn(connection, session, name: adminName.bytes, secret: secret, on: &shard)
+        }
+        // No account has such a long name or secret, and it would not fit in the login message to
+        // shard 0.
+        guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Shard.secretBytesMax else {
+            shard[.sessions][session].helloAsked = nil
+            return shard[.redis].out.error(wrongPassword)
+        }
+        guard let slot = shard.replySlots.reserve(for: .request) else {
+            shard[.sessions][session].helloAsked = nil
+            return shard[.redis].out.error(TransactionJournal.busy)
+        }
+        Sessions.flushReplies(connection, on: &shard)
+        shard[.sessions][session].userAsked = Array(name)
+        let address = PeerAddress.of(shard.transport.fd(of: connection))
+        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        if !shard.sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
+            shard.deliverInOrder(ticket) { shard, connection, _ in
+                logInEnded(connection, .busy, on: &shard)
+            }
+        }
+    }
+
+    /// The result of a RESP client's login.
+    enum LoginVerdict { case accepted, refused, busy, throttled }
+
+    static func logInAnswered(_ connection: Connection, _ reply: LoginReply, on shard: inout Shard)
+    {
+        switch reply.status {
+        case .ok: logInEnded(connection, .accepted, shard.authenticate(of: reply), on: &shard)
+        case .serviceUnavailable: logInEnded(connection, .busy, on: &shard)
+        case .tooManyRequests: logInEnded(connection, .throttled, on: &shard)
+        default: logInEnded(connection, .refused, on: &shard)
+        }
+    }
+
+    static func logInEnded(
+        _ connection: Connection, _ verdict: LoginVerdict,
+        _ authentication: Authentication = .invalid, on shard: inout Shard
+    ) {
+        guard let session = connection.resp else { return }
+        let hello = shard[.sessions][session].helloAsked
+        shard[.sessions][session].helloAsked = nil
+        shard[.redis].out.version = shard[.sessions][session].context.version
+        switch verdict {
+        case .accepted:
+            guard case .user = authentication else {
+                shard[.redis].out.error(wrongPassword)
+                break
+            }
+            shard[.sessions][session].user = shard[.sessions][session].userAsked
+            shard[.sessions][session].apiKey = 0
+            shard[.sessions][session].apiKeyEndsAtMs = .max
+            // A login with a user's secret switches to the shared space, regardless of the previous
+            // login.
+            let before = shard[.sessions][session].context.table
+            if shard.store.tables[before].space != .shared, let table = shard.store.databaseTable(0)
+            {
+                shard[.sessions][session].context.table = table
+            }
+            // Local Redis clients keep access to records written without a user after they log in.
+            // An account alone gives no right to those records.
+            var rights: Caller.Rights = shard[.sessions][session].isTrusted ? .ownerless : []
+            // The admin's password stands for `requirepass`, whose records no web page may show.
+            if authentication.caller.isAdmin { rights.insert(.writesAsNobody) }
+            shard[.sessions][session].context.caller = authentication.caller.adding(rights)
+            Sessions.applyLogin(connection, session, on: &shard)
+            if let hello {
+                greet(session, version: hello.version, name: hello.name, on: &shard)
+            } else {
+                shard[.redis].out.ok()
+            }
+        case .refused: shard[.redis].out.error(wrongPassword)
+        case .busy: shard[.redis].out.error("ERR Too many logins are in progress, try again")
+        case .throttled:
+            shard[.redis].out.error("ERR Too many logins have failed, try later")
+        }
+        Sessions.flushReplies(connection, on: &shard)
+        shard.makeRunnable(connection)
+    }
+
+    // MARK: Protocol version
+
+    private static func hello(
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        on shard: inout Shard
+    ) {
+        var version = shard[.sessions][session].context.version
+        if words.count > 1 {
+            guard let number = RESPNumber.integer(words[1]) else {
+                return shard[.redis].out.error(
+                    "ERR Protocol version is not an integer or out of range")
+            }
+            guard number == 2 || number == 3 else {
+                return shard[.redis].out.error("NOPROTO unsupported protocol version")
+            }
+            version = UInt8(number)
+        }
+        var name: [UInt8]? = nil
+        var login: Int? = nil
+        var place = 2
+        while place < words.count {
+            let left = words.count - 1 - place
+            if words[place].isOption("auth"), left >= 2 {
+                login = place + 1
+                place += 3
+            } else if words[place].isOption("setname"), left >= 1 {
+                guard isName(words[place + 1]) else {
+                    return shard[.redis].out.error(badName)
+                }
+                name = Array(words[place + 1])
+                place += 2
+            } else {
+                return shard[.redis].out.error(
+                    "ERR Syntax error in HELLO option '", word: words[place], "'")
+            }
+        }
+        if let login {
+            shard[.sessions][session].helloAsked = (version, name)
+            return logIn(
+                connection, session, name: words[login], secret: words[login + 1], on: &shard)
+        }
+        guard shard[.sessions][session].isServed else {
+            return shard[.redis].out.error(
+                "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time"
+            )
+        }
+        greet(session, version: version, name: name, on: &shard)
+    }
+
+    private static func greet(
+        _ session: RESPSessionID, version: UInt8, name: [UInt8]?, on shard: inout Shard
+    ) {
+        shard[.sessions][session].context.version = version
+        if let name { shard[.sessions][session].name = name }
+        shard[.redis].out.version = version
+        shard[.redis].out.map(7)
+        shard[.redis].out.bulk("server")
+        shard[.redis].out.bulk("redis")
+        shard[.redis].out.bulk("version")
+        shard[.redis].out.bulk(RedisInfo.redisVersion)
+        shard[.redis].out.bulk("proto")
+        shard[.redis].out.integer(Int(version))
+        shard[.redis].out.bulk("id")
+        shard[.redis].out.integer(Int64(shard[.sessions][session].id))
+        shard[.redis].out.bulk("mode")
+        shard[.redis].out.bulk(mode(on: shard))
+        shard[.redis].out.bulk("role")
+        shard[.redis].out.bulk("master")
+        shard[.redis].out.bulk("modules")
+        shard[.redis].out.array(0)
+    }
+
+    static func mode(on shard: borrowing Shard) -> String {
+        Redirects.redirects(on: shard) ? "cluster" : "standalone"
+    }
+
+    static var badName: StaticString {
+        "ERR Client names cannot contain spaces, newlines or special characters."
+    }
+
+    static func isName(_ word: RawSpan) -> Bool {
+        // The name is stored for as long as the connection exists.
+        word.count <= nameBytesMax && word.allSatisfy { (0x21...0x7E).contains($0) }
+    }
+}
+
+/// The longest name that a client may give itself.
+private let nameBytesMax = 1024

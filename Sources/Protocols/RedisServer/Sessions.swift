@@ -1,0 +1,414 @@
+import Accounts
+import Buffers
+import Keyspace
+import Machine
+import Pools
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// The RESP session of a connection: parses commands from its input and writes replies to its
+/// output.
+///
+/// A pipeline is processed in one pass. Replies made on this shard are collected and go to the
+/// connection's output together. Commands for other shards leave as messages, and each gets a place
+/// in the order of replies.
+enum Sessions {
+    /// How many bytes of replies may be collected before they are handed to the connection.
+    private static var gatheredBytesMax: Int { 32 * 1024 }
+    /// A command gets its own buffer once this many of its bytes have arrived, or are known to be
+    /// missing.
+    private static var gatherFrom: Int { 4096 }
+    /// How many commands get their records prefetched. At most `fetchedAheadMax`, the size of the
+    /// buffer for their hashes.
+    private static var prefetchedMax: Int { 32 }
+
+    // MARK: The session
+
+    static func makeSession(_ connection: Connection, allowsInline: Bool, on shard: inout Shard)
+        -> RESPSessionID
+    {
+        let fd = shard.transport.fd(of: connection)
+        let peer = SocketAddress.peer(of: fd)
+        let name: StaticString = "default"
+        let table = shard.store.table(name.bytes, adding: true)
+        let id = shard[.redis].nextID
+        shard[.redis].nextID += UInt64(shard.shardCount)
+        let isTrusted = (peer?.isLoopback ?? false) && shard.hasLoopbackListener(connection)
+        let inserted = shard[.sessions].insert(
+            RESPSession(
+                id: id,
+                context: RESPContext(
+                    table: table ?? ReservedTable.count,
+                    caller: isTrusted ? .defaultUser : .nobody),
+                isTrusted: isTrusted, address: peer?.text ?? "?:0",
+                local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: shard.turn.nowMs))
+        guard let session = inserted else { invariantBroken("more sessions than connections") }
+        shard.countSpareSlots()
+        shard[.sessions][session].limits.allowsInline = allowsInline
+        shard[.sessions][session].logsRefusals = shard.logsRefusals
+        applyLogin(connection, session, on: &shard)
+        shard[.redis].sessionConnections.append(connection.number)
+        return session
+    }
+
+    /// Sets a client's request limits, and which clients may redirect notifications to it. Both
+    /// depend on the user that has logged in.
+    static func applyLogin(
+        _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
+    ) {
+        let caller = shard[.sessions][session].context.caller
+        let isServed = shard[.sessions][session].isServed
+        let fd = shard.transport.fd(of: connection)
+        shard.setPayer(Payer(caller, network: PeerAddress.of(fd).network), of: connection)
+        shard.replyMemory.payer = shard.payer(of: connection)
+        let id = shard[.sessions][session].id
+        let place = ClientPlace(
+            shard: shard.number, connection: connection.number, user: caller.principal)
+        shard[.redis].shared.clients.withLock { $0[id] = isServed ? place : nil }
+        var limits = isServed ? RESPLimits() : RESPLimits.stranger
+        limits.allowsInline = shard[.sessions][session].limits.allowsInline
+        if isServed { limits.bulkBytesMax = shard.store.limits.valueBytesMax }
+        shard[.sessions][session].limits = limits
+    }
+
+    /// nil: that client has left, and another may have its connection's slot.
+    static func session(
+        of connection: Connection, withClientID id: UInt64, on shard: borrowing Shard
+    ) -> RESPSessionID? {
+        guard let session = connection.resp, shard[.sessions][session].id == id else { return nil }
+        return session
+    }
+
+    static func endSession(_ connection: Connection, on shard: inout Shard) {
+        guard let session = connection.resp else { return }
+        dropArrivingCommand(connection, on: &shard)
+        let id = shard[.sessions][session].id
+        shard[.redis].shared.clients.withLock { $0[id] = nil }
+        Tracking.stopTracking(connection, session, on: &shard)
+        Monitors.stopMonitoring(connection, session, on: &shard)
+        PubSub.dropSubscriptions(session, on: &shard)
+        if let passing = shard[.sessions][session].passing {
+            GuestLinks.endPassing(passing, on: &shard)
+        }
+        connection.session = .unknown
+        shard[.sessions].remove(session)
+        shard.countSpareSlots()
+        if let place = shard[.redis].sessionConnections.firstIndex(of: connection.number) {
+            let last = shard[.redis].sessionConnections.count - 1
+            shard[.redis].sessionConnections.swapAt(place, last)
+            shard[.redis].sessionConnections.removeLast()
+        }
+    }
+
+    // MARK: Bytes
+
+    /// Executes the commands in the input. Returns how many bytes were used; 0 if the first command
+    /// is incomplete.
+    static func takeCommands(
+        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan, on shard: inout Shard
+    ) -> Int {
+        let count = bytes.count
+        if shard[.sessions][session].arriving != nil {
+            return continueArriving(connection, session, bytes, on: &shard)
+        }
+        var used = 0
+        working: while used < count {
+            let rest = bytes.extracting(droppingFirst: used)
+            var parser = RESPRequestParser()
+            switch parser.parse(
+                rest, shard[.sessions][session].limits, into: &shard[.redis].arguments)
+            {
+            case .needMore(let missing):
+                guard max(rest.count, missing) >= gatherFrom else { break working }
+                shard[.sessions][session].arriving = ArrivingCommand(capacity: gatherFrom * 4)
+                used += continueArriving(connection, session, rest, on: &shard)
+                break working
+            case .violation(let violation):
+                violation.write(into: &shard[.redis].out)
+                ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
+                connection.flags.insert(.closeAfterReply)
+                used = count
+                break working
+            case .command(let size):
+                let words = unsafe shard[.redis].arguments.words(
+                    of: rest.unsafeBuffer.baseAddress.unsafelyUnwrapped)
+                if used == 0, size < count, shard.shardCount == 1 {
+                    prefetchRecords(rest, shard[.sessions][session].context.table, on: &shard)
+                }
+                if words.count > 0, !Dispatch.command(connection, session, words, on: &shard) {
+                    if !shard[.sessions][session].isPaused { shard.makeRunnable(connection) }
+                    break working
+                }
+                used += size
+            }
+            let left = connection.turnRequests &- 1
+            connection.turnRequests = left
+            if left & (Shard.clockedRequests - 1) == 0 || shard.turn.isClockDue {
+                shard.watchShare(connection)
+            }
+            guard connection.turnRequests > 0, mayContinue(connection, on: &shard) else {
+                break
+            }
+        }
+        if used > 0 { beginNextCommand(connection) }
+        flushReplies(connection, on: &shard)
+        return used
+    }
+
+    /// Makes the processor fetch the records of a pipeline's commands in parallel, before the first
+    /// command runs. A single command gains nothing from this.
+    private static func prefetchRecords(
+        _ bytes: RawSpan, _ table: TableNumber, on shard: inout Shard
+    ) {
+        let hashes = shard.aheadHashes
+        var at = 0
+        var count = 0
+        while count < prefetchedMax, let (key, end) = RESPLookahead.key(bytes, at: at) {
+            let name = bytes.extracting(key)
+            let hash = shard.store.keyspace.hashing.hash(table, name)
+            shard.store.keyspace.prepare(hash)
+            hashes[count] = hash
+            at = end
+            count &+= 1
+        }
+        for place in 0..<count { shard.store.keyspace.fetch(hashes[place]) }
+    }
+
+    /// Whether the pipeline's next command may be processed in this pass.
+    @inline(__always)
+    private static func mayContinue(_ connection: Connection, on shard: inout Shard) -> Bool {
+        if shard[.redis].out.count > gatheredBytesMax { return false }
+        if !shard[.redis].out.isPlain {
+            ErrorCounting.countWrittenError(
+                connection, of: ErrorCounting.lastCommand(of: connection, on: shard), on: &shard)
+            if !shard[.redis].out.inserts.isEmpty { return false }
+        }
+        if connection.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
+            return !connection.flags.contains(.closeAfterReply)
+        }
+        return shard.mayServe(connection) && shard.hasReplyRoom(connection)
+            && shard.replySlots.admits(.request)
+    }
+
+    /// Collects a command that arrives in several pieces. Its bytes count towards the memory limit
+    /// of all request bodies.
+    @inline(never)
+    private static func continueArriving(
+        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan, on shard: inout Shard
+    ) -> Int {
+        let count = bytes.count
+        guard let arriving = shard[.sessions][session].arriving else {
+            invariantBroken("no command is arriving")
+        }
+        if arriving.skipper != nil { return skipArriving(connection, session, bytes, on: &shard) }
+        if arriving.count + count > arriving.capacity {
+            let capacity = max(arriving.count + count, 2 * arriving.capacity)
+            let more = capacity - arriving.capacity
+            if arriving.capacity == gatherFrom * 4 { arriving.payer = shard.payer(of: connection) }
+            guard shard.reserveBody(more, for: arriving.payer) else {
+                refuseArriving(connection, session, arriving, on: &shard)
+                return skipArriving(connection, session, bytes, on: &shard)
+            }
+            arriving.grow(to: capacity)
+        }
+        arriving.append(bytes)
+        switch arriving.parse(shard[.sessions][session].limits) {
+        case .needMore(let missing):
+            shard.exemptFromShare(connection, bytes: count, missing: missing)
+            return count
+        case .violation(let violation):
+            violation.write(into: &shard[.redis].out)
+            ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
+            connection.flags.insert(.closeAfterReply)
+            flushReplies(connection, on: &shard)
+            return count
+        case .command(let size):
+            connection.turnRequests &-= 1
+            let words = unsafe arriving.words
+            shard[.redis].mustSend = true
+            let isDone =
+                words.count == 0 || Dispatch.command(connection, session, words, on: &shard)
+            shard[.redis].mustSend = false
+            beginNextCommand(connection)
+            flushReplies(connection, on: &shard)
+            let left = arriving.count - size
+            let awaitsTopic = !isDone && shard[.sessions][session].publishWaitsSinceMs != nil
+            let awaitsLog = !isDone && connection.flags.contains(.writesStrongLog)
+            if connection.flags.contains(.awaitsCluster) || awaitsTopic || awaitsLog {
+                // The command's last byte stays in the input, so that the retry completes it again.
+                arriving.rewind(to: size - 1)
+                return count - left - 1
+            }
+            dropArrivingCommand(connection, on: &shard)
+            return count - left
+        }
+    }
+
+    /// An empty reservation in the share of the connection's user or address.
+    static func memory(forRedis connection: Connection, on shard: inout Shard) -> HeldBytes {
+        HeldBytes(countedIn: shard.clientMemory, keptBy: shard.payer(of: connection))
+    }
+
+    /// Refuses a command for lack of memory, and frees the bytes received so far.
+    private static func refuseArriving(
+        _ connection: Connection, _ session: RESPSessionID, _ arriving: ArrivingCommand,
+        on shard: inout Shard
+    ) {
+        let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
+        if shard[.sessions][session].replies == .on { shard[.redis].out.error(refusal) }
+        if shard.logsRefusals {
+            RefusedCommands.logRefusal(connection, session, ofUnparsed: refusal, on: &shard)
+        }
+        if shard[.sessions][session].replies == .skip { shard[.sessions][session].replies = .on }
+        Dispatch.breakQueue(session, on: &shard)
+        ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
+        var skipper = RESPSkipper()
+        let step = arriving.skipStored(with: &skipper)
+        if step != .needMore { connection.flags.insert(.closeAfterReply) }
+        dropArrivingCommand(connection, on: &shard)
+        shard[.sessions][session].arriving = ArrivingCommand(
+            capacity: gatherFrom * 4, skipper: skipper)
+        flushReplies(connection, on: &shard)
+    }
+
+    /// Discards the rest of a refused command. Returns how many bytes belonged to it.
+    private static func skipArriving(
+        _ connection: Connection, _ session: RESPSessionID, _ bytes: RawSpan, on shard: inout Shard
+    ) -> Int {
+        let count = bytes.count
+        guard connection.state == .open, let arriving = shard[.sessions][session].arriving else {
+            return count
+        }
+        switch arriving.skip(bytes) {
+        case .needMore:
+            shard.exemptFromShare(
+                connection, bytes: count, missing: arriving.skipper?.missingBytes ?? 0)
+        case .malformed, nil: connection.flags.insert(.closeAfterReply)
+        case .end(let used):
+            dropArrivingCommand(connection, on: &shard)
+            beginNextCommand(connection)
+            return used
+        }
+        return count
+    }
+
+    private static func dropArrivingCommand(_ connection: Connection, on shard: inout Shard) {
+        guard let session = connection.resp,
+            let arriving = shard[.sessions][session].arriving
+        else { return }
+        let counted = arriving.capacity - gatherFrom * 4
+        shard.nodeState.releaseBody(counted, of: arriving.payer)
+        shard[.sessions][session].arriving = nil
+    }
+
+    // MARK: Time
+
+    /// Ends the deadline of the command that has arrived. The next command gets a deadline of its
+    /// own.
+    @inline(__always)
+    private static func beginNextCommand(_ connection: Connection) {
+        let meaning = connection.deadlineMeaning
+        if meaning == .head || meaning == .body {
+            connection.deadlineMeaning = .idle
+        }
+    }
+
+    /// Sets the connection's deadline. An incomplete command gets as much time as an HTTP request:
+    /// it occupies a connection, and perhaps a part of the memory for request bodies.
+    static func settleSession(
+        _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
+    ) {
+        if shard[.sessions][session].arriving != nil {
+            if connection.deadlineMeaning != .body {
+                shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
+            }
+        } else if connection.input.count > 0,
+            !connection.flags.contains(.runnable), !shard[.sessions][session].isPaused
+        {
+            if connection.deadlineMeaning != .head {
+                shard.setDeadline(connection, .head, after: shard.settings.headerTimeoutMs)
+            }
+        } else {
+            shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
+        }
+    }
+
+    static func sessionIsDue(
+        _ connection: Connection, _ session: RESPSessionID, on shard: inout Shard
+    ) {
+        if connection.deadlineMeaning == .idle {
+            // Clients keep idle connections for later use, as Redis allows. A client that is not
+            // authenticated has no use for one.
+            guard shard[.sessions][session].isServed else { return shard.close(connection) }
+            return shard.setDeadline(connection, .idle, after: shard.settings.idleTimeoutMs)
+        }
+        if let arriving = shard[.sessions][session].arriving {
+            let arrived = arriving.count - arriving.countBefore
+            if arrived >= shard.settings.bodyBytesDue {
+                arriving.countBefore = arriving.count
+                return shard.setDeadline(connection, .body, after: shard.settings.bodyTimeoutMs)
+            }
+        }
+        shard[.redis].out.error("ERR The command took too long to arrive")
+        ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
+        connection.flags.insert(.closeAfterReply)
+        flushReplies(connection, on: &shard)
+        shard.settle(connection)
+    }
+
+    static func refuse(_ connection: Connection, on shard: inout Shard) {
+        connection.flags.insert(.closeAfterReply)
+        if connection.flags.contains(.needsTLS) {
+            shard[.redis].out.error("ERR this node answers over TLS only")
+        } else {
+            shard[.redis].out.error("ERR max number of clients reached")
+        }
+        ErrorCounting.countWrittenError(connection, of: nil, on: &shard)
+        flushReplies(connection, on: &shard)
+    }
+
+    // MARK: Replies
+
+    /// Hands the collected replies to the connection. Replies that reveal a write are held back
+    /// until the write is durable.
+    static func flushReplies(_ connection: Connection, on shard: inout Shard) {
+        let state = unsafe shard.address(of: .redis)
+        guard shard[.redis].out.count > 0 else { return }
+        if !shard[.redis].out.isPlain {
+            ErrorCounting.countWrittenError(
+                connection, of: ErrorCounting.lastCommand(of: connection, on: shard), on: &shard)
+        }
+        if shard[.redis].out.count > RESPWriter.keptBytesMax {
+            unsafe LongReplies.moveToClientMemory(
+                &state.pointee.out, from: 0, isNeeded: true, on: &shard)
+        }
+        let revealed = shard.store.revealedWrite
+        if shard.store.commitPoint.waitsForDisk, shard.store.commitPoint.mustDelay(revealed) {
+            guard let slot = shard.reserveSlot(orDisconnect: connection) else {
+                shard.store.revealedWrite = 0
+                return shard[.redis].out.removeAll()
+            }
+            let ticket = shard.awaitAnswer(connection, [], in: slot)
+            unsafe CommandMail.delayReply(
+                shard[.redis].out.written.bytes, LongReplies.parts(shard[.redis].out),
+                telling: revealed, to: shard.number, ticket: ticket, on: &shard)
+        } else {
+            if revealed > 0 {
+                connection.revealedTurn = shard.turn.number
+            }
+            let isSent =
+                unsafe shard[.redis].out.isPlain
+                ? shard.append(connection, shard[.redis].out.written.bytes, isNeeded: true)
+                : shard.append(
+                    connection, shard[.redis].out.written.bytes,
+                    LongReplies.parts(shard[.redis].out))
+            if !isSent { shard.close(connection) }
+        }
+        shard.store.revealedWrite = 0
+        shard[.redis].out.removeAll()
+    }
+
+}

@@ -1,0 +1,168 @@
+import Cluster
+import RedisCommands
+import Replication
+import Safety
+import ShardRuntime
+import Storage
+import Synchronization
+import Wire
+
+/// The replica's side: a guest runs the commands of a client of another node, as any session does.
+enum Guests {
+    static func introduction(
+        _ settings: GuestSettings, of connection: Connection, on shard: inout Shard
+    ) -> [UInt8] {
+        var packer = Packer()
+        shard.pack(settings.caller, into: &packer)
+        shard.pack(table: settings.table, into: &packer)
+        packer.put(settings.version)
+        packer.put(settings.readsLocally)
+        packer.put(settings.tracking != .off)
+        packer.put(connection.resp.map { shard[.sessions][$0].isTrusted } ?? false)
+        packer.put(connection.resp.map { shard[.sessions][$0].address } ?? "")
+        return packer.bytes
+    }
+
+    static func acceptRedisGuest(_ flow: Flow, _ first: [UInt8], on shard: inout Shard) {
+        var from = Unpacker(first)
+        guard shard.store.mapView != nil || flow.peer == shard.store.pendingChanges.origin,
+            let caller = shard.takeCaller(&from, for: flow),
+            let table = shard.takeTable(&from, adding: true),
+            let connection = shard.admitGuest(on: flow)
+        else { return shard.refuse(flow) }
+        let session = Sessions.makeSession(connection, allowsInline: false, on: &shard)
+        connection.session = .resp(session.rawValue)
+        shard[.sessions][session].refusedGroups = []
+        shard[.sessions][session].context.caller = caller
+        shard[.sessions][session].context.table = table
+        shard[.sessions][session].context.version = from.take(UInt8.self)
+        shard[.sessions][session].readsLocally = from.takeFlag()
+        if from.takeFlag() {
+            shard[.redis].shared.hasSelectedByName.store(true, ordering: .sequentiallyConsistent)
+        }
+        shard[.sessions][session].isTrusted = from.takeFlag()
+        shard[.sessions][session].address = from.takeText()
+        Sessions.applyLogin(connection, session, on: &shard)
+        flow.handler = { shard, _, event in
+            guard case .message(let error, GuestTalk.unblockTag) = event else {
+                return shard.guest(connection, takes: event)
+            }
+            _ = Blocking.unblock(
+                connection, error: error.isEmpty ? nil : String(decoding: error, as: UTF8.self),
+                on: &shard)
+        }
+    }
+
+    /// Bounces a command about a group that this node does not serve. nil: the command runs.
+    static func takeAsGuest(
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ words: RESPWords, _ use: SpreadKeys.SpreadUse, on shard: inout Shard
+    ) -> Monitors.HookVerdict? {
+        if facts.command == .echo { return takeTalk(connection, session, words, on: &shard) }
+        var groups = GroupSet.all
+        switch use {
+        case .slot(let slot): groups = GroupSet(group: slot.group)
+        case .slots:
+            let table = shard[.sessions][session].context.table
+            groups = GroupSet(group: shard.store.group(of: words[1], in: table))
+        case .none, .everything, .refused: break
+        }
+        let refused = shard[.sessions][session].refusedGroups ?? []
+        let isServed = groups == .all || groups.isSubset(of: shard.store.mapView?.served ?? .all)
+        guard isServed, refused != .all, groups == .all || !groups.isSubset(of: refused) else {
+            // The commands around a transaction must not bounce without it.
+            if [.multi, .unwatch, .client].contains(facts.command) { return nil }
+            shard[.sessions][session].refusedGroups = refused.union(groups)
+            return SpreadCommands.refuse(session, GuestTalk.elsewhere, on: &shard)
+        }
+        return WholeTables.coverLedGroups(connection, session, facts, words, on: &shard)
+    }
+
+    private static func takeTalk(
+        _ connection: Connection, _ session: RESPSessionID, _ words: RESPWords,
+        on shard: inout Shard
+    ) -> Monitors.HookVerdict {
+        if words[1].isOption("catch-up") {
+            guard let answer = GuestLinks.awaitPassedReply(connection, pauses: true, on: &shard)
+            else {
+                return .isAnswered
+            }
+            let id = shard[.sessions][session].id
+            catchUp(on: &shard) { shard, hasAll in
+                if !hasAll,
+                    let session = Sessions.session(of: connection, withClientID: id, on: shard)
+                {
+                    shard[.sessions][session].refusedGroups = .all
+                }
+                answer(&shard, RESPText.ok)
+            }
+            return .isAnswered
+        }
+        guard let groups = UInt128(String(decoding: words[1])) else {
+            shard[.sessions][session].refusedGroups = []
+            return SpreadCommands.refuse(session, RESPText.ok, on: &shard)
+        }
+        if shard.store.mapView?.primaryGroups.rawValue == groups {
+            return SpreadCommands.refuse(session, RESPText.ok, on: &shard)
+        }
+        shard[.sessions][session].refusedGroups = .all
+        return SpreadCommands.refuse(session, GuestTalk.elsewhere, on: &shard)
+    }
+
+    /// Calls `step` once this node has every write that a living member has acknowledged. After a
+    /// move many guests ask at once, so they share the queries.
+    private static func catchUp(
+        on shard: inout Shard, _ step: @escaping (inout Shard, Bool) -> Void
+    ) {
+        shard[.redis].catchUps.append(step)
+        if shard[.redis].catchUps.count == 1 { askForAllWrites(on: &shard) }
+    }
+
+    private static func askForAllWrites(on shard: inout Shard) {
+        let count = shard[.redis].catchUps.count
+        shard.askPeers(.allWrites) { shard, result in
+            let steps = shard[.redis].catchUps.prefix(count)
+            for step in steps { step(&shard, result != nil) }
+            shard[.redis].catchUps.removeFirst(count)
+            if !shard[.redis].catchUps.isEmpty { askForAllWrites(on: &shard) }
+        }
+    }
+
+    /// The node stops. The client's node learns which commands have not run.
+    static func dismissGuest(_ connection: Connection, on shard: inout Shard) {
+        guard !connection.flags.contains(.closeAfterReply) else { return }
+        _ = Blocking.unblock(connection, error: Shard.notHereReply, on: &shard)
+        connection.flags.remove(.waiting)
+        PubSub.push(to: connection, on: &shard) { out in out.add(GuestTalk.farewell) }
+        connection.flags.insert(.closeAfterReply)
+    }
+
+    // MARK: A new map
+
+    static func adoptForRedis(replacing old: MapView?, on shard: inout Shard) {
+        guard let mapView = shard.store.mapView else { return }
+        if !(old?.served ?? .all).isSubset(of: mapView.served)
+            || old?.map.exceptions != mapView.map.exceptions
+        {
+            Tracking.forgetTracked(on: &shard)
+            for client in shard[.redis].waiting.all { releaseIfMoved(client, on: &shard) }
+        }
+        let changed = GroupSet { old?.firstReplica(of: $0) != mapView.firstReplica(of: $0) }
+        if !changed.isEmpty { Redirects.noteNewPrimaries(of: changed, on: &shard) }
+    }
+
+    /// Ends the wait of a client whose key this node no longer serves. A guest's command is then
+    /// sent to the new replica.
+    static func releaseIfMoved(_ client: WaitingClients.Client, on shard: inout Shard) {
+        let hasMoved = client.keys.contains { key in
+            shard.store.place(of: key.name.bytes, in: key.table)
+                != .here
+        }
+        guard hasMoved else { return }
+        let ticket = client.ticket
+        shard.runLater(on: client.caller) { shard in
+            guard let connection = shard.connection(of: ticket) else { return }
+            _ = Blocking.unblock(connection, error: Shard.notHereReply, on: &shard)
+        }
+    }
+}

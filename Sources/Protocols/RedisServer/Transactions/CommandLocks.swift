@@ -1,0 +1,95 @@
+import Keyspace
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// Which keys a command locks or waits for.
+enum CommandLocks {
+    /// The keys that a command uses on this shard. Commands that go through all keys, such as SCAN,
+    /// wait for no lock and delay nobody.
+    static func lockSet(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+    ) -> KeyLocks.LockSet {
+        var lockSet = KeyLocks.LockSet()
+        switch facts.command {
+        case _ where context.step != .whole:
+            // A step has other words than its command, so any of them may be a key. Only a
+            // transaction's steps use keys.
+            for place in 1..<words.count
+            where context.ownsLocks && words[place].count <= Key.bytesMax {
+                lockSet.keys.insert(shard.store.keyspace.hashing.hash(context.table, words[place]))
+            }
+        case .flushdb, .flushall: lockSet.isAll = true
+        case .object:
+            if words.count == 3 {
+                lockSet.keys.insert(shard.store.keyspace.hashing.hash(context.table, words[2]))
+            }
+        default:
+            for place in facts.keys(words) {
+                let table =
+                    facts.command == .copy && place == 2
+                    ? Execution.targetTable(facts, words, context, on: shard) ?? context.table
+                    : context.table
+                lockSet.keys.insert(shard.store.keyspace.hashing.hash(table, words[place]))
+            }
+            if facts.command == .move,
+                let table = Execution.targetTable(facts, words, context, on: shard)
+            {
+                lockSet.keys.insert(shard.store.keyspace.hashing.hash(table, words[1]))
+            }
+        }
+        return lockSet
+    }
+
+    /// Whether a command has to wait for a lock.
+    static func mustWait(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+    ) -> Bool {
+        if shard.transactions.passesLocks { return false }
+        let lockSet = Self.lockSet(facts, words, context, on: &shard)
+        if lockSet.isEmpty { return false }
+        return shard.transactions.locks.blocks(lockSet)
+    }
+
+    /// Whether a command may lock its keys, or make others wait behind it for them.
+    static func mayLock(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, on shard: inout Shard
+    ) -> Bool {
+        guard context.caller.isOrdinaryUser, !context.ownsLocks else { return true }
+        for place in facts.keys(words) {
+            let target =
+                facts.command == .copy && place == 2
+                ? Execution.targetTable(facts, words, context, on: shard) : nil
+            guard shard.mayLock(words[place], target ?? context.table, context.caller) else {
+                return false
+            }
+        }
+        for hash in lockSet(facts, words, context, on: &shard).keys.all {
+            guard
+                let record = unsafe shard.store.keyspace.record(
+                    withHash: hash, at: shard.turn.wallMs)
+            else {
+                continue
+            }
+            if unsafe !shard.mayLock(record, context.caller) { return false }
+        }
+        return true
+    }
+
+    /// Takes the right to write from a command that names a key which its transaction could not
+    /// lock. The record may be gone by now, and then nothing else would refuse the write.
+    @inline(never)
+    static func restrictToLocked(
+        _ head: inout Message.Command, _ words: RESPWords, on shard: inout Shard
+    ) {
+        guard let unlocked = shard.transactions.unlockedKeys[head.context.transaction] else {
+            return
+        }
+        let named = lockSet(head.facts, words, head.context, on: &shard).keys
+        if named.meets(unlocked) {
+            head.context.caller = head.context.caller.adding(.writesNothing)
+        }
+    }
+}

@@ -1,0 +1,738 @@
+import Buffers
+import Journal
+import Keyspace
+import Machine
+import Pools
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// The coordinator's side of transactions over several shards: lock the keys, check the watched
+/// ones, execute the commands, release the locks. See docs/reference/transactions.md.
+enum Coordinator {
+    /// How many keys are collected between two readings of the clock.
+    private static var keysPerStep: Int { 4096 }
+    /// How many commands of one transaction may be in flight.
+    static var windowMax: Int { 256 }
+    /// The in-flight limit for commands that may be slow. It is lower because a sent command cannot
+    /// be cancelled.
+    private static var longWindowMax: Int { 4 }
+    private static var costlyWindowMax: Int { 16 }
+    /// How long a transaction may hold its locks and still start further reads.
+    private static var readingMsMax: UInt64 { 10_000 }
+
+    /// Starts a command that involves several shards.
+    static func coordinate(
+        _ connection: Connection, _ session: RESPSessionID, _ facts: CommandFacts,
+        _ words: RESPWords, on shard: inout Shard
+    ) -> Bool {
+        if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
+            shard[.redis].out.wrongArity(facts.command)
+            return true
+        }
+        if Scripting.hasOverdueScript(on: &shard) {
+            shard[.redis].out.error(Scripting.busyScript)
+            return true
+        }
+        guard let queue = makeQueue(session, facts, words, on: &shard) else {
+            shard.replyMemory.callForRoom()
+            shard[.redis].out.error(RedisError.outOfRoom)
+            return true
+        }
+        return beginTransaction(connection, .single, queue, watched: [], on: &shard)
+    }
+
+    /// A queue of one command; nil: client memory is full.
+    private static func makeQueue(
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard
+    ) -> CommandQueue? {
+        let context = shard[.sessions][session].context
+        if KeyBatches.isDivided(facts, words), let arrived = shard[.sessions][session].arriving {
+            shard.replyMemory.dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
+            var queue = CommandQueue(heldBy: shard.memory(for: context.caller))
+            return unsafe queue.adopt(facts, context, arrived) ? queue : nil
+        }
+        // A long command is copied for each shard that takes part, so its memory is counted.
+        let isLong = words.packedBytes > ReplyMemory.inlineBytesMax
+        var queue = CommandQueue(heldBy: isLong ? shard.memory(for: context.caller) : nil)
+        if isLong { shard.replyMemory.dropUnusedTexts(for: 2 * words.packedBytes) }
+        return queue.append(facts, context, words) ? queue : nil
+    }
+
+    /// Starts a transaction. False: the node is too busy now, and nothing was started.
+    static func beginTransaction(
+        _ connection: Connection, _ kind: RESPTransaction.Kind, _ queue: CommandQueue,
+        watched: [WatchedKey], on shard: inout Shard
+    ) -> Bool {
+        let state = unsafe shard.address(of: .redis)
+        guard let slot = shard.replySlots.reserve(for: .request) else {
+            guard shard[.redis].mustSend else { return false }
+            shard[.redis].out.error(TransactionJournal.busy)
+            return true
+        }
+        var reservedBytes = 0
+        if queue.writes {
+            reservedBytes = TransactionEnd.bytes(others: shard.shardCount - 1)
+            guard shard.store.reserveJournal(reservedBytes) else {
+                unsafe TransactionJournal.refuseUnjournaled(
+                    kind, into: &state.pointee.out, on: &shard)
+                return true
+            }
+        }
+        Sessions.flushReplies(connection, on: &shard)
+        guard connection.state == .open else {
+            shard.store.releaseJournalRoom(reservedBytes)
+            return true
+        }
+        let hasEarlierMail = connection.pendingCount > 0
+        let ticket = shard.awaitAnswer(connection, [], in: slot, pauses: true)
+        let id = shard.store.nextTransaction()
+        let transaction = RESPTransaction(
+            id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
+            heldReplies: HeldBytes(countedIn: shard.clientMemory, for: shard.payer(of: connection)))
+        register(transaction, on: &shard)
+        transaction.reservedBytes = reservedBytes
+        transaction.isMuted = shard[.redis].mutes
+        if let session = connection.resp {
+            transaction.caller = shard[.sessions][session].context.caller
+        }
+        if kind != .watch { prepareLocking(transaction, on: &shard) }
+        // The transaction's messages have a line of their own, so they could overtake.
+        let payer = Payer(transaction.caller)
+        if hasEarlierMail, WaitingMail.Line.letsLocksOvertake(payer) {
+            shard.awaitEarlierMail(of: payer) { beginLocking(transaction, on: &$0) }
+        } else {
+            beginLocking(transaction, on: &shard)
+        }
+        return true
+    }
+
+    /// Keeps a new transaction until it ends.
+    static func register(_ transaction: RESPTransaction, on shard: inout Shard) {
+        guard let id = shard[.redis].coordinated.insert(transaction) else {
+            invariantBroken("more transactions than memory has room for")
+        }
+        transaction.slotID = id
+    }
+
+    private static func prepareLocking(_ transaction: RESPTransaction, on shard: inout Shard) {
+        ClusterCommands.pinLease(for: transaction, on: &shard)
+        transaction.lockSets = (0..<shard.shardCount).map {
+            ($0, KeyLocks.LockSet())
+        }
+    }
+
+    private static func beginLocking(_ transaction: RESPTransaction, on shard: inout Shard) {
+        if transaction.kind == .watch {
+            lockNext(transaction, on: &shard)
+        } else {
+            findLockSets(transaction, on: &shard)
+        }
+    }
+
+    /// Retries a blocked command. False: the journal has no room for the transaction's end record.
+    static func beginTransaction(
+        again parked: ParkedCommand, _ ticket: UInt64, on shard: inout Shard
+    ) -> Bool {
+        let others = shard.shardCount - 1
+        let reservedBytes = parked.queue.writes ? TransactionEnd.bytes(others: others) : 0
+        guard reservedBytes == 0 || shard.store.reserveJournal(reservedBytes) else { return false }
+        let transaction = RESPTransaction(
+            id: shard.store.nextTransaction(), kind: .single, ticket: ticket, queue: parked.queue,
+            watched: [], heldReplies: shard.memory(for: parked.queue.entries[0].context.caller))
+        register(transaction, on: &shard)
+        transaction.reservedBytes = reservedBytes
+        transaction.caller = parked.queue.entries[0].context.caller
+        transaction.waitsUntilMs = parked.untilMs
+        transaction.waitsOn = parked.shards
+        prepareLocking(transaction, on: &shard)
+        beginLocking(transaction, on: &shard)
+        return true
+    }
+
+    // MARK: Locking
+
+    /// Collects the keys of the transaction's commands by shard. There may be a million, so this
+    /// can take several turns.
+    private static func findLockSets(_ transaction: RESPTransaction, on shard: inout Shard) {
+        let queue = transaction.queue
+        while transaction.scanned.command < queue.entries.count {
+            let number = transaction.scanned.command
+            let entry = queue.entries[number]
+            let isAll = queue.withWords(number) { words in
+                findLockSets(transaction, entry.facts, words, entry.context, on: &shard)
+            }
+            if isAll { transaction.scanned = (number + 1, 0) }
+            if transaction.scanned.command < queue.entries.count,
+                !isAll || number & 31 == 31, shard.isShareOver()
+            {
+                return pause(transaction, on: &shard)
+            }
+        }
+        for one in transaction.watched {
+            addLock(one.key.bytes, one.table, transaction, on: &shard)
+        }
+        transaction.scanned.command = .max
+        transaction.lockSets.removeAll { $0.lockSet.isEmpty }
+        lockNext(transaction, on: &shard)
+    }
+
+    /// Collects some of a command's keys. True: these were the last.
+    private static func findLockSets(
+        _ transaction: RESPTransaction, _ facts: CommandFacts, _ words: RESPWords,
+        _ context: RESPContext, on shard: inout Shard
+    ) -> Bool {
+        if facts.command.runsScript,
+            !Scripting.locksDeclaredKeys(
+                facts, words, isAlone: transaction.kind == .single, on: &shard)
+        {
+            for index in transaction.lockSets.indices {
+                transaction.lockSets[index].lockSet.isAll = true
+            }
+            return true
+        }
+        switch facts.command {
+        case .flushdb, .flushall:
+            for index in transaction.lockSets.indices {
+                transaction.lockSets[index].lockSet.isAll = true
+            }
+            return true
+        case .object where words.count == 3:
+            addLock(words[2], context.table, transaction, on: &shard)
+            return true
+        default: break
+        }
+        if transaction.scanned.word == 0, words.count > keysPerStep {
+            let shards = transaction.lockSets.count
+            let keys = words.count / Int(max(1, facts.keyStep)) / shards
+            for index in transaction.lockSets.indices {
+                guard
+                    transaction.lockSets[index].lockSet.keys.reserve(keys + keys / 8)
+                else { return false }
+            }
+        }
+        var left = keysPerStep
+        for place in facts.keys(words).dropped(before: transaction.scanned.word) {
+            guard left > 0 else {
+                transaction.scanned.word = place
+                return false
+            }
+            left -= 1
+            let isTarget = facts.command == .copy && place == 2
+            let table = isTarget ? Execution.targetTable(facts, words, context, on: shard) : nil
+            addLock(words[place], table ?? context.table, transaction, on: &shard)
+        }
+        if facts.command == .move,
+            let table = Execution.targetTable(facts, words, context, on: shard)
+        {
+            addLock(words[1], table, transaction, on: &shard)
+        }
+        return true
+    }
+
+    private static func addLock(
+        _ key: RawSpan, _ table: TableNumber, _ transaction: RESPTransaction, on shard: inout Shard
+    ) {
+        let user = transaction.caller
+        let number = transaction.scanned.command
+        if user.isOrdinaryUser, !shard.mayLock(key, table, user) {
+            // The command fails. It must not write even if the admin changes the rules meanwhile.
+            if number < transaction.queue.entries.count {
+                transaction.queue.entries[number].context.caller = user.adding(.writesNothing)
+            }
+            return
+        }
+        let target = shard.store.shard(of: key, in: table)
+        let hash = shard.store.keyspace.hashing.hash(table, key)
+        transaction.lockSets[target].lockSet.keys.insert(hash)
+    }
+
+    static func lockNext(_ transaction: RESPTransaction, on shard: inout Shard) {
+        let lockedCount = transaction.lockedCount
+        guard lockedCount < transaction.lockSets.count else {
+            return locksGranted(transaction, on: &shard)
+        }
+        // Those that wait for a first lock must leave slots for those that hold some already.
+        guard
+            let slot = lockedCount == 0
+                ? shard.replySlots.reserve(for: .lockRequest)
+                : shard.replySlots.reserveOrSpare(for: .lockRequest)
+        else { return stall(transaction, on: &shard) }
+        let ticket = awaitReply(RESPTransaction.grantSlot, of: transaction, in: slot, on: &shard)
+        let (target, lockSet) = transaction.lockSets[lockedCount]
+        // All transactions lock the shards in one order, which rules out a deadlock.
+        invariant(
+            lockedCount == 0 || transaction.lockSets[lockedCount - 1].shard < target,
+            "a transaction locks shards out of order")
+        shard.requestLocks(
+            lockSet, for: transaction.id, of: target, ticket: ticket, user: transaction.caller)
+    }
+
+    /// The ticket for one of a transaction's replies. `transactionReplied` gets its `index`.
+    static func awaitReply(
+        _ index: Int, of transaction: RESPTransaction, in slot: consuming SlotReservation,
+        on shard: inout Shard
+    ) -> UInt64 {
+        unsafe shard.mail.pending.ticket(
+            in: slot, for: .transaction(transaction.slotID.rawValue, slot: UInt32(index)))
+    }
+
+    /// Pauses a transaction until the next reply arrives, or until the next turn if no reply is
+    /// pending.
+    static func stall(_ transaction: RESPTransaction, on shard: inout Shard) {
+        guard transaction.pending == 0, !transaction.isStalled else { return }
+        transaction.isStalled = true
+        shard[.redis].stalled.append(transaction)
+    }
+
+    /// Pauses a transaction that has used up its time. It continues in the next turn.
+    static func pause(_ transaction: RESPTransaction, on shard: inout Shard) {
+        stall(transaction, on: &shard)
+        shard.transactions.continues = true
+    }
+
+    /// Continues the transactions that found no free reply slot or ran out of time. If this turn
+    /// has no time for some of them, they go first in the next turn.
+    @inline(__always)
+    static func resumeTransactions(on shard: inout Shard) {
+        shard.transactions.continues = false
+        if shard.hasLocks { shard.continueUnlocked() }
+        if !shard[.redis].stalled.isEmpty { resumeStalledTransactions(on: &shard) }
+    }
+
+    @inline(never)
+    private static func resumeStalledTransactions(on shard: inout Shard) {
+        let stalled = shard[.redis].stalled
+        shard[.redis].stalled.removeAll()
+        let startNs = Clock.monotonicNs()
+        shard.turn.shareStartNs = startNs
+        for place in stalled.indices {
+            guard !shard.isTurnOver(since: startNs) else {
+                shard[.redis].stalled.insert(contentsOf: stalled[place...], at: 0)
+                shard.transactions.continues = true
+                break
+            }
+            let transaction = stalled[place]
+            transaction.isStalled = false
+            if transaction.scanned.command < transaction.queue.entries.count,
+                transaction.kind != .watch
+            {
+                findLockSets(transaction, on: &shard)
+            } else if transaction.lockedCount < transaction.lockSets.count {
+                lockNext(transaction, on: &shard)
+            } else {
+                continueTransaction(transaction, on: &shard)
+            }
+            shard.turn.shareStartNs = Clock.monotonicNs()
+        }
+    }
+
+    /// Handles a reply: a lock grant, or the reply to a whole command or to a part of one.
+    static func transactionReplied(
+        _ transaction: RESPTransaction, _ slot: Int, _ reply: [UInt8], on shard: inout Shard
+    ) {
+        if slot == RESPTransaction.grantSlot {
+            invariant(
+                transaction.lockedCount < transaction.lockSets.count,
+                "a lock was granted that nobody asked for")
+            transaction.lockedCount += 1
+            if !reply.isEmpty { transaction.locksForeignKeys = true }
+            return lockNext(transaction, on: &shard)
+        }
+        invariant(transaction.pending > 0, "a transaction got a reply that it did not await")
+        transaction.pending -= 1
+        if transaction.weighing != nil {
+            transaction.weighing?.add(reply)
+        } else if slot >= RESPTransaction.partSlot {
+            let part = slot - RESPTransaction.partSlot
+            transaction.parts[part].reply = reply
+        } else {
+            transaction.replies[slot] = reply
+        }
+        if !transaction.isSending { continueInTurn(transaction, on: &shard) }
+    }
+
+    /// Replies never wait, but the work that follows them is the caller's.
+    private static func continueInTurn(_ transaction: RESPTransaction, on shard: inout Shard) {
+        let payer = Payer(transaction.caller)
+        if shard.turn.isBusy, transaction.pending == 0, !shard.scheduling.scheduler.hasBudget(payer)
+        {
+            return pause(transaction, on: &shard)
+        }
+        shard.beginStep()
+        continueTransaction(transaction, on: &shard)
+        shard.endStep(of: payer)
+    }
+
+    /// Stores a short reply until the transaction ends. If client memory is full, an error takes
+    /// the place of the reply.
+    static func keep(
+        _ bytes: RawSpan, of transaction: RESPTransaction, isNeeded: Bool, on shard: inout Shard
+    ) -> [UInt8] {
+        if bytes.isEmpty { return [] }
+        // The shortest replies are always stored: there is at most one for each queued command, and
+        // the queue is limited.
+        let isNeeded = isNeeded || bytes.count <= RESPTransaction.replyHeadBytes
+        let isHeld = transaction.heldReplies.grow(
+            by: RESPTransaction.replyHeadBytes + bytes.count, isNeeded: isNeeded)
+        guard isHeld else {
+            shard.replyMemory.callForRoom()
+            return RESPTransaction.outOfRoom
+        }
+        return Array(bytes)
+    }
+
+    // MARK: Executing
+
+    /// All locks are granted. The commands are weighed first, and then the watched keys are checked.
+    private static func locksGranted(_ transaction: RESPTransaction, on shard: inout Shard) {
+        transaction.lockedSinceMs = shard.turn.nowMs
+        switch transaction.kind {
+        case .single, .exec:
+            transaction.weighing = Weighing()
+            continueTransaction(transaction, on: &shard)
+        case .watch:
+            let queue = transaction.queue
+            let table = queue.entries[0].context.table
+            let keys = queue.withWords(0) { words in
+                (1..<words.count).filter { words[$0].count <= Key.bytesMax }.map {
+                    WatchedKey(table: table, key: Array(words[$0]), stamp: 0)
+                }
+            }
+            transaction.watched = keys
+            transaction.step = -1
+            askStamps(transaction, keys, on: &shard)
+        }
+    }
+
+    private static func askStamps(
+        _ transaction: RESPTransaction, _ watched: [WatchedKey], on shard: inout Shard
+    ) {
+        transaction.parts = watched.map {
+            RESPTransaction.Part(shard: Multi.shardNumber(of: $0, on: &shard), words: [])
+        }
+        guard let facts = shard[.redis].facts(of: .watch) else { return }
+        let isWatch = transaction.kind == .watch
+        transaction.isSending = true
+        for number in watched.indices {
+            // If no slot is free for the reply, the key counts as changed.
+            guard let slot = shard.replySlots.reserve(for: isWatch ? .lockRequest : .lockOwner)
+            else {
+                continue
+            }
+            let ticket = awaitReply(
+                RESPTransaction.partSlot + number, of: transaction, in: slot, on: &shard)
+            transaction.pending += 1
+            var context = RESPContext(table: watched[number].table)
+            context.caller = transaction.caller
+            context.transaction = transaction.id
+            context.step = .stamp
+            PackedCommand([Array("watch".utf8), watched[number].key]).withWords { words in
+                CommandMail.post(
+                    facts, words, context, to: transaction.parts[number].shard, ticket: ticket,
+                    on: &shard)
+            }
+        }
+        transaction.isSending = false
+        continueTransaction(transaction, on: &shard)
+    }
+
+    /// Sends the commands that can be sent now, and ends the transaction once all replies have
+    /// arrived.
+    static func continueTransaction(_ transaction: RESPTransaction, on shard: inout Shard) {
+        invariant(!transaction.hasEnded, "a transaction continues after its end")
+        // The transaction may have ended on return.
+        let first = transaction.queue.entries.first
+        let command = transaction.kind == .single ? first?.facts.command : nil
+        let caller = first?.context.caller ?? transaction.caller
+        let start = Clock.ticks()
+        defer { shard.charge(caller, since: start, for: command ?? .exec) }
+        if transaction.weighing != nil {
+            guard Weighing.weigh(transaction, on: &shard), Weighing.admit(transaction, on: &shard)
+            else { return }
+            let watched = transaction.watched
+            if !watched.isEmpty {
+                transaction.step = -1
+                return askStamps(transaction, watched, on: &shard)
+            }
+        }
+        if transaction.step == -1 {
+            guard transaction.pending == 0 else { return }
+            guard handleStamps(transaction, on: &shard) else { return }
+        }
+        invariant(
+            transaction.lockedCount == transaction.lockSets.count,
+            "a transaction runs without all its locks")
+        transaction.isSending = true
+        let count = transaction.queue.entries.count
+        if transaction.next < count, isAbandoned(transaction, on: &shard) {
+            transaction.isAbandoned = true
+            transaction.next = count
+        }
+        sending: while transaction.next < count {
+            let number = transaction.next
+            let entry = transaction.queue.entries[number]
+            let queue = transaction.queue
+            var isDone = true
+            if let refusal = lateRefusal(transaction, entry.facts, on: &shard) {
+                transaction.replies[number] = RESPText.error(refusal)
+            } else {
+                isDone = queue.withWords(number) {
+                    sendOne(transaction, number, entry, $0, on: &shard)
+                }
+            }
+            if isDone { transaction.next += 1 }
+            if transaction.next < count, shard.isShareOver() {
+                // If a reply is pending, its arrival continues the transaction.
+                if transaction.pending == 0 { pause(transaction, on: &shard) }
+                break sending
+            }
+            if isDone { continue }
+            if transaction.pending > 0 || transaction.isStalled {
+                break sending
+            }
+            // Otherwise all parts ran on this shard, and their replies have already arrived.
+        }
+        transaction.isSending = false
+        if transaction.next == count, transaction.pending == 0, !transaction.isStalled {
+            finish(transaction, on: &shard)
+        }
+    }
+
+    /// Whether the client is gone before the transaction has written anything. The remaining
+    /// commands are then skipped, so that others get the locks.
+    private static func isAbandoned(_ transaction: RESPTransaction, on shard: inout Shard) -> Bool {
+        if transaction.hasBegunWriting { return false }
+        guard let connection = shard.connection(of: transaction.ticket) else { return true }
+        return connection.flags.contains(.peerEnded)
+            && shard.turn.nowMs &- transaction.lockedSinceMs > Shard.halfOpenMsMax
+    }
+
+    /// Why a command of a running MULTI is refused: it does far more than the weighing foresaw. A
+    /// write is refused only to protect the disk, as when the disk is full.
+    private static func lateRefusal(
+        _ transaction: RESPTransaction, _ facts: CommandFacts, on shard: inout Shard
+    ) -> StaticString? {
+        guard transaction.kind == .exec && transaction.step == 0,
+            transaction.batches == nil, !transaction.lockSets.isEmpty
+        else { return nil }
+        if facts.mayJournalMuch, shard.store.isHeldBack(transaction.caller, isMidway: true) {
+            return Store.heldBack
+        }
+        guard facts.flags.contains(.readonly),
+            shard.turn.nowMs &- transaction.lockedSinceMs > readingMsMax
+        else { return nil }
+        return "ERR the transaction has held its locks for too long and may not read more"
+    }
+
+    /// Sends one command of the transaction. False: it must wait for pending replies.
+    private static func sendOne(
+        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
+        _ words: RESPWords, on shard: inout Shard
+    ) -> Bool {
+        var context = entry.context
+        context.transaction = transaction.id
+        context.isWeighed = transaction.kind == .exec && !transaction.queue.runsScripts
+        if entry.facts.flags.contains(.write) {
+            transaction.hasBegunWriting = true
+        }
+        // An earlier FUNCTION may still be on its way to another shard.
+        if entry.facts.command == .function, transaction.pending > 0 { return false }
+        if entry.facts.command.runsScript {
+            return Scripting.sendScript(transaction, number, entry, words, on: &shard)
+        }
+        if KeyBatches.isDivided(entry.facts, words) {
+            return KeyBatches.sendDivided(transaction, number, entry, context, words, on: &shard)
+        }
+        return sendOne(transaction, number, entry, context, words, on: &shard)
+    }
+
+    static func sendOne(
+        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
+        _ context: RESPContext, _ words: RESPWords, on shard: inout Shard
+    ) -> Bool {
+        switch Dispatch.reach(of: entry.facts, words, context, on: &shard) {
+        case .here where !entry.facts.hasKeys && !worksOnRecords(entry.facts):
+            answerHere(transaction, number, entry, words, on: &shard)
+            return true
+        case .here:
+            return sendWhole(transaction, number, entry, context, words, shard.number, on: &shard)
+        case .shard(let target):
+            return sendWhole(transaction, number, entry, context, words, target, on: &shard)
+        case .many:
+            // The parts depend on the effects of earlier commands, and later commands on the
+            // effects of the parts.
+            guard transaction.pending == 0 else { return false }
+            // The parts of a step are sent together or not at all.
+            guard shard.replySlots.admits(.lockOwner, count: shard.shardCount) else {
+                stall(transaction, on: &shard)
+                return false
+            }
+            return CommandParts.sendParts(
+                transaction, number, entry.facts, context, words, on: &shard)
+        }
+    }
+
+    /// Whether a command without key arguments works on the shard's records, not on the session.
+    private static func worksOnRecords(_ facts: CommandFacts) -> Bool {
+        switch facts.command {
+        case .scan, .keys, .flushdb, .flushall, .function: true
+        default: false
+        }
+    }
+
+    private static func sendWhole(
+        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
+        _ context: RESPContext, _ words: RESPWords, _ target: Int, on shard: inout Shard
+    ) -> Bool {
+        let mayBeLong = entry.facts.flags.contains(.walks) || entry.facts.command == .keys
+        var window = windowMax
+        if entry.facts.flags.contains(.costly) { window = costlyWindowMax }
+        if mayBeLong { window = longWindowMax }
+        guard transaction.pending < window else { return false }
+        guard let slot = shard.replySlots.reserve(for: .lockOwner) else {
+            stall(transaction, on: &shard)
+            return false
+        }
+        let ticket = awaitReply(number, of: transaction, in: slot, on: &shard)
+        transaction.pending += 1
+        CommandMail.post(entry.facts, words, context, to: target, ticket: ticket, on: &shard)
+        return true
+    }
+
+    /// Executes a command without keys on the coordinator itself.
+    private static func answerHere(
+        _ transaction: RESPTransaction, _ number: Int, _ entry: CommandQueue.Entry,
+        _ words: RESPWords, on shard: inout Shard
+    ) {
+        let state = unsafe shard.address(of: .redis)
+        let start = shard[.redis].out.count
+        shard[.redis].out.version = entry.context.version
+        switch entry.facts.command {
+        case .unwatch: shard[.redis].out.ok()
+        case .select, .client, .hello, .acl:
+            if let connection = shard.connection(of: transaction.ticket),
+                let session = connection.resp
+            {
+                SessionCommands.sessionCommand(connection, session, entry.facts, words, on: &shard)
+            } else {
+                shard[.redis].out.ok()
+            }
+        default:
+            shard[.redis].scratch.isInTransaction = transaction.kind == .exec
+            unsafe Execution.execute(
+                entry.facts, words, entry.context, into: &state.pointee.out, on: &shard)
+            shard[.redis].scratch.isInTransaction = false
+        }
+        let reply = unsafe shard[.redis].out.written.bytes.extracting(droppingFirst: start)
+        let parts = LongReplies.parts(shard[.redis].out, from: start)
+        if parts.isEmpty {
+            transaction.replies[number] = keep(reply, of: transaction, isNeeded: false, on: &shard)
+        } else {
+            transaction.longReplies[number] = LongText(Array(reply), parts)
+        }
+        shard[.redis].out.rewind(to: start)
+    }
+
+    // MARK: Watched keys
+
+    /// Handles the stamps of the watched keys: WATCH stores them, EXEC compares them. False: a key
+    /// has changed, and the transaction was aborted.
+    private static func handleStamps(_ transaction: RESPTransaction, on shard: inout Shard) -> Bool
+    {
+        let watched = transaction.watched
+        let stamps = transaction.parts.map { part in
+            RESPText.bulkNumber(part.reply)
+        }
+        let refusal = CommandParts.firstError(transaction)
+        transaction.parts = []
+        transaction.step = 0
+        if transaction.kind == .watch {
+            if let refusal {
+                transaction.replies[0] = refusal
+                transaction.next = 1
+                return true
+            }
+            if let session = shard.connection(of: transaction.ticket)?.resp {
+                for number in watched.indices {
+                    var one = watched[number]
+                    one.stamp = stamps[number] ?? UInt64.max
+                    shard[.sessions][session].watched.append(one)
+                }
+            }
+            transaction.replies[0] = RESPText.ok
+            transaction.next = 1
+            return true
+        }
+        for number in watched.indices where stamps[number] != watched[number].stamp {
+            abort(transaction, on: &shard)
+            return false
+        }
+        return true
+    }
+
+    /// Ends a transaction without executing it, because a watched key has changed.
+    private static func abort(_ transaction: RESPTransaction, on shard: inout Shard) {
+        let version = transaction.queue.entries.first?.context.version ?? 2
+        end(transaction, RESPText.nullArray(version: version), on: &shard)
+    }
+
+    // MARK: Ending
+
+    private static func finish(_ transaction: RESPTransaction, on shard: inout Shard) {
+        if transaction.isAbandoned {
+            let refusal = "ERR the client has stopped sending, and others wait for the keys"
+            return end(transaction, RESPText.error(refusal), on: &shard)
+        }
+        let isAlone = transaction.kind != .exec
+        let reply = isAlone ? transaction.replies.first : nil
+        guard !transaction.lasts.isEmpty else {
+            return end(transaction, reply, on: &shard)
+        }
+        // The locks are held until the end record is as durable as `--fsync` promises. Otherwise
+        // others could read writes that a crash still undoes.
+        TransactionJournal.decide(transaction, reply, on: &shard)
+    }
+
+    /// Releases the locks, frees the transaction and replies to the client. Without `reply`, the
+    /// replies to the single commands are sent.
+    static func end(_ transaction: RESPTransaction, _ reply: [UInt8]?, on shard: inout Shard) {
+        invariant(!transaction.hasEnded, "a transaction ends twice")
+        invariant(transaction.pending == 0, "a transaction ends before its replies have arrived")
+        invariant(!transaction.isStalled, "a transaction ends while it waits for the next turn")
+        shard.store.releaseJournalRoom(transaction.reservedBytes)
+        Weighing.endWriter(transaction, on: &shard)
+        if transaction.leaseRound != 0 { ClusterCommands.unpinLease(for: transaction, on: &shard) }
+        let waitsOn = transaction.waitsOn
+        let isParked = transaction.isParked && shard.connection(of: transaction.ticket) != nil
+        if isParked { Blocking.park(transaction, on: &shard) }
+        for (index, _) in transaction.lockSets {
+            shard.askRelease(transaction.id, of: index)
+        }
+        let ticket = transaction.ticket
+        let isMuted = transaction.isMuted
+        if !isParked, let connection = shard.connection(of: ticket) {
+            ErrorCounting.countErrors(of: transaction, reply, connection, on: &shard)
+        }
+        shard[.redis].coordinated.remove(transaction.slotID)
+        var replies = transaction.end()
+        defer { replies.held.shrink(by: replies.held.count) }
+        if isParked { return }
+        Blocking.leaveQueues(ticket, waitsOn, on: &shard)
+        shard.deliverInOrder(ticket) { shard, connection, _ in
+            if connection.flags.contains(.logsRefusals), let reply {
+                RefusedCommands.logRefusal(connection, ticket, reply: reply.bytes, on: &shard)
+            }
+            if isMuted { return }
+            let isSent =
+                if let reply {
+                    shard.append(connection, reply.bytes, isNeeded: true)
+                } else {
+                    LongReplies.append(connection, replies: &replies, on: &shard)
+                }
+            if !isSent { shard.close(connection) }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+import Journal
+import Keyspace
+import RedisCommands
+import Safety
+import ShardRuntime
+import Storage
+import Wire
+
+/// Begins and commits the transactions of Redis clients. `Store` journals them.
+enum TransactionJournal {
+    static var busy: StaticString { "TRYAGAIN the server is too busy" }
+
+    // MARK: On this shard alone
+
+    /// Whether a command that `writesSeveralKeys` names more than one, and is not part of a
+    /// transaction already.
+    @inline(never)
+    static func mayWriteSeveral(_ facts: CommandFacts, _ words: RESPWords, on shard: inout Shard)
+        -> Bool
+    {
+        guard shard.store.journalRange.transaction == 0 else { return false }
+        return !facts.hasKeys || words.count > Int(facts.firstKey + facts.keyStep)
+    }
+
+    /// Begins a transaction whose only command writes on this shard alone, in several turns. False: a
+    /// snapshot has to end first.
+    static func beginWriting(_ transaction: UInt64, on shard: inout Shard) -> Bool {
+        if shard.transactions.blocksLongWriters { return false }
+        shard.transactions.longWriters += 1
+        // If the journal has no room for the end record, the command's first write fails too.
+        _ = shard.store.keepJournalRoom(TransactionEnd.fixedBytes, for: transaction)
+        return true
+    }
+
+    /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
+    static func endWriting(_ transaction: UInt64, hasWritten: Bool, on shard: inout Shard) {
+        invariant(shard.transactions.longWriters > 0, "a long writer ends that was not counted")
+        shard.transactions.longWriters -= 1
+        shard.store.releaseJournalRoom(for: transaction)
+        guard hasWritten else { return }
+        shard.store.revealedWrite = shard.store.journalEnd(TransactionEnd(id: transaction))
+        if shard.store.hasStrongTables { shard.store.syncBeforeRevealing() }
+    }
+
+    // MARK: Over shards
+
+    /// Refuses a transaction because the journal has no room for its end record.
+    static func refuseUnjournaled(
+        _ kind: RESPTransaction.Kind, into out: inout RESPWriter, on shard: inout Shard
+    ) {
+        guard kind == .exec else {
+            return out.error(RedisError.refusal(.unwritable, isInCluster: shard.store.isInCluster))
+        }
+        out.error(
+            "EXECABORT Transaction discarded because of: MISCONF The node cannot write to its disk, so it refuses writes; see /ready"
+        )
+    }
+
+    /// Commits a transaction after all its commands have run: its end record goes into the journal. The
+    /// client gets the reply when that record is safe.
+    static func decide(_ transaction: RESPTransaction, _ reply: [UInt8]?, on shard: inout Shard) {
+        let others = transaction.lasts.filter { $0.shard != shard.number }
+        transaction.reply = reply
+        transaction.decided = shard.store.journalEnd(
+            TransactionEnd(id: transaction.id, others: others))
+        if mayEndAtOnce(transaction, on: shard) {
+            if let connection = shard.connection(of: transaction.ticket) {
+                connection.revealedTurn = shard.turn.number
+            }
+            return Coordinator.end(transaction, reply, on: &shard)
+        }
+        shard[.redis].decided.append(transaction)
+        guard shard.store.hasStrongTables else { return }
+        // The parts on other shards are synced, but recovery applies them only if the end record is
+        // on disk, too.
+        for entry in transaction.queue.entries {
+            shard.store.syncIfStrong(entry.context.table)
+        }
+    }
+
+    /// A script on this shard alone is safe at the turn's commit point, like a plain write. Holding
+    /// its locks until then would limit a busy key to one script per turn.
+    private static func mayEndAtOnce(_ transaction: RESPTransaction, on shard: borrowing Shard)
+        -> Bool
+    {
+        guard !shard.store.commitPoint.waitsForDisk, !shard.store.hasStrongTables else {
+            return false
+        }
+        let target = shard.number
+        return transaction.kind == .single && transaction.queue.runsScripts
+            && transaction.lockSets.allSatisfy { $0.shard == target }
+    }
+
+    /// Whether the reply to a committed transaction can be sent.
+    static func hasDecided(on shard: inout Shard) -> Bool {
+        if shard[.redis].decided.isEmpty { return false }
+        return shard[.redis].decided[0].decided <= shard.store.commitPoint.safe
+            || hasJournalFailed(on: &shard)
+    }
+
+    private static func hasJournalFailed(on shard: inout Shard) -> Bool {
+        guard let journal = shard.store.journal else { return false }
+        return journal.value.journalFailure != nil
+    }
+
+    /// Finishes the transactions whose end record is safe. Requests that wait for their keys then
+    /// continue, so this must happen before the turn's commit point.
+    static func endDecided(on shard: inout Shard) {
+        while hasDecided(on: &shard) {
+            let first = shard[.redis].decided.removeFirst()
+            if first.decided <= shard.store.commitPoint.safe {
+                Coordinator.end(first, first.reply, on: &shard)
+            } else {
+                let refusal =
+                    "-MISCONF The disk failed: this write may or may not have been applied\r\n"
+                Coordinator.end(first, Array(refusal.utf8), on: &shard)
+            }
+        }
+    }
+}

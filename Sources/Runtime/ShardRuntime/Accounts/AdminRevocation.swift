@@ -1,0 +1,38 @@
+package import Accounts
+import Identity
+import Machine
+import Storage
+import Synchronization
+import Wire
+
+/// Stores the end of the admin's logins after a change of `ADMIN_PASSWORD`, as a logout does.
+/// No client could repeat it, so it tries until the node stops. The next start then goes on.
+package struct AdminRevocation: Sendable {
+    private static let readyPollMs: UInt64 = 20
+    private static let retryMs: UInt64 = 5000
+
+    package let password: AdminPassword
+
+    package init(password: AdminPassword) {
+        self.password = password
+    }
+
+    package func store(on shard: inout Shard) {
+        guard shard.nodeState.stage.load(ordering: .relaxed) == .serving else { return }
+        // A member catches up first, so that it does not overwrite a later revocation.
+        guard !shard.isLoading, shard.nodeState.problemCheck.whyNotReady == nil else {
+            return shard.after(ms: Self.readyPollMs) { store(on: &$0) }
+        }
+        let end = password.revocation
+        shard.store(
+            Array(end.identifier.text.utf8), end.encoded, in: ReservedTable.logins,
+            ttlMs: Int64(Token.lifetimeMaxS + Token.clockSkewMaxS) * 1000, usesReserve: true
+        ) { shard, answer in
+            if answer?.status == .created { return }
+            shard.log.warn(
+                "the end of the admin's logins is not stored yet",
+                ("hint", "the node tries again; needletail status says what is wrong"))
+            shard.after(ms: Self.retryMs) { store(on: &$0) }
+        }
+    }
+}

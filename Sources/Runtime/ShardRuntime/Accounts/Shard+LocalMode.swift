@@ -1,0 +1,34 @@
+import Machine
+import Synchronization
+
+/// Who may create accounts without the admin.
+public enum Signup: Sendable { case open, local, closed }
+
+/// Local mode: only this machine can reach the node, and there is no `ADMIN_PASSWORD`. The node
+/// serves one person, whose local requests need no setup.
+extension Shard {
+    /// Asks the kernel once per connection and caches the result.
+    package mutating func isOwnUser(_ connection: Connection) -> Bool {
+        if connection.flags.isDisjoint(with: [.ownUser, .otherUser]) {
+            let isOwn = askWhetherOwnUser(connection)
+            connection.flags.insert(isOwn ? .ownUser : .otherUser)
+        }
+        return connection.flags.contains(.ownUser)
+    }
+
+    /// The streams of an HTTP/2 connection share its cached result.
+    @inline(never)
+    private mutating func askWhetherOwnUser(_ connection: Connection) -> Bool {
+        if let carrier = transport.carrier(of: connection) { return isOwnUser(carrier) }
+        do throws(SystemError) {
+            return try PeerUser.isOwn(transport.fd(of: connection))
+        } catch {
+            if !nodeState.hasWarnedOfPeerUser.exchange(true, ordering: .relaxed) {
+                log.warn(
+                    "a request does not count as local, because its user is unknown",
+                    ("error", "\(error)"))
+            }
+            return false
+        }
+    }
+}

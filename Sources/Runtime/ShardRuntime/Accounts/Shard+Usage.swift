@@ -1,0 +1,170 @@
+import Accounts
+public import Identity
+package import Keyspace
+import Safety
+import Storage
+import Wire
+
+/// The counts behind `/usage` and `/usage/stats`. A user's history is an internal record.
+extension Shard {
+    /// Users whose counts are sent to their records in one turn.
+    private static var savedPerTurn: Int { 64 }
+
+    /// Counts a `/v1` request on the key's shard.
+    mutating func countUse(_ work: TableWork, _ outcome: Outcome) {
+        var counts = UsageCounts()
+        switch (outcome.status.rawValue < 400, work.kind) {
+        case (false, _): counts.failures = 1
+        case (true, .put):
+            counts.writes = 1
+            counts.bytesIn = unsafe UInt64(work.value.count)
+        case (true, .delete): counts.deletes = 1
+        case (true, _):
+            counts.reads = 1
+            if case .value(let record) = outcome.body {
+                counts.bytesOut = unsafe UInt64(record.valueCount)
+            } else if case .json(let value) = outcome.body {
+                counts.bytesOut = UInt64(value.count)
+            }
+        }
+        countUse(counts, of: work.caller.principal.rawValue)
+    }
+
+    /// Counts a request of `/v1` that goes to no key's shard: a list, a stream, or one that is refused.
+    package mutating func countUse(by caller: Caller, isServed: Bool) {
+        guard caller.isSignedIn else { return }
+        countUse(
+            isServed ? UsageCounts(reads: 1) : UsageCounts(failures: 1),
+            of: caller.principal.rawValue)
+    }
+
+    package mutating func countUse(_ counts: UsageCounts, of owner: UInt32) {
+        let isFull = accounts.usage.count(counts, of: owner, on: number)
+        if isFull {
+            accounts.usageDueMs = turn.nowMs
+        } else if accounts.usageDueMs == nil {
+            accounts.usageDueMs = turn.nowMs + UsageCounters.savedEveryMs
+        }
+    }
+
+    // MARK: Keeping
+
+    /// Sends the shard's counts to their records, when that is due.
+    @inline(__always)
+    mutating func saveUsage() {
+        guard let due = accounts.usageDueMs, turn.nowMs >= due, !isLoading else { return }
+        let isMore = saveUsage(most: Self.savedPerTurn)
+        accounts.usageDueMs = isMore ? turn.nowMs + 1 : nil
+    }
+
+    /// Saves the counts of at most `most` users. Returns whether more may be left.
+    @inline(never)
+    private mutating func saveUsage(most: Int) -> Bool {
+        // The database's thread takes the counts by itself.
+        guard accounts.database == nil else { return false }
+        let taken = accounts.usage.take(from: number, most: most)
+        for (owner, counts) in taken {
+            var id: [UInt8] = []
+            store.owners.identifier(of: owner).append(to: &id)
+            accounts.usage.sent()
+            let isSent = unsafe id.withUnsafeBytes { id in
+                unsafe counts.encoded.withUnsafeBytes { unsafe addUse(id, $0) }
+            }
+            if isSent { continue }
+            _ = accounts.usage.arrived()
+            _ = accounts.usage.count(counts, of: owner, on: number)
+        }
+        return taken.count == most
+    }
+
+    private mutating func addUse(
+        _ id: UnsafeRawBufferPointer, _ counts: UnsafeRawBufferPointer
+    ) -> Bool {
+        let work = unsafe TableWork(
+            kind: .addUse, caller: .forUser, table: ReservedTable.usage,
+            hash: store.keyspace.hashing.hash(ReservedTable.usage, id.bytes), key: id, value: counts
+        )
+        switch unsafe submit(
+            work, ticket: { $0.mail.pending.ticket(in: $1) { shard, _ in shard.usageSaved() } })
+        {
+        case .done: usageSaved()
+        case .pending: break
+        case .busy: return false
+        }
+        return true
+    }
+
+    /// Called when counts have been added to their usage record.
+    private mutating func usageSaved() {
+        if accounts.usage.arrived(), acceptsNoMoreRequests { nodeState.wakeAll() }
+    }
+
+    /// Saves all counts when the shard drains. The shards wait for each other until the counts are
+    /// stored.
+    mutating func closeUsage() {
+        if !isLoading { _ = saveUsage(most: .max) }
+        accounts.usageDueMs = nil
+        accounts.usage.close()
+        nodeState.wakeAll()
+    }
+
+    /// Stores when each key was last used: once an hour, and only if the key still exists.
+    mutating func saveKeyUses() {
+        // In a cluster this write could overtake a deletion on another node, and bring the key back.
+        if store.isInCluster { return }
+        guard accounts.database == nil else { return }
+        for key in accounts.keyRing.takeUnsaved(most: 64) {
+            store(Array(key.id.text.utf8), key.encoded, in: ReservedTable.apiKeys, onlyOld: true)
+        }
+    }
+
+    /// Adds counts to a usage record. Runs on the record's shard.
+    mutating func addUse(_ work: TableWork, _ asked: Command) -> Outcome {
+        var command = asked
+        guard let counts = unsafe UsageCounts(encoded: Array(work.value)) else {
+            return .error(.badRequest, "The usage counts are not valid")
+        }
+        var history = unsafe usage(command.key)
+        history.add(counts, atMs: UInt64(turn.wallMs))
+        return unsafe history.encoded.withUnsafeBytes { text in
+            unsafe command.value = Value(.json, text)
+            let made = unsafe outcome(of: command)
+            return Outcome(status: made.status, body: .none, position: made.position)
+        }
+    }
+
+    private mutating func usage(_ key: Key) -> UsageHistory {
+        unsafe store.keyspace.get(key, at: turn.wallMs).flatMap {
+            unsafe UsageHistory(encoded: Array($0.value))
+        } ?? UsageHistory()
+    }
+
+    // MARK: Showing
+
+    /// Returns the stored history plus the unsaved counts. Runs on the record's shard.
+    mutating func showUsage(_ work: TableWork, _ key: Key) -> Outcome {
+        var history = unsafe usage(key)
+        var extras = AnswerExtras(noStore: true)
+        if let id = unsafe Identifier(work.key.bytes),
+            let owner = store.owners.number(adding: id, name: RawSpan())
+        {
+            extras.quotaOwner = owner
+            let unsaved = accounts.usage.unsaved(of: owner)
+            if unsaved.requests > 0 { history.add(unsaved, atMs: UInt64(turn.wallMs)) }
+        }
+        let text = history.shown(Self.view(work.form), atMs: UInt64(turn.wallMs))
+        var writer = requestScratch
+        writer.write(text.bytes)
+        return unsafe Outcome(
+            status: .ok, body: .json(UnsafeRawBufferPointer(writer.written)), extras: extras)
+    }
+
+    /// The view of a usage history that a form of work asks for.
+    public static func view(_ form: TableWork.Form) -> UsageHistory.View {
+        switch form {
+        case .usageByDay: .days
+        case .usageTotals: .totals
+        case .usageByHour, .record, .value, .place, .log, .total, .entries: .hours
+        }
+    }
+}

@@ -1,0 +1,92 @@
+import Accounts
+import Buffers
+import Files
+public import Keyspace
+import Machine
+import Monitoring
+import Safety
+import Storage
+import Synchronization
+
+/// Feeds `MemoryCheck`, and refuses the new work of users and strangers while it says so.
+extension Shard {
+    /// A shard spends at most this fraction of its time on samples.
+    private static var samplingPart: UInt64 { 50 }
+
+    /// Takes a sample if one is due. Returns when the next one is, and whether it must not wait for
+    /// a request.
+    mutating func checkMemory() -> (dueMs: UInt64, isUrgent: Bool) {
+        let dueMs = nodeState.checks.nextSampleMs.load(ordering: .relaxed)
+        let memory = nodeState.checks.memory
+        var nextMs = turn.nowMs + MemoryCheck.periodMs
+        guard store.durability.isLoaded, !isLoading else { return (nextMs, false) }
+        guard turn.nowMs >= dueMs,
+            nodeState.checks.nextSampleMs.compareExchange(
+                expected: dueMs, desired: nextMs, ordering: .relaxed
+            ).exchanged
+        else { return (dueMs, memory.withLock { $0.isOverMargin }) }
+
+        let startNs = Clock.processorNs()
+        let (records, heap) = explainedBytes()
+        var check = memory.withLock { $0 }
+        let refusedBefore = check.refuses
+        let trims = check.sample(
+            residentExcess: (Memory.resident() ?? .max / 2) - records - heap,
+            heapExcess: { Memory.heapInUse() - heap }, nowMs: turn.nowMs)
+        memory.withLock { [check] in $0 = check }
+        if trims { Memory.giveBackFreed() }
+        nextMs += Self.samplingPart * (Clock.processorNs() - startNs) / 1_000_000
+        nodeState.checks.nextSampleMs.store(nextMs, ordering: .relaxed)
+        nodeState.checks.refusesForMemory.store(check.refuses, ordering: .relaxed)
+        if check.refuses {
+            nodeState.checks.restrict(untilMs: nextMs + MemoryCheck.patienceMs)
+            problems.begin(
+                .unexplainedMemory,
+                "The node cannot account for \(check.unexplainedBytes >> 20) MiB of its memory, "
+                    + "so it refuses users' requests.")
+        } else if refusedBefore {
+            problems.end(.unexplainedMemory)
+        }
+        return (nextMs, check.isOverMargin)
+    }
+
+    /// Call when a session has begun or ended. The check would take its free slot for a leak.
+    package mutating func countSpareSlots() {
+        handlers.shrinkIfEmpty()
+        let bytes = (commandServer?.shrinkSessions(on: &self) ?? 0) + handlers.spareBytes
+        nodeState.spareSlotBytes.add(bytes - metrics.checks.spareSlotBytes, ordering: .relaxed)
+        metrics.checks.spareSlotBytes = bytes
+    }
+
+    /// What the accounts explain: the records, which have mappings of their own, and the heap.
+    private mutating func explainedBytes() -> (records: Int, heap: Int) {
+        typealias Allowance = MemoryCheck.Allowance
+        let shards = shardCount
+        var records = 0
+        var heap = Allowance.base + ShardMemory.bytes(shards: shards) + clientMemory.heldBytes
+        heap += nodeState.activity.withLock { $0.byteCount }
+        heap += nodeState.spareSlotBytes.load(ordering: .relaxed)
+        for shard in 0..<shards {
+            let counters = nodeState.metrics[shard].counters
+            records += Int(counters.keyspaceBytes)
+            heap += Int(counters.indexBytes + counters.sessionBytes)
+            heap += Int(counters.connectionsOpen) * Allowance.socket
+        }
+        heap +=
+            AccountService.hashBytes + accounts.grants.bytes
+            + accounts.authenticator.revocationBytes
+        heap += fileStore.metrics.memoryBytes
+        if store.isInCluster { heap += Allowance.cluster }
+        if store.durability.signals.isRunning || store.durability.signals.isDumping {
+            heap += Allowance.snapshot + 2 * store.limits.valueBytesMax
+        }
+        return (records, heap)
+    }
+
+    // MARK: Refusals
+
+    /// Whether this caller's new work must be refused, with `unexplainedMemory`.
+    public func refusesForMemory(_ caller: Caller) -> Bool {
+        nodeState.checks.refusesForMemory.load(ordering: .relaxed) && !caller.hasNoUserLimits
+    }
+}

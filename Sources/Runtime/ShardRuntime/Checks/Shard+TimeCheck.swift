@@ -1,0 +1,134 @@
+import Accounts
+public import Identity
+public import Keyspace
+import Machine
+import Monitoring
+import Pools
+import Storage
+import Synchronization
+package import Wire
+
+/// Feeds `TimeCheck`, and logs slow turns with the request that caused them.
+///
+/// Code that works for a request notes `Clock.ticks()` before, and calls `charge` afterwards if
+/// `tookLong`. Such pairs may be nested: the inner one takes its time from the outer one.
+extension Shard {
+    @inline(__always)
+    package var turnNsMax: UInt64 { metrics.checks.time.turnNsMax }
+
+    @inline(__always)
+    mutating func beginChecks() {
+        if turn.startNs &- metrics.checks.time.last.ns > TimeCheck.readingAgeNsMax {
+            metrics.checks.time.last = Self.reading(ns: turn.startNs)
+        }
+        metrics.checks.time.beginTurn(startNs: turn.startNs)
+        if turn.nowMs >= metrics.checks.dueMs { runChecks() }
+        turn.isRestricted =
+            turn.nowMs < nodeState.checks.restrictedUntilMs.load(ordering: .relaxed)
+            || peers.isUnfit
+    }
+
+    @inline(never)
+    private mutating func runChecks() {
+        problems.checkSoon()
+        closeSessionsOverLimit()
+        recountBuffers()
+        let (dueMs, isUrgent) = checkMemory()
+        metrics.checks.dueMs = dueMs
+        metrics.checks.wakeMs = isUrgent ? dueMs : nil
+    }
+
+    private static func reading(ns: UInt64) -> TimeCheck.Reading {
+        TimeCheck.Reading(ticks: Clock.ticks(), ns: ns, processorNs: Clock.processorNs())
+    }
+
+    /// The longest sleep that the shard has planned since the last call. For tests.
+    package mutating func takeLongestSleepMs() -> UInt64 {
+        Swift.exchange(&metrics.checks.longestSleepMs, with: 0)
+    }
+
+    // MARK: Charging
+
+    @inline(__always)
+    package func tookLong(since start: UInt64) -> Bool {
+        Clock.ticks() &- start > TimeCheck.longTicksMin
+    }
+
+    /// If an operation of a connection has taken long since these `Clock.ticks`, charges it to its caller
+    /// and to the connection's share of the turn.
+    public mutating func chargeIfLong(
+        _ operation: @autoclosure () -> String, of connection: Connection, since start: UInt64,
+        to caller: Caller, at address: IPAddress
+    ) {
+        guard tookLong(since: start) else { return }
+        charge(caller, since: start, for: operation(), at: address)
+        watchShare(connection)
+    }
+
+    /// The processor time since `start`; nil: too little to count.
+    private mutating func measure(since start: UInt64) -> ClosedRange<UInt64>? {
+        let nowNs = Clock.monotonicNs()
+        guard nowNs &- turn.startNs > turnNsMax / 100 else { return nil }
+        return metrics.checks.time.measure(since: start, now: Self.reading(ns: nowNs))
+    }
+
+    /// Keeps a delivery to listeners out of the cost of the request that is being served.
+    @inline(__always)
+    package mutating func chargeNobody(since start: UInt64) {
+        if tookLong(since: start) { _ = measure(since: start) }
+    }
+
+    /// `client` is needed only for a stranger.
+    @inline(never)
+    package mutating func charge(
+        _ caller: Caller, since start: UInt64, for request: @autoclosure () -> String,
+        at client: IPAddress? = nil
+    ) {
+        guard let ns = measure(since: start) else { return }
+        turn.isClockDue = true
+        guard !caller.isTrusted else {
+            metrics.checks.time.chargeAdmin(ns.upperBound, request: request(), turn: turn.number)
+            return
+        }
+        let address = caller.isSignedIn ? IPAddress(high: 0, low: 0) : client
+        let name = caller.isSignedIn ? principalName(caller) : address?.text ?? "-"
+        metrics.checks.time.charge(
+            ns.lowerBound,
+            to: caller.isBackend ? nil : address.map { Payer(caller, network: $0.network).number },
+            principal: name,
+            request: request(), turn: turn.number)
+    }
+
+    @inline(__always)
+    package mutating func charge(_ caller: Caller, since start: UInt64, for command: RESPCommand) {
+        if tookLong(since: start) {
+            charge(caller, since: start, for: command.rawValue.uppercased())
+        }
+    }
+
+    /// For work on a key that came in a message.
+    @inline(never)
+    mutating func charge(_ work: TableWork, since start: UInt64) {
+        let key = unsafe RequestNote.shown(Array(work.key))
+        charge(work.caller, since: start, for: "\(work.kind) \(key)")
+    }
+
+    @inline(never)
+    mutating func endLongTurn() {
+        guard !isLoading, !acceptsNoMoreRequests else { return }
+        switch metrics.checks.time.endTurn(turn.number, processorNs: Clock.processorNs()) {
+        case .fast: break
+        case .admin(let ns, let request):
+            log.info("slow turn of the admin", ("ms", ns / 1_000_000), ("request", request))
+        case .slow(let ns, let dearest):
+            metrics.counters.slowTurns &+= 1
+            log.warn(
+                "slow turn", ("ms", ns / 1_000_000), ("request", dearest?.request ?? "-"),
+                ("principal", dearest?.principal ?? "-"),
+                ("request_ms", (dearest?.ns ?? 0) / 1_000_000))
+            problems.begin(
+                .slowTurn, "A shard was busy for \(ns / 1_000_000) ms while clients waited.",
+                forMs: Problem.recentMs)
+        }
+    }
+}

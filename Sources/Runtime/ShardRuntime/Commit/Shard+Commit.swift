@@ -1,0 +1,168 @@
+import Buffers
+import Journal
+import Keyspace
+import Machine
+import Monitoring
+import Safety
+import Storage
+import Wire
+
+/// The commit point: the moment from which the changes of a turn may be revealed.
+extension Shard {
+    /// The commit point of a turn: writes the journal, and releases the replies that waited for the
+    /// disk. No reply that reveals a write leaves before this.
+    mutating func commit() {
+        guard let journal = store.journal else { return }
+        if !store.writeJournal() { withholdTurn() }
+        if unsafe !mail.revealingAnswers.isEmpty {
+            unsafe mail.revealingAnswers.removeAll(keepingCapacity: true)
+        }
+        journal.value.startWork(
+            at: turn.nowMs, isSyncWanted: store.commitPoint.heldCount > 0,
+            stamp: store.keyspace.clock.last)
+        let isAwaited = journal.value.isAwaited
+        if isAwaited != store.isSyncing {
+            store.isSyncing = isAwaited
+            transport.driver.sendInSlices(isAwaited)
+        }
+        store.noteJournalGrowth()
+        noteTrouble()
+        store.relieveDisk()
+        guard store.commitPoint.heldCount > 0 else { return }
+        let committed = store.keyspace.position
+        releaseHeld()
+        refuseHeld()
+        // Releasing a held answer can resume a multi-key request, which may then write and reply.
+        if store.keyspace.position != committed { commit() }
+    }
+
+    /// The journal's file did not take the turn's writes, so no reply may confirm them. If the client
+    /// is connected to this shard, its connection is closed, which correctly leaves open whether
+    /// the write was made. On other shards the reply becomes an error.
+    private mutating func withholdTurn() {
+        closeRevealed()
+        withholdFlows()
+        for place in unsafe mail.revealingAnswers.indices {
+            unsafe withholdAnswer(mail.revealingAnswers[place])
+        }
+    }
+
+    /// Closes the connections that have a reply which reveals a write of this turn.
+    private mutating func closeRevealed() {
+        for index in transport.connectionNumbers {
+            if transport.connection(index).revealedTurn == turn.number {
+                close(transport.connection(index))
+            }
+        }
+    }
+
+    /// After the disk has failed, the writes that wait for it will never be durable. Their clients
+    /// get an error.
+    private mutating func refuseHeld() {
+        guard let journal = store.journal, journal.value.trouble == .failed else {
+            return
+        }
+        while let (target, bytes) = store.commitPoint.nextHeld() {
+            unsafe withholdAnswer(bytes.start)
+            unsafe release(KeptMessage(unchecked: bytes), to: target)
+        }
+    }
+
+    /// Replaces an answer that reveals a write with an error.
+    private mutating func withholdAnswer(_ answer: UnsafeMutableRawPointer) {
+        let kind = unsafe answer.load(as: Message.Kind.self)
+        if kind == .commandReply {
+            unsafe commandServer?.withholdReply(at: answer)
+            return
+        }
+        invariant(kind == .answer, "a message that is no answer waits for the commit point")
+        var head = unsafe answer.load(as: Message.WorkAnswer.self)
+        let body: StaticString = "The disk failed: this write may or may not have been applied"
+        if let long = unsafe head.long { _ = unsafe SharedBytes.taken(long) }
+        let text = SharedBytes(body.utf8CodeUnitCount, countedIn: clientMemory) { $0.write(body) }
+        unsafe head.long = text.retained
+        head.bodyCount = UInt32(text.count)
+        head.hasTag = false
+        head.reason = .error
+        head.status = HTTPStatus.serviceUnavailable.rawValue
+        unsafe answer.storeBytes(of: head, as: Message.WorkAnswer.self)
+    }
+
+    private mutating func releaseHeld() {
+        invariant(
+            store.commitPoint.synced <= store.commitPoint.safe, "a write is durable but not safe")
+        while let (target, bytes) = store.commitPoint.nextReleased() {
+            unsafe release(KeptMessage(unchecked: bytes), to: target)
+        }
+    }
+
+    /// Hands a message to a shard, which may be this one.
+    mutating func release(_ message: KeptMessage, to target: Int) {
+        if target == number {
+            receive(message.view, from: number)
+        } else {
+            postCopy(message.view, to: target)
+        }
+    }
+
+    /// Reports a change of the disk's state: once in the node's log, and in the metrics.
+    private mutating func noteTrouble() {
+        guard let journal = store.journal else { return }
+        let trouble = journal.value.trouble
+        metrics.counters.journalBytes = journal.value.writer.bytesWritten
+        metrics.counters.syncs = journal.value.syncs
+        let isSyncing = journal.value.isSyncing
+        metrics.counters.pendingSync = isSyncing ? metrics.counters.syncs &+ 1 : 0
+        guard (trouble?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
+        metrics.counters.diskTrouble = trouble?.rawValue ?? 0
+        DiskTrouble.report(trouble, ofShard: number)
+        // See `hasDiskTrouble`.
+        publishCounters()
+        nodeState.wakeAll()
+        switch trouble {
+        case nil: log.info("disk takes writes again", ("shard", number))
+        case .full:
+            log.error(
+                "disk full", ("shard", number), ("error", diskError),
+                ("hint", "free disk space: writes are refused until then"))
+        case .stuck:
+            log.error(
+                "journal stuck", ("shard", number), ("error", diskError),
+                ("hint", "the journal cannot grow: writes are refused until it can"))
+        case .failed:
+            log.error(
+                "disk failed", ("shard", number), ("error", diskError),
+                ("hint", "check the disk, then restart the node: it refuses writes until then"))
+        }
+    }
+
+    private var diskError: String {
+        guard let journal = store.journal,
+            let failure = journal.value.writer.failure
+        else { return "" }
+        return "\(failure.call.rawValue): \(SystemError.text(of: failure.errno))"
+    }
+
+    /// Passes the store's changed keys on to notifications, blocked clients and tracking. It follows
+    /// each command, so that a later PUBLISH can't overtake the command's notifications.
+    @inline(__always)
+    package mutating func announceChanges() {
+        if store.hasChangedKeys { announceChangedKeys() }
+    }
+
+    @inline(never)
+    private mutating func announceChangedKeys() {
+        let start = Clock.ticks()
+        defer { chargeNobody(since: start) }
+        while let changed = store.nextChangedKey() {
+            switch changed.reason {
+            case .hooked: forwardHookedLater()
+            case .overflow:
+                if store.hooked.isAnnounced { forwardHookedLater() }
+                log.warn("too many keys changed at once", ("hint", "notifications were dropped"))
+            case .event, .filled, .changed: break
+            }
+            commandServer?.keyDidChange(changed, on: &self)
+        }
+    }
+}

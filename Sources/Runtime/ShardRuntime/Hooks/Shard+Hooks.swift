@@ -1,0 +1,262 @@
+import Cluster
+public import HookDelivery
+import Hooks
+import Keyspace
+import Machine
+import Safety
+import Storage
+import Synchronization
+
+extension HookScan: ShardJob {
+    /// Scans on, as far as the backlog of the hooks allows.
+    public mutating func step(on shard: inout Shard) -> JobStep<Bool> {
+        guard let bytes = backlogBytes(in: shard.hooks, &shard.store) else { return .done(false) }
+        shard.forwardHooked()
+        if isAtEnd {
+            return shard.store.hooked.changes.contains(where: \.isFound) ? .waits : .done(true)
+        }
+        return advance(backlogBytes: bytes, &shard.store) ? .more : .waits
+    }
+}
+
+/// Counts one if a key has a record that the caller may read.
+struct SightCheck: GatherJob {
+    static let kind = FlowKind.sight
+
+    let subject: Subject
+    let caller: Caller
+    var groups: GroupSet?
+
+    func step(on shard: inout Shard) -> JobStep<PrefixResult> {
+        .done(PrefixResult(count: shard.store.shows(subject, to: caller) ? 1 : 0))
+    }
+
+    func pack(into packer: inout Packer, on shard: inout Shard) {
+        packer.put(subject.text)
+        shard.pack(caller, into: &packer)
+    }
+
+    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+        let subject = Subject(read.takeBytes())
+        return shard.takeCaller(&read, for: flow).map { Self(subject: subject, caller: $0) }
+    }
+}
+
+/// The way of a change to its hooks. The key's shard notes it, shard 0 decides what is sent and
+/// when, the key's shard reads the value, and the sender thread posts it.
+extension Shard {
+    /// The way to the hooks, which shard 0 manages.
+    public var hooks: HookExchange { nodeState.hooks }
+
+    /// The time that each kind of hooks' work may take of a turn.
+    private static var hookSliceNs: UInt64 { 200_000 }
+
+    // MARK: On every shard
+
+    mutating func forwardHookedLater() {
+        runLater(on: number) { shard in
+            shard.forwardHooked()
+            shard.store.hooked.isAnnounced = !shard.store.hooked.changes.isEmpty
+            if shard.store.hooked.isAnnounced { shard.forwardHookedLater() }
+        }
+    }
+
+    fileprivate mutating func forwardHooked() {
+        for key in hooks.forwardChanges(of: &store) { hookRecordArrived(key) }
+    }
+
+    /// Reads for a few attempts, and sends the results to shard 0 once they may be revealed.
+    private mutating func read(_ readings: [HookReading]) {
+        let results = readings.map { reading in
+            let key = store.with(reading.subject) { store, table, key in
+                table.map { ($0, store.keyspace.hashing.hash($0, key)) }
+            }
+            // The sweep may have removed the record of a group that has left.
+            let hasLeft = store.mapView?.served.has(reading.subject.group) == false
+            if hasLeft || key.map({ hasLocks && mustWait($0.1) }) == true {
+                let untilMs = turn.wallMs + HookReading.retryMs
+                return (reading.number, HookReading.Result.outcome(.postponed(untilMs: untilMs)))
+            }
+            let result = reading.subject.withParts { _, bytes in
+                unsafe reading.read(
+                    &store, key.map { unsafe Key($0, bytes.unsafeBuffer, hash: $1) })
+            }
+            return (reading.number, result)
+        }
+        whenCommitted { shard, isCommitted in
+            shard.forwardHooked()
+            shard.run(on: 0) { shard in
+                for (number, result) in results {
+                    shard.hooks.service.send(
+                        number, isCommitted ? result : .outcome(.failed("The disk has failed")),
+                        &shard.store)
+                }
+                if results.contains(where: { if case .message = $1 { true } else { false } }) {
+                    shard.hooks.wakeSender()
+                }
+                if results.contains(where: { if case .outcome = $1 { true } else { false } }) {
+                    shard.hooks.call()
+                }
+            }
+        }
+    }
+
+    // MARK: On shard 0
+
+    /// A record of `ReservedTable.hooks` has come from another node, or has expired.
+    mutating func hookRecordArrived(_ key: [UInt8]) {
+        guard number == 0 else { return }
+        // The service may write, and the store is in the middle of a merge.
+        runLater(on: 0) { shard in
+            shard.hooks.service.adopt(key, &shard.store)
+            shard.hooks.call()
+        }
+    }
+
+    @inline(never)
+    mutating func runHooks() {
+        let exchange = hooks
+        let service = hooks.service
+        exchange.isCalled.store(false, ordering: .sequentiallyConsistent)
+        if isLoading { return exchange.setAlarm(turn.wallMs + Checkpoint.periodMs, &store) }
+        service.receiveAnswers(&store)
+        service.keepPusherHook(&store)
+        // The time of day may have been set back.
+        let isPeriodOver = !(1...Checkpoint.periodMs).contains(service.periodEndMs - turn.wallMs)
+        if isPeriodOver || !service.isOn || service.isHandingOver { chooseHookSender() }
+        var isBusy = false
+        if service.isOn {
+            isBusy = inSlice { !service.load(&$0.store) }
+            if case .restoring = service.phase, !isBusy {
+                runScan(service.beginScan(isWhole: true))
+            }
+        }
+        switch service.phase {
+        case .off, .indexing, .restoring: break
+        case .scanning: isBusy = dealChanges()
+        case .sending:
+            runScan(service.scanForPushes())
+            recoverMissed()
+            isBusy = dealChanges()
+            if isPeriodOver { beginHookPeriod() }
+            if inSlice({ service.save(&$0.store) }) { isBusy = true }
+            if !service.isHandingOver, turn.wallMs >= service.pausedUntilMs, beginAttempts() {
+                isBusy = true
+            }
+        }
+        if isPeriodOver { service.periodEndMs = turn.wallMs + Checkpoint.periodMs }
+        service.report(&store)
+        if isBusy { return exchange.call() }
+        exchange.setAlarm(service.dueMs(&store), &store)
+    }
+
+    /// True: more changes wait.
+    private mutating func dealChanges() -> Bool {
+        let service = hooks.service
+        let hasMore = inSlice { service.deal(isPush: false, &$0.store) }
+        return inSlice { service.deal(isPush: true, &$0.store) } || hasMore
+    }
+
+    /// Repeats a step until it returns false. True: the time was over first.
+    private mutating func inSlice(_ step: (inout Shard) -> Bool) -> Bool {
+        let endNs = Clock.monotonicNs() + Self.hookSliceNs
+        while step(&self) {
+            if Clock.monotonicNs() > endNs { return true }
+        }
+        return false
+    }
+
+    /// The map or the living members have changed.
+    mutating func placeHooks() {
+        guard number == 0, hooks.isInUse, !isLoading else { return }
+        chooseHookSender()
+        hooks.call()
+    }
+
+    private mutating func chooseHookSender() {
+        guard hooks.service.chooseSender(&store) else { return }
+        let filter = hooks.service.filter
+        for shard in 0..<store.shardCount { run(on: shard) { $0.store.noteHooked(by: filter) } }
+    }
+
+    private mutating func runScan(_ scan: HookScan?) {
+        guard let scan else { return }
+        runOnAllShards(scan) { shard, _ in shard.hooks.service.endScan(scan) }
+    }
+
+    private mutating func recoverMissed() {
+        guard let step = hooks.service.beginRecoveryStep(&store) else { return }
+        runLater(on: step.shard) { shard in
+            var step = step
+            _ = shard.inSlice { step.advance(&$0.store) }
+            shard.run(on: 0) { [step] in $0.hooks.service.finish(step, &$0.store) }
+        }
+    }
+
+    private mutating func beginHookPeriod() {
+        guard let period = hooks.service.beginPeriod(&store) else { return }
+        runOnAllShards(SingleStep { $0.store.hookedFloor() }) { shard, floors in
+            shard.hooks.service.advance(in: period, upTo: floors.min() ?? Stamp(rawValue: 0))
+        }
+    }
+
+    /// True: more attempts may be due.
+    private mutating func beginAttempts() -> Bool {
+        let service = hooks.service
+        var readings: [Int: [HookReading]] = [:]
+        let isBusy = inSlice { shard in
+            guard let reading = service.nextReading(&shard.store) else { return false }
+            let target = shard.shard(of: reading.subject)
+            guard let unless = reading.hook.unless, shard.isPresent(unless) else {
+                readings[target, default: []].append(reading)
+                return true
+            }
+            // A key that the maker may not read counts as not held. Only its shard knows its owner.
+            if shard.store.mapView?.served.has(unless.group) == false {
+                shard.read(reading, on: target, unlessShown: unless)
+                return true
+            }
+            shard.run(on: shard.shard(of: unless)) { shard in
+                var reading = reading
+                reading.isUnwanted = shard.store.shows(unless, to: reading.caller)
+                shard.run(on: target) { [reading] in $0.read([reading]) }
+            }
+            return true
+        }
+        for (target, batch) in readings { run(on: target) { $0.read(batch) } }
+        return isBusy
+    }
+
+    /// Asks a replica of that key first.
+    private mutating func read(_ reading: HookReading, on target: Int, unlessShown held: Subject) {
+        let check = SightCheck(subject: held, caller: reading.caller)
+        gather(check, from: GroupSet(group: held.group)) { shard, result in
+            guard case .success(let shown) = result else {
+                let later = DeliveryQueue.Outcome.postponed(
+                    untilMs: shard.turn.wallMs + Checkpoint.periodMs)
+                shard.hooks.service.send(reading.number, .outcome(later), &shard.store)
+                return shard.hooks.call()
+            }
+            var reading = reading
+            reading.isUnwanted = shown.count > 0
+            shard.run(on: target) { [reading] in $0.read([reading]) }
+        }
+    }
+
+    private mutating func shard(of subject: Subject) -> Int {
+        store.with(subject) { store, table, key in
+            table.map { store.shard(of: key, in: $0) } ?? 0
+        }
+    }
+
+    private mutating func isPresent(_ subject: Subject) -> Bool {
+        subject.withParts { name, key in
+            store.table(name, adding: false).map { unsafe isPresent($0, key.unsafeBuffer) } ?? false
+        }
+    }
+
+    /// Whether a client is present at a key now, on any living node. The linger does not count.
+    mutating func isPresent(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
+        unsafe nodeState.presentKeys.contains(store.keyspace.hashing.hash(table, key.bytes))
+    }
+}

@@ -1,0 +1,68 @@
+import Buffers
+import HTTPAPI
+import Machine
+package import Pools
+import Safety
+import Storage
+
+/// What a shard needs to work with the others: messages that found a mailbox full, and replies that
+/// are pending because another thread makes them.
+///
+/// It is safe because only code marked `unsafe` can follow its pointers.
+@safe package struct Mail: ~Copyable {
+    /// Replies that are pending, or that wait for earlier ones.
+    package var pending: PendingReplies
+    /// Each has a slot in `pending`, which bounds them.
+    var operations = Slab<PendingOperation>(countMax: Int(Int32.max))
+    /// The buffer for a reply that must wait for earlier ones, or that finds no free block.
+    package let deferBuffer: UnsafeMutablePointer<UInt8>
+    /// The slot of the deferred reply that is being written; `none` means the connection's last
+    /// slot.
+    var deferringPlace = PendingReplies.none
+    /// The text of the last `Outcome` whose error is not a literal.
+    private var message = ScratchBuffer()
+    /// The entries of the last `Outcome` that has some.
+    let entryPage = Immortal(EntryPage())
+    /// This turn's answers to other shards that reveal a write: they leave after the commit point.
+    var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
+    /// Work that goes on in the next turn: it found a mailbox full, or has had its share of this turn.
+    package var postponed: [(inout Shard) -> Void] = []
+    /// The work of `after(ms:)`, and when the first is due; `.max` if there is none.
+    var timers: [(dueMs: UInt64, step: (inout Shard) -> Void)] = []
+    var timersDueMs = UInt64.max
+    /// The steps of `watchWakeUps`.
+    var wakeWatchers: [(inout Shard) -> Bool] = []
+    /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
+    /// The work may go on after its client has left, so the connection limit does not bound it.
+    package var prefixRequests: Pool
+    /// The requests about many groups that this shard has asked for, or serves.
+    var gatherings = 0
+    /// Answers to each shard that found its mailbox full.
+    package var backlogs: [[KeptMessage]]
+    /// In this turn a request waits for a slot, or for room in the mailbox of its key's shard.
+    var awaitsMailRoom = false
+
+    static func make(_ start: ShardStart) throws(SystemError) -> Mail {
+        let capacities = start.settings.capacities
+        let shards = start.state.value.shardCount
+        let pending = try PendingReplies.make(
+            SlotBudget(capacity: capacities.pendingReplies, shardCount: shards),
+            countedIn: start.state.value.clientMemory)
+        return Mail(pending: pending, shards: shards, capacities: capacities)
+    }
+
+    /// The body of an error, which is valid until the next call.
+    mutating func body(of error: ErrorText) -> Outcome.Body {
+        let text = error.string.utf8
+        let memory = unsafe message.take(text.count)
+        unsafe memory.copyBytes(from: text)
+        return unsafe .message(.init(memory))
+    }
+
+    private init(pending: consuming PendingReplies, shards: Int, capacities: Capacities) {
+        self.pending = pending
+        prefixRequests = Pool(.prefixRequests, capacity: capacities.prefixRequests)
+        unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)
+        backlogs = Array(repeating: [], count: shards)
+    }
+}

@@ -1,0 +1,91 @@
+package import Buffers
+package import Keyspace
+import Pools
+
+/// The messages between shards. Each begins with its kind; the rest is plain data, written in
+/// place in the mailbox.
+package enum Message {
+    package enum Kind: UInt32, BitwiseCopyable {
+        case connection = 1
+        case work
+        case answer
+        case list
+        case login
+        case forgetLogin
+        case order
+        case task
+        case listen
+        case ask
+        case event
+        case lost
+        case command
+        case commandReply
+        case lock
+        case release
+        case read
+        case readAnswer
+        case invalidated
+        case abandoned
+        /// The space of a `MailReservation` that was dropped.
+        case unused
+    }
+
+    /// The most bytes that a request takes as a message, unless heads may be longer than by
+    /// default: the parts of its head that are sent along, and a value.
+    static let requestBytesMax = ReplyMemory.inlineBytesMax + 16 * 1024
+
+    struct AcceptedSocket: MessageHead {
+        static var kind: Kind { .connection }
+        let kind = Self.kind
+        var fd: Int32
+        var listener: UInt32
+    }
+
+    /// It is safe because only code marked `unsafe` can follow its reference.
+    @safe package struct Work: MessageHead {
+        package static var kind: Kind { .work }
+        let kind = Self.kind
+        var work: TableWork.Kind
+        var form: TableWork.Form
+        var contentType: UInt16
+        var needsSync: Bool
+        var isHead: Bool
+        var argument: TableWork.Argument.Kind
+        package internal(set) var caller: Caller
+        package internal(set) var table: TableNumber
+        package internal(set) var hash: UInt64
+        var ticket: UInt64
+        var payer: Payer
+        /// The payer of the client's connection. nil: the work is the node's own, and never waits
+        /// for a turn.
+        var client: Payer?
+        var ttlMs: Int64
+        package internal(set) var keyCount: UInt32
+        /// -1: the request has no such field.
+        var ifMatchCount: Int32
+        var argumentCount: UInt32
+        package internal(set) var valueCount: UInt32
+        /// A reference to a long value, which the receiver releases. Nil: the value follows
+        /// the message.
+        package internal(set) var valueMemory: Unmanaged<OwnedBytes>?
+    }
+
+    /// It is safe because only code marked `unsafe` can follow its reference.
+    @safe struct WorkAnswer: MessageHead {
+        static var kind: Kind { .answer }
+        let kind = Self.kind
+        var status: UInt16
+        var hasTag: Bool
+        /// With a reason, the body is the error's sentence, and no JSON yet.
+        var reason: Outcome.Reason
+        var extras: AnswerExtras
+        var ticket: UInt64
+        var version: UInt64
+        var stamp: UInt64
+        var bodyCount: UInt32
+        /// A reference to a long body, which the receiver takes over. Nil: the body follows the
+        /// message.
+        var long: UnsafeMutableRawPointer?
+    }
+
+}

@@ -1,0 +1,72 @@
+import Machine
+import Safety
+package import Wire
+
+/// Requests or replies that travel in one message. They follow its head, each as a ticket, a length
+/// and that many bytes.
+///
+/// It is safe because it cannot outlive its message, and checks that each part lies within it.
+@safe package struct MessageParts: ~Escapable {
+    package struct Part: ~Escapable {
+        package let ticket: UInt64
+        package let bytes: RawSpan
+
+        @inline(always) @_lifetime(copy bytes)
+        init(ticket: UInt64, bytes: RawSpan) {
+            self.ticket = ticket
+            self.bytes = bytes
+        }
+    }
+
+    /// The ticket and the length of a part.
+    package static var headBytes: Int { 16 }
+
+    private var at: UnsafeRawPointer
+    private var remaining: Int
+
+    @inline(always) @_lifetime(copy message)
+    package init(of message: MessageView, after headBytes: Int) {
+        checkIndex(headBytes, count: message.count &+ 1)
+        unsafe at = message.bytes.unsafeBuffer.baseAddress! + headBytes
+        remaining = message.count &- headBytes
+    }
+
+    @inline(always) @_lifetime(copy self)
+    package mutating func next() -> Part? {
+        guard remaining >= Self.headBytes else { return nil }
+        let ticket = unsafe at.loadUnaligned(as: UInt64.self)
+        let count = unsafe Int(at.loadUnaligned(fromByteOffset: 8, as: UInt32.self))
+        remaining &-= Self.headBytes &+ count
+        invariant(remaining >= 0, "a part reaches past the end of its message")
+        let bytes = unsafe UnsafeRawBufferPointer(start: at + Self.headBytes, count: count)
+        unsafe at += Self.headBytes &+ count
+        return unsafe Part(ticket: ticket, bytes: RawSpan(unsafeBuffer: bytes))
+    }
+}
+
+extension ByteWriter {
+    /// Adds a part to a message, and returns the place for its bytes.
+    @inline(__always)
+    package mutating func addPart(ticket: UInt64, count: Int) -> UnsafeMutableRawPointer {
+        let part = unsafe UnsafeMutableRawPointer(reserve(MessageParts.headBytes &+ count))
+        unsafe part.storeBytes(of: ticket, as: UInt64.self)
+        unsafe part.storeBytes(
+            of: UInt32(truncatingIfNeeded: count), toByteOffset: 8, as: UInt32.self)
+        return unsafe part + MessageParts.headBytes
+    }
+}
+
+extension Mailbox.Writer {
+    /// Begins a message with room for `partBytes` of parts; nil: the mailbox is full. Trim it to
+    /// the writer's count before the next message begins.
+    @inline(__always)
+    @unsafe @_lifetime(immortal)
+    package func begin<Head: BitwiseCopyable>(_ head: Head, partBytes: Int) -> ByteWriter? {
+        let headBytes = MemoryLayout<Head>.size
+        guard let place = unsafe reserve(headBytes &+ partBytes) else { return nil }
+        unsafe place.storeBytes(of: head, as: Head.self)
+        return unsafe ByteWriter(
+            place.assumingMemoryBound(to: UInt8.self), capacity: headBytes &+ partBytes,
+            count: headBytes)
+    }
+}

@@ -1,0 +1,314 @@
+import Buffers
+public import HTTPAPI
+public import Keyspace
+import Machine
+package import Safety
+public import Wire
+
+/// A slot in the order of a connection's replies. It is reserved for a reply that has not arrived
+/// yet, or that arrived before its turn.
+///
+/// While a connection has such slots, every reply to it goes into one of them. So pipelined
+/// requests are answered in order, whichever shards they went to.
+///
+/// It is safe because it cannot be copied, and only this file can change its buffer.
+@safe package struct PendingReply: ~Copyable {
+    /// The connection that gets the reply; `ConnectionSlot.noBlock` if it is gone.
+    var connection: UInt32
+    var next: UInt32
+    /// Distinguishes this use of the slot from earlier ones. An answer names both.
+    var serial: UInt32
+    var shape: ReplyShape
+    var isReady: Bool
+    /// The slot is reserved for an answer that arrives later, not for replies made directly on this
+    /// shard.
+    var isRemote: Bool
+    var recipient = Recipient.connection
+    /// CLIENT REPLY: the reply is dropped.
+    package var isMuted = false
+    /// The connection's later requests wait for this reply.
+    var pausesConnection = false
+    /// The shard on which the client is blocked (as in BLPOP), plus one; 0: it is not blocked.
+    package var waitsOn: UInt8 = 0
+    /// The complete reply, while it waits for its turn. In a slot that is not ready: replies of this
+    /// shard that come just before the awaited one.
+    fileprivate var buffer: UnsafeMutablePointer<UInt8>?
+    fileprivate(set) var count: Int
+    fileprivate var capacity: Int
+    /// Parts follow those bytes, and are sent from shared memory.
+    fileprivate(set) var hasParts = false
+    /// How much this reply adds to `deferredBytes` of its connection.
+    var weight: UInt32 = 0
+    /// The reply was charged to `ClientMemory` when the request was sent, with the size of the
+    /// longest answer that fits a message.
+    var isCounted = false
+    fileprivate var isSpare = false
+    /// The Redis command that has failed if the reply is an error.
+    package var command: RESPCommand? = nil
+
+    /// Valid until the slot gets more bytes or is freed.
+    @inline(always)
+    var buffered: UnsafeRawBufferPointer {
+        unsafe UnsafeRawBufferPointer(start: buffer, count: count)
+    }
+
+    @inline(always)
+    mutating func removeBuffered() {
+        count = 0
+        weight = 0
+    }
+}
+
+/// The receiver of an answer.
+package enum Recipient {
+    /// The connection that asked, in the order of its requests.
+    case connection
+    /// Like `connection`, but for a login, which is cancelled if its client disconnects.
+    case login
+    /// An operation of a `StreamHandler`, whose answers come in any order.
+    case operation(SlotID<PendingOperation>)
+    /// A request about many keys, of which this is one part.
+    case part(request: UInt32, index: UInt32)
+    /// A transaction over several shards, of which this is one part.
+    case transaction(UInt32, slot: UInt32)
+    /// The closure of `ticket(in:then:)`. A cold path uses this, and adds no case.
+    case closure
+}
+
+/// The answer to work on a key. Its body is valid only during the call that it is passed to.
+///
+/// It is safe because only code marked `unsafe` can read the bytes that it borrows.
+@safe public struct WorkAnswer {
+    /// 200 to 299 if the work has succeeded.
+    public let status: HTTPStatus
+    /// The version of the record, if the answer is about one.
+    public let tag: (version: UInt64, stamp: Stamp)?
+    let reason: Outcome.Reason
+    package let extras: AnswerExtras
+    /// The text of the answer.
+    public internal(set) var body: UnsafeRawBufferPointer
+    /// For an error: what the body says.
+    var message: UnsafeRawBufferPointer? = nil
+
+    /// A copy of what the body says, if it is an error.
+    @unsafe public var error: ErrorText? {
+        unsafe message.map { unsafe ErrorText(copying: $0.bytes) }
+    }
+}
+
+/// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a
+/// connection's next request waits.
+package struct PendingReplies: ~Copyable {
+    package static let none = UInt32.max
+    /// Buffers up to this size stay with their slot for reuse. The worst case, with every regular
+    /// slot in use at once, is 32 MiB a shard.
+    static let keptBytesMax = 2048
+    private static let keptBytesMin = 512
+    /// For work whose answer nobody waits for: no slot has this ticket.
+    package static let noTicket = UInt64.max
+
+    /// In a struct, a closure is stored without a second allocation.
+    private struct Closure { let run: (inout Shard, WorkAnswer) -> Void }
+
+    let budget: SlotBudget
+    private let clientMemory: ClientMemory
+    private let places: ZeroedTable<PendingReply>
+    private let free: ZeroedTable<UInt32>
+    /// These belong to the slot of the same number. They are kept apart, so that slots are plain data.
+    private let closures: ZeroedTable<Closure?>
+    private let longParts: ZeroedTable<[LongPart]?>
+    private var freeCount = 0
+    private var untouched = 0
+    /// Always odd, because 0 marks a free slot, and a command with ticket 0 gets no reply.
+    private var serial: UInt32 = 1
+
+    static func make(
+        _ budget: consuming SlotBudget, countedIn clientMemory: ClientMemory
+    ) throws(SystemError) -> PendingReplies {
+        let capacity = budget.slotCount
+        return try unsafe PendingReplies(
+            places: .init(count: capacity), free: .init(count: capacity),
+            closures: .init(count: capacity), longParts: .init(count: capacity),
+            budget: budget, clientMemory: clientMemory)
+    }
+
+    private init(
+        places: ZeroedTable<PendingReply>, free: ZeroedTable<UInt32>,
+        closures: ZeroedTable<Closure?>,
+        longParts: ZeroedTable<[LongPart]?>, budget: consuming SlotBudget,
+        clientMemory: ClientMemory
+    ) {
+        self.budget = budget
+        self.clientMemory = clientMemory
+        self.places = places
+        self.free = free
+        self.closures = closures
+        self.longParts = longParts
+    }
+
+    package subscript(place: UInt32) -> PendingReply {
+        @inline(__always) _read { yield places[Int(place)] }
+        @inline(__always) nonmutating _modify { yield &places[Int(place)] }
+    }
+
+    @inline(always)
+    func entry(_ place: UInt32) -> ZeroedTable<PendingReply>.Entry { places.entry(Int(place)) }
+
+    /// The slots in use.
+    var count: Int { untouched - freeCount }
+
+    @inline(always)
+    mutating func take(_ slot: consuming SlotReservation, for connection: UInt32, shape: ReplyShape)
+        -> UInt32
+    {
+        let isSpare = slot.isSpare
+        slot.use()
+        let place: UInt32
+        if freeCount > 0 {
+            freeCount -= 1
+            place = free[freeCount]
+        } else {
+            place = UInt32(untouched)
+            untouched += 1
+        }
+        serial &+= 2
+        let entry = entry(place)
+        entry.value = unsafe PendingReply(
+            connection: connection, next: Self.none, serial: serial, shape: shape,
+            isReady: false, isRemote: true, buffer: entry.value.buffer, count: 0,
+            capacity: entry.value.capacity, isSpare: isSpare)
+        return place
+    }
+
+    @inline(__always)
+    package mutating func give(_ place: UInt32) {
+        let entry = entry(place)
+        invariant(entry.value.serial != 0, "the slot of a reply is freed twice")
+        budget.release(isSpare: entry.value.isSpare)
+        if entry.value.isCounted || entry.value.hasParts
+            || entry.value.capacity > Self.keptBytesMax
+        {
+            releaseMemory(place)
+        }
+        entry.value.count = 0
+        entry.value.serial = 0
+        free[freeCount] = place
+        freeCount &+= 1
+    }
+
+    @inline(never)
+    private mutating func releaseMemory(_ place: UInt32) {
+        let entry = entry(place)
+        if entry.value.isCounted {
+            entry.value.isCounted = false
+            clientMemory.releaseBuffer(ReplyMemory.inlineBytesMax)
+        }
+        if entry.value.hasParts {
+            entry.value.hasParts = false
+            longParts[Int(place)] = nil
+        }
+        // The memory of a short reply stays for the next one.
+        if entry.value.capacity > Self.keptBytesMax {
+            unsafe entry.value.buffer?.deallocate()
+            unsafe entry.value.buffer = nil
+            entry.value.capacity = 0
+        }
+    }
+
+    package func recipient(_ place: UInt32) -> Recipient { places[Int(place)].recipient }
+
+    /// Takes a slot that is in no connection's reply order, and returns its ticket.
+    package mutating func ticket(in slot: consuming SlotReservation, for recipient: Recipient)
+        -> UInt64
+    {
+        let place = take(slot, for: ConnectionSlot.noBlock, shape: [])
+        places[Int(place)].recipient = recipient
+        return ticket(place)
+    }
+
+    /// A ticket whose answer goes to `then`. For cold paths: it allocates.
+    ///
+    /// `then` runs once, even if its client has left, and holds what it captures until then. So it
+    /// captures the ticket of its reply, not a `Connection` whose slot may be reused. The slots bound how many
+    /// closures wait; one that captures a client's bytes must charge them to `ClientMemory`.
+    mutating func ticket(
+        in slot: consuming SlotReservation, then: @escaping (inout Shard, WorkAnswer) -> Void
+    ) -> UInt64 {
+        let ticket = ticket(in: slot, for: .closure)
+        closures[Int(UInt32(truncatingIfNeeded: ticket))] = Closure(run: then)
+        return ticket
+    }
+
+    /// Frees a slot of `ticket(in:then:)`, and returns its closure.
+    mutating func takeClosure(_ place: UInt32) -> (inout Shard, WorkAnswer) -> Void {
+        give(place)
+        // For ThreadSanitizer: see docs/internals/compiler-workarounds.md.
+        let entry = closures.entry(Int(place))
+        guard let closure = entry.value.take() else {
+            invariantBroken("a slot has lost its closure")
+        }
+        return closure.run
+    }
+
+    /// The ticket of a slot, which the answer must bring back.
+    package func ticket(_ place: UInt32) -> UInt64 {
+        UInt64(places[Int(place)].serial) << 32 | UInt64(place)
+    }
+
+    /// The slot of a ticket, if it still waits for its answer.
+    package func place(of ticket: UInt64) -> UInt32? {
+        let place = UInt32(truncatingIfNeeded: ticket)
+        guard Int(place) < untouched, places[Int(place)].serial == UInt32(ticket >> 32)
+        else { return nil }
+        return place
+    }
+
+    /// Adds a part that is sent from shared memory.
+    func append(_ place: UInt32, _ part: LongPart) {
+        var parts = longParts[Int(place)].take() ?? []
+        parts.append(part)
+        longParts[Int(place)] = parts
+        self[place].hasParts = true
+    }
+
+    /// A run of messages takes only one part.
+    func append(_ place: UInt32, message: SharedMessage) {
+        if let backlog = parts(of: place).last?.backlog { return backlog.append(message) }
+        append(place, LongPart(beginningWith: message))
+    }
+
+    func parts(of place: UInt32) -> [LongPart] { longParts[Int(place)] ?? [] }
+
+    /// Adds bytes to a reply that waits for its turn.
+    mutating func append(_ place: UInt32, _ bytes: RawSpan) {
+        invariant(!self[place].hasParts, "bytes would overtake the long parts of their reply")
+        guard let start = unsafe bytes.unsafeBuffer.baseAddress, bytes.count > 0 else { return }
+        unsafe extend(place, by: bytes.count, room: bytes.count)
+            .copyMemory(from: start, byteCount: bytes.count)
+    }
+
+    /// Adds `count` bytes to a slot, and returns their place. The caller may touch `room` bytes there.
+    @inline(always)
+    mutating func extend(_ place: UInt32, by count: Int, room: Int) -> UnsafeMutableRawPointer {
+        let entry = entry(place)
+        let used = entry.value.count
+        if used &+ room > entry.value.capacity { grow(place, to: used &+ room) }
+        entry.value.count = used &+ count
+        return unsafe UnsafeMutableRawPointer(entry.value.buffer.unsafelyUnwrapped + used)
+    }
+
+    @inline(never)
+    private mutating func grow(_ place: UInt32, to needed: Int) {
+        let entry = entry(place)
+        // The buffers that stay have two sizes, so that they soon stop growing.
+        let least = needed <= Self.keptBytesMin ? Self.keptBytesMin : Self.keptBytesMax
+        let capacity = max(needed, 2 * entry.value.capacity, least)
+        let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
+        if let old = unsafe entry.value.buffer {
+            unsafe larger.update(from: old, count: entry.value.count)
+            unsafe old.deallocate()
+        }
+        unsafe entry.value.buffer = larger
+        entry.value.capacity = capacity
+    }
+}

@@ -1,0 +1,35 @@
+/// Why a connection's input waits for other nodes.
+package enum ClusterWait: Equatable {
+    /// Until this node has the write lease of the group, or with nil the common lease.
+    case lease(group: Int?)
+    /// Until this node has caught up with the strong log.
+    case agreement(session: UInt64)
+    /// Until this node has the write that `X-Needletail-Token` names.
+    case write(wait: UInt64)
+    /// Until other nodes have answered the commands that were passed to them.
+    case passedCommands
+    /// Until all members have the same rules `logs`.
+    case logRules(wait: UInt64)
+}
+
+extension Shard {
+    /// Parses none of the connection's input until `endWait`.
+    package mutating func awaitCluster(_ connection: Connection, _ wait: ClusterWait) {
+        connection.flags.insert(.awaitsCluster)
+        peers.waits[connection.number] = wait
+    }
+
+    /// Lets a connection go on, and returns it. nil: it has closed, and another connection may have
+    /// its slot by now.
+    @discardableResult
+    package mutating func endWait(of number: UInt32, _ wait: ClusterWait) -> Connection? {
+        guard peers.waits[number] == wait else { return nil }
+        peers.waits[number] = nil
+        let connection = transport.connection(number)
+        guard connection.flags.remove(.awaitsCluster) != nil, connection.state == .open else {
+            return nil
+        }
+        makeRunnable(connection)
+        return connection
+    }
+}

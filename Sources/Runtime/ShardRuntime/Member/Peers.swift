@@ -1,0 +1,109 @@
+import Buffers
+import Cluster
+import Keyspace
+package import Replication
+import Storage
+
+/// This shard's replication state: its changes to send to other nodes, and their changes to merge.
+package struct Peers: ~Copyable {
+    /// How long a shard may merge in one turn.
+    static let mergeNsMax: UInt64 = 500_000
+    /// The size and time limits for one slice of a scan or a transfer.
+    static let sliceBytes = 256 << 10
+    static let sliceNsMax: UInt64 = 500_000
+
+    /// A flush is done when this many changes are sent and the transfers up to this one have
+    /// ended.
+    struct Flush {
+        var changeCount: UInt64 = 0
+        var transfer: UInt64 = 0
+    }
+
+    struct Sync {
+        var number: UInt64
+        var stamp: Stamp
+        var position: CommitPosition
+        var flush: Flush
+    }
+
+    struct Walk {
+        var request: ClusterWalk
+        var cursor: UInt64 = 0
+        var isAtEnd = false
+        /// Long records that the last step of the scan found. They are sent in later slices.
+        var long: [RecordName] = []
+    }
+
+    package let exchange: ClusterExchange
+    /// The first full copy of the records has not arrived yet.
+    var isNew = false
+    /// Whether `exchange.unfitness` was set at its last change, for the paths of all requests.
+    var isUnfit = false
+    /// How often the other members went on without this node's writes. No receipt confirms those.
+    var overtakenCount = 0
+
+    /// Changes of earlier turns that are not committed yet. Each group has the journal position of
+    /// its last change.
+    var unsafeChanges: [(position: CommitPosition, entries: [Entry], bytes: Int)] = []
+    /// This turn has queued changes for the cluster thread and has not woken it yet.
+    var hasQueued = false
+    /// Transfers of long records that are in progress, oldest first.
+    var transfers: [Transfer] = []
+    var lastTransfer: UInt64 = 0
+    /// The number of changes sent to the cluster thread.
+    var sentCount: UInt64 = 0
+    /// What each connection with `awaitsCluster` waits for. An entry may outlast its connection.
+    var waits: [UInt32: ClusterWait] = [:]
+    package var leaseWaiters = LeaseWaiters()
+    package var groupWaiters = GroupWaiters()
+    var isDiskFull = false
+    /// The time of day for which each member was last out of reach.
+    var absences: [Origin: ClosedRange<Int64>] = [:]
+
+    /// Strong requests, each payer's oldest first. The last draft covers a prefix of this list.
+    var requests: [StrongRequest] = []
+    var wantsRound = false
+    /// The last draft had no room for all of them.
+    var hasBacklog = false
+    var chores = LogChores()
+    var logOrder = LogOrder()
+    var logRules = LogRules()
+    var lackingHeads = LackingHeads()
+    var logConflicts = LogConflicts<RecordName>()
+    /// Created at the first strong request.
+    var draft: Draft?
+    /// The minimum number of other members that have a strong write when it is acknowledged.
+    var replicas = 0
+
+    /// Pending messages from the cluster thread, and how many records of the first one are merged.
+    var parcels: [ClusterExchange.ForShard] = []
+    var merged = 0
+    /// The lock that the next record to merge waits for, or holds.
+    var mergeLock: UInt64?
+    /// When to retry a merge that found the journal full or a key locked.
+    var retryMs: UInt64 = 0
+    /// The last cut that this shard has asked the cluster thread for, and its deadline.
+    var cut: (snapshot: UInt64, endMs: UInt64)?
+    var syncs: [Sync] = []
+    var walks: [UInt64: Walk] = [:]
+    var accounts: [[UInt8]] = []
+
+    let flows: FlowTable
+    package let passing = Passing()
+
+    init(_ exchange: ClusterExchange, countedIn clientMemory: ClientMemory) {
+        flows = FlowTable(countedIn: clientMemory)
+        self.exchange = exchange
+        isNew = exchange.startsNew
+        if exchange.startsAs > 0 { leaseWaiters.block = .starting }
+    }
+
+    /// A restart forgets what these hold, so it has to get their entries again.
+    var holdsSyncs: Bool { lackingHeads.holdsSyncs || !logConflicts.isEmpty }
+
+    var isSendingWhole: Bool { transfers.contains { $0.step == .sendWhole } }
+
+    func isDone(_ flush: Flush) -> Bool {
+        sentCount >= flush.changeCount && transfers.first?.number ?? .max > flush.transfer
+    }
+}

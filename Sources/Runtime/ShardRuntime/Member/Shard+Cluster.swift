@@ -1,0 +1,469 @@
+import Accounts
+import Cluster
+import HTTPAPI
+import HookDelivery
+import Identity
+import Journal
+import Keyspace
+import Machine
+import Monitoring
+import Options
+import Replication
+import Safety
+import Storage
+import Synchronization
+import Wire
+
+/// Handles the messages from the cluster thread. A record of another node is merged by its stamp,
+/// then journaled and published like any other change.
+extension Shard {
+    package var isStrongLogStalled: Bool {
+        peers.exchange.view.withLock { $0?.isLogStalled == true }
+    }
+
+    /// When the shard next has cluster work to do; nil: it has none.
+    var clusterDueMs: UInt64? {
+        mutating get {
+            if !peers.parcels.isEmpty {
+                return max(peers.retryMs, turn.nowMs)
+            }
+            if peers.isSendingWhole {
+                return turn.nowMs + (store.pendingChanges.isBacklogged ? 1 : 0)
+            }
+            if !peers.leaseWaiters.barriers.isEmpty { return turn.nowMs + 1 }
+            if !store.pendingChanges.late.isEmpty { return store.pendingChanges.lateDueMs }
+            return peers.requests.isEmpty ? nil : peers.requests[0].endMs
+        }
+    }
+
+    @inline(never)
+    mutating func useClusterClock() {
+        let offsetMs = peers.exchange.clockOffsetMs.load(ordering: .relaxed)
+        turn.wallMs = ClusterClock.time(
+            systemMs: turn.wallMs, expectedMs: Int64(turn.nowMs) + offsetMs)
+    }
+
+    @inline(__always)
+    mutating func pollCluster() {
+        if !peers.requests.isEmpty { expireStrongRequests() }
+        if peers.exchange.hasParcels(for: number) || !peers.parcels.isEmpty { takeParcels() }
+    }
+
+    @inline(never)
+    private mutating func takeParcels() {
+        if peers.exchange.hasParcels(for: number) {
+            for parcel in peers.exchange.take(for: number) {
+                // On a full disk the other parcels wait behind a merge.
+                if case .block(let block) = parcel {
+                    setBlock(block)
+                } else if case .groupBlocks(let slow, let refused) = parcel {
+                    setBlocks(slow: slow, refused: refused)
+                } else if case .noMajority = parcel {
+                    giveUpStrongRequests()
+                } else if case .fitness = parcel {
+                    peers.isUnfit = unfitness != nil
+                    if peers.isUnfit { streamServer.dismissListeners(on: &self) }
+                } else if case .missed(let counts) = parcel {
+                    streamServer.reportMissed(counts, on: &self)
+                } else if case .hooks = parcel {
+                    runHooks()
+                } else if case .flows(let news) = parcel {
+                    peers.flows.incoming.append(news)
+                } else if case .placement(let mapView) = parcel, store.journal == nil {
+                    // The first request after loading must find the map.
+                    adopt(mapView)
+                } else {
+                    peers.parcels.append(parcel)
+                }
+            }
+            if !peers.flows.incoming.isEmpty { receiveFlows() }
+        }
+        // Messages from the cluster thread wait until the shard has loaded its own files.
+        guard !peers.parcels.isEmpty, store.journal != nil,
+            turn.nowMs >= peers.retryMs
+        else { return }
+        let endNs = Clock.monotonicNs() + Peers.mergeNsMax
+        var done = 0
+        while done < peers.parcels.count, takeParcel(peers.parcels[done], until: endNs) {
+            done += 1
+            if Clock.monotonicNs() > endNs { break }
+        }
+        peers.parcels.removeFirst(done)
+        announceChanges()
+        notifyObservers(of: .recordsArrived)
+        commandServer?.serveBlockedClients(on: &self)
+        passAccountsOn()
+    }
+
+    /// Hands the accounts that have arrived to the account service.
+    mutating func passAccountsOn() {
+        guard !peers.accounts.isEmpty else { return }
+        peers.exchange.send(.adopt(peers.accounts), to: 0)
+        peers.accounts = []
+    }
+
+    /// Handles one message from the cluster thread. False: it is not finished yet.
+    private mutating func takeParcel(
+        _ parcel: ClusterExchange.ForShard, until endNs: UInt64
+    ) -> Bool {
+        switch parcel {
+        case .share(let origin, let stamp, let isNew):
+            store.keyspace.share(as: origin, after: stamp)
+            store.pendingChanges.isReplicating = true
+            store.pendingChanges.origin = origin
+            commandServer?.membershipDidChange(on: &self)
+            peers.isNew = isNew
+            // Markers from the time as a single node name no member, so the others would end the
+            // presences.
+            streamServer.didJoinCluster(on: &self)
+        case .open(let stamp): beginServing(after: stamp)
+        case .merge(let entries): return merge(entries, until: endNs)
+        case .awaitFile(let number): return awaitClusterFile(number)
+        case .cut(let snapshot): return passCut(ofSnapshot: snapshot)
+        case .sync(let number): beginSync(number)
+        case .walk(let request):
+            guard case .sweep(let groups, let stamp) = request.scope else {
+                return continueWalk(request)
+            }
+            return continueSweep(request, of: groups, upTo: stamp)
+        case .drop(let groups, let request):
+            // The regrouping waits for a sync, and these would wait for the regrouping.
+            (peers.lackingHeads, peers.logConflicts) = (LackingHeads(), LogConflicts())
+            return continueSweep(request, of: groups, upTo: Stamp(rawValue: .max))
+                && peers.walks[request.number] == nil
+        case .checkEmpty(let table): reportIfEmpty(table)
+        case .endWalk(let number): peers.walks[number] = nil
+        case .dropTombstones(let stamp):
+            store.pendingChanges.flushes = store.pendingChanges.flushes.filter { $0.value > stamp }
+            return !store.keyspace.dropTombstones(
+                upTo: stamp, madeByMs: hooks.needlessTombstonesMs(at: turn.wallMs), budget: 256)
+        case .adopt(let accounts): adopt(accounts)
+        case .answer(let ticket, let body): sendAnswer(.ok, .none, .json(body), ticket: ticket)
+        case .refusal(let ticket, let status, let why):
+            let status = HTTPStatus(rawValue: status) ?? .serviceUnavailable
+            sendAnswer(status, .none, .error(ErrorText(why)), ticket: ticket)
+        case .barrier(let barrier, let number): return beginBarrier(barrier, number: number)
+        case .lease(let hasMajority, let stamp):
+            store.keyspace.restore(stamp)
+            resumeAsLeader(hasMajority: hasMajority)
+        case .groupLeases(let groups, let stamp):
+            store.keyspace.restore(stamp)
+            openLeases(of: groups)
+        case .block, .groupBlocks, .flows, .hooks, .noMajority, .fitness, .missed: break
+        case .overtaken(let groups):
+            peers.overtakenCount += 1
+            commandServer?.leasesWereOvertaken(of: groups, on: &self)
+        case .silent(let origin, let sinceMs): peers.absences[origin] = sinceMs ... .max
+        case .returned(let origin, let atMs):
+            guard let sinceMs = peers.absences[origin]?.lowerBound else { break }
+            peers.absences[origin] = sinceMs...max(sinceMs, atMs)
+        case .receipts(let number, let receipts):
+            let step = peers.leaseWaiters.receiptSteps.removeValue(forKey: number)
+            step?(&self, receipts)
+        case .queryEnded(let number, let result):
+            let step = peers.leaseWaiters.querySteps.removeValue(forKey: number)
+            step?(&self, result)
+        case .connectionsListed(let number, let answers):
+            guard let step = peers.leaseWaiters.querySteps.removeValue(forKey: number) else {
+                break
+            }
+            peers.leaseWaiters.connectionRows[number] = answers
+            step(&self, answers.count)
+        case .answerAdmin(let question, let id, let caller):
+            answer(question) { shard, rows in
+                shard.peers.exchange.send(.sendMessage(.connections(id: id, rows), to: caller))
+            }
+        case .draft(let round, let stamp, let replicas):
+            peers.replicas = replicas
+            draft(round: round, after: stamp)
+        case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
+        case .mend(let entry, let seen, let drops):
+            mendUnlessAgreed(entry, seen: seen, drops: drops)
+        case .slowTurn: metrics.counters.slowTurns &+= 1
+        case .alone: stopReplicating()
+        case .topology:
+            reviewLogRules()
+            notifyObservers(of: .membersChanged)
+        case .placement(let mapView): adopt(mapView)
+        case .countSubscribers(let table, let key, let id, let caller):
+            sendSubscriberCount(table, key, id: id, to: caller)
+        case .message(let message):
+            peers.exchange.mergingBytes.subtract(message.byteCount, ordering: .relaxed)
+            streamServer.deliver(message, on: &self)
+        case .published(let channel, let message, let isSharded):
+            peers.exchange.mergingBytes.subtract(
+                ClusterExchange.publishedBytes(channel, message), ordering: .relaxed)
+            commandServer?.deliver(
+                message.bytes, to: channel.bytes, isSharded: isSharded, on: &self)
+        }
+        return true
+    }
+
+    /// The first full copy has arrived.
+    private mutating func beginServing(after stamp: Stamp) {
+        store.keyspace.restore(stamp)
+        peers.isNew = false
+        store.updateTables()
+        reviewLogRules()
+        measureKeyspace()
+        streamServer.didLoad(on: &self)
+    }
+
+    private mutating func awaitClusterFile(_ number: UInt64) -> Bool {
+        if peers.exchange.fileWriter.hasEnded(number) { return true }
+        peers.retryMs = turn.nowMs + 5
+        return false
+    }
+
+    // MARK: Merging
+
+    private mutating func merge(_ entries: [Entry], until endNs: UInt64) -> Bool {
+        var bytes = 0
+        defer { peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed) }
+        while peers.merged < entries.count {
+            let entry = entries[peers.merged]
+            let value = entry.value
+            guard store.hasJournalRoom(changes: 2, valueBytes: value.count) else {
+                peers.retryMs = turn.nowMs + 100
+                return false
+            }
+            let isDone = unsafe value.withUnsafeBytes { bytes in
+                // Skip an unknown record. A member with a newer release may send one.
+                guard let record = unsafe JournalRecord(travelled: bytes) else { return true }
+                guard unsafe !hasLocks || lock(record) else { return false }
+                unsafe merge(record, of: entry)
+                if let lock = peers.mergeLock.take() { releaseLocks(lock) }
+                return true
+            }
+            guard isDone else {
+                peers.retryMs = turn.nowMs + 1
+                return false
+            }
+            bytes += value.count
+            peers.merged += 1
+            if peers.merged % 16 == 0, Clock.monotonicNs() > endNs { break }
+        }
+        guard peers.merged == entries.count else { return false }
+        peers.merged = 0
+        if store.mapView != nil { checkRoomForGains() }
+        return true
+    }
+
+    @unsafe private mutating func merge(_ record: borrowing JournalRecord, of entry: Entry) {
+        if store.agreesOnLogs, !admits(entry) { return }
+        let position = store.keyspace.position
+        unsafe merge(record)
+        let isIgnoredSplice = entry.isSplice && store.keyspace.position == position
+        if isIgnoredSplice || !peers.lackingHeads.isEmpty { unsafe checkHead(after: record, entry) }
+    }
+
+    /// Locks the key of another node's record, because transactions and long commands need their
+    /// keys unchanged. False: the record is still waiting for the lock.
+    @unsafe private mutating func lock(_ record: borrowing JournalRecord) -> Bool {
+        if let lock = peers.mergeLock {
+            return transactions.locks.granted.contains { $0.transaction == lock }
+        }
+        guard let table = unsafe self.store.table(record.space, record.table.bytes) else {
+            return true
+        }
+        let hash = unsafe store.keyspace.hashing.hash(table, record.key.bytes)
+        guard mustWait(hash) else { return true }
+        let lock = store.nextTransaction()
+        peers.mergeLock = lock
+        requestLocks(
+            KeyLocks.LockSet(keys: [hash]), for: lock, of: number, ticket: PendingReplies.noTicket)
+        return false
+    }
+
+    /// Merges a change made on another node.
+    @unsafe mutating func merge(_ record: borrowing JournalRecord) {
+        guard let table = unsafe self.store.table(record.space, record.table.bytes),
+            let owner = store.owners.number(
+                adding: Identifier(high: record.owner.high, low: record.owner.low), name: RawSpan())
+        else { return }
+        let key = unsafe Key(table, record.key, store.keyspace.hashing)
+        let type =
+            unsafe store.contentTypes.number(of: record.contentType.bytes) ?? ContentTypes.unknown
+        store.pendingChanges.isMerging = true
+        defer { store.pendingChanges.isMerging = false }
+        if record.kind == .evicted {
+            store.pendingChanges.isMergingEviction = true
+            defer { store.pendingChanges.isMergingEviction = false }
+            unsafe store.keyspace.evict(key, upTo: record.stamp)
+            if store.keyspace.changeCount > 0 { store.recordChanges() }
+            return
+        }
+        var incoming = unsafe Incoming(
+            key, Value(record.valueKind, record.value, contentType: type), version: record.version,
+            stamp: record.stamp, created: record.created, owner: RecordOwner(rawValue: owner),
+            expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
+        let absence = peers.absences[record.stamp.origin]
+        if let absence { unsafe countLoss(of: key, to: record.stamp, during: absence) }
+        var flush = absence.flatMap { lastFlush(of: table, before: $0.upperBound) }
+        if record.valueKind == .log {
+            store.protectLogs(of: table)
+            if store.hasStrongLogs(table) { flush = nil }
+        }
+        if let cleared = store.keyspace.clearedUpTo(table) ?? flush {
+            unsafe store.keyspace.takeOutCleared(key, at: turn.wallMs)
+            store.pendingChanges.isMerging = false
+            if store.keyspace.changeCount > 0 { store.recordChanges() }
+            if record.stamp <= cleared {
+                // The table was cleared after this write, so the deletion must be replicated.
+                unsafe incoming.isTombstone = true
+                unsafe incoming.stamp = cleared
+            } else {
+                store.pendingChanges.isMerging = true
+            }
+        }
+        let formerMarker = unsafe table == ReservedTable.holds ? store.storedMarker(key) : nil
+        let isSplice = unsafe record.kind == .spliced && !incoming.isTombstone
+        let applied =
+            unsafe isSplice
+            ? store.keyspace.merge(
+                incoming, splicing: record.splice, on: record.base, at: turn.wallMs)
+            : store.keyspace.merge(incoming, at: turn.wallMs)
+        if store.keyspace.changeCount > 0 { store.recordChanges() }
+        // A half-applied splice must not count as its result. The origin will send the whole
+        // record.
+        if isSplice, applied == .outOfMemory, record.valueKind.hasMembers {
+            unsafe store.keyspace.forget(key, upTo: record.stamp)
+        }
+        if applied == .taken, table == ReservedTable.holds {
+            if let formerMarker { store.note(marker: formerMarker, isStored: false) }
+            if let mark = unsafe store.storedMarker(key) {
+                store.note(marker: mark, isStored: true)
+            }
+        }
+        if applied == .taken, table < ReservedTable.count { unsafe takeEffect(record, in: table) }
+    }
+
+    /// A flush could not delete the keys that only an absent member had.
+    private func lastFlush(of table: TableNumber, before endMs: Int64) -> Stamp? {
+        let ofAll = store.pendingChanges.flushes[nil].flatMap { stamp in
+            let databases = 0..<Int64(RESPDatabases.count)
+            return databases.contains { store.tables.number(ofDatabase: $0) == table } ? stamp : nil
+        }
+        return [ofAll, store.pendingChanges.flushes[table]].compactMap { $0 }
+            .filter { $0.milliseconds < endMs }.max()
+    }
+
+    /// Counts a write of this node that a later one replaces, if neither node heard the other.
+    private mutating func countLoss(of key: Key, to stamp: Stamp, during time: ClosedRange<Int64>) {
+        guard time.contains(stamp.milliseconds), key.table >= ReservedTable.count,
+            let own = unsafe store.keyspace.lastVersion(of: key)?.stamp, own < stamp,
+            own.origin == store.pendingChanges.origin, time.contains(own.milliseconds)
+        else { return }
+        peers.exchange.lostWrites.add(1, ordering: .relaxed)
+    }
+
+    /// Applies a record of an internal table as soon as it arrives.
+    @unsafe mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
+        let recordKey = unsafe RawSpan(unsafeBuffer: record.key)
+        let stored = unsafe RawSpan(unsafeBuffer: record.value)
+        if table == ReservedTable.hooks { return hookRecordArrived(Array(recordKey)) }
+        if table == ReservedTable.apiKeys, let id = Identifier(recordKey) {
+            if record.kind == .updated {
+                if let key = StoredKey(encoded: Array(stored)) {
+                    accounts.keyRing.adopt(key)
+                }
+            } else if let key = accounts.keyRing.key(id) {
+                accounts.keyRing.remove(id)
+                accounts.authenticator.end(key: key)
+                nodeState.wakeAll()
+            }
+        }
+        guard record.kind == .updated else { return }
+        switch table {
+        case ReservedTable.accounts: peers.accounts.append(Array(stored))
+        case ReservedTable.logs: store.scheduleSweep()
+        case ReservedTable.owners:
+            store.limits.quota?.adoptBackend(recordKey: recordKey, store.owners)
+            guard let id = Identifier(recordKey), stored.count > 2 else {
+                return
+            }
+            let name = stored.extracting(1..<stored.count - 1)
+            _ = store.owners.number(adding: id, name: name)
+        case ReservedTable.logins:
+            if let id = Identifier(recordKey), let end = EndedLogins.End(id, encoded: stored) {
+                applyEnd(end)
+            }
+        case ReservedTable.settings
+        where Array(recordKey).elementsEqual(StoredSetting.functionsName):
+            guard let texts = try? RDBPayload.readLibraries(stored) else {
+                return
+            }
+            commandServer?.adoptLibraries(texts, on: &self)
+        case ReservedTable.settings:
+            if let (option, value) = SharedOption.stored(recordKey, stored) {
+                return enforce(option, value, at: record.stamp)
+            }
+            guard let settings = TableSettingsBody.readStored(Array(stored)),
+                let table = self.store.table(.shared, recordKey)
+            else { return }
+            store.registry.change(table, settings)
+            nodeState.wakeAll()
+        default: break
+        }
+    }
+
+    private mutating func adopt(_ accounts: [[UInt8]]) {
+        guard let service = self.accounts.service else { return }
+        for encoded in accounts {
+            guard let account = Account(encoded: encoded.bytes) else { continue }
+            service.value.adopt(account)
+            announce(account)
+        }
+    }
+
+    // MARK: Walks
+
+    /// Sends the next slice of a scan. True: the slice has been sent.
+    private mutating func continueWalk(_ request: ClusterWalk) -> Bool {
+        var walk = peers.walks[request.number] ?? Peers.Walk(request: request)
+        let startNs = Clock.monotonicNs()
+        var entries: [Entry] = []
+        var bytes = 0
+        while bytes < Peers.sliceBytes, Clock.monotonicNs() - startNs < Peers.sliceNsMax {
+            if let long = walk.long.popLast() {
+                guard let entry = store.entry(of: long), request.scope.has(entry) else { continue }
+                bytes += entry.value.count
+                entries.append(entry)
+                continue
+            }
+            if walk.isAtEnd { break }
+            var found: [Entry] = []
+            var long: [RecordName] = []
+            var cursor = walk.cursor
+            let hasMap = store.mapView != nil
+            let owners = store.owners
+            let types = store.contentTypes
+            // The table is registered, because the record's writer looked it up.
+            store.registry.update(&store.tables)
+            let isMore = unsafe store.keyspace.walk(&cursor) { record in
+                guard unsafe record.stamp > request.after,
+                    unsafe !Store.isForThisNode(record.table),
+                    request.origin.map({ unsafe $0 == record.stamp.origin }) ?? true
+                else { return }
+                let isPart = unsafe record.table == ReservedTable.logs
+                guard unsafe isPart || request.scope.has(record, store.tables) else { return }
+                // The table of a log's part takes a lookup, which has to wait for the step's end.
+                if unsafe record.valueCount >= PendingChanges.longBytesMin || isPart && hasMap {
+                    long.append(unsafe RecordName(table: record.table, key: Array(record.key)))
+                } else {
+                    unsafe found.append(Store.entry(of: record, store.tables, owners, types))
+                }
+            }
+            walk.cursor = cursor
+            walk.long += long
+            walk.isAtEnd = !isMore
+            bytes += found.reduce(0) { $0 + $1.value.count }
+            entries += found
+        }
+        let isEnd = walk.isAtEnd && walk.long.isEmpty
+        peers.walks[request.number] = isEnd ? nil : walk
+        peers.exchange.send(
+            .walked(number: request.number, entries, isEnd: isEnd))
+        return true
+    }
+}

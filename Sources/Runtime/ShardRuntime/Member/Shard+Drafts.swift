@@ -1,0 +1,275 @@
+import Buffers
+import Cluster
+import Keyspace
+import Machine
+package import Pools
+import Replication
+import Safety
+import Storage
+
+/// A shard's strong requests. They run in a draft, a scratch keyspace, so no reader, subscriber or
+/// journal sees a write before the cluster has agreed on it. The agreed records are then merged
+/// like those of another node.
+extension Shard {
+    /// The size and time limits after which a draft accepts no more requests.
+    private static var draftBytesMax: Int { 768 << 10 }
+    private static var draftNsMax: UInt64 { 3_000_000 }
+    /// So much of each payer's requests is drafted before more of another's.
+    private static var promptBytesMax: Int { 32 << 10 }
+    /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
+    private static var strongRequestsMax: Int { 65_536 }
+
+    package var currentDraft: Draft? { mutating get { peers.draft } }
+
+    // MARK: Waiting
+
+    /// Hands a request to the shard of its keys, behind the connection's earlier requests.
+    package mutating func propose(
+        _ request: StrongRequest, bytes: Int, for payer: Payer, on target: Int
+    ) {
+        request.payer = payer
+        request.held = HeldBytes(countedIn: clientMemory, for: payer)
+        _ = request.held?.grow(by: bytes, isNeeded: true)
+        guard target != number else { return enqueue(request) }
+        run(on: target) { $0.enqueue(request) }
+    }
+
+    /// Calls `step` once all shards have every strong write that was acknowledged before this call,
+    /// or with false if no majority confirms that. Returns false, and never calls it, if too many
+    /// requests wait.
+    public mutating func afterAgreement(_ step: @escaping (inout Shard, Bool) -> Void) -> Bool {
+        guard peers.requests.count < Self.strongRequestsMax else { return false }
+        enqueue(StrongRequest(then: step))
+        return true
+    }
+
+    private mutating func enqueue(_ request: StrongRequest) {
+        guard request.role != .plain else { return addToRound(request) }
+        let hashes = request.names.map { store.hash(of: $0) }
+        peers.logOrder.add(request, hashes)
+        afterLogRules { $0.addToRound(request) }
+    }
+
+    private mutating func addToRound(_ request: StrongRequest) {
+        request.endMs = turn.nowMs + StrongRequest.patienceMs
+        peers.requests.append(request)
+        askForRound()
+    }
+
+    private mutating func askForRound() {
+        guard !peers.wantsRound, let last = peers.requests.last, last.reply == nil
+        else { return }
+        peers.wantsRound = true
+        peers.exchange.send(.wantRound(shard: number))
+    }
+
+    private mutating func takeRequests(while holds: (StrongRequest) -> Bool) -> [StrongRequest] {
+        let taken = Array(peers.requests.prefix(while: holds))
+        peers.requests.removeFirst(taken.count)
+        for request in taken { endOrder(of: request) }
+        return taken
+    }
+
+    private mutating func endOrder(of request: StrongRequest) {
+        guard request.role != .plain else { return }
+        for name in request.names {
+            let hash = store.hash(of: name)
+            peers.logOrder.remove(request, hash)
+        }
+    }
+
+    private mutating func giveUp(_ request: StrongRequest) {
+        if request.writes { Self.reportRefusal(.noMajority) }
+        request.fail(&self, request.writes && request.reply != nil ? .unconfirmed : .noMajority)
+    }
+
+    @inline(never)
+    mutating func expireStrongRequests() {
+        let nowMs = turn.nowMs
+        for request in takeRequests(while: { $0.endMs <= nowMs }) { giveUp(request) }
+    }
+
+    mutating func giveUpStrongRequests() {
+        peers.wantsRound = false
+        for request in takeRequests(while: { _ in true }) { giveUp(request) }
+    }
+
+    /// Answers the requests of the last draft. If it was agreed, its records are merged by now.
+    mutating func answerDraft(isAgreed: Bool) {
+        store.dropTrimmedPages()
+        for request in takeRequests(while: { $0.reply != nil }) {
+            if isAgreed { request.reply?(&self) } else { giveUp(request) }
+        }
+    }
+
+    // MARK: Drafting
+
+    /// Runs the oldest requests and sends their records to the cluster thread. This replaces the
+    /// previous draft.
+    mutating func draft(round: UInt64, after stamp: Stamp) {
+        takeNewRules()
+        var entries: [Entry] = []
+        if !peers.requests.isEmpty {
+            let count = runRequests(after: stamp)
+            entries = endDraft()
+            let isTooLarge = StrongLog.bytes(of: entries) > StrongLog.proposalBytesMax
+            if let failure = peers.draft?.failure.take() ?? (isTooLarge ? .tooLarge : nil) {
+                // The last request is at fault. Those before it run again in the next round.
+                entries = []
+                forgetReplies()
+                let request = peers.requests.remove(at: count - 1)
+                endOrder(of: request)
+                request.fail(&self, failure)
+            }
+        }
+        peers.exchange.send(.drafted(number: round, shard: number, entries))
+        peers.wantsRound = false
+        askForRound()
+    }
+
+    private mutating func forgetReplies() {
+        for request in peers.requests.prefix(while: { $0.reply != nil }) {
+            request.reply = nil
+        }
+    }
+
+    /// Returns how many requests the draft covers.
+    private mutating func runRequests(after stamp: Stamp) -> Int {
+        forgetReplies()
+        if peers.hasBacklog { putLargeBacklogsLast() }
+        if peers.draft == nil { peers.draft = try? Draft(store.keyspace.makeDraft()) }
+        let draft = peers.draft
+        draft?.keyspace.share(
+            as: store.pendingChanges.origin, after: max(stamp, store.keyspace.clock.last))
+        let endNs = Clock.monotonicNs() + Self.draftNsMax
+        var count = 0
+        for request in peers.requests {
+            request.reply = run(request, in: draft)
+            count += 1
+            if let draft, max(draft.bytes, draft.keyspace.liveBytes) > Self.draftBytesMax { break }
+            if draft?.failure != nil || Clock.monotonicNs() > endNs { break }
+        }
+        peers.hasBacklog = count < peers.requests.count
+        return count
+    }
+
+    /// Lets each payer's first requests pass the others' later ones. A payer's own keep their order.
+    private mutating func putLargeBacklogsLast() {
+        var bytes: [Payer: Int] = [:]
+        var first: [StrongRequest] = []
+        var later: [StrongRequest] = []
+        for request in peers.requests {
+            let before = bytes[request.payer] ?? 0
+            if before >= Self.promptBytesMax {
+                later.append(request)
+            } else {
+                first.append(request)
+                bytes[request.payer] = before + max(Key.bytesMax, request.held?.count ?? 0)
+            }
+        }
+        peers.requests = first + later
+    }
+
+    private mutating func run(_ request: StrongRequest, in draft: Draft?) -> StrongRequest.Reply {
+        let fail = request.fail
+        guard let draft else { return { fail(&$0, .outOfMemory) } }
+        // The map is in the strong log, so the shard has the one that is in force at this sequence.
+        if let group = request.names.first.flatMap({ leaseGroup(of: $0) }), !hasAll(of: group) {
+            return { fail(&$0, .notHere) }
+        }
+        if !request.resolvesConflict, request.names.contains(where: { lacksHead($0) }) {
+            return { fail(&$0, .lacksHead) }
+        }
+        // A read can skip the draft, unless keys are locked: a read removes expired fields, and a
+        // long command may rely on the record.
+        if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {
+            return request.run(&self)
+        }
+        if request.growthBytes > 0, !store.mayGrow(by: request.growthBytes + draft.bytes) {
+            return { fail(&$0, .outOfMemory) }
+        }
+        for name in request.names where !draft.names.contains(name) {
+            let isCopied = unsafe name.key.withUnsafeBytes { bytes in
+                let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
+                return unsafe draft.keyspace.borrow(key, from: &store.keyspace, at: turn.wallMs)
+            }
+            guard isCopied else { return { fail(&$0, .tooLarge) } }
+            draft.names.insert(name)
+        }
+        let stamp = draft.keyspace.clock.last
+        draft.hasScriptAdded = false
+        swap(&store.keyspace, &draft.keyspace)
+        store.isDrafting = true
+        unsafe store.keyspace.readParts(from: draft.place)
+        let reply = request.run(&self)
+        unsafe store.keyspace.readParts(from: nil)
+        store.isDrafting = false
+        swap(&store.keyspace, &draft.keyspace)
+        let parts = store.takeDraftedParts()
+        draft.names.formUnion(parts)
+        collect(request.names + parts, after: stamp, in: draft)
+        if draft.hasScriptAdded, !store.mayGrow(by: draft.bytes) { draft.failure = .outOfMemory }
+        return reply
+    }
+
+    /// Empties the draft, and returns the records that were written in it.
+    private mutating func endDraft() -> [Entry] {
+        guard let draft = peers.draft else { return [] }
+        for name in draft.names {
+            unsafe name.key.withUnsafeBytes { bytes in
+                let key = unsafe Key(name.table, bytes, store.keyspace.hashing)
+                unsafe draft.keyspace.giveBack(key, to: &store.keyspace)
+            }
+        }
+        draft.keyspace.endDraft()
+        draft.names.removeAll()
+        // No eventual write may get the stamp of a drafted one.
+        store.keyspace.restore(draft.keyspace.clock.last)
+        defer {
+            draft.entries = []
+            draft.bytes = 0
+        }
+        return draft.entries
+    }
+
+    /// Adds the records that a request has written, so subscribers get an event for each request.
+    private mutating func collect(_ names: [RecordName], after stamp: Stamp, in draft: Draft) {
+        let edits = store.takeDraftedEdits()
+        var entries: [Entry] = []
+        for name in Set(names) where draft.bytes <= StrongLog.proposalBytesMax {
+            let record = unsafe name.key.withUnsafeBytes {
+                unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
+            }
+            guard let record = unsafe record, unsafe record.stamp > stamp else { continue }
+            var entry: Entry
+            // An edit will do if it is all that the request has done to the head.
+            if let edit = edits[name], edit.base <= stamp, unsafe edit.entry.stamp == record.stamp,
+                !isBeingCopied(name)
+            {
+                entry = edit.entry
+                entry.key = LackingHeads.editMark
+            } else {
+                entry = unsafe Store.entry(
+                    of: record, store.tables, store.owners, store.contentTypes)
+                entry.key = headTable(of: name, writtenWith: names[0])
+            }
+            draft.bytes += StrongLog.bytes(of: [entry])
+            entries.append(entry)
+        }
+        draft.entries += entries.sorted { $0.stamp < $1.stamp }
+    }
+
+    /// A member that gains the group may get an edit before the copy brings its head.
+    private mutating func isBeingCopied(_ name: RecordName) -> Bool {
+        guard let group = leaseGroup(of: name) else { return false }
+        return store.mapView?.map.groups[group].roles.values.contains(.gains) == true
+    }
+
+    /// See `Store.headTable`. The anchor may still be in the draft, so the request's key says it.
+    private mutating func headTable(of name: RecordName, writtenWith first: RecordName) -> [UInt8] {
+        guard name.table == ReservedTable.logs, store.mapView != nil else { return [] }
+        guard first.table == ReservedTable.logs else { return store.spaceAndName(of: first.table) }
+        let key = name.key
+        return store.headTable(of: key.bytes, in: name.table)
+    }
+}

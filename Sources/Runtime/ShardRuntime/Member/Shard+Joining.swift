@@ -1,0 +1,89 @@
+package import Cluster
+public import HTTPAPI
+import Machine
+public import Replication
+import Storage
+
+/// Requests about the cluster, from clients and from other nodes.
+extension Shard {
+    /// The way to the files of the other members.
+    public var filePort: FilePort { FilePort(peers.exchange) }
+
+    /// All members; empty: the node is alone.
+    public var clusterNodes: [ClusterView.Node] {
+        mutating get { peers.exchange.view.withLock { $0?.nodes ?? [] } }
+    }
+
+    package mutating func member(named id: UnsafeRawBufferPointer) -> ClusterView.Node? {
+        clusterNodes.first { node in
+            unsafe id.elementsEqual(node.nodeID.utf8)
+                || id.elementsEqual(Self.clusterID(node.nodeID).utf8)
+        }
+    }
+
+    /// The node's id in the forty hexadecimal digits that cluster clients expect.
+    package static func clusterID(_ nodeID: String) -> String {
+        var text = ""
+        for byte in nodeID.utf8 {
+            text += byte < 16 ? "0" : ""
+            text += String(byte, radix: 16)
+        }
+        return String((text + String(repeating: "0", count: 40)).prefix(40))
+    }
+
+    /// `CLUSTER FORGET`: a member is gone for good.
+    package mutating func forgetNode(_ origin: Origin, isForced: Bool) {
+        peers.exchange.send(.forget(origin, isForced: isForced))
+    }
+
+    /// `CLUSTER FORGET` with FORCE, for when the remaining members are not a majority.
+    package mutating func regroup(without gone: [Origin]) {
+        peers.exchange.send(.regroup(without: gone))
+    }
+
+    /// Why this node is not ready to serve as a member; nil if it is.
+    public var clusterRefusal: ErrorText? { peers.exchange.refusal }
+
+    /// Makes this shard one of a single node, and releases all that waits for other members.
+    mutating func stopReplicating() {
+        store.pendingChanges.isReplicating = false
+        commandServer?.membershipDidChange(on: &self)
+        store.pendingChanges.changes = []
+        peers.unsafeChanges = []
+        store.pendingChanges.unsafeBytes = 0
+        store.pendingChanges.late = [:]
+        store.pendingChanges.spliced = [:]
+        peers.transfers = []
+        peers.syncs = []
+        peers.walks = [:]
+        reviewLogRules()
+        giveUpStrongRequests()
+        breakFlows(with: nil)
+        let leaseWaiters = peers.leaseWaiters
+        peers.leaseWaiters.barriers = []
+        peers.leaseWaiters.receiptSteps = [:]
+        peers.leaseWaiters.querySteps = [:]
+        for step in leaseWaiters.receiptSteps.values { step(&self, Receipts(count: 0, others: 0)) }
+        for step in leaseWaiters.querySteps.values { step(&self, nil) }
+        peers.isDiskFull = false
+        peers.absences = [:]
+        setBlock(nil)
+        resumeAsLeader(hasMajority: true)
+        peers.leaseWaiters.isOpen = false
+        setBlocks(slow: [], refused: [])
+        openLeases(of: .all)
+        peers.groupWaiters.open = []
+    }
+}
+
+extension ClusterExchange {
+    var refusal: ErrorText? {
+        if let unfitness { return ErrorText(unfitness.message) }
+        guard let view = self.view.withLock({ $0 }) else { return nil }
+        if Clock.kernelMonotonicNs() > view.expiresNs {
+            return "The node's cluster thread has been silent for longer than --ttl"
+        }
+        if let trouble = view.trouble { return ErrorText(trouble) }
+        return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
+    }
+}

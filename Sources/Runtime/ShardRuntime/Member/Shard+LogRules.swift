@@ -1,0 +1,104 @@
+public import Keyspace
+import Machine
+import Options
+import Replication
+import Storage
+import Synchronization
+
+/// Which logs a shard treats as strong, and whether the other members are known to do the same.
+struct LogRules {
+    /// See `Store.digestOfLogRules`. nil: the shard has not loaded its rules yet.
+    var digest: [UInt8]?
+    var changeCount = 0
+    /// The writes that wait for the end of a change; nil: there is no change.
+    var waiting: [(inout Shard) -> Void]?
+}
+
+/// Logs change between eventual and strong with a table's rule, with `--minority-writes`, and when
+/// `Membership.keepsLogsStrong` changes. The members learn of that at different times, and an append
+/// of one kind would replace a concurrent one of the other kind. So a shard holds its writes to logs
+/// until all members have changed, and it has all that they wrote before.
+extension Shard {
+    /// Call when anything that decides about strong logs may have changed.
+    @inline(never)
+    mutating func reviewLogRules() {
+        guard store.journal != nil else { return }
+        let options = nodeState.options
+        let keepsLogsStrong = peers.exchange.keepsLogsStrong.load(ordering: .relaxed)
+        store.agreesOnLogs = store.isInCluster && keepsLogsStrong
+        store.takesMinorityWrites = options.current.minorityWrites
+        store.noteStrongTables(evicts: options.evicts)
+        // A new member has no rules before its first copy, and writes nothing.
+        guard !peers.isNew else { return }
+        let digest = store.digestOfLogRules()
+        guard digest != peers.logRules.digest else { return }
+        let isRestart = peers.logRules.digest == nil && !peers.exchange.startsNew
+        peers.logRules.digest = digest
+        peers.logRules.changeCount += 1
+        guard !isRestart, store.isInCluster else {
+            peers.exchange.report(logRules: digest, of: number)
+            return endChangeOfLogRules()
+        }
+        changeLogRules(to: digest)
+    }
+
+    private mutating func changeLogRules(to digest: [UInt8]) {
+        if peers.logRules.waiting == nil { peers.logRules.waiting = [] }
+        let change = peers.logRules.changeCount
+        afterLogWrites { shard in
+            guard change == shard.peers.logRules.changeCount else { return }
+            shard.peers.exchange.report(logRules: digest, of: shard.number)
+            shard.askPeers(.logRules(digest)) { shard, result in
+                guard change == shard.peers.logRules.changeCount else { return }
+                if result == nil {
+                    shard.log.warn(
+                        "rule logs is not confirmed by all nodes",
+                        ("hint", "appends that a silent or older node takes meanwhile may be lost"))
+                }
+                shard.endChangeOfLogRules()
+            }
+        }
+    }
+
+    /// Waits for the strong writes under the former rules.
+    private mutating func afterLogWrites(_ step: @escaping (inout Shard) -> Void) {
+        guard peers.requests.contains(where: { $0.role != .plain }) else { return step(&self) }
+        after(ms: 1) { $0.afterLogWrites(step) }
+    }
+
+    private mutating func endChangeOfLogRules() {
+        for step in peers.logRules.waiting.take() ?? [] { step(&self) }
+    }
+
+    /// Whether an eventual write to a log of this table has to wait for the end of a change.
+    public mutating func awaitsLogRules(in table: TableNumber) -> Bool {
+        guard peers.logRules.waiting != nil else { return false }
+        store.learn(table)
+        // The logs of such a database were never strong.
+        return !(store.tables[table].isDatabase && store.tables[table].logs == .inherited)
+    }
+
+    mutating func awaitsLogRules(_ work: TableWork) -> Bool {
+        unsafe work.writesLog && awaitsLogRules(in: work.table)
+    }
+
+    /// Calls `step` at once, unless the rules are changing.
+    mutating func afterLogRules(_ step: @escaping (inout Shard) -> Void) {
+        guard peers.logRules.waiting != nil else { return step(&self) }
+        peers.logRules.waiting?.append(step)
+    }
+
+    /// Pauses a connection during a change. `then` gets it, unless it has closed.
+    package mutating func pauseForLogRules(
+        _ connection: Connection, then: @escaping (inout Shard, Connection?) -> Void
+    ) {
+        peers.leaseWaiters.lastWait += 1
+        let index = connection.number
+        let wait = ClusterWait.logRules(wait: peers.leaseWaiters.lastWait)
+        awaitCluster(connection, wait)
+        afterLogRules { shard in
+            let connection = shard.endWait(of: index, wait)
+            then(&shard, connection)
+        }
+    }
+}

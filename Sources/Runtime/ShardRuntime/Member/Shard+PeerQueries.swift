@@ -1,0 +1,80 @@
+public import Cluster
+import Keyspace
+public import Replication
+import Safety
+public import Storage
+
+/// Requests that query other members: those with `X-Needletail-Token`, and subscriber counts.
+extension Shard {
+    /// Queries outlive disconnected clients, so the connection limit does not bound them.
+    private static var queriesMax: Int { 4096 }
+
+    /// Calls `step` with the result. nil: there was none in time, or too many clients wait.
+    package mutating func askPeers(
+        _ subject: PeerQuery.Subject, _ step: @escaping (inout Shard, Int?) -> Void
+    ) {
+        guard peers.leaseWaiters.querySteps.count < Self.queriesMax else {
+            return step(&self, nil)
+        }
+        peers.leaseWaiters.lastWait += 1
+        let query = PeerQuery(subject: subject, shard: number, number: peers.leaseWaiters.lastWait)
+        peers.leaseWaiters.querySteps[query.number] = step
+        peers.exchange.send(.askPeers(query))
+    }
+
+    /// `step` gets the answers that came in time.
+    public mutating func askPeers(
+        forRows subject: PeerQuery.Subject,
+        _ step: @escaping (inout Shard, [Origin: ConnectionRows]) -> Void
+    ) {
+        let wait = peers.leaseWaiters.lastWait + 1
+        askPeers(subject) { shard, _ in
+            step(&shard, shard.peers.leaseWaiters.connectionRows.removeValue(forKey: wait) ?? [:])
+        }
+    }
+
+    /// Calls `step` once this node has every write that a living member has acknowledged, strong
+    /// ones too. `hasAll` is false if that cannot be confirmed.
+    public mutating func afterAllWrites(_ step: @escaping (inout Shard, _ hasAll: Bool) -> Void) {
+        guard store.isInCluster else { return step(&self, true) }
+        askPeers(.allWrites) { shard, result in
+            if result == nil || !shard.afterAgreement(step) { step(&shard, false) }
+        }
+    }
+
+    /// The same for one log. With `hasAll`, an offset that this node does not find is gone.
+    public mutating func afterAllEntries(
+        of name: RecordName, _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
+    ) {
+        guard store.isInCluster, !store.isStrong(name.table), !store.hasStrongLogs(name.table)
+        else {
+            return afterAllWrites { shard, hasAll in
+                let lacksHead = shard.lacksHead(name)
+                step(&shard, hasAll && !lacksHead)
+            }
+        }
+        askPeers(.allWrites) { shard, result in
+            // If eventual appends need a majority, one may have gone on without this node.
+            let nodes = shard.clusterNodes
+            let isCutOff =
+                2 * nodes.count(where: \.isAlive) < nodes.count && !shard.store.takesMinorityWrites
+            step(&shard, result != nil && !isCutOff)
+        }
+    }
+
+    /// Tells another member how many subscribers a key has here. Every shard is asked, and the
+    /// key's shard answers.
+    mutating func sendSubscriberCount(
+        _ name: [UInt8], _ key: [UInt8], id: UInt64, to caller: Origin
+    ) {
+        let table = store.registry.number(listenedTo: name.bytes, updating: &store.tables)
+        let count: Int? = unsafe key.withUnsafeBytes { key in
+            guard let table else { return number == 0 ? 0 : nil }
+            guard unsafe store.shard(of: key.bytes, in: table) == number else { return nil }
+            let hash = unsafe store.keyspace.hashing.hash(table, key.bytes)
+            return unsafe store.events.interest.listeners(of: table, hash, key.bytes)
+        }
+        guard let count else { return }
+        peers.exchange.send(.sendMessage(.subscribers(id: id, UInt32(clamping: count)), to: caller))
+    }
+}

@@ -1,0 +1,234 @@
+import Buffers
+import Cluster
+package import HTTPAPI
+public import Keyspace
+import Pools
+import Replication
+import Safety
+import Storage
+import Wire
+
+/// Strong requests of HTTP and WebSocket, and the change of a table's consistency.
+extension Shard {
+    /// A request may raise the consistency of its table. Only a read may lower it. nil stands for
+    /// a table that this node does not know.
+    public mutating func needsAgreement(
+        _ table: TableNumber?, _ wanted: TableConsistency, isRead: Bool
+    ) -> Bool {
+        if wanted == .strong { return store.isInCluster }
+        if isRead, wanted == .eventual { return false }
+        guard let table else { return store.isInCluster && store.limits.isStrongByDefault }
+        return store.isStrong(table)
+    }
+
+    /// Whether this work has to go through the strong log.
+    @inline(never)
+    public mutating func needsAgreement(_ work: TableWork) -> Bool {
+        unsafe writesStrongLog(work)
+            || needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
+    }
+
+    /// Requests can wait for other nodes for seconds.
+    public var mayWaitForCluster: Bool {
+        mutating get { replySlots.admits(.clusterRequest) }
+    }
+
+    /// Whether client memory has room for a copy of a request. Short requests always pass, because
+    /// the reply slots limit their number.
+    package mutating func mayPropose(bytes: Int) -> Bool {
+        bytes <= Key.bytesMax || replyMemory.admits(bytes)
+    }
+
+    /// Proposes a connection's work. The outcome is delivered to the ticket.
+    @inline(never)
+    mutating func propose(_ work: TableWork, from connection: Connection, ticket: UInt64) {
+        if unsafe writesStrongLog(work) {
+            connection.flags.insert(.writesStrongLog)
+        } else if let place = mail.pending.place(of: ticket),
+            case .connection = mail.pending.recipient(place)
+        {
+            // A later eventual request could overtake this strong one.
+            if !store.isStrong(work.table) { pause(connection, until: ticket) }
+        }
+        unsafe propose(work, ticket: ticket)
+    }
+
+    /// Proposes work on a table that this node does not know. A strong write on another node may
+    /// have just created the table. False: too many requests wait.
+    @inline(never)
+    package mutating func propose(
+        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ connection: Connection,
+        _ shape: ReplyShape
+    ) -> Bool {
+        guard let slot = replySlots.reserve(for: .clusterRequest),
+            unsafe mayPropose(bytes: work.value.count)
+        else { return false }
+        let kept = unsafe KeptWork(work)
+        let name = unsafe Array(table)
+        let ticket = awaitAnswer(connection, shape.union(.agreed), in: slot, pauses: true)
+        let request = StrongRequest(then: { shard, isAgreed in
+            let table = shard.store.table(name.bytes, adding: false)
+            guard isAgreed, let table else {
+                let outcome = isAgreed ? .keyNotFound : Self.outcome(of: .noMajority)
+                return unsafe shard.sendAnswer(outcome, to: shard.number, ticket: ticket)
+            }
+            var work = unsafe kept.work
+            work.table = table
+            work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key.bytes)
+            unsafe shard.propose(work, ticket: ticket)
+        })
+        propose(request, bytes: kept.byteCount, for: Payer(work.caller), on: number)
+        return true
+    }
+
+    /// `divertedFrom`: the shard that has the ticket, for work that was sent as eventual.
+    package mutating func propose(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
+        let kept = unsafe KeptWork(work)
+        let caller = divertedFrom ?? number
+        let request = StrongRequest(
+            [.init(table: work.table, key: unsafe Array(work.key))],
+            writes: work.kind != .get && work.kind != .check,
+            growthBytes: work.grows
+                ? kept.byteCount + store.keyspace.bytesKept(from: work.caller) : 0,
+            run: { $0.draft(kept, for: caller, ticket: ticket) },
+            fail: { shard, failure in
+                // The repeat of a stored append needs no memory.
+                var repeated =
+                    unsafe failure == .outOfMemory ? shard.repeatedAppend(kept.work) : nil
+                repeated?.extras.isAgreed = true
+                unsafe shard.answer(
+                    kept, repeated ?? Self.outcome(of: failure), to: caller, ticket: ticket)
+            })
+        if divertedFrom != nil {
+            request.role = .diverted
+        } else if unsafe writesStrongLog(work) {
+            request.role = .logWrite
+        }
+        propose(
+            request, bytes: kept.byteCount, for: Payer(work.caller),
+            on: unsafe store.shard(of: work.key.bytes, in: work.table))
+    }
+
+    private mutating func draft(
+        _ kept: KeptWork, for caller: Int, ticket: UInt64
+    ) -> StrongRequest.Reply {
+        var outcome = unsafe runWork(kept.work)
+        let owners = store.owners
+        let replicas = peers.replicas
+        let isRead = unsafe kept.work.kind == .get || outcome.status == .preconditionFailed
+        if unsafe outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
+            outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
+        }
+        let body = unsafe SharedBytes(outcome.bodyCount(owners), countedIn: clientMemory) {
+            guard case .stored(let text) = outcome.body else {
+                return unsafe outcome.writeBody(owners, into: &$0)
+            }
+            unsafe text.write(replicas: replicas, into: &$0)
+        }
+        outcome.extras.isAgreed = true
+        if outcome.reason == .none { outcome.body = unsafe .json(body.bytes) }
+        return { [outcome] shard in
+            unsafe shard.answer(kept, outcome, to: caller, ticket: ticket)
+            withExtendedLifetime(body) {}
+        }
+    }
+
+    @unsafe private mutating func answer(
+        _ kept: KeptWork, _ outcome: Outcome, to caller: Int, ticket: UInt64
+    ) {
+        if unsafe kept.work.form == .value { unsafe countUse(kept.work, outcome) }
+        let outcome =
+            unsafe outcome.status.isTrouble
+            ? explain(outcome, of: kept.work, to: caller, ticket: ticket) : outcome
+        unsafe sendAnswer(outcome, to: caller, ticket: ticket)
+    }
+
+    static func outcome(of failure: StrongRequest.Failure) -> Outcome {
+        switch failure {
+        case .noMajority: .error(.serviceUnavailable, noMajority)
+        case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
+        case .notHere: .refused(.moved)
+        case .lacksHead: incompleteLog
+        case .outOfMemory: .outOfMemory
+        case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
+        case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")
+        }
+    }
+
+    // MARK: Changing a table's consistency
+
+    /// A member that missed the change would go on with eventual writes.
+    package static var needsAllNodes: Outcome {
+        .error(
+            .serviceUnavailable,
+            "This table rule can change only while all nodes are up: nothing was changed")
+    }
+
+    /// Calls `step` at the write leader, with nil if the table's consistency may change, or with
+    /// the refusal.
+    package mutating func checkConsistencyChange(
+        of table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
+    ) {
+        let absent = Self.needsAllNodes
+        let isWaiting = afterAgreement { shard, isAgreed in
+            guard isAgreed, shard.clusterNodes.allSatisfy(\.isAlive) else {
+                return step(&shard, absent)
+            }
+            shard.withMajority { shard, hasMajority in
+                hasMajority ? shard.checkEmpty(table, step) : step(&shard, absent)
+            }
+        }
+        if !isWaiting { step(&self, Self.outcome(of: .noMajority)) }
+    }
+
+    private mutating func checkEmpty(
+        _ table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
+    ) {
+        pinLease()
+        let finish = { (shard: inout Shard, result: Result<TableSizes, GatherFailure>) in
+            switch result {
+            case .success(let found):
+                let full = Outcome.error(
+                    .conflict,
+                    "Only an empty table can change its consistency or stop being spread")
+                step(&shard, found.tables.isEmpty ? nil : full)
+            case .failure(let failure): step(&shard, .error(.serviceUnavailable, failure.message))
+            }
+            shard.unpinLease()
+        }
+        let census = unsafe TableCensus(.anyRecord(Array(store.tableName(table))))
+        if store.isSpread(table) {
+            return gather(census, from: .all, having: [.heard, .agreed], then: finish)
+        }
+        runOnAllShards(census) { finish(&$0, .success(TableSizes(joining: $1))) }
+    }
+}
+
+/// A `TableWork` that owns a copy of its bytes.
+///
+/// It is safe because only code marked `unsafe` can take `work`, which must not outlive this object.
+@safe private final class KeptWork {
+    let work: TableWork
+    private let copies: [OwnedBytes]
+    let byteCount: Int
+
+    init(_ original: TableWork) {
+        var copies: [OwnedBytes] = []
+        func copy(_ bytes: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
+            let own = unsafe OwnedBytes(copying: bytes.bytes)
+            copies.append(own)
+            return unsafe UnsafeRawBufferPointer(own.memory)
+        }
+        var work = unsafe original
+        work.isDraft = true
+        unsafe work.key = copy(original.key)
+        unsafe work.value = copy(original.value)
+        unsafe work.ifMatch = original.ifMatch.map(copy)
+        if unsafe work.argument.kind != .none {
+            unsafe work.argument.bytes = copy(work.argument.bytes)
+        }
+        unsafe self.work = work
+        self.copies = copies
+        byteCount = copies.reduce(0) { $0 + $1.count }
+    }
+}

@@ -1,0 +1,327 @@
+public import Cluster
+public import HTTPAPI
+import Keyspace
+import Machine
+public import Replication
+import Safety
+import Storage
+import Synchronization
+
+/// One shard's work that waits for the lease, for barriers or for acknowledgements. Each waiting
+/// step has a pending-reply slot or a slot in the account service, which bounds their number.
+package struct LeaseWaiters {
+    enum Condition {
+        /// The transactions of this round have ended. `isCommon`: so have the common lease's users.
+        case closed(round: UInt32, isCommon: Bool)
+        /// The messages of other shards that waited for their turn, up to this number, have run.
+        /// The barrier goes on with its `groups` if it has any, and else with the locks.
+        case mailRun(upTo: UInt64, groups: GroupSet?)
+        /// The requests that waited for locks, up to this number, have run.
+        case unlocked(Int)
+        /// The long writes that began until this time have ended.
+        case finished(sinceMs: UInt64)
+        case idle(GroupSet)
+        /// The thread has the changes that were flushed.
+        case sent(Peers.Flush)
+        case synced(CommitPosition, untilMs: UInt64)
+    }
+
+    package enum Status { case here, waits, refused(WriteBlock) }
+
+    var isOpen = false
+    package internal(set) var block: WriteBlock?
+    var hasAsked = false
+    var openedTurn: UInt32 = 0
+    /// How many admitted changes of accounts and rules are running.
+    var users = 0
+    var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
+    /// The tickets of blocked clients that were woken while the lease was refused.
+    package var woken: [UInt64] = []
+    var barriers: [(number: UInt64, condition: Condition)] = []
+    var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
+    var querySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
+    /// The answers to a query, until its step runs.
+    var connectionRows: [UInt64: [Origin: ConnectionRows]] = [:]
+    package var lastWait: UInt64 = 0
+
+    /// Why writes that read first are refused.
+    var refusal: WriteBlock? { block == .slow ? nil : block }
+}
+
+/// A read-modify-write runs only while this node is the cluster's write leader. See `WriteLease`.
+extension Shard {
+    package var receiptWaitCount: Int { mutating get { peers.leaseWaiters.receiptSteps.count } }
+
+    /// How long a change of access rights waits for a live member to acknowledge it.
+    private static var receiptWaitMs: Int64 { 10_000 }
+
+    /// What `Outcome.Body.moved` is in RESP.
+    package static var notHereReply: String { "-TRYAGAIN \(WriteBlock.moved.message)\r\n" }
+    /// The error for work that needs a majority of the nodes, and has none.
+    public static var noMajority: StaticString { WriteBlock.noMajority.message }
+    /// The error for a write that no majority has confirmed.
+    public static var unconfirmed: StaticString {
+        "No majority of the nodes confirmed the change: it may still take effect"
+    }
+
+    /// Call when a write is refused. The other reasons are on the list of problems while they last.
+    @inline(never)
+    package static func reportRefusal(_ block: WriteBlock?) {
+        guard block == .noMajority || block == .noMajorityOfGroup else { return }
+        problems.begin(
+            .noMajority, "Writes were refused for lack of a majority in the last minute.",
+            forMs: Problem.recentMs)
+    }
+
+    // MARK: Waiting for the lease
+
+    /// Whether this node is the write leader, and so may run a write. If not, it asks to become the
+    /// write leader. A plain write, which does not read first, goes on without a lease that is slow
+    /// or out of reach. `group` comes from `leaseGroup`.
+    @inline(never)
+    package mutating func requestLease(_ group: Int? = nil, isPlain: Bool = false)
+        -> LeaseWaiters.Status
+    {
+        guard store.isInCluster else { return .here }
+        if let group { return requestLease(ofGroup: group, isPlain: isPlain) }
+        if let block = peers.leaseWaiters.refusal {
+            return isPlain && !block.refusesAll ? .here : .refused(block)
+        }
+        let isOpen = peers.leaseWaiters.isOpen
+        if isOpen, turn.nowMs < peers.exchange.leaseUntilMs.load(ordering: .acquiring) {
+            return .here
+        }
+        if !peers.leaseWaiters.hasAsked { peers.exchange.send(.wantLease(anew: isOpen)) }
+        peers.leaseWaiters.hasAsked = true
+        return isPlain && peers.leaseWaiters.block == .slow ? .here : .waits
+    }
+
+    @inline(never)
+    mutating func requestLease(for work: TableWork) -> LeaseWaiters.Status {
+        unsafe awaitsLogRules(work)
+            ? .waits : requestLease(unsafe leaseGroup(of: work.key.bytes, in: work.table))
+    }
+
+    /// The reply to a client's write while this node takes none at all.
+    public var writeRefusal: Outcome? {
+        guard let block = peers.leaseWaiters.block, block.refusesAll else { return nil }
+        return .refused(block)
+    }
+
+    /// Calls `then` once this node has the write lease, perhaps at once. Otherwise `then` learns why
+    /// it can't have it.
+    public mutating func withLease(
+        of group: Int? = nil, _ then: @escaping (inout Shard, WriteBlock?) -> Void
+    ) {
+        switch requestLease(group) {
+        case .here: then(&self, nil)
+        case .refused(let block):
+            Self.reportRefusal(block)
+            then(&self, block)
+        case .waits: asLeader(group, then)
+        }
+    }
+
+    /// How often the other members went on without this node's writes. No receipt confirms those.
+    public var overtakenCount: Int { peers.overtakenCount }
+
+    /// Call after `requestLease` has failed. Calls `then` once this node is the write leader, or
+    /// with the reason why it cannot be.
+    package mutating func asLeader(
+        _ group: Int? = nil, _ then: @escaping (inout Shard, WriteBlock?) -> Void
+    ) {
+        let step = { (shard: inout Shard, block: WriteBlock?) in
+            Self.reportRefusal(block)
+            then(&shard, block)
+        }
+        if let group { return peers.groupWaiters.steps.append((group, step)) }
+        peers.leaseWaiters.steps.append { shard, _ in
+            let refusal = shard.peers.leaseWaiters.refusal
+            step(&shard, refusal)
+        }
+    }
+
+    /// The same for a connection, whose later requests wait. `awaitsRules`: see `awaitsLogRules`.
+    mutating func asLeader(
+        _ group: Int?, pausing connection: Connection, awaitsRules: Bool,
+        _ then: @escaping (inout Shard, WriteBlock?) -> Void
+    ) {
+        guard awaitsRules else {
+            awaitCluster(connection, .lease(group: group))
+            return asLeader(group, then)
+        }
+        pauseForLogRules(connection) { shard, connection in
+            switch shard.requestLease(group) {
+            case .here: then(&shard, nil)
+            case .refused(let block): then(&shard, block)
+            case .waits:
+                if let connection { shard.awaitCluster(connection, .lease(group: group)) }
+                shard.asLeader(group, then)
+            }
+        }
+    }
+
+    /// Asks all members to make this node the write leader. Calls `then` with whether a majority
+    /// has answered.
+    public mutating func withMajority(_ then: @escaping (inout Shard, _ hasMajority: Bool) -> Void)
+    {
+        guard store.isInCluster else { return then(&self, true) }
+        let step = { (shard: inout Shard, hasMajority: Bool) in
+            if !hasMajority { Self.reportRefusal(shard.peers.leaseWaiters.refusal ?? .noMajority) }
+            then(&shard, hasMajority)
+        }
+        guard peers.leaseWaiters.refusal == nil else { return step(&self, false) }
+        peers.leaseWaiters.steps.append(step)
+        peers.exchange.send(.wantLease(anew: true))
+    }
+
+    /// This node stays the write leader from `pinLease` until `unpinLease`.
+    package mutating func pinLease() { peers.leaseWaiters.users += 1 }
+    package mutating func unpinLease() { peers.leaseWaiters.users -= 1 }
+
+    mutating func resumeAsLeader(hasMajority: Bool) {
+        peers.leaseWaiters.isOpen = true
+        peers.leaseWaiters.openedTurn = turn.number
+        takeNewRules()
+        commandServer?.serveBlockedClients(on: &self)
+        runSteps(hasMajority: hasMajority)
+        wakeConnections()
+    }
+
+    mutating func setBlock(_ block: WriteBlock?) {
+        peers.leaseWaiters.block = block
+        if peers.leaseWaiters.refusal != nil {
+            runSteps(hasMajority: false)
+        } else {
+            commandServer?.retry(peers.leaseWaiters.woken, on: &self)
+            peers.leaseWaiters.woken = []
+        }
+        wakeConnections()
+        if store.mapView != nil { reviewGroupWaiters() }
+    }
+
+    private mutating func runSteps(hasMajority: Bool) {
+        let steps = peers.leaseWaiters.steps
+        peers.leaseWaiters.steps = []
+        peers.leaseWaiters.hasAsked = false
+        for step in steps { step(&self, hasMajority) }
+    }
+
+    /// Lets the connections that wait for the lease try again.
+    private mutating func wakeConnections() {
+        for (number, wait) in peers.waits where wait == .lease(group: nil) {
+            // The request of another protocol is a step, which its successors must not overtake.
+            if !peers.leaseWaiters.steps.isEmpty, !transport.connection(number).sendsCommands {
+                continue
+            }
+            endWait(of: number, wait)
+        }
+    }
+
+    // MARK: Receipts
+
+    /// Calls `step` once all living members, or `count` members, have applied the changes that this
+    /// node has made so far, or when the time is over. With `groups`, only their replicas count.
+    public mutating func afterReceipts(
+        count: Int? = nil, of groups: GroupSet = [], timeoutMs: Int64? = nil,
+        _ step: @escaping (inout Shard, Receipts) -> Void
+    ) {
+        guard store.isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
+        peers.leaseWaiters.lastWait += 1
+        let wait = ReceiptWait(
+            shard: number, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
+            timeoutMs: timeoutMs ?? Self.receiptWaitMs)
+        peers.leaseWaiters.receiptSteps[wait.number] = step
+        peers.exchange.send(.wantReceipts(wait))
+    }
+
+    /// Delivers a reply once all living members have applied the change that it reports.
+    public mutating func deliverAfterReceipts(
+        _ ticket: UInt64, _ render: @escaping (inout Shard, Connection, ReplyShape) -> Void
+    ) {
+        afterReceipts { shard, _ in shard.deliverInOrder(ticket, render) }
+    }
+
+    // MARK: Barriers
+
+    /// Returns false if the barrier must wait for a later turn.
+    mutating func beginBarrier(_ barrier: Barrier, number: UInt64) -> Bool {
+        let condition: LeaseWaiters.Condition
+        switch barrier {
+        case .merged: condition = .sent(Peers.Flush())
+        case .sent: condition = .sent(flushChanges())
+        case .stored(let versions):
+            guard !versions.contains(where: { lacks($0) }) else {
+                peers.exchange.send(.failed(number: number))
+                return true
+            }
+            let position = store.keyspace.position
+            store.journal?.value.wantSync(upTo: position, from: 0)
+            condition = .synced(position, untilMs: turn.nowMs + UInt64(PeerQuery.versionsTimeoutMs))
+        case .closed(let groups):
+            // Connections that waited for the lease get one turn before it is given up again.
+            if peers.leaseWaiters.openedTurn == turn.number { return false }
+            if let groups {
+                peers.groupWaiters.open.subtract(groups)
+            } else {
+                peers.leaseWaiters.isOpen = false
+            }
+            condition = .closed(round: peers.groupWaiters.endRound(), isCommon: groups == nil)
+        case .idle(let groups):
+            readMailboxes()
+            condition = .mailRun(upTo: scheduling.mail.nextNumber, groups: groups)
+        case .drained:
+            readMailboxes()
+            condition = .mailRun(upTo: scheduling.mail.nextNumber, groups: nil)
+        }
+        peers.leaseWaiters.barriers.append((number, condition))
+        return true
+    }
+
+    /// Reports the barriers that the shard has reached. Called after the commit point.
+    mutating func passBarriers() {
+        let barriers = peers.leaseWaiters.barriers
+        peers.leaseWaiters.barriers = []
+        for (number, var condition) in barriers {
+            if isMet(&condition) {
+                peers.exchange.send(.passed(number: number))
+            } else if case .synced(_, let untilMs) = condition, turn.nowMs >= untilMs {
+                peers.exchange.send(.failed(number: number))
+            } else {
+                peers.leaseWaiters.barriers.append((number, condition))
+            }
+        }
+    }
+
+    private mutating func isMet(_ condition: inout LeaseWaiters.Condition) -> Bool {
+        switch condition {
+        case .closed(let round, let isCommon):
+            publishMailboxes()
+            if isCommon, peers.leaseWaiters.users > 0 { return false }
+            let end = store.mapView == nil ? peers.groupWaiters.round : round
+            return !peers.groupWaiters.hasTransactions(upTo: end) && !hasUnsentMail()
+        case .mailRun(let end, let groups):
+            guard scheduling.mail.hasPassed(end) else { return false }
+            let waitingEnd = transactions.locks.waitingNumbers.upperBound
+            condition = groups.map { .idle($0) } ?? .unlocked(waitingEnd)
+            return isMet(&condition)
+        case .unlocked(let end):
+            guard transactions.locks.waitingNumbers.lowerBound >= end else { return false }
+            // Under a map the leases that stay open admit more long writes.
+            condition = .finished(sinceMs: store.mapView == nil ? .max : turn.nowMs)
+            return isMet(&condition)
+        case .finished(let sinceMs):
+            guard commandServer?.hasLongWrite(since: sinceMs, on: &self) != true else {
+                return false
+            }
+            condition = .sent(flushChanges())
+            sendSafeChanges()
+            continueTransfers()
+            return isMet(&condition)
+        case .idle(let groups): return !hasRequests(of: groups)
+        case .sent(let flush): return peers.isDone(flush)
+        case .synced(let position, _):
+            return store.journal?.value.covers(position, from: 0) == true
+        }
+    }
+}

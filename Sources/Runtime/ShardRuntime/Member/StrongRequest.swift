@@ -1,0 +1,106 @@
+import Buffers
+import Cluster
+import Keyspace
+import Pools
+import Replication
+package import Storage
+
+/// A request that is answered once the cluster has agreed on its result. It waits on the shard of
+/// its keys, and runs again whenever another node's proposal came first.
+package final class StrongRequest {
+    package enum Failure {
+        /// The request has no effect.
+        case noMajority
+        /// The request may still take effect.
+        case unconfirmed
+        /// This node no longer holds the group of the request's keys. The request has no effect.
+        case notHere
+        /// This node waits for the present head of a log. The request has no effect.
+        case lacksHead
+        case outOfMemory
+        /// The request's records do not fit in one proposal.
+        case tooLarge
+        /// The request's scripts would block the shard for too long.
+        case tooSlow
+    }
+
+    /// Why the request is strong.
+    package enum Role {
+        /// Its table or its client says so.
+        case plain
+        /// It writes a strong log of an eventual table.
+        case logWrite
+        /// It was sent as eventual, and the key's shard found a strong log, or a request for one.
+        case diverted
+    }
+
+    package typealias Reply = (inout Shard) -> Void
+
+    /// How long a request waits for agreement. This is longer than a leader election in the engine.
+    static let patienceMs: UInt64 = 10_000
+
+    /// All keys that the request reads or writes.
+    let names: [RecordName]
+    let writes: Bool
+    /// The approximate memory that the request's records need.
+    let growthBytes: Int
+    /// Runs the request on `store.keyspace`. Only the returned step may reveal the result.
+    let run: (inout Shard) -> Reply
+    let fail: (inout Shard, Failure) -> Void
+    package var role = Role.plain
+    /// It runs although the key's head is in doubt, because it ends that doubt.
+    var resolvesConflict = false
+    var payer = Payer.backend
+    /// Counts the request as client memory.
+    var held: HeldBytes?
+    var endMs: UInt64 = 0
+    /// The request's result in the shard's last draft; nil: the request was not in that draft.
+    var reply: Reply?
+
+    package init(
+        _ names: [RecordName] = [], writes: Bool = false, growthBytes: Int = 0,
+        run: @escaping (inout Shard) -> Reply, fail: @escaping (inout Shard, Failure) -> Void
+    ) {
+        self.names = names
+        self.writes = writes
+        self.growthBytes = growthBytes
+        self.run = run
+        self.fail = fail
+    }
+
+    /// A request that only waits for one round of agreement. `step` gets whether a majority has
+    /// confirmed the round.
+    convenience init(then step: @escaping (inout Shard, Bool) -> Void) {
+        self.init(run: { _ in { step(&$0, true) } }, fail: { shard, _ in step(&shard, false) })
+    }
+}
+
+/// The keyspace in which a shard tries out strong writes. It is empty between two rounds.
+///
+/// It is safe because it owns the keyspace's memory, and frees it only with itself.
+@safe package final class Draft {
+    /// While a request runs, the shard's own keyspace is here, and the draft reads logs' pages from it.
+    let place = UnsafeMutablePointer<Keyspace>.allocate(capacity: 1)
+    var keyspace: Keyspace {
+        unsafeAddress { unsafe UnsafePointer(place) }
+        unsafeMutableAddress { unsafe place }
+    }
+    /// The keys that were copied into the draft.
+    var names: Set<RecordName> = []
+    /// The records that were written, and their size in a proposal.
+    var entries: [Entry] = []
+    var bytes = 0
+    /// A script of the running request has called a command that needs memory.
+    package var hasScriptAdded = false
+    /// Why the last request must have no effect. The whole draft is dropped then.
+    package var failure: StrongRequest.Failure?
+
+    init(_ keyspace: consuming Keyspace) { unsafe place.initialize(to: keyspace) }
+
+    deinit { unsafe place.deinitialize(count: 1).deallocate() }
+
+    func add(_ entry: Entry) {
+        entries.append(entry)
+        bytes += StrongLog.bytes(of: [entry])
+    }
+}

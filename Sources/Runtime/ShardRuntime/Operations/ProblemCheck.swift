@@ -1,0 +1,177 @@
+package import HTTPAPI
+import Machine
+import Monitoring
+import Pools
+package import Replication
+package import Safety
+package import Storage
+import Synchronization
+
+/// Finds the problems that show in the shards' counters, so that no request pays for them.
+///
+/// The main thread runs it once a second while shards work, and a shard before it shows the list.
+package final class ProblemCheck: @unchecked Sendable {
+    private struct Seen {
+        var refusedForMemory: UInt64 = 0
+        var oldestLock: UInt64 = 0
+        var journalSync = PendingSync()
+    }
+
+    /// The sync that was in progress at the last look.
+    private struct PendingSync {
+        private var number: UInt64 = 0
+        private var sinceMs: UInt64 = 0
+
+        /// How long the sync with this number has been seen; 0 stands for none.
+        mutating func waitedMs(_ number: UInt64, at nowMs: UInt64) -> UInt64 {
+            if number == 0 || number != self.number { sinceMs = nowMs }
+            self.number = number
+            return nowMs - sinceMs
+        }
+    }
+
+    /// A member gives up sooner than a single node, because its clients can use another one.
+    private static let memberSyncMsMax: UInt64 = 5000
+
+    private let state: Immortal<NodeState>
+    private let durability: Durability
+    private let exchange: ClusterExchange
+    private let seen: Guarded<[Seen]>
+    private let clusterFileSync = Guarded(PendingSync())
+    private let unfairRefusals = Guarded([PoolName: UInt64]())
+
+    package init(
+        _ state: Immortal<NodeState>, _ durability: Durability, _ exchange: ClusterExchange
+    ) {
+        self.state = state
+        self.durability = durability
+        self.exchange = exchange
+        let count = state.value.shardCount
+        seen = Guarded(Array(repeating: Seen(), count: count))
+    }
+
+    /// Why the node should get no clients, apart from a disk that refuses writes. nil: it is ready.
+    package var whyNotReady: ErrorText? {
+        if state.value.stage.load(ordering: .relaxed) != .serving {
+            return "The node is shutting down"
+        }
+        if !durability.isReady { return "The node is still loading" }
+        return exchange.refusal
+    }
+
+    package func run() {
+        seen.withLock { seen in
+            let isMember = exchange.view.withLock { $0 != nil }
+            checkSyncs(&seen, isMember: isMember)
+            let reason = whyNotReady
+            problems.set(.notReady, reason.map { "Not ready. " + $0.string + "." })
+            // This may end without a turn of any shard. On a member it may also begin so.
+            if reason != nil || isMember { problems.checkSoon() }
+            for shard in seen.indices { check(shard, &seen[shard]) }
+            checkPools()
+            checkTCPMemory()
+            checkDiskSpace()
+        }
+    }
+
+    private func checkSyncs(_ seen: inout [Seen], isMember: Bool) {
+        let nowMs = Clock.monotonicMs()
+        var waitedMs = clusterFileSync.withLock {
+            $0.waitedMs(exchange.fileWriter.writingNumber, at: nowMs)
+        }
+        for shard in seen.indices {
+            let number = state.value.metrics[shard].counters.pendingSync
+            if number != 0 { problems.checkSoon() }
+            waitedMs = max(waitedMs, seen[shard].journalSync.waitedMs(number, at: nowMs))
+        }
+        let limitMs = isMember ? Self.memberSyncMsMax : Problem.stallMs
+        let isStalled = waitedMs >= limitMs
+        exchange.isDiskStalled.store(isStalled && isMember, ordering: .relaxed)
+        guard isStalled else { return problems.end(.syncStalled) }
+        problems.begin(
+            .syncStalled,
+            "A sync has taken over \(limitMs / 1000) s, so new writes are not on the disk.")
+    }
+
+    private func checkPools() {
+        for (source, pool) in PoolName.allCases.enumerated() {
+            let count = pool.counters.unfairRefusals
+            let before = unfairRefusals.withLock { $0.updateValue(count, forKey: pool) } ?? 0
+            guard count > before else { continue }
+            problems.begin(
+                Self.problem(of: pool),
+                "The pool \(pool.rawValue) was full in the last minute: the node refused or "
+                    + "delayed a backend, or a client within its share.",
+                source: source + 1, forMs: Problem.recentMs)
+        }
+    }
+
+    private static func problem(of pool: PoolName) -> Problem {
+        switch pool {
+        case .connections: .fewConnections
+        case .clientMemory, .requestBodies: .clientMemoryFull
+        default: .poolFull
+        }
+    }
+
+    private func checkTCPMemory() {
+        guard KernelBuffers.isUnderPressure else { return problems.end(.tcpMemoryPressure) }
+        problems.begin(
+            .tcpMemoryPressure,
+            "The machine's TCP memory is under pressure, which slows all its connections.")
+        // This may end without a turn of any shard.
+        problems.checkSoon()
+    }
+
+    private func checkDiskSpace() {
+        let wasSnapshotRunning = durability.signals.isRunning
+        guard let disk = DiskUsage(of: state.value.facts.directory) else { return }
+        let free = "The disk has \(disk.freeBytes >> 20) MiB free"
+        problems.set(.diskLow, disk.isNearlyFull ? "\(free), which is under 5 %." : nil)
+        let neededBytes = nextSnapshotBytes
+        let lacksSpace = disk.freeBytes < neededBytes
+        // This may end without a turn of any shard.
+        if disk.isNearlyFull || lacksSpace { problems.checkSoon() }
+        // A running snapshot has already taken a part of what it needs.
+        if lacksSpace, wasSnapshotRunning || durability.signals.isRunning { return }
+        problems.set(
+            .diskLow,
+            lacksSpace
+                ? "\(free), and the next snapshot may need \(neededBytes >> 20 + 1) MiB." : nil,
+            source: 1)
+    }
+
+    /// An upper estimate: nobody knows how well the new records will compress.
+    private var nextSnapshotBytes: UInt64 {
+        let storedBytes =
+            durability.signals.bytes.load(ordering: .relaxed)
+            &+ durability.signals.journalBytes.load(ordering: .relaxed)
+        var memoryBytes: UInt64 = 0
+        for shard in 0..<state.value.shardCount {
+            memoryBytes += state.value.metrics[shard].counters.keyspaceBytes
+        }
+        return min(storedBytes, memoryBytes)
+    }
+
+    private func check(_ shard: Int, _ seen: inout Seen) {
+        let counters = state.value.metrics[shard].counters
+        let evicts = state.value.options.evicts
+        let isFull = counters.memoryLimitReached != 0 && !evicts
+        problems.set(
+            .memoryFull, isFull ? "Memory is full, so writes are refused. Reads still work." : nil,
+            source: shard)
+        if counters.refusedForMemory != seen.refusedForMemory {
+            seen.refusedForMemory = counters.refusedForMemory
+            problems.begin(
+                .memoryFull, "Writes were refused for lack of memory in the last minute.",
+                source: -1, forMs: Problem.recentMs)
+        }
+        // A lock has stalled if the number of the oldest one stays the same.
+        guard counters.oldestLock != seen.oldestLock else { return }
+        seen.oldestLock = counters.oldestLock
+        let message = "Keys have been locked for over 30 s, and their requests wait."
+        problems.set(
+            .lockStalled, counters.oldestLock == 0 ? nil : message, source: shard,
+            afterMs: Problem.stallMs)
+    }
+}

@@ -1,0 +1,118 @@
+import Files
+import HookDelivery
+import Keyspace
+public import Machine
+public import Monitoring
+import Pools
+import Replication
+import Storage
+
+/// Collects the node's metrics, and publishes those of this shard.
+extension Shard {
+    /// The node's metrics, as the shards last published them.
+    public mutating func snapshot() -> NodeSnapshot {
+        var snapshot = NodeSnapshot(
+            nodeState.facts, nodeState.metrics, nodeState.checks.memory.withLock { $0 }, &store)
+        snapshot.isDraining = acceptsNoMoreRequests
+        snapshot.bodyBytes = nodeState.bodies.withLock { $0.count }
+        snapshot.bodyBytesMax = settings.bodyBudgetBytes
+        snapshot.blockPoolBytes = settings.capacities.blockPoolBytes
+        snapshot.connectionsMax = settings.connectionsMax
+        snapshot.bandwidth = nodeState.bandwidth.map { ($0.sentBytes, $0.bytesPerS) }
+        snapshot.quota = nodeState.quota.metrics
+        snapshot.certificateEndsS = transport.certificates?.endsS
+        snapshot.hooks = hooks.currentMetrics
+        snapshot.files = fileStore.metrics
+        snapshot.cluster = peers.exchange.view.withLock { $0 }
+        for feature in nodeState.features { feature.addMetrics(to: &snapshot) }
+        return snapshot
+    }
+
+    /// The node's problems, up to the last turn of each shard.
+    public var currentProblems: [Problems.Entry] {
+        nodeState.problemCheck.run()
+        return problems.all
+    }
+
+    /// The node's recent metrics, up to now.
+    public var metricsHistory: MetricsHistory {
+        nodeState.extendHistory()
+        return nodeState.history.withLock { $0 }
+    }
+
+    // MARK: Counting
+
+    /// Publishes the turn's metrics, at its end.
+    ///
+    /// The duration of a request is that of the turn that answered it, from the arrival of its
+    /// batch of input to this call. So the clock is read once a turn, however many requests there
+    /// were.
+    mutating func publishMetrics() {
+        let ns = Clock.monotonicNs() &- turn.startNs
+        if ns > turnNsMax { endLongTurn() }
+        if ns > Self.backedUpMs * 1_000_000 { extendSendDeadlines(byMs: ns / 1_000_000) }
+        let all = metrics.counters.requests
+        let requests = all &- metrics.timedRequests
+        metrics.timedRequests = all
+        metrics.counters.turnNs &+= ns
+        metrics.counters.serviceNs &+= ns &* requests
+        metrics.counters.connectionsOpen = UInt64(truncatingIfNeeded: transport.openCount)
+        metrics.counters.blocksInUse = UInt64(truncatingIfNeeded: transport.pool.used)
+        metrics.counters.oldestLock = oldestLock
+        publishCounters()
+        metrics.shown.countTurn(ns: ns, requests: requests)
+    }
+
+    @inline(__always)
+    mutating func publishCounters() {
+        metrics.counters.keyspaceHits = store.counts.hits
+        metrics.counters.keyspaceMisses = store.counts.misses
+        metrics.counters.expired = store.counts.expired
+        metrics.counters.evicted = store.counts.evicted
+        metrics.counters.refusedForMemory = store.counts.refusedForMemory
+        metrics.counters.memoryLimitReached = store.counts.memoryLimitReached
+        metrics.shown.publish(&metrics.counters)
+    }
+
+    /// Counts the time that a turn has spent on a snapshot or a dump.
+    mutating func countSlice(since startNs: UInt64) {
+        let ns = Clock.monotonicNs() &- startNs
+        metrics.shown.countSlice(ns: ns)
+        metrics.counters.sliceNs &+= ns
+    }
+
+    /// Measures the keyspace before the replies to writes leave, so that clients find their own
+    /// writes counted. Not called every turn, because the compiler copies the keyspace's struct to
+    /// read it.
+    mutating func measureKeyspace() {
+        var own = 0
+        for table in 0..<ReservedTable.count { own += store.keyspace.count(of: table) }
+        metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
+        metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
+        let bytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
+        if bytes < metrics.counters.keyspaceBytes {
+            metrics.shown.notePeak(bytes: metrics.counters.keyspaceBytes)
+        }
+        metrics.counters.keyspaceBytes = bytes
+        // A user who has gone keeps a record and a number. Both count against `--max-memory`.
+        let users = store.keyspace.count(of: ReservedTable.owners)
+        let userBytes = users * OwnerNumbers.bytesOfUser
+        store.keyspace.outsideBytes = userBytes
+        let indexed =
+            own - users - store.keyspace.count(of: ReservedTable.logs)
+            - store.keyspace.count(of: ReservedTable.holds) + store.tables.count
+        metrics.counters.indexBytes = UInt64(
+            clamping: store.keyspace.heapBytes + userBytes + indexed
+                * MemoryCheck.Allowance.indexEntry)
+        store.noteMemoryRoom()
+        metrics.counters.changes = store.keyspace.position
+        metrics.counters.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
+        publishCounters()
+    }
+}
+
+extension NodeState {
+    package func extendHistory() {
+        history.withLock { $0.add(.init(metrics.map(\.counters), atMs: Clock.wallMs())) }
+    }
+}

@@ -1,0 +1,274 @@
+import Buffers
+import Machine
+import Monitoring
+package import Pools
+
+/// Runs the shard's work as its `Scheduler` and the node's CPU quota allow.
+///
+/// A turn begins by serving everything in the order of arrival, and only reads the cycle counter.
+/// When it has taken about a millisecond it is *busy*. From then on each step is timed and charged,
+/// and a payer without budget waits. Work for a payer stands between `beginStep` and `endStep`.
+extension Shard {
+    /// A turn becomes busy after this many ticks. They take 0.5 to 2 ms, depending on the processor.
+    private static var busyTicks: UInt64 { 1 << 21 }
+    /// What the kernel spends on one receive and one send. No step's time includes it.
+    static var socketNs: UInt64 { 10_000 }
+    /// The same for a slice of a long reply, or for a page that another step will make.
+    package static var sliceNs: UInt64 { 100_000 }
+
+    // MARK: Turns
+
+    @inline(__always)
+    mutating func beginScheduling(isIdle: Bool) {
+        turn.startTicks = Clock.ticks()
+        turn.isIdle = isIdle
+        if scheduling.isActive || nodeState.quota.isPacing { continueScheduling() }
+    }
+
+    @inline(never)
+    private mutating func continueScheduling() {
+        let wasPaused = turn.isPaused
+        let quota = nodeState.quota
+        let nowNs = turn.startNs
+        if quota.isPacing, !isLoading, !acceptsNoMoreRequests {
+            scheduling.pause.update(atNs: nowNs, workedNs: metrics.counters.turnNs) {
+                quota.resumeNs(atNs: nowNs)
+            }
+        } else {
+            scheduling.pause = QuotaPause()
+        }
+        turn.isPaused = scheduling.pause.untilNs != nil
+        if wasPaused, !turn.isPaused {
+            streamServer.resumePausedTopics(on: &self)
+        }
+        // A pause is like one turn, or a flood of requests would use the time that it saves.
+        scheduling.scheduler.beginTurn(atNs: nowNs, renewsBudgets: !wasPaused || !turn.isPaused)
+        turn.isBusy = turn.isPaused || scheduling.scheduler.isActive
+        scheduling.isActive = turn.isBusy
+    }
+
+    /// In how many milliseconds the work that waits needs a turn; nil if none does.
+    @inline(never)
+    mutating func schedulingWaitMs() -> UInt64? {
+        let scheduler = scheduling.scheduler
+        if let untilNs = scheduling.pause.untilNs {
+            if scheduler.hasReadyWork(where: \.isOfNewClient) { return 0 }
+            let isAwaited =
+                scheduler.count > 0 || streamServer.hasPausedTopics(on: &self) || hasSnapshotWork
+                || commandServer?.hasLongCommands(on: &self) == true
+            return isAwaited ? Self.waitMs(untilNs: untilNs) : nil
+        }
+        guard scheduler.hasReadyWork() else { return scheduler.restEndNs.map(Self.waitMs) }
+        guard lacksRoom else { return 0 }
+        return scheduler.hasReadyWork { $0.isMail || $0.isOfNewClient } ? 0 : 1
+    }
+
+    /// Requests that are resumed would only find again that they have to wait.
+    private var lacksRoom: Bool { transport.pool.isExhausted || mail.awaitsMailRoom }
+
+    private static func waitMs(untilNs: UInt64) -> UInt64 {
+        let nowNs = Clock.monotonicNs()
+        return untilNs <= nowNs ? 0 : 1 + (untilNs - nowNs) / 1_000_000
+    }
+
+    /// Whether nobody has come in this turn, and nothing waits to be sent at its end.
+    var isIdle: Bool {
+        mutating get {
+            turn.isIdle && transport.dirty.count == 0 && !streamServer.hasEventsToDeliver(on: &self)
+        }
+    }
+
+    // MARK: Steps
+
+    /// Steps may be nested. The time is then charged at each end.
+    @inline(__always)
+    package mutating func beginStep() {
+        if turn.stepDepth == 0, isCharging { chargeStep(to: nil) }
+        turn.stepDepth &+= 1
+    }
+
+    @inline(__always)
+    package mutating func endStep(of connection: Connection, addingNs: UInt64 = 0) {
+        turn.stepDepth &-= 1
+        if isCharging { chargeStep(to: payer(of: connection), addingNs: addingNs) }
+    }
+
+    @inline(__always)
+    package mutating func endStep(of payer: Payer?) {
+        turn.stepDepth &-= 1
+        if isCharging { chargeStep(to: payer) }
+    }
+
+    @inline(__always)
+    var isCharging: Bool { turn.isBusy || Clock.ticks() &- turn.startTicks > Self.busyTicks }
+
+    /// Charges the time since the step began. `payer` is nil for the node's own work.
+    @inline(never)
+    mutating func chargeStep(to payer: Payer?, addingNs: UInt64 = 0) {
+        let nowNs = Clock.monotonicNs()
+        var ns = nowNs &- turn.stepStartNs
+        if !turn.isBusy {
+            // This step has made the turn busy. It pays for the time beyond that point.
+            let ticks = max(Clock.ticks() &- turn.startTicks, Self.busyTicks)
+            let part = Double(ticks - Self.busyTicks) / Double(ticks)
+            ns = UInt64(part * Double(nowNs &- turn.startNs))
+            turn.isBusy = true
+            scheduling.isActive = true
+        }
+        turn.stepStartNs = nowNs
+        guard let payer else { return }
+        if ns > Scheduler.longStepNs {
+            // Nobody pays for time in which the thread did not run.
+            ns = min(ns, metrics.checks.time.usedInTurnNs(processorNs: Clock.processorNs()))
+        }
+        scheduling.scheduler.charge(ns + addingNs, to: payer, atNs: nowNs)
+    }
+
+    /// For work that waits elsewhere than in the scheduler. False: its payer rests after a long step.
+    @inline(__always)
+    package mutating func mayTakeStep(for payer: Payer) -> Bool {
+        !turn.isBusy || scheduling.scheduler.endRest(of: payer, isIdle: isIdle)
+    }
+
+    // MARK: Waiting
+
+    package mutating func schedule(
+        _ work: ScheduledWork, as kind: Scheduler.Kind, for payer: Payer
+    ) {
+        if !turn.isBusy { chargeStep(to: payer) }
+        scheduling.add(work, as: kind, for: payer)
+    }
+
+    /// Whether a connection's input has to wait for its payer's turn. It stays unread until then.
+    @inline(never)
+    package mutating func postponeInput(of connection: Connection, isFirst: Bool = false) -> Bool {
+        guard !scheduling.scheduler.hasBudget(payer(of: connection)) else { return false }
+        if isFirst, transport.hasSocket(connection) {
+            postpone(connection, as: .firstRequest)
+        } else {
+            postpone(connection, as: connection.isGreedy ? .bulk : .request)
+        }
+        return true
+    }
+
+    /// The same for the next slice of a reply, which also waits for the CPU quota.
+    @inline(never)
+    package mutating func postponeOutput(of connection: Connection) -> Bool {
+        if !turn.isPaused, scheduling.scheduler.hasBudget(payer(of: connection)) { return false }
+        postpone(connection, as: .bulk)
+        return true
+    }
+
+    /// A connection that is `runnable` is resumed anyway.
+    package mutating func postpone(
+        _ connection: Connection, as kind: Scheduler.Kind, for payer: Payer? = nil
+    ) {
+        guard !connection.flags.contains(.runnable) else { return }
+        connection.flags.formUnion([.runnable, .scheduled])
+        let ticket = scheduling.connections.ticket(for: connection.number)
+        schedule(.connection(ticket), as: kind, for: payer ?? self.payer(of: connection))
+    }
+
+    /// A connection has closed while it was waiting.
+    @inline(never)
+    mutating func unschedule(_ connection: Connection) {
+        connection.flags.subtract([.runnable, .scheduled])
+        scheduling.cancel(connection: connection.number)
+    }
+
+    /// Whether a message from another shard has to wait. The later ones of its line then wait too.
+    mutating func postponeMail(_ message: MessageView, from shard: Int, in line: WaitingMail.Line)
+        -> Bool
+    {
+        let payer = line.payer
+        guard scheduling.mail.contains(line) || !scheduling.scheduler.hasBudget(payer) else {
+            return false
+        }
+        let waiting = WaitingMail.Message(
+            kept: KeptMessage(copying: message), shard: shard, line: line)
+        clientMemory.hold(message.count, for: payer)
+        schedule(.mail(waiting), as: line.kind, for: payer)
+        guard scheduling.mail.add(waiting) else { return true }
+        run(on: shard) { sender in
+            sender.scheduling.scheduler.block(payer)
+            sender.scheduling.isActive = true
+        }
+        return true
+    }
+
+    /// Calls `then` once the other shards have run all that waits there in the payer's ordinary line.
+    package mutating func awaitEarlierMail(of payer: Payer, then: @escaping (inout Shard) -> Void) {
+        runOnAllShards(SingleStep { _ in true }, for: payer) { shard, _ in then(&shard) }
+    }
+
+    // MARK: Resuming
+
+    /// Serves the connections that can go on without new input.
+    mutating func resumeRunnable() {
+        var turns = transport.runnable.count
+        while turns > 0, let index = transport.runnable.popFirst() {
+            turns -= 1
+            let connection = transport.connection(index)
+            connection.flags.remove(.runnable)
+            guard connection.state == .open else { continue }
+            if turn.isBusy, connection.isGreedy {
+                postpone(connection, as: .bulk)
+            } else {
+                resume(connection)
+            }
+        }
+    }
+
+    /// Runs waiting work, for as long as the scheduler gives this turn.
+    @inline(never)
+    mutating func resumeScheduled() {
+        let scheduler = scheduling.scheduler
+        let isPaused = turn.isPaused
+        while scheduler.count > 0,
+            let (number, payer) = scheduler.next(
+                isIdle: isIdle, where: { !isPaused || $0.isOfNewClient })
+        {
+            beginStep()
+            perform(scheduling.remove(number), for: payer)
+            endStep(of: payer)
+            scheduler.finish()
+        }
+    }
+
+    private mutating func perform(_ work: ScheduledWork, for payer: Payer) {
+        switch work {
+        case .connection(let ticket):
+            guard scheduling.connections.isValid(ticket) else { return }
+            let connection = transport.connection(ticket.number)
+            connection.flags.subtract([.runnable, .scheduled])
+            if connection.state == .open { resume(connection) }
+        case .mail(let message):
+            for shard in scheduling.mail.remove(message) {
+                run(on: shard) { $0.scheduling.scheduler.unblock(payer) }
+            }
+            clientMemory.give(message.kept.count, from: payer)
+            turn.shareStartNs = turn.stepStartNs
+            receivePostponed(message.kept.view, from: message.shard)
+        case .job(let step):
+            replyMemory.payer = payer
+            step(&self)
+        }
+    }
+
+    @inline(__always)
+    private mutating func resume(_ connection: Connection) {
+        if connection.flags.contains(.holdsHandshake) { return resumeHandshake(connection) }
+        turn.shareStartNs = Clock.monotonicNs()
+        if case .events(let stream) = connection.stream { streamServer.resume(stream, on: &self) }
+        if mayPauseOutput(of: connection) {
+            makeDirty(connection)
+            if turn.isBusy { chargeSlice(of: connection) }
+        }
+        outputLeft(connection)
+    }
+
+    private mutating func chargeSlice(of connection: Connection) {
+        beginStep()
+        endStep(of: connection, addingNs: Self.sliceNs)
+    }
+}

@@ -1,0 +1,69 @@
+import Machine
+import Monitoring
+import Pools
+import Synchronization
+
+/// The CPU quota of the node's cgroup, and what all its threads and its NATS have used of it.
+package final class SharedQuota: Sendable {
+    private struct State {
+        var quota: CPUQuota?
+        var pacer: QuotaPacer?
+        var sampledNs: UInt64 = 0
+        var sample: (own: UInt64, child: UInt64) = (0, 0)
+        var usedNs: UInt64 = 0
+        var throttling = CPUQuota.Throttling()
+
+        mutating func takeSample(atNs nowNs: UInt64) {
+            let new = CPUQuota.usedNs()
+            // A NATS that was restarted begins at 0.
+            let childNs = new.child - min(new.child, sample.child)
+            let ns = new.own - min(new.own, sample.own) + childNs
+            sample = new
+            sampledNs = nowNs
+            usedNs += ns
+            pacer?.charge(ns, atNs: nowNs)
+        }
+    }
+
+    /// A sample takes one or two system calls, so short turns share one.
+    private static let sampleAgeNsMax: UInt64 = 200_000
+
+    private let state = Guarded(State())
+    private let paces = Atomic(false)
+
+    init() { refresh() }
+
+    /// False without a quota, and with one that the node's processors can't use up.
+    var isPacing: Bool { paces.load(ordering: .relaxed) }
+
+    /// Reads the cgroup's files again: an operator may change the quota at any time.
+    package func refresh() {
+        let quota = CPUQuota.current()
+        let throttling = quota?.throttling()
+        let limit = quota.flatMap { $0.thousandths < 1000 * CPU.allowed() ? $0 : nil }
+        state.withLock { state in
+            if quota != nil { state.takeSample(atNs: Clock.monotonicNs()) }
+            if quota != state.quota {
+                state.quota = quota
+                state.pacer = limit.map { QuotaPacer(quotaNs: $0.quotaNs, periodNs: $0.periodNs) }
+            }
+            if let throttling { state.throttling = throttling }
+            paces.store(state.pacer != nil, ordering: .relaxed)
+        }
+    }
+
+    /// When to ask again. nil: bulk work may run now.
+    func resumeNs(atNs nowNs: UInt64) -> UInt64? {
+        state.withLock { state in
+            if nowNs > state.sampledNs + Self.sampleAgeNsMax { state.takeSample(atNs: nowNs) }
+            return state.pacer?.resumeNs(atNs: nowNs)
+        }
+    }
+
+    /// nil without a quota.
+    var metrics: QuotaMetrics? {
+        state.withLock { state in
+            state.quota.map { QuotaMetrics($0, usedNs: state.usedNs, throttling: state.throttling) }
+        }
+    }
+}

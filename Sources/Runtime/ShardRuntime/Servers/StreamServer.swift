@@ -1,0 +1,135 @@
+package import Accounts
+package import Buffers
+package import Cluster
+package import HTTP2
+package import Keyspace
+package import Pools
+public import Safety
+
+/// What the runtime asks of the server of event streams, which is `Live`. A connection that has a
+/// stream sends that stream's events, instead of blocks of its own.
+package protocol StreamServer {
+    // MARK: One stream
+
+    /// Does the work of `Shard.settle` for a connection that only listens.
+    static func settle(_ connection: Connection, on shard: inout Shard)
+    static func holdsEvents(_ stream: SubscriberID, on shard: inout Shard) -> Bool
+    /// Starts the stream's next send, unless one is in flight.
+    static func flush(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard)
+    static func didSend(_ stream: SubscriberID, to connection: Connection, on shard: inout Shard)
+    /// The connection's turn has come, which it has asked for with `Shard.makeRunnable`.
+    static func resume(_ stream: SubscriberID, on shard: inout Shard)
+    /// The stream is about to end, so it gets the events that wait in its topics.
+    static func deliverWaiting(to connection: Connection, on shard: inout Shard)
+    static func didClose(_ connection: Connection, on shard: inout Shard)
+    /// Sends the heartbeats that are due on the streams of an HTTP/2 connection.
+    static func sendHeartbeats(in session: HTTP2Session, on shard: inout Shard)
+    static func summary(of stream: SubscriberID, on shard: inout Shard) -> StreamSummary
+    static func topics(of stream: SubscriberID, most: Int, on shard: inout Shard) -> [Topic]
+
+    // MARK: A turn
+
+    /// Publishes the turn's changes and delivers events. Called after the commit point.
+    static func didCommit(on shard: inout Shard)
+    /// Called when the turn's output has left. True: `releaseMemory` has something to release.
+    static func endTurn(on shard: inout Shard) -> Bool
+    /// When the server needs a turn, even without input; `.max` if it needs none.
+    static func nextWorkMs(on shard: inout Shard) -> UInt64
+    /// Whether events wait for the end of this turn.
+    static func hasEventsToDeliver(on shard: inout Shard) -> Bool
+    /// The events that have arrived on this shard and were not delivered yet.
+    static func queuedEventCount(on shard: inout Shard) -> Int
+    /// How much work `PacedTopic.advance` may do in this turn.
+    static func deliveryBudget(on shard: inout Shard) -> Int
+    /// Whether topics wait for the end of a pause for the CPU quota.
+    static func hasPausedTopics(on shard: inout Shard) -> Bool
+    static func resumePausedTopics(on shard: inout Shard)
+
+    // MARK: Messages
+
+    /// Takes a message of the kind `listen`, `ask`, `event` or `lost`.
+    static func receive(_ message: MessageView, from sender: Int, on shard: inout Shard)
+    /// For whose turn a message of the kind `ask` waits on a busy shard; nil: it never waits.
+    static func payer(of message: MessageView) -> Payer?
+    /// The subscription that has sent a message of the kind `ask`.
+    static func subscription(of message: MessageView) -> SubscriptionID
+    /// Runs work of the kind `publish`, whose sender may write the key.
+    @unsafe static func publish(_ work: TableWork, on shard: inout Shard) -> Outcome
+    /// Keeps such work until its topic has room.
+    static func delay(_ message: MessageView, from sender: Int, on shard: inout Shard)
+
+    // MARK: The node and its cluster
+
+    /// The shard has its records, and serves them.
+    static func didLoad(on shard: inout Shard)
+    static func rulesDidChange(after generation: Int, on shard: inout Shard)
+    /// Logins were revoked: ends what they have opened.
+    static func loginsDidEnd(on shard: inout Shard)
+    static func didJoinCluster(on shard: inout Shard)
+    static func mapDidChange(from former: MapView?, on shard: inout Shard)
+    /// The node is not fit to serve, so its listeners must go elsewhere.
+    static func dismissListeners(on shard: inout Shard)
+    /// Delivers a message that a client of another node has published.
+    static func deliver(_ message: TopicMessage, on shard: inout Shard)
+    /// Such messages were lost.
+    static func reportMissed(_ counts: MessageCounts, on shard: inout Shard)
+    /// Ends the next streams of a long drain.
+    static func shedStreams(on shard: inout Shard)
+    /// Whether the events from before a drain have arrived, so that the streams may end.
+    static func hasLastEvents(on shard: inout Shard) -> Bool
+
+    // MARK: Memory
+
+    /// Whether a payer has taken some of the stream's memory.
+    static func isCharged(_ stream: SubscriberID, to payer: Payer, on shard: inout Shard) -> Bool
+    /// Counts the events that the stream has not sent yet.
+    static func addBuffers(
+        of stream: SubscriberID, to count: inout BufferCount, on shard: inout Shard)
+    /// The memory of the frames that all streams share.
+    static func frameBytes(on shard: inout Shard) -> Int
+    /// Who holds too many subscriptions.
+    static func excessOfSubscriptions(on shard: inout Shard) -> Pool.Excess?
+    /// Frees at most so many unused frames. True: there are more.
+    static func releaseMemory(most: Int, on shard: inout Shard) -> Bool
+    /// What is left at the end of a drain.
+    static func leftovers(on shard: inout Shard) -> Leftovers
+}
+
+/// Stands for the state of a stream, which the runtime doesn't see.
+public enum SubscriberSlot {}
+
+/// Names a stream of events on its shard.
+public typealias SubscriberID = SlotID<SubscriberSlot>
+
+/// What the runtime knows of a stream.
+package struct StreamSummary {
+    package let credential: Credential
+    package let network: UInt64
+    package let subscriptionCount: Int
+    /// The bytes of the events that it has not sent yet.
+    package let heldBytes: Int
+    /// When it was opened, on the monotonic clock.
+    package let openedS: UInt64
+    /// When it got its last event, since 1970; 0 if it has got none.
+    package let lastEventMs: Int64
+    package let hasEnded: Bool
+
+    package init(
+        credential: Credential, network: UInt64, subscriptionCount: Int, heldBytes: Int,
+        openedS: UInt64, lastEventMs: Int64, hasEnded: Bool
+    ) {
+        self.credential = credential
+        self.network = network
+        self.subscriptionCount = subscriptionCount
+        self.heldBytes = heldBytes
+        self.openedS = openedS
+        self.lastEventMs = lastEventMs
+        self.hasEnded = hasEnded
+    }
+}
+
+/// A topic that waits for its turn on the link. See `Pacer`.
+package protocol PacedTopic: AnyObject {
+    /// Delivers events, with at most so much work and so many bytes. Returns how much it has used.
+    func advance(share: Int, wireBytes: Int, on shard: inout Shard) -> (work: Int, wireBytes: Int)
+}

@@ -1,0 +1,195 @@
+import Buffers
+import HTTPAPI
+import Safety
+import Wire
+
+/// Detects a connection's protocol, and passes its input and its events to the server of that protocol.
+extension Shard {
+    /// Serves as many of the bytes as this turn allows and returns how many were used.
+    ///
+    /// A request is parsed only when there is room for its reply and the connection has not used up
+    /// its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
+    mutating func serve(_ connection: Connection, _ input: RawSpan) -> Int {
+        if turn.isBusy, !awaitsSender(connection), postponeInput(of: connection) { return 0 }
+        beginStep()
+        defer { endStep(of: connection, addingNs: Self.socketNs) }
+        let count = input.count
+        if connection.turn != UInt16(truncatingIfNeeded: turn.number) {
+            // A connection that used its whole share last turn gets a smaller one now. Short turns
+            // for everyone matter more than throughput for one greedy client.
+            let isGreedy = connection.isGreedy
+            let part = isGreedy ? ShardSettings.greedyPart : 1
+            connection.turn = UInt16(truncatingIfNeeded: turn.number)
+            connection.turnRequests = max(1, settings.turnRequestsMax / part)
+            connection.turnBytes = max(1, settings.turnBytesMax / part)
+        }
+        if case .unknown = connection.session, count > 0 {
+            if let used = beginSession(connection, input) { return used }
+            if turn.isBusy, !awaitsSender(connection), postponeInput(of: connection, isFirst: true)
+            {
+                return 0
+            }
+        }
+        replyMemory.payer = payer(of: connection)
+        var used = 0
+        while used < count, mayServe(connection) {
+            if connection.turnRequests <= 0 || connection.turnBytes <= 0 {
+                makeRunnable(connection)
+                break
+            }
+            if !hasReplyRoom(connection) {
+                makeRunnable(connection)
+                break
+            }
+            // The request would be refused if it needed a slot or a mailbox, so it waits instead.
+            if !replySlots.admits(.request) || !hasMailRoom() {
+                mail.awaitsMailRoom = true
+                makeRunnable(connection)
+                break
+            }
+            let rest = input.extracting(used..<count)
+            let step: Int
+            switch connection.session {
+            case .http, .unknown: step = requestServer.receive(connection, rest, on: &self)
+            case .resp: step = commandServer!.receive(connection, rest, on: &self)
+            case .http2: step = requestServer.http2.receive(connection, rest, on: &self)
+            case .handler(let id): step = passToHandler(id, rest, from: connection)
+            }
+            // Once a turn has worked on a long value, the clock is read after every request.
+            if replyMemory.bytesMade > 0 { watchShare(connection) }
+            connection.turnBytes &-= Int32(truncatingIfNeeded: step)
+            used += step
+            if step == 0 { break }
+        }
+        return used
+    }
+
+    /// Whether it is too early to say whose turn the connection has to wait for. A handshake has a
+    /// lane of its own, and each request of a proxy names its client.
+    private mutating func awaitsSender(_ connection: Connection) -> Bool {
+        switch connection.session {
+        case .unknown: true
+        case .http: connection.phase == .head && isProxied(connection)
+        default: false
+        }
+    }
+
+    /// The first bytes choose the protocol. Returns nil when it is chosen. Otherwise more bytes are
+    /// needed or the client is refused, and the result is how many bytes were used.
+    @inline(never)
+    private mutating func beginSession(_ connection: Connection, _ bytes: RawSpan) -> Int? {
+        // 0x16 is the first byte of a TLS handshake, and of nothing else.
+        if bytes[0] == 0x16, connection.layer == nil, transport.hasTLS {
+            return beginTLS(connection, bytes)
+        }
+        if connection.layer == nil, transport.certificates?.isRequired == true {
+            connection.flags.insert(.needsTLS)
+        }
+        let speaksRESP = connection.flags.contains(.respListener)
+        let text = speaksRESP ? .inlineRESP : FirstLine(bytes, transport.commandNames)
+        switch text {
+        case .undecided: return 0
+        case .http: connection.session = .http
+        case .http2:
+            guard requestServer.beginHTTP2(for: connection, on: &self) else {
+                close(connection)
+                return bytes.count
+            }
+        case .resp, .inlineRESP:
+            guard let commandServer else {
+                close(connection)
+                return bytes.count
+            }
+            let isBegun = commandServer.beginSession(
+                of: connection, allowsInline: text == .inlineRESP, on: &self)
+            guard isBegun else { return bytes.count }
+        }
+        return nil
+    }
+
+    mutating func rest(_ connection: Connection) {
+        switch connection.session {
+        case .http: requestServer.rest(connection, on: &self)
+        case .resp: commandServer?.rest(connection, on: &self)
+        case .http2: requestServer.http2.rest(connection, on: &self)
+        case .handler(let id): restHandler(id, of: connection)
+        case .unknown:
+            // A TLS handshake has the same timeout as a request's head.
+            guard isInHandshake(connection) else {
+                return requestServer.rest(connection, on: &self)
+            }
+            if connection.deadlineMeaning != .head {
+                setDeadline(connection, .head, after: settings.headerTimeoutMs)
+            }
+        }
+    }
+
+    /// The driver or TLS receives no more from a socket.
+    mutating func socketEnded(_ connection: Connection, result: Int32) {
+        if result == 0, connection.state == .open, connection.flags.contains(.holdsHandshake) {
+            connection.flags.insert(.holdsEnd)
+            return
+        }
+        if handler(of: connection)?.inputDidEnd(of: connection, result: result, on: &self) == true {
+            return
+        }
+        peerEnded(connection, result: result)
+    }
+
+    mutating func loginAnswered(_ connection: Connection, _ shape: ReplyShape, _ reply: LoginReply)
+    {
+        switch connection.session {
+        case .resp: commandServer?.loginWasAnswered(reply, for: connection, on: &self)
+        case .handler: handler(of: connection)?.loginWasAnswered(reply, on: &self)
+        default:
+            requestServer.reply(
+                to: connection, shape: shape, status: reply.status, extras: reply.extras,
+                body: reply.body, on: &self)
+        }
+    }
+
+    mutating func expireSession(_ connection: Connection) {
+        switch connection.session {
+        case .http, .unknown: requestServer.expire(connection, on: &self)
+        case .resp: commandServer?.expire(connection, on: &self)
+        case .http2: requestServer.http2.expire(connection, on: &self)
+        case .handler: handler(of: connection)?.expire(connection, on: &self)
+        }
+    }
+
+    package mutating func drainSession(_ connection: Connection) {
+        streamServer.deliverWaiting(to: connection, on: &self)
+        switch connection.session {
+        case .http, .unknown: requestServer.drain(connection, on: &self)
+        case .resp: commandServer?.drain(connection, on: &self)
+        case .http2: requestServer.http2.drain(connection, on: &self)
+        case .handler: handler(of: connection)?.drain(connection, on: &self)
+        }
+    }
+
+    mutating func closeSession(_ connection: Connection) {
+        switch connection.session {
+        case .http, .unknown: requestServer.close(connection, on: &self)
+        case .resp: commandServer?.close(connection, on: &self)
+        case .http2: requestServer.http2.close(connection, on: &self)
+        case .handler(let id):
+            // HTTP collects the pages of keys that a handler asks for.
+            requestServer.close(connection, on: &self)
+            removeHandler(id, from: connection)
+        }
+    }
+
+    /// Closes a connection on which nothing is in progress. One that is busy ends after its reply.
+    package mutating func closeIfIdle(_ connection: Connection) {
+        let isIdle =
+            connection.phase == .head && connection.input.count == 0 && connection.blockCount == 0
+            && connection.pendingCount == 0
+        if isIdle || connection.flags.contains(.awaitsLoading) { close(connection) }
+    }
+
+    /// Whether the connection sends commands, and has subscribed with one.
+    @inline(never)
+    package mutating func listensToChannels(_ connection: Connection) -> Bool {
+        (commandServer?.session(of: connection, on: &self)?.subscriptionCount ?? 0) > 0
+    }
+}

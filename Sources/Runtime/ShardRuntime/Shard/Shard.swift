@@ -1,0 +1,459 @@
+import Accounts
+import Buffers
+public import Files
+import HookDelivery
+import Keyspace
+public import Machine
+public import Monitoring
+public import Options
+import Pools
+import Replication
+package import Safety
+public import Storage
+import Synchronization
+public import Wire
+
+/// One thread of the node, with its own driver, connections and records.
+///
+/// A shard is created inside its thread and never leaves it. Shards share `NodeState` and a few
+/// registries. In each turn of its loop a shard waits for a batch of completions and handles each,
+/// resumes work that has waited for its turn, checks the timers, and sends the output that was
+/// gathered.
+///
+/// It is safe because the memory behind its pointers is never freed.
+@safe public struct Shard: ~Copyable {
+    /// Its index among the node's shards.
+    public let number: Int
+    /// How many shards the node has.
+    public let shardCount: Int
+    /// The limits and timeouts that were fixed at the start.
+    public let settings: ShardSettings
+    /// The state that all shards share.
+    let sharedState: Immortal<NodeState>
+    /// The clock of this turn.
+    public package(set) var turn: Turn
+    /// Work that waits for its payer's turn, or for the CPU quota.
+    package internal(set) var scheduling = Scheduling()
+    /// Sockets, their input and their output.
+    public var transport: Transport
+    /// The records, the journal, and the commit point.
+    package let storePlace: Immortal<Store>
+    /// Locked keys, and the transactions that hold them.
+    package var transactions = OpenTransactions()
+    /// This shard's side of the cluster.
+    package var peers: Peers
+    /// The last turn found a snapshot or a dump to work on.
+    var hasSnapshotWork = false
+    /// Messages between this shard and the others, and the replies that are pending.
+    package var mail: Mail
+    /// Identifies who sends a request, and limits how many requests they may send.
+    public package(set) var accounts: ShardAccounts
+    /// The state of the modules above this one.
+    @usableFromInline var states = ModuleStates()
+    /// The memory of `requestScratch`, for secrets that must be erased after their use.
+    public let requestScratchMemory = UnsafeMutablePointer<UInt8>.allocate(
+        capacity: requestScratchBytes)
+    /// The hashes of the keys whose records are being prefetched.
+    package let aheadHashes = ImmortalArray<UInt64>(count: fetchedAheadMax) { _ in 0 }
+    /// The responses that features are producing. Each belongs to a connection.
+    var producers = Slab<any ResponseProducer>(countMax: Int(Int32.max))
+    /// The handler of each connection that a feature serves.
+    package var handlers = Slab<HandlerSlot>(countMax: Int(Int32.max))
+    package var metrics: Metrics
+    /// The handlers of the features.
+    public var extensions = ExtensionPoints()
+    /// The three servers. Each sets itself when it is attached.
+    package var requestServer: (any RequestServer.Type)!
+    package var streamServer: (any StreamServer.Type)!
+    package var commandServer: (any CommandServer.Type)?
+    /// Other threads hand steps to this shard through it.
+    public let inbox: ShardInbox
+
+    package var nodeState: NodeState { @inline(__always) _read { yield sharedState.value } }
+    /// The records of this shard. They lie outside the shard, so that a command can use them alone.
+    public var store: Store {
+        unsafeAddress { unsafe UnsafePointer(storePlace.address) }
+        nonmutating unsafeMutableAddress { unsafe storePlace.address }
+    }
+
+    /// Room to decode a request's target. Each writer begins at the start, and overwrites what the
+    /// last one wrote.
+    public var requestScratch: ByteWriter {
+        @_lifetime(immortal) get {
+            unsafe ByteWriter(requestScratchMemory, capacity: Self.requestScratchBytes)
+        }
+    }
+
+    /// The size of that memory. A target is never longer than a head.
+    public static var requestScratchBytes: Int { HTTPLimits.headBytesCeiling }
+
+    /// The node's log.
+    public var log: Logger { store.log }
+
+    /// What this shard counts for `/metrics`.
+    public var counters: ShardCounters {
+        _read { yield metrics.counters }
+        _modify { yield &metrics.counters }
+    }
+
+    /// A copy of the node's options, as they are now.
+    public var configuration: Configuration { nodeState.options.current }
+
+    /// The bytes of the node's files.
+    public var fileStore: FileStore { nodeState.files }
+
+    /// Lets another thread wake this shard: see `watchWakeUps`.
+    public var waker: Waker { nodeState.wakers[number] }
+
+    /// Makes every shard begin a turn, in which it notices revocations and new rules.
+    public func wakeAllShards() { nodeState.wakeAll() }
+
+    /// How soon a shard tries again when a mailbox was too full for its answers.
+    package static let backlogRetryMs: UInt64 = 1
+
+    /// The pause before accepting again when the kernel had no descriptors or memory left.
+    static let acceptRetryAfterMs: UInt64 = 100
+    private static let giveBackAfterMs: UInt64 = 1000
+    /// Buffers and blocks released to the kernel in one turn: a system call and a few pages each.
+    private static let releasedPerTurnMax = 64
+    /// Connections that a drain visits in one turn. Each goodbye holds memory until it is sent.
+    private static let drainedPerTurnMax = 1024
+    /// How soon a shard tries again when its block pool is exhausted.
+    static let exhaustedRetryMs: UInt64 = 10
+
+    static func make(_ start: ShardStart, driver: Driver) throws(SystemError) -> Shard {
+        let turn = Turn(nowMs: Clock.monotonicMs())
+        var transport = try Transport.make(
+            driver: driver, slotCount: start.slotCount,
+            capacities: start.settings.capacities,
+            certificates: start.certificates, nowMs: turn.nowMs)
+        if let bandwidth = start.state.value.bandwidth {
+            transport.pacer = Pacer(bandwidth, shardCount: start.state.value.shardCount)
+        }
+        let mail = try Mail.make(start)
+        let keyspace: Keyspace
+        do throws(ReservationRefused) {
+            keyspace = try Keyspace.make(start.keyspace)
+        } catch {
+            throw SystemError("reserve memory", error.errno, hint: error.description)
+        }
+        let state = start.state
+        let store = Immortal(
+            Store(
+                keyspace, seed: start.keyspace.seed, shard: start.number,
+                wakers: (0..<state.value.shardCount).map { state.value.wakers[$0] },
+                shared: state.value.stores, limits: start.limits, registry: start.registry,
+                owners: start.owners, contentTypes: start.contentTypes,
+                grants: start.accounts.shared.grants, durability: start.durability,
+                pendingChanges: PendingChanges(
+                    origin: start.exchange.startsAs, newestStamp: start.exchange.newestStamp),
+                clientMemory: state.value.clientMemory, log: start.log))
+        return Shard(start, turn: turn, transport: transport, mail: mail, store: store)
+    }
+
+    private init(
+        _ start: ShardStart, turn: Turn, transport: consuming Transport, mail: consuming Mail,
+        store: Immortal<Store>
+    ) {
+        number = start.number
+        shardCount = start.state.value.shardCount
+        settings = start.settings
+        sharedState = start.state
+        self.turn = turn
+        self.transport = transport
+        self.mail = mail
+        storePlace = store
+        peers = Peers(start.exchange, countedIn: start.state.value.clientMemory)
+        accounts = ShardAccounts(start)
+        metrics = Metrics(shown: start.state.value.metrics[start.number])
+        inbox = start.state.value.inboxes[start.number]
+        if let ns = start.settings.testTurnNs { metrics.checks.time.turnNsMax = ns }
+        for feature in start.state.value.features { feature.attach(to: &self) }
+        invariant(
+            requestServer != nil && streamServer != nil, "the list of features lacks HTTP or Live")
+    }
+
+    // MARK: The loop
+
+    mutating func startAccepting(_ fd: Int32, listener: UInt32) {
+        transport.listenerFDs[Int(listener)] = fd
+        transport.driver.accept(listener: listener, fd: fd)
+    }
+
+    /// Serves until the node has drained.
+    mutating func run() {
+        measureKeyspace()
+        while !hasEnded() {
+            let sleepMs = prepareToWait()
+            metrics.checks.longestSleepMs = max(metrics.checks.longestSleepMs, sleepMs ?? .max)
+            let completions = unsafe transport.driver.wait(timeoutMs: sleepMs)
+            let batch = unsafe completions.span
+            nodeState.wakeFlags[number].wakeUp()
+            beginTurn(isIdle: batch.isEmpty)
+            if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
+            fetchAhead(batch)
+            if store.isSyncing {
+                for place in 0..<batch.count {
+                    store.continueSync()
+                    act(on: batch[place])
+                }
+            } else {
+                for place in 0..<batch.count { act(on: batch[place]) }
+            }
+            readMailboxes()
+            takeCheckedSignatures()
+            if transport.runnable.count > 0 { resumeRunnable() }
+            if turn.isBusy { resumeScheduled() }
+            replyMemory.payer = .backend
+            resumePostponed()
+            if mail.timersDueMs <= turn.nowMs { runTimers() }
+            if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
+            commandServer?.continueCommands(on: &self)
+            expireTimers()
+            accounts.service?.value.summarize(nowMs: turn.nowMs)
+            saveUsage()
+            if store.runUpkeep() { measureKeyspace() }
+            pollCluster()
+            store.continueClearing()
+            hasSnapshotWork = store.hasWalk
+            if hasSnapshotWork, !pausesSnapshots { continueSnapshots() }
+            announceChanges()
+            // The commit point: no reply that reveals a write leaves before this line.
+            commit()
+            if store.pendingChanges.isReplicating { sendChanges() }
+            commandServer?.didCommit(on: &self)
+            streamServer.didCommit(on: &self)
+            if transport.isPaced { shareBandwidth() }
+            publishMailboxes()
+            flushDirty()
+            if transport.carriers.count > 0 { flushCarriers() }
+            if transport.isPaced { chargeBandwidth() }
+            commandServer?.endTurn(on: &self)
+            if peers.hasQueued {
+                transport.driver.submit()
+                wakeClusterThread()
+            }
+            giveMemoryBack(hasSpareFrames: streamServer.endTurn(on: &self))
+            publishMetrics()
+        }
+        store.finishJournal()
+    }
+
+    /// How long the driver may wait. Checks the mailboxes once more after it has announced that the
+    /// shard sleeps, so that no message is missed.
+    private mutating func prepareToWait() -> UInt64? {
+        if transport.dirty.count > 0 || hasUnpublished() || transport.carriers.count > 0 {
+            return 0
+        }
+        // Do not spin while a mailbox is full: the shard that must empty it may need this processor.
+        let hasInput = transport.runnable.count > 0
+        if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
+        let serverMs = min(
+            streamServer.nextWorkMs(on: &self), commandServer?.nextWorkMs(on: &self) ?? .max)
+        if serverMs == 0 || store.hasChangedKeys { return 0 }
+        if store.hasUpkeep || (hasSnapshotWork && snapshotsContinue) { return 0 }
+        var wakeMs = earlier(transportDueMs, store.nextDueMs)
+        if !mail.postponed.isEmpty || hasUnsentMail() || mail.awaitsMailRoom {
+            wakeMs = earlier(wakeMs, turn.nowMs + Self.backlogRetryMs)
+        }
+        if mail.timersDueMs != .max { wakeMs = earlier(wakeMs, mail.timersDueMs) }
+        if serverMs != .max { wakeMs = earlier(wakeMs, serverMs) }
+        wakeMs = earlier(wakeMs, clusterDueMs)
+        wakeMs = earlier(wakeMs, earlier(accounts.nextDueMs, metrics.checks.wakeMs))
+        var timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
+        if scheduling.isActive { timeout = earlier(timeout, schedulingWaitMs()) }
+        guard shardCount > 1 else { return timeout }
+        nodeState.wakeFlags[number].fallAsleep()
+        for from in 0..<shardCount where from != number {
+            if !nodeState.mailboxes[from * shardCount + number].reader.isEmpty {
+                return 0
+            }
+        }
+        return timeout
+    }
+
+    private mutating func beginTurn(isIdle: Bool) {
+        turn.startNs = Clock.monotonicNs()
+        turn.shareStartNs = turn.startNs
+        turn.nowMs = turn.startNs / 1_000_000
+        turn.number &+= 1
+        beginScheduling(isIdle: isIdle)
+        mail.awaitsMailRoom = false
+        turn.wallMs = Int64(Clock.wallMs())
+        if store.isInCluster { useClusterClock() }
+        store.beginTurn(startNs: turn.startNs, nowMs: turn.nowMs, wallMs: turn.wallMs)
+        if isLoading { takeLoaded() }
+        beginChecks()
+        takeNewRules()
+        if accounts.authenticator.hasEnds {
+            streamServer.loginsDidEnd(on: &self)
+            removeNeedlessLogins()
+            if number == 0, hooks.isInUse { hooks.call() }
+        }
+        let second = turn.wallMs / 1000
+        if second != turn.dateSecond {
+            commandServer?.secondDidBegin(second, afterS: second - turn.dateSecond, on: &self)
+            turn.dateSecond = second
+            store.isMeasured = false
+            if number == 0, !isLoading, accounts.keyRing.hasUnsaved.load(ordering: .relaxed) {
+                saveKeyUses()
+            }
+            turn.date = HTTPDate(epochSeconds: second)
+            requestServer.dateDidChange(on: &self)
+        }
+        if let retry = transport.acceptRetryMs, retry <= turn.nowMs {
+            transport.acceptRetryMs = nil
+            for listener in 0..<Transport.listenersMax where transport.isAccepting {
+                let fd = transport.listenerFDs[listener]
+                if fd >= 0 { transport.driver.accept(listener: UInt32(listener), fd: fd) }
+            }
+        }
+        if transport.claims.arePending { settleClaims() }
+        if transport.pool.isExhausted || replyMemory.isWanted || replySlots.isShort
+            || areLongPartsShort
+        {
+            closeMostStalled()
+        }
+    }
+
+    /// Applies table settings that an admin has changed. Also called before messages of another
+    /// shard are read, so that a request that was sent after the change is answered by the new
+    /// rule.
+    @inline(__always)
+    mutating func takeNewRules() {
+        guard store.registry.generation != store.registryGeneration else { return }
+        let formerGeneration = store.registryGeneration
+        store.registryGeneration = store.registry.generation
+        store.registry.update(&store.tables)
+        streamServer.rulesDidChange(after: formerGeneration, on: &self)
+        commandServer?.rulesDidChange(on: &self)
+        reviewLogRules()
+        store.reviewRetention()
+    }
+
+    @inline(always)
+    private mutating func act(on completion: Completion) {
+        switch completion.kind {
+        case .received:
+            metrics.counters.receivedBytes &+= UInt64(truncatingIfNeeded: completion.result)
+            received(
+                transport.connection(completion.index), buffer: completion.buffer,
+                count: Int(completion.result))
+        case .sent:
+            let connection = transport.connection(completion.index)
+            if let layer = connection.layer {
+                completeSecureSend(connection, layer, result: completion.result)
+            } else {
+                sent(connection, result: completion.result)
+            }
+        case .accepted: accepted(completion.result, listener: completion.index)
+        case .acceptStopped: acceptStopped(completion.index, completion.result)
+        case .ended: socketEnded(transport.connection(completion.index), result: completion.result)
+        case .closed: closed(transport.connection(completion.index))
+        case .woken:
+            if !transport.restart.held.isEmpty { releaseHeldSockets() }
+            readLogins()
+            readDatabaseAnswers()
+            store.readDiskWork()
+            if !mail.wakeWatchers.isEmpty { runWakeWatchers() }
+            if !inbox.isEmpty { inbox.run(on: &self) }
+            commandServer?.didWake(on: &self)
+        }
+    }
+
+    /// Releases memory to the kernel that was not used for a second, as after a burst of
+    /// connections.
+    private mutating func giveMemoryBack(hasSpareFrames: Bool) {
+        if !replyMemory.texts.isEmpty, turn.nowMs >= replyMemory.texts.dueMs {
+            replyMemory.texts.dropUnused(nowMs: turn.nowMs)
+        }
+        guard let due = transport.giveBackDueMs else {
+            if hasSpareFrames || mayGiveBack {
+                transport.giveBackDueMs = turn.nowMs + Self.giveBackAfterMs
+            }
+            return
+        }
+        guard turn.nowMs >= due else { return }
+        let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
+        let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
+        let framesLeft = streamServer.releaseMemory(most: Self.releasedPerTurnMax * 4, on: &self)
+        if buffersLeft || blocksLeft || framesLeft {
+            transport.giveBackDueMs = turn.nowMs + 1
+            return
+        }
+        // The next turn may be far away, so the next check is scheduled now.
+        let hasMore = mayGiveBack || streamServer.endTurn(on: &self)
+        transport.giveBackDueMs = hasMore ? turn.nowMs + Self.giveBackAfterMs : nil
+        guard transport.freedFrames > 0 else { return }
+        transport.freedFrames = 0
+        Memory.giveBackFreed()
+    }
+
+    private var mayGiveBack: Bool {
+        transport.driver.mayGiveBack || transport.pool.mayGiveBack
+
+    }
+
+    // MARK: Ending
+
+    private mutating func hasEnded() -> Bool {
+        switch nodeState.stage.load(ordering: .relaxed) {
+        case .serving: return false
+        case .shedding:
+            streamServer.shedStreams(on: &self)
+            return false
+        case .closing:
+            awaitFirstRequests()
+            return false
+        case .draining:
+            if !transport.isDraining {
+                guard streamServer.hasLastEvents(on: &self) else { return false }
+                beginDraining()
+            }
+            if !transport.undrained.isEmpty { drainConnections() }
+            // Another shard may still assign a connection to this one, and its clients may need
+            // keys of this one. So all shards end together, when none accepts connections and none
+            // has any.
+            return !nodeState.listens.load(ordering: .sequentiallyConsistent)
+                && nodeState.isDeserted && hasRested()
+                && !awaitsSnapshot
+                && !store.durability.signals.isDumping && accounts.usage.isClosed
+        }
+    }
+
+    /// Stops accepting connections, and ends those on which nothing is in progress.
+    private mutating func beginDraining() {
+        transport.isDraining = true
+        sayFarewell()
+        closeUsage()
+        snapshotBeforeEnd()
+        stopAccepting()
+        transport.undrained = transport.connectionNumbers
+    }
+
+    mutating func stopAccepting() {
+        guard transport.isAccepting else { return }
+        transport.isAccepting = false
+        if transport.acceptRetryMs != nil {
+            // Accepting is paused, so the driver has nothing to stop and would not report an end.
+            transport.acceptRetryMs = nil
+            for listener in 0..<Transport.listenersMax { closeListener(UInt32(listener)) }
+        } else {
+            for listener in 0..<Transport.listenersMax where transport.listenerFDs[listener] >= 0 {
+                transport.driver.stopAccepting(listener: UInt32(listener))
+            }
+        }
+    }
+
+    private mutating func drainConnections() {
+        for number in transport.undrained.prefix(Self.drainedPerTurnMax) {
+            transport.undrained.removeFirst()
+            let connection = transport.connection(number)
+            if connection.state == .open { drainSession(connection) }
+        }
+        if !transport.undrained.isEmpty { nodeState.wakers[number].wake() }
+    }
+
+    /// Whether the shard drains: it finishes what is in progress, and begins nothing.
+    public var acceptsNoMoreRequests: Bool { transport.isDraining }
+}

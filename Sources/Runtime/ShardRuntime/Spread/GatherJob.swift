@@ -1,0 +1,75 @@
+public import Cluster
+public import Keyspace
+public import Storage
+
+/// A job about many groups. One replica of each group runs it, and the answers are joined.
+package protocol GatherJob: ShardJob where Output: GatheredAnswer {
+    static var kind: FlowKind { get }
+    /// Such a job never runs twice, and its answer waits until the other replicas have its writes.
+    static var writes: Bool { get }
+
+    /// The job looks only at these groups. nil: at all that the shard has.
+    var groups: GroupSet? { get set }
+    /// What stays done if the groups leave the node before the job ends.
+    var doneSoFar: Output? { get }
+
+    func pack(into packer: inout Packer, on shard: inout Shard)
+    /// nil: the node has no room for another table, user or topic list.
+    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self?
+}
+
+extension GatherJob {
+    package static var writes: Bool { false }
+    package var doneSoFar: Output? { nil }
+}
+
+package protocol GatheredAnswer: Sendable {
+    init(joining parts: [Self])
+    init(from read: inout Unpacker)
+
+    func pack(into packer: inout Packer)
+}
+
+/// The writes that a replica must have before it runs a job.
+package struct Freshness: OptionSet, Sendable {
+    package let rawValue: UInt8
+
+    package init(rawValue: UInt8) { self.rawValue = rawValue }
+
+    /// All that strong tables have acknowledged.
+    package static let agreed = Freshness(rawValue: 1)
+    /// All that a living member has acknowledged in other tables.
+    package static let heard = Freshness(rawValue: 2)
+}
+
+/// Why an answer would be incomplete. Each is a 503.
+public enum GatherFailure: UInt8, Error {
+    case noReplica, unanswered, unconfirmed, stale, busy, moved
+
+    /// The text of the 503.
+    public var message: StaticString {
+        switch self {
+        case .noReplica: "Some of the records have no live replica: start the missing nodes"
+        case .unanswered: "The replicas of some of the records do not answer: try again"
+        case .unconfirmed: "A replica of the records stopped responding during the request"
+        case .stale: "A replica of the records cannot confirm that it has the latest writes"
+        case .busy: "A replica of the records is too busy: try again"
+        case .moved: "The table began to be spread during the request: try again"
+        }
+    }
+}
+
+extension Store {
+    /// Whether this node lacks some of a table's records, or may.
+    package mutating func lacksGroups(of table: TableNumber) -> Bool {
+        isSpread(table) && mapView?.served != .all
+    }
+
+    /// Whether a record is in one of the groups. nil stands for all.
+    public mutating func filter(_ groups: GroupSet?, in table: TableNumber) -> (Record) -> Bool {
+        guard let groups else { return { _ in true } }
+        learn(table)
+        let offset = tables[table].slotOffset
+        return { unsafe groups.has(slot: Slot.of($0.key.bytes, offset: offset)) }
+    }
+}

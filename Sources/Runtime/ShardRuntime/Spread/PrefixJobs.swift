@@ -1,0 +1,310 @@
+package import Accounts
+package import Cluster
+import HTTPAPI
+import Keyspace
+import Machine
+import Safety
+package import Storage
+package import Wire
+
+/// How many records one shard has counted or deleted, and why it has stopped early.
+package struct PrefixResult: GatheredAnswer {
+    package internal(set) var count = 0
+    package internal(set) var failure: (status: HTTPStatus, message: String)?
+
+    package init(count: Int) { self.count = count }
+
+    @unsafe package init(_ refusal: Outcome) {
+        failure = unsafe (
+            refusal.status, refusal.error?.string ?? "The node could not finish the request"
+        )
+    }
+
+    package init(_ gathered: Result<PrefixResult, GatherFailure>) {
+        switch gathered {
+        case .success(let result): self = result
+        case .failure(let why): failure = (.serviceUnavailable, "\(why.message)")
+        }
+    }
+
+    package init(joining parts: [PrefixResult]) {
+        count = parts.reduce(0) { $0 + $1.count }
+        failure = parts.compactMap(\.failure).first
+    }
+
+    package init(from read: inout Unpacker) {
+        count = read.take(Int.self)
+        guard read.takeFlag() else { return }
+        failure = (
+            HTTPStatus(rawValue: read.take(UInt16.self)) ?? .serviceUnavailable, read.takeText()
+        )
+    }
+
+    package func pack(into packer: inout Packer) {
+        packer.put(count)
+        packer.put(failure != nil)
+        guard let failure else { return }
+        packer.put(failure.status.rawValue)
+        packer.put(failure.message)
+    }
+
+    /// The number of an expired token's topic list may soon stand for another list.
+    fileprivate static var expired: PrefixResult {
+        unsafe PrefixResult(.error(.unauthorized, "The token expired during the request"))
+    }
+}
+
+/// Counts one shard's records that a client may read. Each step asks the rules anew.
+package struct PrefixCount: GatherJob {
+    package static let kind = FlowKind.count
+
+    package internal(set) var walk: PrefixWalk
+    package let credential: Credential
+    package var groups: GroupSet?
+    var count = 0
+    /// Where its reply is awaited, and when it last asked there whether the client has left.
+    package internal(set) var client: (shard: Int, ticket: UInt64, askedMs: UInt64)?
+    let isAbandoned = Guarded(false)
+
+    package init(
+        walk: PrefixWalk, credential: Credential, groups: GroupSet? = nil, count: Int = 0,
+        client: (shard: Int, ticket: UInt64, askedMs: UInt64)? = nil
+    ) {
+        self.walk = walk
+        self.credential = credential
+        self.groups = groups
+        self.count = count
+        self.client = client
+    }
+
+    package func pack(into packer: inout Packer, on shard: inout Shard) {
+        shard.pack(walk, credential, into: &packer)
+    }
+
+    package static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+        shard.takeWalk(&read, flow).map { Self(walk: $0, credential: $1) }
+    }
+
+    package mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
+        guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
+        if let asked = client, shard.turn.nowMs > asked.askedMs + Shard.halfOpenMsMax {
+            client?.askedMs = shard.turn.nowMs
+            shard.run(on: asked.shard) { [isAbandoned] home in
+                // TCP does not show whether a client has left or has only stopped sending.
+                let connection = home.connection(of: asked.ticket)
+                let hasLeft = connection?.flags.contains(.peerEnded) ?? true
+                isAbandoned.withLock { $0 = hasLeft }
+            }
+        }
+        if isAbandoned.withLock({ $0 }) {
+            return unsafe .done(
+                PrefixResult(.error(.serviceUnavailable, "The client has stopped sending")))
+        }
+        let isAsked = unsafe shard.store.filter(groups, in: walk.table)
+        let access = shard.store.reading(walk.table, credential.caller(atMs: shard.turn.wallMs))
+        var found = 0
+        unsafe walk.advance(in: &shard.store, steps: ShardSettings.walkStepsMax) {
+            if unsafe isAsked($0), unsafe access.covers($0) { found += 1 }
+        }
+        count += found
+        return walk.isAtEnd ? .done(PrefixResult(count: count)) : .more
+    }
+}
+
+/// Deletes one shard's records that a client may both read and change, each as its own `DELETE`
+/// would. It is done when the last deletion is as durable as the node promises.
+package struct PrefixDeletion: GatherJob {
+    package static let kind = FlowKind.deletion
+    package static let writes = true
+    /// Records examined in one step.
+    private static let stepsMax = 64
+    /// Deleting is much faster than delivering. After this many events it waits for the delivery,
+    /// or the subscribers would lose them.
+    private static let eventsAheadMax = 256
+    /// How long a transaction's lock or the disk may hold it up.
+    private static let patienceMs: UInt64 = 30_000
+
+    package static var notInStrongTable: Outcome {
+        .error(
+            .conflict,
+            "A cluster deletes from a strong table only key by key: list the keys, and delete each")
+    }
+
+    package var groups: GroupSet?
+    private var walk: PrefixWalk
+    private let credential: Credential
+    /// How many revocations are known not to concern the credential.
+    private var endsSeen: Int
+    private let needsSync: Bool
+    /// Keys that were found and are not deleted yet.
+    private var keys: ArraySlice<[UInt8]> = []
+    private var count = 0
+    private var position: CommitPosition = 0
+    private var waitsSinceMs: UInt64?
+    private var eventsAhead = 0
+    /// Set while it waits for the delivery; true when that is over.
+    private var isDelivered: Guarded<Bool>?
+    /// The deletions of strong logs that wait for agreement, and the results of the answered ones.
+    private var proposedCount = 0
+    private var agreed: Guarded<[PrefixResult]>?
+
+    package init(_ walk: PrefixWalk, _ credential: Credential, endsSeen: Int, needsSync: Bool) {
+        self.walk = walk
+        self.credential = credential
+        self.endsSeen = endsSeen
+        self.needsSync = needsSync
+    }
+
+    package var doneSoFar: PrefixResult? { PrefixResult(count: count) }
+
+    package func pack(into packer: inout Packer, on shard: inout Shard) {
+        shard.pack(walk, credential, into: &packer)
+    }
+
+    /// No strong request deletes by prefix in a cluster, so it needs no sync.
+    package static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+        let endsSeen = shard.accounts.authenticator.endsSoFar
+        return shard.takeWalk(&read, flow).map {
+            Self($0, $1, endsSeen: endsSeen, needsSync: false)
+        }
+    }
+
+    package mutating func step(on shard: inout Shard) -> JobStep<PrefixResult> {
+        if isDelivered?.withLock({ $0 }) == false { return .waits }
+        isDelivered = nil
+        if let results = agreed?.withLock({ $0 }) {
+            guard results.count == proposedCount else { return .waits }
+            let result = PrefixResult(joining: results)
+            if result.failure != nil { return .done(result) }
+            count = count + result.count
+            proposedCount = 0
+            agreed = nil
+        }
+        let isAtEnd = keys.isEmpty && walk.isAtEnd
+        // Events leave only when their writes are safe.
+        if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
+            if shard.store.journal?.value.trouble != nil {
+                return unsafe .done(PrefixResult(shard.store.journalRefusal))
+            }
+            return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")
+        }
+        if isAtEnd { return .done(PrefixResult(count: count)) }
+        if eventsAhead >= Self.eventsAheadMax {
+            let flag = Guarded(false)
+            isDelivered = flag
+            eventsAhead = 0
+            waitsSinceMs = nil
+            shard.runOnAllShards(DeliveryPause()) { _, _ in flag.withLock { $0 = true } }
+            return .more
+        }
+        guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
+        if let ends = shard.accounts.authenticator.ends(since: &endsSeen),
+            credential.isEnded(by: ends, shard.store.owners)
+        {
+            return unsafe .done(
+                PrefixResult(.error(.unauthorized, "The login ended during the request")))
+        }
+        if let refusal = shard.store.isStrong(walk.table)
+            ? Self.notInStrongTable : shard.writeRefusal
+        {
+            return unsafe .done(PrefixResult(refusal))
+        }
+        if keys.isEmpty {
+            let isAsked = unsafe shard.store.filter(groups, in: walk.table)
+            let reading = shard.store.reading(
+                walk.table, credential.caller(atMs: shard.turn.wallMs))
+            let writing = shard.store.writing(
+                walk.table, credential.caller(atMs: shard.turn.wallMs))
+            var found: [[UInt8]] = []
+            unsafe walk.advance(in: &shard.store, steps: Self.stepsMax) {
+                if unsafe isAsked($0), unsafe reading.covers($0), unsafe writing.covers($0) {
+                    found.append(unsafe Array($0.key))
+                }
+            }
+            keys = found[...]
+        }
+        while let key = keys.first {
+            guard let outcome = delete(key, on: &shard) else {
+                keys.removeFirst()
+                continue
+            }
+            if outcome.mustWait {
+                return wait(at: shard.turn.nowMs, "A transaction has locked a key")
+            }
+            switch outcome.status {
+            case .ok:
+                count = count + 1
+                position = outcome.position
+                if needsSync { shard.store.syncBeforeRevealing() }
+            // The record, its owner or the rules have changed since the key was found.
+            case .notFound, .unauthorized, .forbidden: break
+            default: return unsafe .done(PrefixResult(outcome))
+            }
+            keys.removeFirst()
+            waitsSinceMs = nil
+        }
+        return .more
+    }
+
+    /// nil: the key holds a strong log, and the result comes in `agreed`.
+    private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
+        let caller = credential.caller(atMs: shard.turn.wallMs)
+        return unsafe shard.withWork(.delete, as: caller, in: walk.table, key: key) {
+            shard, work -> Outcome? in
+            if shard.hasLocks, shard.mustWait(work.hash) { return .later }
+            if shard.store.events.interest.listeners(of: work.table, work.hash, key.bytes) > 0 {
+                eventsAhead += 1
+            }
+            guard unsafe shard.mustDivert(work) else { return unsafe shard.runWork(work) }
+            guard let slot = shard.replySlots.reserve(for: .clusterRequest) else { return .later }
+            unsafe propose(work, in: slot, on: &shard)
+            return nil
+        }
+    }
+
+    private mutating func propose(
+        _ work: TableWork, in slot: consuming SlotReservation, on shard: inout Shard
+    ) {
+        let results = agreed ?? Guarded([])
+        agreed = results
+        proposedCount += 1
+        let ticket = shard.mail.pending.ticket(in: slot) { _, answer in
+            var result = PrefixResult(count: answer.status == .ok ? 1 : 0)
+            if answer.status.rawValue >= 500 {
+                result.failure = unsafe (answer.status, answer.error?.string ?? "")
+            }
+            results.withLock { [result] in $0.append(result) }
+        }
+        unsafe shard.propose(work, ticket: ticket, divertedFrom: shard.number)
+    }
+
+    private mutating func wait(at nowMs: UInt64, _ reason: StaticString) -> JobStep<PrefixResult> {
+        let sinceMs = waitsSinceMs ?? nowMs
+        waitsSinceMs = sinceMs
+        if nowMs - sinceMs < Self.patienceMs { return .waits }
+        return unsafe .done(PrefixResult(.error(.serviceUnavailable, reason)))
+    }
+}
+
+extension Shard {
+    fileprivate mutating func pack(_ walk: PrefixWalk, _ who: Credential, into packer: inout Packer)
+    {
+        pack(table: walk.table, into: &packer)
+        pack(who.caller(atMs: turn.wallMs), into: &packer)
+        packer.put(walk.prefix)
+        packer.put(who.endsAtMs)
+        packer.put(who.login)
+    }
+
+    fileprivate mutating func takeWalk(_ read: inout Unpacker, _ flow: Flow) -> (
+        PrefixWalk, Credential
+    )? {
+        guard let table = takeTable(&read, adding: true), let caller = takeCaller(&read, for: flow)
+        else { return nil }
+        return (
+            PrefixWalk(table, prefix: read.takeBytes()),
+            Credential(
+                caller: caller, endsAtMs: read.take(Int64.self), login: read.take(UInt64.self))
+        )
+    }
+}

@@ -1,0 +1,82 @@
+public import Cluster
+import Identity
+public import Keyspace
+import Safety
+package import Storage
+
+/// Users, topic lists and tables have numbers that only this node knows. These functions pack what
+/// the numbers stand for.
+extension Shard {
+    /// How long a topic list outlives its flow, for the work that is still under way.
+    private static var grantsSparedS: UInt64 { 60 }
+
+    package mutating func pack(owner: RecordOwner, into packer: inout Packer) {
+        let id = store.owners.identifier(of: owner.rawValue)
+        packer.put(id.high)
+        packer.put(id.low)
+        packer.put(Array(store.owners.name(of: owner.rawValue)))
+    }
+
+    package mutating func takeOwner(_ from: inout Unpacker) -> RecordOwner? {
+        let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
+        let name = from.takeBytes()
+        let owners = store.owners
+        guard from.isWhole else { return nil }
+        let number = owners.number(adding: id, name: name.bytes)
+        return number.map { RecordOwner(rawValue: $0) }
+    }
+
+    /// Adds a caller in a form that another node reads with `takeCaller`.
+    public mutating func pack(_ caller: Caller, into packer: inout Packer) {
+        pack(owner: caller.principal, into: &packer)
+        packer.put(caller.rights.rawValue)
+        packer.put(caller.grants != 0)
+        // The list of an expired token is empty, and so opens nothing.
+        if caller.grants != 0 { packer.put(accounts.grants.list(caller.grants) ?? []) }
+    }
+
+    /// nil: the bytes are malformed, or this node has too many users or topic lists.
+    public mutating func takeCaller(_ from: inout Unpacker, for flow: Flow) -> Caller? {
+        let principal = takeOwner(&from)
+        let rights = Caller.Rights(rawValue: from.take(UInt32.self))
+        let topics = from.takeFlag() ? Grants(packed: from.takeBytes()) : nil
+        guard let principal, from.isWhole else { return nil }
+        guard let topics else { return Caller(principal, rights) }
+        let registry = accounts.grants
+        guard let grants = registry.number(keeping: topics, nowS: UInt64(turn.wallMs / 1000))
+        else { return nil }
+        if !flow.grants.insert(grants).inserted { registry.release(grants) }
+        return Caller(principal, rights, grants: grants)
+    }
+
+    package mutating func releaseGrants(of flow: Flow) {
+        for grants in flow.grants {
+            let endS = UInt64(turn.wallMs / 1000) + Self.grantsSparedS
+            accounts.grants.release(grants, notBeforeS: endS)
+        }
+        flow.grants = []
+    }
+
+    package mutating func pack(table: TableNumber, into packer: inout Packer) {
+        packer.put(store.space(of: table).rawValue)
+        packer.put(unsafe Array(store.tableName(table)))
+    }
+
+    /// nil: this node has no such table, or cannot add it.
+    package mutating func takeTable(_ from: inout Unpacker, adding: Bool) -> TableNumber? {
+        let space = Space(rawValue: from.take(UInt64.self))
+        let name = from.takeBytes()
+        return from.isWhole ? table(name, in: space, adding: adding) : nil
+    }
+
+    /// The number of a table, by its name. nil: it does not exist, or the node has too many tables.
+    public mutating func table(_ name: [UInt8], in space: Space, adding: Bool) -> TableNumber? {
+        if let known = store.tables.number(of: name.bytes, in: space),
+            !store.tables[known].isAwaited
+        {
+            return known
+        }
+        return store.registry.number(
+            of: name.bytes, in: space, adding: adding, updating: &store.tables)
+    }
+}

@@ -1,0 +1,197 @@
+public import Cluster
+import Machine
+import Replication
+import Storage
+import Synchronization
+
+/// Opens, feeds and ends flows. Their packets leave at the end of a turn, after the commit point.
+extension Shard {
+    /// How long a shard handles packets in one turn.
+    private static var flowsNsMax: UInt64 { 1_000_000 }
+
+    /// Begins to serve a flow whose first message has come.
+    private mutating func accept(_ flow: Flow, _ kind: FlowKind, _ first: [UInt8]) {
+        switch kind {
+        case .work: acceptWork(flow, first)
+        case .farewell: noteFarewell(of: flow.peer)
+        case .count: serve(PrefixCount.self, flow, first)
+        case .deletion: serve(PrefixDeletion.self, flow, first)
+        case .census: serve(TableCensus.self, flow, first)
+        case .sight: serve(SightCheck.self, flow, first)
+        case .restore: serve(RestoreJob.self, flow, first)
+        default:
+            guard let handler = extensions.flows[kind] else { return refuse(flow) }
+            handler(flow, first, &self)
+        }
+    }
+
+    /// The flow reaches the shard `shard` modulo the other node's number of shards. The other node
+    /// may be this one.
+    public mutating func openFlow(
+        to peer: Origin, shard: Int, kind: FlowKind, first: [UInt8], handler: @escaping Flow.Handler
+    ) -> Flow {
+        let table = peers.flows
+        table.lastNumber += 1
+        let name = Flow.Name(
+            peer: peer, number: UInt64(number) << 48 | table.lastNumber, isOpener: true)
+        let flow = Flow(name, toShard: UInt16(truncatingIfNeeded: shard), in: table)
+        flow.handler = handler
+        flow.post(.open, value: UInt32(kind.rawValue))
+        send(first, on: flow)
+        return flow
+    }
+
+    /// Sends one message, and calls `then` with the first message that comes back.
+    public mutating func call(
+        _ peer: Origin, shard: Int, kind: FlowKind, _ bytes: [UInt8],
+        then: @escaping (inout Shard, Result<[UInt8], FlowEnd>) -> Void
+    ) {
+        _ = openFlow(to: peer, shard: shard, kind: kind, first: bytes) { shard, flow, event in
+            switch event {
+            case .message(let reply, _):
+                shard.close(flow)
+                then(&shard, .success(reply))
+            case .ended(let end): then(&shard, .failure(end))
+            case .room: break
+            }
+        }
+    }
+
+    /// Never refuses a message. The caller bounds what it sends by `hasRoom`.
+    public mutating func send(_ bytes: [UInt8], tag: UInt8 = 0, on flow: Flow) {
+        flow.post(message: bytes, tag: tag)
+        flushFlowsLater()
+    }
+
+    /// Ends a flow. Its handler is not called again.
+    public mutating func close(_ flow: Flow) {
+        flow.post(.close)
+        end(flow)
+    }
+
+    /// Like `close`, but promises that no unanswered request of the flow has run or will run.
+    public mutating func refuse(_ flow: Flow) {
+        flow.post(.refuse)
+        end(flow)
+    }
+
+    /// Messages still arrive, but the sender's room does not return until `resume`.
+    package func pause(_ flow: Flow) { flow.isPaused = true }
+
+    /// Lets the other end of a paused flow send again.
+    public mutating func resume(_ flow: Flow) {
+        flow.isPaused = false
+        flushFlowsLater()
+    }
+
+    private mutating func end(_ flow: Flow) {
+        flow.end()
+        flushFlowsLater()
+        releaseGrants(of: flow)
+    }
+
+    // MARK: Packets
+
+    mutating func flushFlowsLater() { peers.hasQueued = true }
+
+    /// Called at the end of a turn.
+    mutating func flushFlows() {
+        let table = peers.flows
+        guard !table.outgoing.isEmpty else { return }
+        for (peer, packets) in table.outgoing {
+            if peer == store.pendingChanges.origin {
+                peers.exchange.deliver(packets, from: peer)
+            } else {
+                let generation = table.generations[peer] ?? 0
+                peers.exchange.queue(.flows(packets, to: peer, generation: generation))
+            }
+        }
+        table.outgoing.removeAll(keepingCapacity: true)
+    }
+
+    mutating func receiveFlows() {
+        let table = peers.flows
+        let endNs = Clock.monotonicNs() + Self.flowsNsMax
+        // A passed request must meet the rules that were in force when it was sent.
+        takeNewRules()
+        while let news = table.incoming.first {
+            switch news {
+            case .packets(let packets, let peer):
+                while table.handled < packets.count {
+                    guard table.handled % 8 != 0 || Clock.monotonicNs() < endNs else {
+                        return peers.exchange.send(.flows(.packets([], from: peer)), to: number)
+                    }
+                    table.handled += 1
+                    receive(packets[table.handled - 1], from: peer)
+                }
+            case .broke(let peer, let generation):
+                table.generations[peer] = generation
+                breakFlows(with: peer)
+            }
+            table.handled = 0
+            table.incoming.removeFirst()
+        }
+        table.incoming = []
+    }
+
+    /// nil stands for all nodes.
+    mutating func breakFlows(with peer: Origin?) {
+        let table = peers.flows
+        table.outgoing = table.outgoing.filter { $0.key != peer ?? $0.key }
+        let flows = table.open.values.filter { $0.peer == peer ?? $0.peer }
+        for flow in flows where flow.isOpen { handle(.ended(.broken), of: flow) }
+    }
+
+    /// The journal did not take this turn's writes, so no message may confirm them.
+    mutating func withholdFlows() {
+        let table = peers.flows
+        for (peer, packets) in table.outgoing {
+            table.outgoing[peer] = packets.map { packet in
+                var packet = packet
+                if packet.kind == .message {
+                    packet.kind = .close
+                    packet.bytes = []
+                }
+                return packet
+            }
+            for packet in packets where packet.kind == .message {
+                let name = Flow.Name(peer: peer, number: packet.flow, isOpener: packet.isFromOpener)
+                guard let flow = table.open[name] else { continue }
+                runLater(on: number) { if flow.isOpen { $0.handle(.ended(.broken), of: flow) } }
+            }
+        }
+    }
+
+    /// The node has just become unfit, and the other node may not know it yet.
+    func isUnfit(for peer: Origin) -> Bool {
+        peer != store.pendingChanges.origin
+            && turn.nowMs < peers.exchange.refusesUntilMs.load(ordering: .relaxed)
+    }
+
+    private mutating func receive(_ packet: FlowPacket, from peer: Origin) {
+        let name = Flow.Name(peer: peer, number: packet.flow, isOpener: !packet.isFromOpener)
+        if let flow = peers.flows.open[name] {
+            if let event = flow.take(packet) { handle(event, of: flow) }
+            flow.giveCredit()
+            if !peers.flows.outgoing.isEmpty { flushFlowsLater() }
+        } else if packet.kind == .open, packet.isFromOpener {
+            let flow = Flow(name, toShard: UInt16(packet.flow >> 48), in: peers.flows)
+            let isStopping = acceptsNoMoreRequests && peer != store.pendingChanges.origin
+            guard !isLoading, !isStopping,
+                let kind = FlowKind(rawValue: UInt8(clamping: packet.value)),
+                kind == .farewell || !isUnfit(for: peer)
+            else { return refuse(flow) }
+            flow.handler = { shard, flow, event in
+                guard case .message(let first, _) = event else { return }
+                flow.handler = { _, _, _ in }
+                shard.accept(flow, kind, first)
+            }
+        }
+    }
+
+    private mutating func handle(_ event: FlowEvent, of flow: Flow) {
+        let handler = flow.handler
+        if case .ended = event { end(flow) }
+        handler(&self, flow, event)
+    }
+}

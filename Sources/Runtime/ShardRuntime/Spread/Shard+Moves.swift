@@ -1,0 +1,78 @@
+import Cluster
+import Journal
+import Keyspace
+import Machine
+import Replication
+import Safety
+import Storage
+
+/// A shard's part in moving groups: it sweeps what has moved away, and takes the admin's commands.
+extension Shard {
+    /// Takes the next slice of a sweep. False: it has to be tried again.
+    mutating func continueSweep(_ request: ClusterWalk, of groups: GroupSet, upTo stamp: Stamp)
+        -> Bool
+    {
+        guard store.hasJournalRoom(changes: 1) else {
+            peers.retryMs = turn.nowMs + 100
+            return false
+        }
+        var walk = peers.walks[request.number] ?? Peers.Walk(request: request)
+        let endNs = Clock.monotonicNs() + Peers.sliceNsMax
+        var isClean = true
+        repeat {
+            if let name = walk.long.popLast() {
+                guard store.isSpread(name) else { continue }
+                let isLocked = hasLocks && mustWait(store.hash(of: name))
+                if isLocked || !store.sweep(name, upTo: stamp) { isClean = false }
+            } else if walk.isAtEnd {
+                break
+            } else {
+                let (names, isMore) = store.findLeftovers(in: groups, &walk.cursor)
+                walk.long = names
+                walk.isAtEnd = !isMore
+            }
+        } while Clock.monotonicNs() < endNs && store.hasJournalRoom(changes: 1)
+        let isEnd = walk.isAtEnd && walk.long.isEmpty
+        peers.walks[request.number] = isEnd ? nil : walk
+        peers.exchange.send(.swept(number: request.number, isClean: isClean, isEnd: isEnd))
+        return true
+    }
+
+    /// The memory limit refuses no merge, so a copy of new groups has to be stopped.
+    mutating func checkRoomForGains() {
+        guard let mapView = store.mapView, mapView.kept != mapView.served, !store.limits.evicts,
+            store.keyspace.freeBytes == 0
+        else { return }
+        peers.exchange.send(.noRoom)
+    }
+
+    mutating func reportIfEmpty(_ name: [UInt8]) {
+        guard let table = store.table(.shared, name.bytes) else {
+            return
+        }
+        checkConsistencyChange(of: table) { shard, refusal in
+            if refusal == nil { shard.peers.exchange.send(.foundEmpty(table: name)) }
+        }
+    }
+}
+
+extension ClusterWalk.Scope {
+    /// Not for the parts of logs.
+    func has(_ record: Record, _ tables: borrowing Tables) -> Bool {
+        guard case .copy(let groups, let withUnspread, let map) = self else { return true }
+        let info = unsafe tables[record.table]
+        guard unsafe record.table >= ReservedTable.count,
+            let name = unsafe tables.name(record.table),
+            unsafe map.isSpread(info.space, table: name)
+        else { return withUnspread }
+        return unsafe groups.has(slot: Slot.of(record.key.bytes, offset: info.slotOffset))
+    }
+
+    /// A part of a log whose anchor is gone may be of either kind of table.
+    func has(_ entry: Entry) -> Bool {
+        guard case .copy(let groups, let withUnspread, let map) = self else { return true }
+        if let group = map.group(of: entry) { return groups.has(group) }
+        let slot = unsafe entry.value.withUnsafeBytes { unsafe JournalRecord(travelled: $0)?.slot }
+        return withUnspread || entry.key.isEmpty && slot.map(groups.has(slot:)) == true
+    }
+}

@@ -1,0 +1,45 @@
+package import Machine
+import Pools
+
+/// The addresses from which backends have last signed in over TLS.
+///
+/// A client says who it is only after its handshake. So the address is all that tells a backend from
+/// thousands of returning listeners. That matters most after a restart, so a file keeps the list.
+package final class BackendAddresses: Sendable {
+    private static let countMax = 256
+
+    private let path: String
+    /// The latest is last.
+    private let list: Guarded<[Payer]>
+    private let saved: Set<Payer>
+
+    init(directory: String) {
+        path = directory + "/backend-addresses"
+        let lines = (FileBytes.text(path) ?? "").split(separator: "\n").suffix(Self.countMax)
+        let addresses = lines.compactMap { UInt64($0, radix: 16) }.map(Payer.address)
+        list = Guarded(addresses)
+        saved = Set(addresses)
+    }
+
+    func contains(_ address: Payer) -> Bool { list.withLock { $0.contains(address) } }
+
+    func insert(_ address: Payer) {
+        list.withLock { list in
+            list.removeAll { $0 == address }
+            list.append(address)
+            if list.count > Self.countMax { list.removeFirst() }
+        }
+    }
+
+    /// Called when the node stops.
+    package func saveIfChanged(_ log: Logger) {
+        let addresses = list.withLock { $0 }
+        guard Set(addresses) != saved else { return }
+        let text = addresses.map { String($0.number, radix: 16) + "\n" }.joined()
+        do throws(SystemError) {
+            try FileBytes.replace(path, with: Array(text.utf8), syncs: false)
+        } catch {
+            log.warn("addresses of backends not stored", ("error", "\(error)"))
+        }
+    }
+}

@@ -1,0 +1,160 @@
+/// A connection to a client, as the rest of the node sees it: the number of its slot, and the slot
+/// itself.
+///
+/// It is valid while the slot is taken. Code that needs a connection after the call keeps its
+/// `number` and calls `Transport.connection` again.
+public struct Connection: BitwiseCopyable {
+    /// Names the connection on its shard, until it is closed.
+    public let number: UInt32
+    private let slot: ZeroedTable<ConnectionSlot>.Entry
+
+    @inline(__always)
+    init(_ slots: ZeroedTable<ConnectionSlot>, _ number: UInt32) {
+        self.number = number
+        slot = slots.entry(Int(number))
+    }
+
+    /// Whether the `CommandServer` serves the connection.
+    var sendsCommands: Bool {
+        if case .resp = session { true } else { false }
+    }
+
+    /// The slot of its handler, if a feature serves the connection.
+    package var handlerID: HandlerID? {
+        guard case .handler(let id) = session else { return nil }
+        return id
+    }
+
+    /// Whether the connection is an HTTP event stream. Further input from its client is ignored.
+    var isEventStream: Bool {
+        @inline(__always) get {
+            guard case .events = stream else { return false }
+            if case .http = session { return true }
+            return false
+        }
+    }
+
+    /// False where either side may send at any time. Other connections can be closed
+    /// between a reply and the next request.
+    var isRequestReply: Bool {
+        @inline(__always) get {
+            switch session {
+            case .http2, .handler: false
+            case .unknown, .http, .resp: true
+            }
+        }
+    }
+
+    /// The connection has used up its share of a turn, and will probably do so again.
+    var isGreedy: Bool { @inline(__always) get { slot.value.isGreedy } }
+
+    /// A send waits for the client, or for the link.
+    package var isSending: Bool { !flags.isDisjoint(with: [.sendInFlight, .awaitsBandwidth]) }
+
+    /// Resets the slot for a new connection with these flags.
+    func open(_ flags: ConnectionSlot.Flags) {
+        slot.value = ConnectionSlot()
+        self.flags = flags
+    }
+
+    package var state: ConnectionSlot.State {
+        @inline(__always) get { slot.value.state }
+        @inline(__always) nonmutating set { slot.value.state = newValue }
+    }
+    /// No input is served while it is `streaming`.
+    public var phase: ConnectionSlot.Phase {
+        @inline(__always) get { slot.value.phase }
+        @inline(__always) nonmutating set { slot.value.phase = newValue }
+    }
+    package var session: ConnectionSlot.Session {
+        @inline(__always) get { slot.value.session }
+        @inline(__always) nonmutating set { slot.value.session = newValue }
+    }
+    /// What the present deadline is for.
+    public var deadlineMeaning: ConnectionSlot.Deadline {
+        @inline(__always) get { slot.value.deadlineMeaning }
+        @inline(__always) nonmutating set { slot.value.deadlineMeaning = newValue }
+    }
+    var layer: LayerID? {
+        @inline(__always) get { slot.value.layer }
+        @inline(__always) nonmutating set { slot.value.layer = newValue }
+    }
+    package var flags: ConnectionSlot.Flags {
+        @inline(__always) get { slot.value.flags }
+        @inline(__always) nonmutating set { slot.value.flags = newValue }
+    }
+    package var deadlineMs: UInt64 {
+        @inline(__always) get { slot.value.deadlineMs }
+        @inline(__always) nonmutating set { slot.value.deadlineMs = newValue }
+    }
+    var timerMs: UInt64 {
+        @inline(__always) get { slot.value.timerMs }
+        @inline(__always) nonmutating set { slot.value.timerMs = newValue }
+    }
+    package var input: Input {
+        @inline(__always) get { slot.value.input }
+        @inline(__always) nonmutating set { slot.value.input = newValue }
+    }
+    package var arrivingNumber: UInt32? {
+        @inline(__always) get { slot.value.arriving }
+        @inline(__always) nonmutating set { slot.value.arriving = newValue }
+    }
+    package var firstBlock: UInt32 {
+        @inline(__always) get { slot.value.firstBlock }
+        @inline(__always) nonmutating set { slot.value.firstBlock = newValue }
+    }
+    var lastBlock: UInt32 {
+        @inline(__always) get { slot.value.lastBlock }
+        @inline(__always) nonmutating set { slot.value.lastBlock = newValue }
+    }
+    package var blockCount: UInt32 {
+        @inline(__always) get { slot.value.blockCount }
+        @inline(__always) nonmutating set { slot.value.blockCount = newValue }
+    }
+    package var sendCount: UInt32 {
+        @inline(__always) get { slot.value.sendCount }
+        @inline(__always) nonmutating set { slot.value.sendCount = newValue }
+    }
+    var firstPending: UInt32 {
+        @inline(__always) get { slot.value.firstPending }
+        @inline(__always) nonmutating set { slot.value.firstPending = newValue }
+    }
+    package var lastPending: UInt32 {
+        @inline(__always) get { slot.value.lastPending }
+        @inline(__always) nonmutating set { slot.value.lastPending = newValue }
+    }
+    package var pendingCount: UInt32 {
+        @inline(__always) get { slot.value.pendingCount }
+        @inline(__always) nonmutating set { slot.value.pendingCount = newValue }
+    }
+    package var deferredBytes: UInt32 {
+        @inline(__always) get { slot.value.deferredBytes }
+        @inline(__always) nonmutating set { slot.value.deferredBytes = newValue }
+    }
+    package var stream: AnswerStream {
+        @inline(__always) get { slot.value.stream }
+        @inline(__always) nonmutating set { slot.value.stream = newValue }
+    }
+    package var turnRequests: Int32 {
+        @inline(__always) get { slot.value.turnRequests }
+        @inline(__always) nonmutating set { slot.value.turnRequests = newValue }
+    }
+    var turnBytes: Int32 {
+        @inline(__always) get { slot.value.turnBytes }
+        @inline(__always) nonmutating set { slot.value.turnBytes = newValue }
+    }
+    var turn: UInt16 {
+        @inline(__always) get { slot.value.turn }
+        @inline(__always) nonmutating set { slot.value.turn = newValue }
+    }
+    package var revealedTurn: UInt32 {
+        @inline(__always) get { slot.value.revealedTurn }
+        @inline(__always) nonmutating set { slot.value.revealedTurn = newValue }
+    }
+}
+
+extension Transport {
+    /// The connection that has this number now.
+    @inline(__always)
+    public func connection(_ number: UInt32) -> Connection { Connection(connections, number) }
+}

@@ -1,0 +1,48 @@
+import Glibc
+import Machine
+
+/// What the kernel holds for clients. All sockets of the machine share `net.ipv4.tcp_mem`, and near
+/// that limit the kernel drops incoming segments for all of them.
+package enum KernelBuffers {
+    /// The kernel's own verdict. A container can read it, but not `tcp_mem`.
+    static var isUnderPressure: Bool {
+        let rows = FileBytes.text("/proc/net/protocols")?.utf8.split(separator: UInt8(ascii: "\n"))
+        guard let row = rows?.first(where: { $0.starts(with: "TCP ".utf8) }) else { return false }
+        // The columns are protocol, size, sockets, memory and press.
+        let press = row.split(separator: UInt8(ascii: " ")).dropFirst(4).first
+        return press?.elementsEqual("yes".utf8) == true
+    }
+
+    /// Whether a send would have to wait for the peer.
+    static func isFull(_ fd: Int32) -> Bool {
+        var wanted = pollfd(fd: fd, events: Int16(POLLOUT), revents: 0)
+        return unsafe poll(&wanted, 1, 0) == 0
+    }
+
+    /// Limits the bytes that wait or are in flight to twice `bytes`. That also limits throughput.
+    package static func limitAll(of fd: Int32, to bytes: Int32) {
+        set(fd, SOL_SOCKET, SO_SNDBUF, bytes)
+    }
+
+    /// Limits only the bytes that wait, so a download still fills a long link. The kernel may
+    /// exceed the limit by one packet of 64 KiB.
+    package static func limitUnsent(of fd: Int32, to bytes: Int32) {
+        set(fd, Int32(IPPROTO_TCP), TCP_NOTSENT_LOWAT, bytes)
+    }
+
+    /// The kernel drops the connection when its peer has taken nothing for so long.
+    package static func limitStall(of fd: Int32, toMs ms: UInt64) {
+        set(fd, Int32(IPPROTO_TCP), TCP_USER_TIMEOUT, Int32(ms))
+    }
+
+    /// Closing the socket will reset the connection, and free its buffers at once.
+    static func discardAtClose(of fd: Int32) {
+        var never = linger(l_onoff: 1, l_linger: 0)
+        unsafe setsockopt(fd, SOL_SOCKET, SO_LINGER, &never, socklen_t(MemoryLayout<linger>.size))
+    }
+
+    private static func set(_ fd: Int32, _ level: Int32, _ option: Int32, _ value: Int32) {
+        var value = value
+        unsafe setsockopt(fd, level, option, &value, socklen_t(MemoryLayout<Int32>.size))
+    }
+}

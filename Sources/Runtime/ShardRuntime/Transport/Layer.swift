@@ -1,0 +1,257 @@
+package import HTTP2
+import Machine
+import Safety
+public import TLS
+
+/// The layer between a connection and its socket: a TLS session, an HTTP/2 stream or a flow.
+///
+/// The rest of the node sends, pauses and closes every connection in the same way, and gets the same
+/// results. Plain connections have no layer, and pay one test for it.
+struct Layer {
+    enum Kind {
+        case secure(TLSSession)
+        /// One stream of the HTTP/2 connection on another connection. All streams of a shard share one
+        /// layer, and `Transport.streams` tells them apart.
+        case stream
+        /// The client is connected to another node.
+        case guest(Flow)
+    }
+
+    let kind: Kind
+
+    // For TLS only. Not every send on the socket comes from the connection: the handshake sends too.
+
+    /// A send of encrypted bytes is in flight.
+    var isSending = false
+    /// `coversSend`: the encrypted bytes in flight complete the connection's own send. `sendWaits`:
+    /// the next encrypted bytes will complete it.
+    var coversSend = false
+    var sendWaits = false
+    /// The sending direction is shut down once all output is sent.
+    var finishes = false
+    /// The connection closes when everything has been sent.
+    var closes = false
+
+    init(_ kind: Kind) { self.kind = kind }
+}
+
+typealias LayerID = SlotID<Layer>
+
+/// The driver's operations, for connections with or without a layer.
+extension Transport {
+    /// Sends bytes, which must stay valid until the send completes. True: it completed at once.
+    @inline(__always)
+    package mutating func sendBytes(
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int
+    )
+        -> Bool
+    {
+        guard let layer = connection.layer else {
+            return unsafe driver.send(connection.number, bytes, count: count)
+        }
+        return unsafe sendBytes(connection, bytes, count: count, through: layer)
+    }
+
+    @inline(never)
+    private mutating func sendBytes(
+        _ connection: Connection, _ bytes: UnsafePointer<UInt8>, count: Int, through layer: LayerID
+    ) -> Bool {
+        switch layers[layer].kind {
+        case .secure(let session):
+            // A failed TLS session accepts no bytes, and its connection is about to close.
+            guard unsafe session.write(UnsafeRawBufferPointer(start: bytes, count: count)) else {
+                return true
+            }
+            layers[layer].sendWaits = true
+            return flushEncrypted(connection, layer)
+        case .stream:
+            let stream = unsafe streams[Int(connection.number)]!
+            unsafe stream.send(bytes, count: count)
+            unsafe awaitFrames(of: stream.carrier)
+            return false
+        case .guest(let flow):
+            flow.post(
+                message: unsafe Array(UnsafeBufferPointer(start: bytes, count: count)), tag: 0)
+            awaitFrames(of: connection.number)
+            return flow.hasRoom
+        }
+    }
+
+    /// Ends the sending direction, after everything that was sent.
+    mutating func finishSending(_ connection: Connection) {
+        guard let layer = connection.layer else { return driver.finishSending(connection.number) }
+        switch layers[layer].kind {
+        case .secure(let session):
+            // TLS `close_notify` must be sent before the socket's sending direction is shut down.
+            session.finish()
+            layers[layer].finishes = true
+            _ = flushEncrypted(connection, layer)
+        case .stream:
+            let stream = unsafe streams[Int(connection.number)]!
+            unsafe stream.finishSending()
+            unsafe awaitFrames(of: stream.carrier)
+        case .guest: awaitFrames(of: connection.number)
+        }
+    }
+
+    mutating func pause(_ connection: Connection) {
+        if let stream = unsafe stream(of: connection) {
+            return unsafe stream.pause()
+        }
+        if let flow = flow(of: connection) { return flow.isPaused = true }
+        driver.pause(connection.number)
+    }
+
+    /// Begins to read from a connection, or resumes that.
+    public mutating func receive(_ connection: Connection) {
+        if let stream = unsafe stream(of: connection) {
+            unsafe stream.receive()
+            return unsafe awaitFrames(of: stream.carrier)
+        }
+        if let flow = flow(of: connection) {
+            flow.isPaused = false
+            return awaitFrames(of: connection.number)
+        }
+        driver.receive(connection.number)
+    }
+
+    /// For the connection of a listening socket; see `Driver.awaitClient`.
+    public func awaitClient(_ connection: Connection) { driver.awaitClient(connection.number) }
+
+    mutating func close(_ connection: Connection) {
+        if let stream = unsafe stream(of: connection) {
+            unsafe stream.close()
+            return unsafe awaitFrames(of: stream.carrier)
+        }
+        if flow(of: connection) != nil { return awaitFrames(of: connection.number) }
+        driver.close(connection.number)
+    }
+
+    mutating func addLayer(_ kind: Layer.Kind, to connection: Connection) {
+        guard let layer = layers.insert(Layer(kind)) else {
+            invariantBroken("more layers than connections")
+        }
+        connection.layer = layer
+    }
+
+    /// Frees the layer of a closed connection.
+    mutating func dropLayer(_ connection: Connection) {
+        guard let layer = connection.layer else { return }
+        connection.layer = nil
+        if layer == streamLayer { return unsafe streams[Int(connection.number)] = nil }
+        layers.remove(layer)
+    }
+
+    /// The socket of a connection, for asking the kernel about addresses and buffers. For an HTTP/2
+    /// stream this is its carrier's socket, and for a guest -1.
+    public func fd(of connection: Connection) -> Int32 {
+        if let stream = unsafe stream(of: connection) {
+            return unsafe driver.fd(of: stream.carrier)
+        }
+        return flow(of: connection) == nil ? driver.fd(of: connection.number) : -1
+    }
+
+    /// Whether a connection has a socket to itself.
+    package func hasSocket(_ connection: Connection) -> Bool {
+        guard let layer = connection.layer else { return true }
+        if case .secure = layers[layer].kind { return true }
+        return false
+    }
+
+    /// The flow of a guest; nil for other connections.
+    @inline(__always)
+    package func flow(of connection: Connection) -> Flow? {
+        guard let layer = connection.layer, case .guest(let flow) = layers[layer].kind
+        else { return nil }
+        return flow
+    }
+
+    // MARK: TLS
+
+    /// Whether the node has a certificate.
+    public var hasTLS: Bool { certificates != nil }
+    /// Whether the node runs with `--tls-only`.
+    public var requiresTLS: Bool { certificates?.isRequired == true }
+
+    /// Sends the buffered encrypted bytes, unless a send is in flight. True: this completed the
+    /// connection's own send.
+    mutating func flushEncrypted(_ connection: Connection, _ layer: LayerID) -> Bool {
+        guard case .secure(let session) = layers[layer].kind else { return false }
+        var hasLeft = false
+        while !layers[layer].isSending, let bytes = unsafe session.takeOutput() {
+            let isLast = layers[layer].sendWaits
+            layers[layer].sendWaits = false
+            let start = unsafe bytes.baseAddress.unsafelyUnwrapped.assumingMemoryBound(
+                to: UInt8.self)
+            if connection.flags.contains(.paced) { pacer.countSend(bytes.count) }
+            if unsafe driver.send(connection.number, start, count: bytes.count) {
+                session.outputSent()
+                if isLast { hasLeft = true }
+            } else {
+                layers[layer].isSending = true
+                layers[layer].coversSend = isLast
+            }
+        }
+        if layers[layer].finishes, !layers[layer].isSending {
+            layers[layer].finishes = false
+            driver.finishSending(connection.number)
+        }
+        return hasLeft
+    }
+
+    /// Called when the driver has sent encrypted bytes. True: this completed the connection's own send.
+    mutating func releaseEncrypted(_ connection: Connection, _ layer: LayerID) -> Bool {
+        guard case .secure(let session) = layers[layer].kind else { return false }
+        session.outputSent()
+        layers[layer].isSending = false
+        let hasLeft = layers[layer].coversSend
+        layers[layer].coversSend = false
+        return flushEncrypted(connection, layer) || hasLeft
+    }
+
+    // MARK: HTTP/2
+
+    package mutating func attach(_ stream: HTTP2Stream, to connection: Connection) {
+        while unsafe streams.count <= connection.number { unsafe streams.append(nil) }
+        unsafe streams[Int(connection.number)] = unsafe stream
+        connection.layer = streamLayer
+        unsafe stream.connection = connection.number
+    }
+
+    /// The HTTP/2 stream of a connection; nil for other connections.
+    @inline(__always)
+    func stream(of connection: Connection) -> HTTP2Stream? {
+        guard connection.layer == streamLayer else { return nil }
+        return unsafe streams[Int(connection.number)]
+    }
+
+    package func isStream(_ number: UInt32) -> Bool {
+        unsafe number < streams.count && streams[Int(number)] != nil
+    }
+
+    /// The HTTP/2 connection that carries a connection; nil if the connection is no stream.
+    package func carrier(of connection: Connection) -> Connection? {
+        unsafe stream(of: connection).map { unsafe self.connection($0.carrier) }
+    }
+
+    /// Queues an HTTP/2 connection that has frames to send or stream events, or a guest. It is
+    /// handled before the turn ends.
+    package mutating func awaitFrames(of carrier: UInt32) {
+        let connection = connection(carrier)
+        guard !connection.flags.contains(.awaitsFrames) else { return }
+        connection.flags.insert(.awaitsFrames)
+        carriers.append(carrier)
+    }
+
+    /// The state of the connection's own TLS session; nil if it has none.
+    public func tlsPhase(of connection: Connection) -> TLSSession.Phase? {
+        guard let layer = connection.layer, case .secure(let session) = layers[layer].kind
+        else { return nil }
+        return session.phase
+    }
+
+    /// Whether the connection's bytes travel in TLS.
+    public func isSecure(_ connection: Connection) -> Bool {
+        (carrier(of: connection) ?? connection).layer != nil
+    }
+}

@@ -1,0 +1,388 @@
+import Glibc
+import Machine
+import Monitoring
+import Safety
+import Synchronization
+
+/// The life of a connection: given to a shard, opened, timed, ended by either side, closed.
+extension Shard {
+    // MARK: Opening
+
+    /// Gives an accepted socket to the shard with the fewest connections. This spreads even a few
+    /// connections evenly, which the kernel's distribution over several listeners does not.
+    mutating func assignToShard(_ fd: Int32, listener: UInt32) {
+        let target = nodeState.leastBurdened
+        // Counted here, so that a whole batch of accepted sockets is spread as well.
+        nodeState.shardConnections[target].add(1, ordering: .relaxed)
+        if target != number, post(fd, listener: listener, to: target) { return }
+        if target != number {
+            // The other shard's mailbox is full, so that shard is busier than its count shows.
+            nodeState.shardConnections[target].subtract(1, ordering: .relaxed)
+            nodeState.shardConnections[number].add(1, ordering: .relaxed)
+        }
+        open(fd, listener: listener)
+    }
+
+    private mutating func post(_ fd: Int32, listener: UInt32, to target: Int) -> Bool {
+        mailbox(to: target).post(Message.AcceptedSocket(fd: fd, listener: listener))
+    }
+
+    /// Begins to serve a socket.
+    mutating func open(_ fd: Int32, listener: UInt32) {
+        guard let connection = admit(on: fd) else {
+            Glibc.close(fd)
+            return
+        }
+        if listener == ListenerKind.resp.rawValue {
+            connection.flags.insert(.respListener)
+        }
+        if listener == ListenerKind.operations.rawValue { connection.flags.insert(.operations) }
+        if logsRefusals { connection.flags.insert(.logsRefusals) }
+        transport.driver.open(connection.number, fd: fd)
+        transport.driver.receive(connection.number)
+        guard let kind = ListenerKind(rawValue: listener), kind.belongsToFeature else { return }
+        guard let begin = extensions.listeners[kind] else { return close(connection) }
+        begin(connection, &self)
+    }
+
+    /// A connection for a socket that this shard has made itself. nil: the node has no room for it, and
+    /// the socket is closed.
+    public mutating func adopt(_ fd: Int32) -> Connection? {
+        nodeState.shardConnections[number].add(1, ordering: .relaxed)
+        guard let connection = admit(on: fd) else {
+            Glibc.close(fd)
+            return nil
+        }
+        transport.driver.open(connection.number, fd: fd)
+        guard !connection.flags.contains(.refused) else {
+            close(connection)
+            return nil
+        }
+        return connection
+    }
+
+    /// Whether only this machine can reach the listener that accepted the connection.
+    package mutating func hasLoopbackListener(_ connection: Connection) -> Bool {
+        if connection.flags.contains(.respListener) { return settings.respListenerIsLoopback }
+        if connection.flags.contains(.operations) { return settings.operationsListenerIsLoopback }
+        return settings.listenerIsLoopback
+    }
+
+    /// A slot for a new connection on the socket `fd`, or nil. An HTTP/2 stream has a `carrier`, and
+    /// a guest has the `fd` -1. A connection over the node's limit is still accepted while there are slots for such
+    /// connections, so that it gets an error message.
+    package mutating func admit(on fd: Int32, carrier: Connection? = nil) -> Connection? {
+        guard !acceptsNoMoreRequests, let connection = transport.takeSlot(isStream: carrier != nil)
+        else {
+            return turnAway()
+        }
+        // A refused connection does not count. Otherwise clients that reconnect again and again
+        // would keep everybody out, even once there is room.
+        let hasSocket = carrier == nil && fd >= 0
+        let isOver = !countConnection(connection, on: fd, carrier: carrier)
+        if isOver, transport.refusedCount >= settings.refusalsMax {
+            transport.giveSlot(connection)
+            return turnAway()
+        }
+        if hasSocket { transport.openCount += 1 }
+        // The slot may still be in a queue from its previous connection, so those flags are kept.
+        let listed = connection.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
+        connection.open(fd < 0 ? listed : listed.union(.needsPayer))
+        connection.state = .open
+        if transport.isPaced, fd >= 0 { beginPacing(connection, socket: hasSocket ? fd : nil) }
+        connection.deadlineMs = turn.nowMs + settings.idleTimeoutMs
+        if isOver {
+            transport.refusedCount += 1
+            metrics.counters.connectionsRefused &+= 1
+            connection.flags.insert(.refused)
+            connection.deadlineMs = turn.nowMs + ShardSettings.refusedMs
+        } else if hasSocket {
+            metrics.counters.connectionsAccepted &+= 1
+        }
+        connection.timerMs = connection.deadlineMs
+        transport.timers.schedule(connection.number, at: connection.deadlineMs)
+        return connection
+    }
+
+    private mutating func turnAway() -> Connection? {
+        metrics.counters.connectionsRefused &+= 1
+        connectionEnded()
+        return nil
+    }
+
+    mutating func acceptStopped(_ listener: UInt32, _ result: Int32) {
+        if !transport.isAccepting || result == -ECANCELED { return closeListener(listener) }
+        log.warn(
+            "accept paused", ("error", SystemError.text(of: -result)),
+            ("hint", "the node retries; if it is out of files, raise LimitNOFILE or ulimit -n"))
+        transport.acceptRetryMs = turn.nowMs + Self.acceptRetryAfterMs
+    }
+
+    /// This refuses all clients in the kernel's queue, unless systemd has a copy of the listener.
+    mutating func closeListener(_ listener: UInt32) {
+        guard transport.listenerFDs[Int(listener)] >= 0 else { return }
+        Glibc.close(transport.listenerFDs[Int(listener)])
+        transport.listenerFDs[Int(listener)] = -1
+        for other in 0..<Transport.listenersMax where transport.listenerFDs[other] >= 0 {
+            return
+        }
+        // The other shards may end now, because nobody gives them a socket any more.
+        nodeState.listens.store(false, ordering: .sequentiallyConsistent)
+        nodeState.wakeAll()
+    }
+
+    // MARK: State
+
+    /// Called after anything has happened to a connection. Decides whether the connection ends,
+    /// whether its peer is read from, and what its timer is for.
+    public mutating func settle(_ connection: Connection) {
+        guard connection.state == .open else { return }
+        if connection.isEventStream { return streamServer.settle(connection, on: &self) }
+        let flags = connection.flags
+        // A client that is blocked in a command such as BLPOP must not take an element after its end.
+        let isBlocked = flags.contains(.waiting)
+        if isBlocked, acceptsNoMoreRequests || flags.contains(.peerEnded) {
+            return close(connection)
+        }
+        let hasOutput =
+            connection.firstBlock != ConnectionSlot.noBlock
+            || connection.pendingCount > 0 || holdsEvents(connection)
+            || !flags.isDisjoint(with: [.awaitsCluster, .inputHeld])
+
+        if !hasOutput, connection.phase != .streaming, !flags.contains(.runnable) {
+            if flags.contains(.closeAfterReply) { return linger(connection) }
+            if flags.contains(.peerEnded), !waitsToPublish(connection) { return close(connection) }
+            // A connection that was busy when the drain began closes when it is done.
+            let isIdle = connection.phase == .head && connection.isRequestReply
+            if acceptsNoMoreRequests, isIdle, connection.input.count == 0 {
+                return linger(connection)
+            }
+        }
+
+        let unread = connection.input.count
+        if unread
+            >= (isBlocked ? ShardSettings.blockedInputBytesMax : ShardSettings.inputPauseBytes)
+        {
+            if !flags.contains(.receivePaused) {
+                connection.flags.insert(.receivePaused)
+                transport.pause(connection)
+            }
+        } else if flags.contains(.receivePaused),
+            isBlocked || unread < ShardSettings.inputPauseBytes / 2
+        {
+            connection.flags.remove(.receivePaused)
+            if !flags.contains(.peerEnded) { transport.receive(connection) }
+        }
+
+        if !connection.isRequestReply {
+            rest(connection)
+        } else if hasOutput {
+            // `flush` sets the deadline when a send begins. Replies pending on other shards get the
+            // same timeout.
+            if connection.firstBlock == ConnectionSlot.noBlock {
+                let isUnwatched = isBlocked && connection.flags.contains(.receivePaused)
+                setDeadline(
+                    connection, .send,
+                    after: isUnwatched ? ShardSettings.blockedUnreadMs : ShardSettings.sendStallMs)
+            }
+        } else if !flags.contains(.refused) {
+            // A refused connection keeps its first deadline, whatever it sends.
+            rest(connection)
+        }
+    }
+
+    /// A client that has sent its last command still wants those to run that wait in its input.
+    @inline(never)
+    private mutating func waitsToPublish(_ connection: Connection) -> Bool {
+        commandServer?.session(of: connection, on: &self)?.waitsToPublish == true
+    }
+
+    /// Whether the client waits for a reply from the node. The connection does not time out then.
+    mutating func awaitsAnswer(_ connection: Connection) -> Bool {
+        return connection.firstBlock == ConnectionSlot.noBlock
+            && connection.firstPending != PendingReplies.none
+    }
+
+    /// The timer wheel gets a new entry only if the new deadline is earlier than the present entry.
+    /// For a later deadline, the entry is moved when it expires. So a busy connection costs the
+    /// wheel nothing.
+    public mutating func setDeadline(
+        _ connection: Connection, _ meaning: ConnectionSlot.Deadline, after delayMs: UInt64
+    ) {
+        connection.deadlineMeaning = meaning
+        connection.deadlineMs = turn.nowMs &+ delayMs
+        if connection.deadlineMs < connection.timerMs {
+            connection.timerMs = connection.deadlineMs
+            transport.timers.schedule(connection.number, at: connection.deadlineMs)
+        }
+    }
+
+    package mutating func clearDeadline(
+        _ connection: Connection, _ meaning: ConnectionSlot.Deadline
+    ) {
+        connection.deadlineMeaning = meaning
+        connection.deadlineMs = .max
+        connection.timerMs = .max
+        transport.timers.cancel(connection.number)
+    }
+
+    mutating func expireTimers() {
+        transport.timers.advance(to: turn.nowMs)
+        while let index = transport.timers.nextExpired() {
+            let connection = transport.connection(index)
+            guard connection.state == .open || connection.state == .lingering else { continue }
+            if connection.deadlineMs > turn.nowMs {
+                connection.timerMs = connection.deadlineMs
+                transport.timers.schedule(index, at: connection.deadlineMs)
+                continue
+            }
+            expired(connection)
+        }
+    }
+
+    private mutating func expired(_ connection: Connection) {
+        // The next step sets a deadline of its own, which must not find an old timer entry.
+        connection.timerMs = UInt64.max
+        switch connection.deadlineMeaning {
+        case .send where awaitsAnswer(connection):
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs)
+            if connection.flags.contains(.receivePaused) {
+                commandServer?.inputDidOverflow(of: connection, on: &self)
+            }
+        case .send
+        where connection.firstBlock != ConnectionSlot.noBlock
+            && !connection.flags.contains(.sendInFlight):
+            // The awaited reply has just arrived, so the client has had no chance to read it.
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs)
+        case .send
+        where connection.flags.intersection([.paced, .sendInFlight]) == .paced
+            && holdsEvents(connection):
+            // The events wait for the link, and not for the client.
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs)
+        case .send:
+            recordEnding(
+                connection,
+                because:
+                    "The client was too slow: it read nothing for \(ShardSettings.sendStallMs / 1000) s"
+            )
+            abort(connection)
+        case .linger: close(connection)
+        case .beat: expireSession(connection)
+        case .idle, .head, .body:
+            if connection.isRequestReply, connection.firstBlock != ConnectionSlot.noBlock {
+                // A long reply takes several turns. Until a send has to wait, the deadline is still
+                // that of its request, which has arrived in time.
+                setDeadline(connection, .send, after: ShardSettings.sendStallMs)
+            } else {
+                expireSession(connection)
+            }
+        }
+    }
+
+    // MARK: Closing
+
+    /// The peer sends no more, or is gone.
+    package mutating func peerEnded(_ connection: Connection, result: Int32) {
+        switch connection.state {
+        case .free, .closing: return
+        case .lingering: return close(connection)
+        case .open: break
+        }
+        guard result == 0 else { return close(connection) }
+        connection.flags.insert(.peerEnded)
+        settle(connection)
+    }
+
+    /// Everything has been sent: closes the sending direction and waits a while for the peer to
+    /// close.
+    public mutating func linger(
+        _ connection: Connection, forMs waitMs: UInt64 = ShardSettings.lingerMs
+    ) {
+        if connection.flags.contains(.peerEnded) { return close(connection) }
+        releaseInput(connection)
+        connection.state = .lingering
+        connection.turnBytes = 0
+        transport.finishSending(connection)
+        if connection.flags.contains(.receivePaused) {
+            connection.flags.remove(.receivePaused)
+            transport.receive(connection)
+        }
+        let isHurried = acceptsNoMoreRequests && transport.bills[Int(connection.number)].isListener
+        setDeadline(connection, .linger, after: isHurried ? ShardSettings.hurriedLingerMs : waitMs)
+    }
+
+    /// Closes, and discards what the kernel has not sent. Use it for a client that does not read.
+    /// An HTTP/2 stream ends alone: its socket belongs to its carrier.
+    public mutating func abort(_ connection: Connection) {
+        guard connection.state == .open || connection.state == .lingering else { return }
+        if transport.hasSocket(connection) {
+            KernelBuffers.discardAtClose(of: transport.fd(of: connection))
+        }
+        close(connection)
+    }
+
+    /// The kernel still sends what it holds, for as long as the client reads.
+    public mutating func close(_ connection: Connection) {
+        guard connection.state == .open || connection.state == .lingering else { return }
+        if transport.hasSocket(connection) {
+            KernelBuffers.limitStall(
+                of: transport.fd(of: connection), toMs: ShardSettings.sendStallMs)
+        }
+        connection.state = .closing
+        // The connection's remaining input is not served.
+        connection.flags.insert(.closeAfterReply)
+        transport.timers.cancel(connection.number)
+        transport.close(connection)
+    }
+
+    /// The driver has finished with the socket, so the connection's memory and slot can be
+    /// released.
+    package mutating func closed(_ connection: Connection) {
+        invariant(connection.state == .closing, "slot \(connection) closed by itself")
+        releaseInput(connection)
+        releaseOutput(connection)
+        endPacing(connection)
+        abandonPending(connection)
+        streamServer.didClose(connection, on: &self)
+        if connection.flags.contains(.scheduled) { unschedule(connection) }
+        if case .http2 = connection.session {
+            metrics.counters.sessionBytes &-= UInt64(MemoryCheck.Allowance.http2Session)
+        }
+        closeSession(connection)
+        if connection.flags.contains(.refused) {
+            transport.refusedCount -= 1
+        } else {
+            uncountConnection(connection)
+        }
+        if transport.hasSocket(connection) {
+            transport.openCount -= 1
+            if transport.isSecure(connection) {
+                metrics.counters.sessionBytes &-= UInt64(MemoryCheck.Allowance.tlsSession)
+            }
+        }
+        transport.dropLayer(connection)
+        connection.state = .free
+        transport.giveSlot(connection)
+        connectionEnded()
+    }
+
+    /// Counts one connection less. When the last one is closed, the drain of all shards can end.
+    mutating func connectionEnded() {
+        nodeState.shardConnections[number].subtract(1, ordering: .sequentiallyConsistent)
+        if acceptsNoMoreRequests, nodeState.isDeserted {
+            nodeState.wakeAll()
+        }
+    }
+
+    /// Whether events are waiting to be sent to the client.
+    public mutating func holdsEvents(_ connection: Connection) -> Bool {
+        guard case .events(let stream) = connection.stream else {
+            return false
+        }
+        return streamServer.holdsEvents(stream, on: &self)
+    }
+
+    /// A client that has half-closed its connection may still read, or may be gone: the two cases
+    /// look the same. Its command runs for at most this long.
+    package static var halfOpenMsMax: UInt64 { 1000 }
+}

@@ -1,0 +1,405 @@
+import Accounts
+import Buffers
+import Identity
+import Keyspace
+import Machine
+import Monitoring
+package import Pools
+import Safety
+import Storage
+import Synchronization
+
+/// What a shard knows of the claims on full pools.
+struct PoolClaims {
+    /// `PoolCounters.allClaims`, and each pool's own count, when the shard last looked.
+    var seenInAll: UInt64 = 0
+    var seen: [PoolName: UInt64] = [:]
+    /// A look visits every connection, so the next one waits until this time.
+    var nextMs: UInt64 = 0
+    /// What client memory still charges to users and addresses for this shard's buffers.
+    var countedBytes = 0
+    var isRecountDue = false
+    /// Sessions were closed, and the next check returns their memory to the kernel.
+    var hasClosedSessions = false
+
+    var arePending: Bool { PoolCounters.allClaims != seenInAll }
+}
+
+/// When a pool is full, its largest holder loses connections.
+extension Shard {
+    /// A shard spends at most this fraction of its time on claims.
+    private static var claimsTimePart: UInt64 { 10 }
+    /// Closing more would make a turn slow.
+    private static var closedAtOnceMax: Int { 2000 }
+    /// A client that has taken no bytes for this long does not keep up with its replies.
+    static var backedUpMs: UInt64 { 100 }
+
+    @inline(never)
+    mutating func settleClaims() {
+        guard turn.nowMs >= transport.claims.nextMs else { return }
+        let startNs = Clock.processorNs()
+        let claims = PoolCounters.allClaims
+        transport.claims.seenInAll = claims
+        // The largest holder's connections may be on shards that sleep.
+        if nodeState.announcedClaims.max(claims, ordering: .relaxed).oldValue < claims {
+            nodeState.wakeAll()
+        }
+        for name in PoolName.allCases {
+            let count = name.counters.claims
+            if transport.claims.seen.updateValue(count, forKey: name) ?? 0 < count {
+                makeRoom(in: name)
+            }
+        }
+        transport.claims.nextMs = turn.nowMs + 1 + Self.pauseMs(afterLookSince: startNs)
+    }
+
+    /// How long to wait after a look at all connections, which began at this processor time.
+    static func pauseMs(afterLookSince startNs: UInt64) -> UInt64 {
+        claimsTimePart * (Clock.processorNs() - startNs) / 1_000_000
+    }
+
+    /// Says for each pool who holds too much, and how much of that each connection holds.
+    private mutating func makeRoom(in name: PoolName) {
+        if let pool = extensions.pools[name] {
+            return disconnect(pool.withLock { $0.excess }, in: name) { shard, connection in
+                shard.handler(of: connection)?.share(of: name, heldBy: connection) ?? 0
+            }
+        }
+        switch name {
+        case .connections, .http2Streams, .sessions:
+            freePlaces(withLimit(name) { $0.listeners.excess }, in: name, ofListeners: true)
+            freePlaces(withLimit(name) { $0.all.excess }, in: name, ofListeners: false)
+        case .clientMemory:
+            let bytes = countBuffers()
+            // Any connection may keep memory that is no buffer.
+            disconnect(clientMemory.excess, in: name) { _, connection in
+                1 + (bytes[connection.number] ?? 0)
+            }
+        case .requestBodies:
+            disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { shard, connection in
+                if let bytes = shard.requestServer.bodyBytes(of: connection, on: &shard) {
+                    return 1 + bytes
+                }
+                if let handler = shard.handler(of: connection) {
+                    return handler.share(of: name, heldBy: connection)
+                }
+                return shard.commandServer?.session(of: connection, on: &shard)?.bodyBytes ?? 0
+            }
+        case .subscriptions:
+            disconnect(streamServer.excessOfSubscriptions(on: &self), in: name) {
+                $0.topicCount($1) - 1
+            }
+        case .awaitedTables:
+            disconnect(store.registry.excessOfAwaited, in: name) { $0.topicCount($1) }
+        case .patterns:
+            disconnect(commandServer?.excessOfPatterns(on: &self), in: name) { shard, connection in
+                shard.commandServer?.session(of: connection, on: &shard)?.subscriptionCount ?? 0
+            }
+        // Features have these.
+        case .ftpPorts: break
+        // The shard counts these when they run short: see `makeRoomForReplies`.
+        case .replyBlocks, .pendingReplies: break
+        // These empty by themselves.
+        case .prefixRequests, .waitingMessages, .bandwidth, .processorTime: break
+        // Stored data is never taken away.
+        case .hookQueue, .pusherWebhooks, .files: break
+        }
+    }
+
+    /// For the pools of a `ConnectionLimit`.
+    mutating func freePlaces(
+        _ excess: Pool.Excess?, in name: PoolName, ofListeners: Bool, isAlone: Bool = false
+    ) {
+        disconnect(excess, in: name, isAlone: isAlone) { shard, connection in
+            let bill = shard.transport.bills[Int(connection.number)]
+            guard bill.isCounted, bill.isListener || !ofListeners else { return 0 }
+            if name == .sessions { return Int(bill.sessionBytes) }
+            return shard.transport.hasSocket(connection) == (name == .connections) ? 1 : 0
+        }
+    }
+
+    private mutating func topicCount(_ connection: Connection) -> Int {
+        guard case .events(let stream) = connection.stream else { return 0 }
+        return streamServer.summary(of: stream, on: &self).subscriptionCount
+    }
+
+    /// What a client took before its last login is still charged to the payer of that time.
+    private mutating func isCharged(_ connection: Connection, to payer: Payer, in name: PoolName)
+        -> Bool
+    {
+        if self.payer(of: connection) == payer { return true }
+        if name == .connections || name == .http2Streams || name == .sessions { return false }
+        if case .events(let number) = connection.stream {
+            return streamServer.isCharged(number, to: payer, on: &self)
+        }
+        if let payers = commandServer?.session(of: connection, on: &self)?.payers {
+            return payers.subscriptions == payer || payers.watchedKeys == payer
+        }
+        return transport.carrierMemory[connection.number]?.payer == payer
+    }
+
+    /// Closes as large a part of the payer's connections as it must give back. Each shard does that for its own,
+    /// but one that `isAlone` frees the whole amount.
+    private mutating func disconnect(
+        _ excess: Pool.Excess?, in name: PoolName, isAlone: Bool = false,
+        weight: (inout Shard, Connection) -> Int
+    ) {
+        guard let excess else { return }
+        var connections: [(connection: Connection, weight: Int)] = []
+        var total = 0
+        var freed = 0
+        // Neighbours in the slots are neighbours in the heap, so whole pages become free.
+        for number in transport.connectionNumbers.reversed() {
+            let connection = transport.connection(number)
+            guard connection.state != .free, isCharged(connection, to: excess.payer, in: name),
+                case let own = weight(&self, connection), own > 0
+            else { continue }
+            total += own
+            if connection.state == .closing {
+                freed += own
+            } else {
+                connections.append((connection, own))
+            }
+        }
+        let wanted = Double(excess.amount) * (isAlone ? 1 : Double(total) / Double(excess.held))
+        // The heaviest go first, and among equals those that don't listen.
+        let ranked = connections.map {
+            ($0, transport.bills[Int($0.connection.number)].isListener ? 0 : 1)
+        }
+        .sorted { ($0.0.weight, $0.1) > ($1.0.weight, $1.1) }
+        for ((connection, weight), _) in ranked.prefix(Self.closedAtOnceMax)
+        where Double(freed) < wanted {
+            disconnect(connection, in: name, isUnfair: false)
+            freed += weight
+        }
+    }
+
+    private mutating func disconnect(_ connection: Connection, in name: PoolName, isUnfair: Bool) {
+        name.counters.countRefusal(isUnfair: isUnfair)
+        if name == .sessions { transport.claims.hasClosedSessions = true }
+        reportDisconnection(of: connection, in: name)
+        abort(connection)
+        // Its places are free before the driver has closed it.
+        uncountConnection(connection)
+    }
+
+    /// The last resort when output can neither wait nor be refused.
+    @inline(never)
+    package mutating func disconnect(_ connection: Connection, forLackOf name: PoolName) {
+        guard connection.state == .open else { return }
+        name.counters.countRefusal(isUnfair: !isBackedUp(connection))
+        reportDisconnection(of: connection, in: name)
+        abort(connection)
+    }
+
+    /// Call before a connection is closed because a pool is full.
+    @inline(never)
+    mutating func reportDisconnection(of connection: Connection, in name: PoolName) {
+        if name.counters.isWarningDue(atMs: turn.nowMs) {
+            log.warn(
+                "clients disconnected", ("pool", name.rawValue),
+                ("client", self.name(of: payer(of: connection))),
+                ("peer", PeerAddress.of(transport.fd(of: connection)).text),
+                ("hint", "the pool is full, and the client that holds most of it loses first"))
+        }
+        recordEnding(connection, because: "The node has no room: its pool \(name.rawValue) is full")
+    }
+
+    /// For the log.
+    private mutating func name(of payer: Payer) -> String {
+        if let number = payer.principal {
+            return principalName(Caller(Principal(rawValue: number)))
+        }
+        return payer.isAddress ? IPAddress.text(ofNetwork: payer.number) : "-"
+    }
+
+    // MARK: Sessions
+
+    /// Records come first: when they need the memory of sessions, connections with one are closed.
+    mutating func closeSessionsOverLimit() {
+        if transport.claims.hasClosedSessions { Memory.giveBackFreed() }
+        transport.claims.hasClosedSessions = false
+        guard metrics.counters.sessionBytes > 0 else { return }
+        let limit = withLimit(.sessions) { $0.overdraft > 0 ? $0 : nil }
+        guard let limit else { return }
+        // Only if nobody is above the fair share do all users lose.
+        let largest = limit.all.largestHolder.flatMap {
+            limit.all.isWithinShare(0, for: $0) ? nil : $0
+        }
+        let sparesBackends = limit.all.count - limit.all.held(by: .backend) >= limit.overdraft
+        var wanted = limit.overdraft / store.shardCount
+        var closed = 0
+        for number in transport.connectionNumbers.reversed() {
+            guard wanted > 0, closed < Self.closedAtOnceMax else { break }
+            let connection = transport.connection(number)
+            guard connection.state == .open, case let bill = transport.bills[Int(number)],
+                bill.sessionBytes > 0, bill.payer == largest ?? bill.payer,
+                bill.payer != .backend || !sparesBackends
+            else { continue }
+            disconnect(connection, in: .sessions, isUnfair: largest == nil)
+            wanted -= Int(bill.sessionBytes)
+            closed += 1
+        }
+        guard closed > 0 else { return }
+        log.warn(
+            "listeners closed", ("count", closed),
+            ("hint", "the records need their memory: lower --max-memory, or add memory"))
+    }
+
+    // MARK: Buffers
+
+    /// Charges each payer for the buffers that its connections refer to, and returns the bytes of each connection.
+    ///
+    /// Buffers come and go with every request, and many connections may share one. So they are counted
+    /// only while memory is short.
+    @discardableResult
+    mutating func countBuffers() -> [UInt32: Int] {
+        var count = BufferCount()
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            if connection.state != .free { addBuffers(of: connection, to: &count) }
+        }
+        let ofConnections = count.bytes(frameBytes: streamServer.frameBytes(on: &self))
+        var ofPayers: [Payer: Int] = [:]
+        for (number, bytes) in ofConnections {
+            ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
+        }
+        clientMemory.setBuffers(ofPayers, ofShard: number)
+        ofPayers[.backend] = nil
+        let before = Swift.exchange(
+            &transport.claims.countedBytes, with: ofPayers.values.reduce(0, +))
+        // Once nothing changes, the shard may sleep.
+        if before != transport.claims.countedBytes, !transport.claims.isRecountDue {
+            transport.claims.isRecountDue = true
+            after(ms: MemoryCheck.periodMs) { shard in
+                shard.transport.claims.isRecountDue = false
+                shard.recountBuffers()
+            }
+        }
+        return ofConnections
+    }
+
+    /// Nobody may lose for buffers that are long gone.
+    mutating func recountBuffers() {
+        guard transport.claims.countedBytes > 0, !transport.claims.isRecountDue else { return }
+        if clientMemory.hasRoom(clientMemory.bytesMax / 2) {
+            transport.claims.countedBytes = 0
+            clientMemory.setBuffers([:], ofShard: number)
+        } else {
+            countBuffers()
+        }
+    }
+
+    private mutating func addBuffers(of connection: Connection, to count: inout BufferCount) {
+        var own = transport.hasSocket(connection) ? 0 : ConnectionLimit.streamBytes
+        if connection.input.block == ConnectionSlot.noBlock {
+            own += Int(connection.input.capacity)
+        }
+        own += requestServer.bufferBytes(of: connection, on: &self)
+        var block = connection.firstBlock
+        while block != ConnectionSlot.noBlock {
+            if Int(block) >= transport.pool.capacity {
+                let long = transport.longLinks[transport.longLinkID(block)]
+                count.add(long.bytes, to: connection.number)
+                own += long.piece?.count ?? long.backlog?.heldBytes ?? 0
+            }
+            block = transport.pool[link: block].next
+        }
+        var place = connection.firstPending
+        while place != PendingReplies.none {
+            if mail.pending[place].isCounted { own += ReplyMemory.inlineBytesMax }
+            for part in mail.pending.parts(of: place) {
+                count.add(part.bytes, to: connection.number)
+                own += part.backlog?.heldBytes ?? 0
+            }
+            place = mail.pending[place].next
+        }
+        count.add(ownBytes: own, to: connection.number)
+        if case .events(let stream) = connection.stream {
+            streamServer.addBuffers(of: stream, to: &count, on: &self)
+        }
+    }
+
+    /// Blocks and slots for replies are taken too often to be charged one by one. When they run short,
+    /// the connections that keep them for long are counted.
+    mutating func makeRoomForReplies() {
+        if transport.pool.isExhausted {
+            makeRoom(in: .replyBlocks, transport.pool.used, of: transport.pool.capacity) {
+                $0.isBackedUp($1) ? Int($1.blockCount) : 0
+            }
+        }
+        if areLongPartsShort {
+            makeRoom(in: .replyBlocks, transport.longLinks.count, of: settings.capacities.longParts)
+            {
+                $0.isBackedUp($1) ? $0.longPartCount(of: $1) : 0
+            }
+        }
+        if replySlots.isShort {
+            makeRoom(
+                in: .pendingReplies, mail.pending.count, of: replySlots.limit(for: .clusterRequest)
+            ) {
+                $0.isBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
+            }
+        }
+    }
+
+    @inline(always)
+    var areLongPartsShort: Bool {
+        mutating get { transport.longLinks.count > settings.capacities.longParts / 8 * 7 }
+    }
+
+    private mutating func longPartCount(of connection: Connection) -> Int {
+        var count = 0
+        var link = connection.firstBlock
+        while link != ConnectionSlot.noBlock {
+            if Int(link) >= transport.pool.capacity { count += 1 }
+            link = transport.pool[link: link].next
+        }
+        return count
+    }
+
+    private mutating func makeRoom(
+        in name: PoolName, _ used: Int, of capacity: Int, weight: (inout Shard, Connection) -> Int
+    ) {
+        var pool = Pool(name, capacity: capacity)
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            guard connection.state != .free else { continue }
+            pool.hold(weight(&self, connection), for: payer(of: connection))
+        }
+        let isStuck = min(pool.count, used) >= capacity - capacity / 8
+        // The rest is in brief use.
+        pool.capacity += pool.count - used
+        disconnect(pool.excess, in: name, weight: weight)
+        if isStuck, pool.excess == nil { name.counters.countRefusal(isUnfair: true) }
+    }
+
+    /// Whether a send has waited so long for the client or the link. A wait for the node's own reply
+    /// does not count.
+    mutating func isBackedUp(_ connection: Connection, forMs waitMs: UInt64 = Self.backedUpMs)
+        -> Bool
+    {
+        connection.isSending && connection.deadlineMeaning == .send
+            && connection.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - waitMs
+    }
+
+    /// Whether output waits because the client does not read it, and not for the node or its link.
+    package mutating func waitsForClient(_ connection: Connection) -> Bool {
+        guard connection.flags.contains(.sendInFlight) else { return false }
+        return !transport.hasSocket(connection)
+            || KernelBuffers.isFull(transport.fd(of: connection))
+    }
+
+    /// The sends of a turn begin at its end, but their deadlines count from its start. A long turn
+    /// must not make their clients look slow.
+    @inline(never)
+    mutating func extendSendDeadlines(byMs turnMs: UInt64) {
+        for number in transport.connectionNumbers {
+            let connection = transport.connection(number)
+            guard connection.state == .open, connection.deadlineMeaning == .send,
+                connection.deadlineMs == turn.nowMs + ShardSettings.sendStallMs
+            else { continue }
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs + turnMs)
+        }
+    }
+}

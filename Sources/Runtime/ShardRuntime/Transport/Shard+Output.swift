@@ -1,0 +1,395 @@
+import Buffers
+import Machine
+import Monitoring
+import Pools
+import Safety
+import Storage
+public import Wire
+
+/// Replies on their way out: collected in a chain of blocks, and sent one block at a time. A part
+/// that is too long for a block has a link in the chain, and its bytes are elsewhere
+/// (`Shard+LongOutput`).
+///
+/// A reply may be added to the block that is being sent, because the length of a send is fixed when
+/// it begins. The block returns to the pool when all of it has been sent.
+///
+/// Writing never needs a free block: without one, the bytes get client memory of their own size.
+extension Shard {
+    /// Whether a reply would find a block, or needs none yet. Work that can wait does not begin
+    /// otherwise. That bounds the replies without a block to the work that is in progress.
+    public mutating func hasReplyRoom(_ connection: Connection) -> Bool {
+        connection.flags.contains(.defersReplies) || hasBlockRoom(connection)
+    }
+
+    /// Whether the output blocks have room for a reply that is written at once.
+    package mutating func hasBlockRoom(_ connection: Connection) -> Bool {
+        lastBlockHasRoom(connection) || mayTakeBlock(connection)
+    }
+
+    /// Whether only the reserve of the output blocks is left, so that a copy might be refused.
+    public var isShortOfBlocks: Bool { transport.pool.isExhausted }
+
+    /// The pool's reserve is for connections that have no block yet. One HTTP/2 client can open a thousand
+    /// streams, so streams may use only half of the reserve.
+    @inline(__always)
+    private func mayTakeBlock(_ connection: Connection) -> Bool {
+        if !transport.pool.isExhausted { return true }
+        guard connection.blockCount == 0 else { return false }
+        return transport.hasSocket(connection)
+            ? transport.pool.canTake(mayUseReserve: true) : transport.pool.hasHalfItsReserve
+    }
+
+    @inline(__always)
+    package mutating func lastBlockHasRoom(
+        _ connection: Connection, for bytes: Int = ShardSettings.replyRoomBytes
+    ) -> Bool {
+        let last = connection.lastBlock
+        return last != ConnectionSlot.noBlock
+            && BlockPool.blockBytes - Int(transport.pool[link: last].end) >= bytes
+    }
+
+    @inline(always)
+    private mutating func addBlock(_ connection: Connection) -> Bool {
+        guard mayTakeBlock(connection), let block = transport.pool.take(mayUseReserve: true) else {
+            return false
+        }
+        let start = BlockPool.firstByte(of: block)
+        transport.pool[link: block] = BlockPool.Link(
+            next: ConnectionSlot.noBlock, start: start, end: start)
+        chain(connection, block, weight: 1)
+        return true
+    }
+
+    /// Puts a link at the end of a connection's output.
+    @inline(__always)
+    mutating func chain(_ connection: Connection, _ link: UInt32, weight: UInt32) {
+        if connection.lastBlock == ConnectionSlot.noBlock {
+            connection.firstBlock = link
+        } else {
+            transport.pool[link: connection.lastBlock].next = link
+        }
+        connection.lastBlock = link
+        connection.blockCount &+= weight
+    }
+
+    /// Gives the last block room for a reply. False: that needs a new block, and none is free. The
+    /// caller must write and commit, because a block without bytes would be sent as it is.
+    @inline(__always)
+    package mutating func prepareLastBlock(_ connection: Connection) -> Bool {
+        lastBlockHasRoom(connection) || addBlock(connection)
+    }
+
+    /// A writer with at least `ShardSettings.replyRoomBytes`. The caller must write and commit
+    /// before any other output is made.
+    ///
+    /// Usually it writes into the last block. If no block is free, or earlier requests still wait
+    /// for their answers, it uses a buffer of the shard, and `commit` makes a copy.
+    @unsafe @_lifetime(immortal)
+    public mutating func writer(_ connection: Connection) -> ByteWriter {
+        let isDeferred = connection.flags.contains(.defersReplies)
+        if !isDeferred, prepareLastBlock(connection) { return unsafe restOfLastBlock(connection) }
+        // Client memory can't refuse the copy, so a longer body has to ask for itself.
+        let capacity = isDeferred ? BlockPool.blockBytes : ShardSettings.replyRoomBytes
+        return unsafe ByteWriter(mail.deferBuffer, capacity: capacity)
+    }
+
+    @inline(__always)
+    @unsafe @_lifetime(immortal)
+    package mutating func restOfLastBlock(_ connection: Connection) -> ByteWriter {
+        let last = connection.lastBlock
+        let end = Int(transport.pool[link: last].end)
+        return unsafe ByteWriter(
+            transport.pool.bytes(of: last) + end, capacity: BlockPool.blockBytes - end)
+    }
+
+    /// Adds what was written to the reply.
+    @inline(__always)
+    public mutating func commit(_ connection: Connection, _ writer: ByteWriter) {
+        if connection.flags.contains(.defersReplies) || !lastBlockHasRoom(connection) {
+            return commitCopy(connection, writer.bytes())
+        }
+        commitToLastBlock(connection, writer)
+    }
+
+    @inline(never)
+    private mutating func commitCopy(_ connection: Connection, _ bytes: RawSpan) {
+        if connection.flags.contains(.defersReplies) { return deferReply(connection, bytes) }
+        if !append(connection, bytes, isNeeded: true) {
+            disconnect(connection, forLackOf: .replyBlocks)
+        }
+    }
+
+    /// Copies replies that are next in order to the output. False: they need `append`, or must wait.
+    @inline(always)
+    mutating func copyToLastBlock(_ connection: Connection, _ bytes: RawSpan) -> Bool {
+        guard bytes.count > 0, connection.blockCount < ShardSettings.outputBlocksMax,
+            lastBlockHasRoom(connection, for: bytes.count)
+                || addFirstBlock(connection, for: bytes.count)
+        else { return false }
+        var writer = unsafe restOfLastBlock(connection)
+        writer.write(bytes)
+        commitToLastBlock(connection, writer)
+        return true
+    }
+
+    /// Begins the output of a connection that has none, if a reply of this size is sure to fit.
+    private mutating func addFirstBlock(_ connection: Connection, for bytes: Int) -> Bool {
+        connection.lastBlock == ConnectionSlot.noBlock && bytes <= ShardSettings.replyRoomBytes
+            && addBlock(connection)
+    }
+
+    @inline(__always)
+    package mutating func commitToLastBlock(_ connection: Connection, _ writer: ByteWriter) {
+        transport.pool[link: connection.lastBlock].end &+= UInt32(truncatingIfNeeded: writer.count)
+        makeDirty(connection)
+    }
+
+    package mutating func makeDirty(_ connection: Connection) {
+        guard !connection.flags.contains(.dirty) else { return }
+        connection.flags.insert(.dirty)
+        transport.dirty.append(connection.number)
+    }
+
+    /// Copies bytes to the output, into as many blocks as necessary. Long output gets a separate
+    /// allocation. False: there is no memory, and the reply can't be completed.
+    ///
+    /// `isNeeded`: allocate even beyond the limit, because memory was checked before the reply
+    /// began.
+    public mutating func append(
+        _ connection: Connection, _ bytes: RawSpan, isNeeded: Bool = false
+    ) -> Bool {
+        if connection.flags.contains(.defersReplies) {
+            deferReply(connection, bytes)
+            return true
+        }
+        if bytes.count > ReplyMemory.copiedBytesMax {
+            return appendCopy(connection, bytes, isNeeded)
+        }
+        var at = 0
+        while at < bytes.count {
+            guard lastBlockHasRoom(connection, for: 1) || addBlock(connection) else {
+                // A short rest is not worth the loss of a connection.
+                let rest = bytes.extracting(droppingFirst: at)
+                return appendCopy(
+                    connection, rest, isNeeded || rest.count <= ShardSettings.replyRoomBytes)
+            }
+            var writer = unsafe restOfLastBlock(connection)
+            let count = min(writer.remaining, bytes.count - at)
+            writer.write(bytes.extracting(at..<at + count))
+            commitToLastBlock(connection, writer)
+            at += count
+        }
+        return true
+    }
+
+    /// Sends what this turn has produced for each connection, after the commit point.
+    mutating func flushDirty() {
+        let isDue = uncork()
+        // Output that is produced during this flush waits for the next one.
+        var turns = transport.dirty.count
+        while turns > 0, let index = transport.dirty.popFirst() {
+            turns -= 1
+            store.continueSync()
+            let connection = transport.connection(index)
+            connection.flags.remove(.dirty)
+            if !isDue, mayWaitForOthers(connection) {
+                cork(connection)
+            } else {
+                flush(connection)
+            }
+        }
+    }
+
+    /// Sends this turn's frames. Runs after the connections of the streams were flushed.
+    mutating func flushCarriers() {
+        var turns = transport.carriers.count
+        while turns > 0, let number = transport.carriers.popFirst() {
+            turns -= 1
+            let connection = transport.connection(number)
+            connection.flags.remove(.awaitsFrames)
+            if let flow = transport.flow(of: connection) {
+                flushGuest(connection, flow)
+                continue
+            }
+            guard connection.state == .open, case .http2(let session) = connection.session else {
+                continue
+            }
+            unsafe requestServer.produceFrames(of: session, for: connection, on: &self)
+            flush(connection)
+        }
+    }
+
+    /// Starts the next send, unless one is in flight.
+    ///
+    /// When everything is sent, further output follows only in the next turn, so that a fast reader
+    /// can't starve other clients. For the same reason a long reply is sent in slices: writing a
+    /// megabyte to each of a thousand sockets would make a turn last seconds.
+    mutating func flush(_ connection: Connection) {
+        if case .events(let number) = connection.stream {
+            return streamServer.flush(number, to: connection, on: &self)
+        }
+        if turn.isPaused, mayPauseOutput(of: connection) {
+            return postpone(connection, as: .bulk)
+        }
+        var share = settings.turnBytesMax
+        if connection.isGreedy { share /= ShardSettings.greedyPart }
+        while connection.state == .open,
+            !connection.flags.contains(.sendInFlight),
+            connection.firstBlock != ConnectionSlot.noBlock
+        {
+            if mustWaitToCompress(connection.firstBlock) { return makeDirty(connection) }
+            guard sendBlock(connection) else { return }
+            if connection.firstBlock == ConnectionSlot.noBlock {
+                return outputLeft(connection)
+            }
+            share &-= Int32(truncatingIfNeeded: connection.sendCount)
+            if share <= 0 { return makeDirty(connection) }
+        }
+    }
+
+    /// Whether the connection's next send is bulk work: a part of a long reply. A subscriber's
+    /// messages are not, because it would fall behind on them.
+    @inline(__always)
+    package mutating func mayPauseOutput(of connection: Connection) -> Bool {
+        guard connection.blockCount >= ShardSettings.streamBlocksMax,
+            !connection.flags.contains(.sendInFlight)
+        else { return false }
+        switch connection.session {
+        case .http, .handler: return true
+        case .resp: return !listensToChannels(connection)
+        case .unknown, .http2: return false
+        }
+    }
+
+    /// Sends the first block. True: the send completed at once. False: it is in flight, or waits
+    /// for the link.
+    package mutating func sendBlock(_ connection: Connection) -> Bool {
+        let block = connection.firstBlock
+        let hasLeft: Bool
+        if Int(block) < transport.pool.capacity {
+            let link = transport.pool[link: block]
+            let count = link.end &- link.start
+            guard admitSend(connection, count: count) else { return false }
+            hasLeft = unsafe transport.sendBytes(
+                connection, UnsafePointer(transport.pool.bytes(of: block) + Int(link.start)),
+                count: Int(connection.sendCount))
+        } else {
+            let (bytes, count) = unsafe nextBytes(ofLong: block, in: connection)
+            guard admitSend(connection, count: count) else { return false }
+            hasLeft = unsafe transport.sendBytes(
+                connection, bytes, count: Int(connection.sendCount))
+        }
+        if hasLeft {
+            dropSent(connection)
+        } else {
+            connection.flags.insert(.sendInFlight)
+            setDeadline(connection, .send, after: ShardSettings.sendStallMs)
+        }
+        return hasLeft
+    }
+
+    package mutating func sent(_ connection: Connection, result: Int32) {
+        connection.flags.remove(.sendInFlight)
+        guard connection.state == .open else { return }
+        if result < 0 { return close(connection) }
+        if case .events(let number) = connection.stream {
+            return streamServer.didSend(number, to: connection, on: &self)
+        }
+        dropSent(connection)
+        if connection.firstBlock != ConnectionSlot.noBlock {
+            // Do not send at once: the next output may be the reply to a write of this turn, which
+            // must wait for the commit point.
+            makeDirty(connection)
+            // A part of the chain is sent, so the next requests may be answered.
+            if connection.input.count > 0 || connection.phase == .streaming
+                || connection.flags.contains(.defersReplies)
+            {
+                outputLeft(connection)
+            }
+        } else {
+            outputLeft(connection)
+        }
+    }
+
+    /// There is room for more output: produces it, or serves the requests that waited for room.
+    package mutating func outputLeft(_ connection: Connection) {
+        if connection.flags.contains(.defersReplies) { sendReady(connection) }
+        if case .http2 = connection.session { transport.awaitFrames(of: connection.number) }
+        if connection.phase == .streaming || listingID(of: connection) != nil {
+            produceInTurn(connection)
+        }
+        if connection.input.count > 0 {
+            advance(connection)
+        } else {
+            settle(connection)
+        }
+    }
+
+    @inline(never)
+    private mutating func produceInTurn(_ connection: Connection) {
+        if connection.isEventStream || turn.isBusy && postponeOutput(of: connection) { return }
+        beginStep()
+        requestServer.produce(for: connection, on: &self)
+        endStep(of: connection, addingNs: Self.socketNs)
+    }
+
+    package mutating func dropSent(_ connection: Connection) {
+        let block = connection.firstBlock
+        transport.pool[link: block].start &+= connection.sendCount
+        let link = transport.pool[link: block]
+        metrics.counters.sentBytes &+= UInt64(connection.sendCount)
+        if link.start < link.end { return }
+        if Int(block) >= transport.pool.capacity, continues(block) { return }
+        connection.firstBlock = link.next
+        if link.next == ConnectionSlot.noBlock {
+            connection.lastBlock = ConnectionSlot.noBlock
+        }
+        connection.blockCount &-= drop(block)
+    }
+
+    mutating func releaseOutput(_ connection: Connection) {
+        var block = connection.firstBlock
+        while block != ConnectionSlot.noBlock {
+            let next = transport.pool[link: block].next
+            _ = drop(block)
+            block = next
+        }
+        connection.firstBlock = ConnectionSlot.noBlock
+        connection.lastBlock = ConnectionSlot.noBlock
+        connection.blockCount = 0
+    }
+
+    // MARK: Short replies that wait for the next ones
+
+    /// Whether to delay a short output because later replies of the pipeline are still on other
+    /// shards. Then one send carries them all. The delay is a millisecond or two at most.
+    private mutating func mayWaitForOthers(_ connection: Connection) -> Bool {
+        guard connection.flags.contains(.defersReplies),
+            !connection.flags.contains(.sendInFlight),
+            connection.blockCount == 1
+        else { return false }
+        let link = transport.pool[link: connection.firstBlock]
+        return link.end &- link.start <= ShardSettings.corkedBytesMax
+    }
+
+    private mutating func cork(_ connection: Connection) {
+        guard !connection.flags.contains(.corked) else { return }
+        connection.flags.insert(.corked)
+        transport.corked.append(connection.number)
+        if transport.corkDueMs == nil { transport.corkDueMs = turn.nowMs + ShardSettings.corkedMs }
+    }
+
+    /// Whether the waiting time is over. If so, all waiting replies are marked to be sent.
+    private mutating func uncork() -> Bool {
+        guard let due = transport.corkDueMs, turn.nowMs >= due else { return false }
+        transport.corkDueMs = nil
+        while let index = transport.corked.popFirst() {
+            let connection = transport.connection(index)
+            connection.flags.remove(.corked)
+            if connection.state == .open, connection.firstBlock != ConnectionSlot.noBlock {
+                makeDirty(connection)
+            }
+        }
+        return true
+    }
+}

@@ -1,0 +1,88 @@
+import Machine
+
+/// Holds sends back while the link is busy. Nothing here runs without `--bandwidth`.
+extension Shard {
+    /// The heads of a few HTTP/2 frames.
+    private static var framingBytes: Int { 64 }
+    /// What waits in a socket leaves unpaced when its client reads again.
+    private static var unsentBytesMax: Int32 { 64 * 1024 }
+
+    /// For a new connection of a client of this node.
+    @inline(never)
+    mutating func beginPacing(_ connection: Connection, socket fd: Int32?) {
+        connection.flags.insert(.paced)
+        transport.pacer.reset(connection.number)
+        if let fd { KernelBuffers.limitUnsent(of: fd, to: Self.unsentBytesMax) }
+    }
+
+    /// For a connection that has closed, or whose peer has turned out to be another node.
+    @inline(never)
+    public mutating func endPacing(_ connection: Connection) {
+        guard connection.flags.contains(.paced) else { return }
+        if connection.state == .open, connection.flags.contains(.awaitsBandwidth) {
+            makeDirty(connection)
+        }
+        connection.flags.subtract([.paced, .awaitsBandwidth])
+        transport.pacer.reset(connection.number)
+    }
+
+    /// Sets `sendCount` to as many of `count` bytes as may be sent now. False: none, and the connection
+    /// is flushed again in its turn.
+    @inline(__always)
+    package mutating func admitSend(_ connection: Connection, count: UInt32) -> Bool {
+        connection.sendCount = count
+        return !connection.flags.contains(.paced) || admitPacedSend(connection)
+    }
+
+    @inline(never)
+    private mutating func admitPacedSend(_ connection: Connection) -> Bool {
+        let pacer: Pacer = transport.pacer
+        let count = pacer.admit(
+            Int(connection.sendCount), of: connection.number, for: payer(of: connection),
+            atNs: turn.startNs)
+        guard let count else {
+            if connection.flags.insert(.awaitsBandwidth).inserted {
+                setDeadline(connection, .send, after: ShardSettings.sendStallMs)
+            }
+            return false
+        }
+        connection.flags.remove(.awaitsBandwidth)
+        connection.sendCount = UInt32(count)
+        if let carrier = transport.carrier(of: connection) {
+            // The stream has waited, so its frames need not hold up those of other streams.
+            pacer.grant(count + Self.framingBytes, to: carrier.number)
+        } else if !transport.isSecure(connection) {
+            // TLS is counted when it is encrypted.
+            pacer.countSend(count)
+        }
+        return true
+    }
+
+    /// Lets the connections and topics send whose turn has come.
+    @inline(never)
+    mutating func shareBandwidth() {
+        let pacer: Pacer = transport.pacer
+        var work = streamServer.deliveryBudget(on: &self)
+        while work > 0, let (sender, bytes) = pacer.next(atNs: turn.startNs) {
+            switch sender {
+            case .connection(let number):
+                pacer.spend(Bandwidth.wireBytes(pacer.grant(bytes, to: number)))
+                makeDirty(transport.connection(number))
+            case .topic(let topic):
+                let used = topic.advance(share: work, wireBytes: bytes, on: &self)
+                pacer.spend(used.wireBytes)
+                work -= used.work
+            }
+        }
+    }
+
+    @inline(never)
+    mutating func chargeBandwidth() { transport.pacer.endTurn(atNs: Clock.monotonicNs()) }
+
+    @inline(never)
+    func bandwidthDueMs() -> UInt64 {
+        guard let dueNs = transport.pacer.dueNs else { return .max }
+        let nowNs = Clock.monotonicNs()
+        return turn.nowMs + (dueNs <= nowNs ? 0 : max(1, (dueNs - nowNs) / 1_000_000))
+    }
+}

@@ -1,0 +1,160 @@
+package import HTTPAPI
+public import Keyspace
+import Storage
+import Wire
+
+/// A step of a Durable Streams request. A `TableWork` refers to it, and its ticket keeps it alive.
+/// Only one shard touches it at a time, and the mailboxes order them.
+///
+/// It is safe because it stores no pointer, and a call of `run` needs an `unsafe` mark.
+@safe public final class LogStep {
+    /// False: the step must wait, and runs again.
+    let run: (inout Shard, TableWork, Key) -> Bool
+
+    /// The shard of the key calls `run` with the work and its key.
+    public init(_ run: @escaping (inout Shard, TableWork, Key) -> Bool) {
+        unsafe self.run = unsafe run
+    }
+}
+
+/// Work on a log: an append, a step, and the offset at which a reader would begin.
+extension Shard {
+    /// The table's rules, the owner and `If-Match` are checked by now. `command` has the key, the
+    /// writer's rights and the expiry.
+    @inline(never)
+    mutating func appendOutcome(
+        _ work: TableWork, _ command: borrowing Command, _ record: Record?
+    ) -> Outcome {
+        let options = unsafe work.appendOptions
+        var write = unsafe LogWrite(command.key, by: command.principal, reach: command.reach)
+        var retention = LogRetention()
+        if let record = unsafe record {
+            if options.isOnlyIfAbsent { return unsafe preconditionFailed(work, record) }
+            guard unsafe record.kind == .log else { return Self.noLog }
+            let log = unsafe Log(record)
+            guard unsafe log.holdsJSON else {
+                return .error(.conflict, "This is not a JSON log: append to it at /TABLE/log/KEY")
+            }
+            retention = unsafe log.retention
+        }
+        let type: StaticString = "application/json"
+        unsafe write.contentType = UnsafeRawBufferPointer(
+            start: type.utf8Start, count: type.utf8CodeUnitCount)
+        write.retention = options.retention(replacing: retention)
+        if work.ttlMs > 0 { write.expiry = command.expiry }
+        let entry = unsafe NewLogEntry(work.value)
+        let reply =
+            if let digest = options.idempotencyKey {
+                unsafe store.writeLog(write, entry, remembering: digest)
+            } else {
+                unsafe store.writeLog(write, entry)
+            }
+        switch reply.status {
+        case .done:
+            return Outcome(status: .created, body: .offset(reply.end), position: reply.position)
+        case .wrongKind: return Self.noLog
+        case .closed: return .error(.conflict, "The log is closed: it takes no more entries")
+        case .idTooSmall, .idsExhausted:
+            return .error(.conflict, "The log has used the last possible Redis stream ID")
+        case .notOwnRetention: return Self.notOwnRetention
+        case .missingPage: return Self.incompleteLog
+        case .refused(let status): return outcome(refused: status)
+        }
+    }
+
+    /// The answer to an append whose `Idempotency-Key` the log knows; nil for any other.
+    @inline(never)
+    mutating func repeatedAppend(_ work: TableWork) -> Outcome? {
+        let key = unsafe Key(work.table, work.key, hash: work.hash)
+        guard let digest = unsafe work.appendOptions.idempotencyKey,
+            let first = unsafe store.rememberedAppend(digest, to: key)
+        else { return nil }
+        guard unsafe first.has(NewLogEntry(work.value)) else {
+            return .error(.conflict, "This Idempotency-Key was used with another value")
+        }
+        // The first append may not be on the disk yet.
+        var outcome = Outcome(
+            status: .created, body: .offset(first.offset), position: store.keyspace.position)
+        outcome.extras.isReplayed = true
+        return outcome
+    }
+
+    /// A record, and for a log also the offset at which a subscription with `from` would begin, or
+    /// the number of entries after an offset.
+    @inline(never)
+    mutating func place(_ work: TableWork, _ key: Key) -> Outcome {
+        let stored = unsafe store.keyspace.get(key, at: turn.wallMs)
+        if let refusal = unsafe readRefusal(work, stored) { return refusal }
+        guard let record = unsafe stored else { return .keyNotFound }
+        var found = unsafe Outcome.record(.ok, record)
+        if unsafe store.commitPoint.mustDelay(record) { found.position = store.keyspace.position }
+        guard unsafe record.kind == .log, let text = unsafe work.from else { return found }
+        if let offset = unsafe LogFrom.counted(text.bytes) {
+            guard let count = unsafe store.keyspace.count(in: Log(record), after: offset) else {
+                return Self.incompleteLog
+            }
+            found.body = unsafe .logWithCount(record, count)
+            return found
+        }
+        guard let from = unsafe LogFrom(text.bytes) else { return found }
+        let cursor = unsafe store.seek(Log(record), from: from)
+        if cursor.state == .gone || cursor.state == .ahead {
+            found.body = unsafe .logWithOffset(
+                record, store.offset(afterLosing: cursor.offset, in: Log(record)))
+            return found
+        }
+        guard cursor.state == .ready else { return Self.incompleteLog }
+        found.body = unsafe .logWithOffset(record, cursor.offset)
+        return found
+    }
+
+    /// Runs a step on the log's shard.
+    @inline(never)
+    mutating func runLogStep(_ work: TableWork, _ key: Key) -> Outcome {
+        guard let step = unsafe work.logStep else { return .keyNotFound }
+        guard unsafe step.run(&self, work, key) else { return .later }
+        var outcome = Outcome(status: .ok, body: .none)
+        // A write waits even if it changed nothing: the answer to a repetition confirms the original.
+        let record = unsafe work.kind == .get ? store.keyspace.get(key, at: turn.wallMs) : nil
+        if unsafe work.kind != .get
+            || record.map({ unsafe store.commitPoint.mustDelay($0) }) == true
+        {
+            outcome.position = store.keyspace.position
+        }
+        return outcome
+    }
+
+    static var notOwnRetention: Outcome {
+        .error(.forbidden, "Only the log's owner, a backend or the admin may loosen its retention")
+    }
+
+    private static var noLog: Outcome {
+        .error(.conflict, "The key holds a value that is not a log: delete it, or use another key")
+    }
+
+    static var incompleteLog: Outcome {
+        var outcome = Outcome.error(
+            .serviceUnavailable, "A part of the log has not reached this node yet: try again")
+        outcome.extras.retryAfterS = 1
+        return outcome
+    }
+}
+
+extension Store {
+    /// Where a reader stands whose offset the log does not have. It never goes back, because lost
+    /// entries can return with their node. But no node has issued an offset from the future.
+    package mutating func offset(afterLosing offset: LogOffset, in log: Log) -> LogOffset {
+        let isFromFuture =
+            unsafe offset > log.end && offset.stamp.milliseconds > wallMs + HybridClock.driftMaxMs
+        return unsafe isFromFuture ? log.end : max(offset, log.start)
+    }
+
+    package mutating func seek(_ log: Log, from: LogFrom) -> LogCursor {
+        switch from {
+        case .start: unsafe seek(log, .start)
+        case .end: unsafe seek(log, .end)
+        case .last(let count): unsafe seek(log, .last(count))
+        case .after(let offset): unsafe seek(log, .after(offset))
+        }
+    }
+}

@@ -1,0 +1,352 @@
+import Buffers
+import HTTPAPI
+public import Keyspace
+import Pools
+import Safety
+import Storage
+import Wire
+
+/// Carries out work on a key of this shard, whichever protocol or node has asked for it.
+extension Shard {
+    /// Carries out work on a key of this shard. The outcome is valid until the next work. If it
+    /// says `mustWait`, the caller passes the work to `waitForRoom`.
+    package mutating func runWork(_ work: TableWork) -> Outcome {
+        if unsafe followsWaitingWrite(work) { return .later }
+        if store.agreesOnLogs, unsafe mustDivert(work) { return .later }
+        var outcome = unsafe outcome(of: work)
+        outcome.table = work.table
+        if work.needsSync { outcome.needsSync = true }
+        if work.kind != .get {
+            announceChanges()
+            if store.limits.quota != nil {
+                if work.caller.isBackend {
+                    storeBackend(work.caller.principal)
+                } else {
+                    outcome.extras.quotaOwner = work.caller.principal.rawValue
+                }
+            }
+        }
+        if work.form == .value { unsafe showValue(&outcome, of: work) }
+        if unsafe outcome.recordShown?.1.mayBeLongText == true { unsafe render(&outcome, of: work) }
+        if work.form == .value, !work.isDraft, !outcome.mustWait { unsafe countUse(work, outcome) }
+        return outcome
+    }
+
+    @inline(always)
+    private mutating func outcome(of work: TableWork) -> Outcome {
+        let key = unsafe Key(work.table, work.key, hash: work.hash)
+        if work.kind == .get {
+            return unsafe work.form.rawValue <= TableWork.Form.value.rawValue
+                ? read(work, key) : readUnusual(work, key)
+        }
+        store.keyspace.writer = work.caller
+        if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
+            if work.kind == .logStep { return unsafe runLogStep(work, key) }
+            if work.kind == .deleteEntry { return unsafe EntryWork.delete(work, key, on: &self) }
+            if let refusal = unsafe readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
+                return refusal
+            }
+            let count =
+                work.form == .total
+                ? 0
+                : unsafe store.events.interest.listeners(of: work.table, work.hash, work.key.bytes)
+            return unsafe Outcome(status: .ok, body: .count(count + work.subscribersCounted))
+        }
+
+        // The reply contains the record, so there must be memory for it before anything is written.
+        if work.valueCount > ReplyMemory.inlineBytesMax,
+            !clientMemory.admitsReply(to: work.valueCount, for: Payer(work.caller))
+        {
+            replyMemory.callForRoom()
+            return .error(.serviceUnavailable, Outcome.tooMuchHeld)
+        }
+        let record = unsafe store.keyspace.get(key, at: turn.wallMs)
+        let access = store.writing(work.table, work.caller)
+        if let refusal = unsafe accessRefusal(work, record, access) { return refusal }
+        if work.kind == .append, let repeated = unsafe repeatedAppend(work) { return repeated }
+        if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
+            let refusal = unsafe conditionRefusal(work, record)
+        {
+            return refusal
+        }
+        if store.isHeldBack(work.caller), work.grows, !work.isDraft {
+            var outcome = Outcome.error(
+                .serviceUnavailable,
+                "Writes arrive faster than snapshots can compact the journal: try again")
+            outcome.extras.retryAfterS = 1
+            return outcome
+        }
+        var command = unsafe Command(
+            .put, key, by: work.caller.principal,
+            reach: access.reach(at: work.key.bytes, deletes: work.kind == .delete),
+            value: work.form == .record
+                ? Value(.json, work.value)
+                : Value(.bytes, work.value, contentType: work.contentType))
+        if work.ttlMs > 0 { command.expiry = .at(turn.wallMs + work.ttlMs) }
+        store.keyspace.sparesReserve = work.caller.rights.contains(.sparesReserve)
+        defer { store.keyspace.sparesReserve = false }
+        switch work.kind {
+        case .publish: return unsafe streamServer.publish(work, on: &self)
+        case .check: return Outcome(status: .ok, body: .none)
+        case .get, .put, .logStep, .listeners, .deleteEntry: break
+        case .addUse: return unsafe addUse(work, command)
+        case .append: return unsafe appendOutcome(work, command, record)
+        case .delete: command.kind = .delete
+        case .patch:
+            guard let record = unsafe record else { return .keyNotFound }
+            // The reply contains the whole value, not only what the patch changes.
+            if let refusal = unsafe readRefusal(work, record) { return refusal }
+            guard unsafe mayPatch(record, work) else { return .later }
+            command.expiry = work.ttlMs > 0 ? command.expiry : .keep
+            return unsafe patch(command, record, work.value.bytes)
+        }
+        return unsafe outcome(of: command)
+    }
+
+    @inline(never)
+    private mutating func readUnusual(_ work: TableWork, _ key: Key) -> Outcome {
+        switch work.form {
+        case .place: unsafe place(work, key)
+        case .log: unsafe runLogStep(work, key)
+        case .entries: unsafe EntryWork.readPage(work, key, on: &self)
+        default: unsafe showUsage(work, key)
+        }
+    }
+
+    private mutating func read(_ work: TableWork, _ key: Key) -> Outcome {
+        let stored = unsafe store.keyspace.get(key, at: turn.wallMs)
+        if let refusal = unsafe readRefusal(work, stored) { return refusal }
+        guard let record = unsafe stored else { return .keyNotFound }
+        // Non-public data is never compressed. The compressed length would reveal how much of it
+        // matches data that an attacker has placed beside it.
+        let isCompressible =
+            unsafe record.valueCount >= ReplyMemory.inlineBytesMax
+            && store.shows(record, to: .nobody)
+        if let field = unsafe work.ifNoneMatch {
+            guard
+                let matches = unsafe EntityTag.matches(
+                    field.bytes, version: record.version, stamp: record.stamp)
+            else { return Self.malformedTag }
+            if matches {
+                var same = unsafe Outcome(
+                    status: .notModified, body: .none, tag: (record.version, record.stamp))
+                same.extras.isCompressible = isCompressible
+                unsafe same.extras.heldCoding = EntityTag.heldCoding(
+                    field.bytes, version: record.version, stamp: record.stamp)
+                return same
+            }
+        }
+        var found = unsafe Outcome.record(.ok, record)
+        found.extras.isCompressible = isCompressible
+        if unsafe store.commitPoint.mustDelay(record) {
+            found.position = store.keyspace.position
+        }
+        return found
+    }
+
+    /// Why the client may not read the key; nil if it may.
+    @inline(__always)
+    public mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+        let access = store.reading(work.table, work.caller)
+        if access.reach == .all { return nil }
+        let isOpen =
+            unsafe record.map { unsafe access.covers($0) } ?? (unsafe access.admits(work.key.bytes))
+        return unsafe isOpen ? nil : unseen(work, record)
+    }
+
+    @inline(never)
+    private mutating func unseen(_ work: TableWork, _ record: Record?) -> Outcome {
+        let rules = store.rules(of: work.table)
+        if rules.read == .open {
+            return unsafe .error(
+                work.caller.isSignedIn ? .forbidden : .unauthorized,
+                record?.owner.isPartOfNode == true
+                    ? "The node wrote this record: only the admin and backends see it until the table has a read rule"
+                    : "This record was imported, or written over RESP by the admin or without a login: only the admin sees it here until the table has a read rule"
+            )
+        }
+        guard work.caller.isSignedIn else {
+            return .error(
+                .unauthorized,
+                "This table is not public: send Authorization: Bearer TOKEN, from POST /auth/NAME or, if its rule is granted, one whose read list names the key"
+            )
+        }
+        return .error(.forbidden, Store.mayNotRead(rules, work.caller))
+    }
+
+    package static var notOwner: StaticString {
+        "Another user owns this record: only its owner and the admin may change it"
+    }
+
+    private static var malformedTag: Outcome {
+        .error(
+            .badRequest,
+            "If-Match and If-None-Match take an ETag from a reply, a \"version\" in double quotes, or *"
+        )
+    }
+
+    /// Why the client may not write the key; nil if it may.
+    public mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+        unsafe accessRefusal(work, record, store.writing(work.table, work.caller))
+    }
+
+    @inline(always)
+    private mutating func accessRefusal(
+        _ work: TableWork, _ record: Record?, _ access: Access
+    ) -> Outcome? {
+        guard unsafe access.reach(at: work.key.bytes, deletes: work.kind == .delete) != .nothing
+        else {
+            return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.caller))
+        }
+        if let record = unsafe record, unsafe !access.covers(record) {
+            return .error(.unauthorized, Self.notOwner)
+        }
+        return nil
+    }
+
+    /// Why a precondition refuses a write; nil if all hold.
+    private mutating func conditionRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+        if let field = unsafe work.ifMatch {
+            guard let matches = unsafe Self.matches(field.bytes, record, allowsWeak: false) else {
+                return Self.malformedTag
+            }
+            guard let record = unsafe record else {
+                return work.kind == .put
+                    ? .error(.preconditionFailed, "There is no such record") : .keyNotFound
+            }
+            if !matches { return unsafe preconditionFailed(work, record) }
+        }
+        if let field = unsafe work.ifNoneMatch {
+            guard let matches = unsafe Self.matches(field.bytes, record, allowsWeak: true) else {
+                return Self.malformedTag
+            }
+            if matches, let record = unsafe record {
+                return unsafe preconditionFailed(work, record)
+            }
+        }
+        return nil
+    }
+
+    /// Whether a condition field matches the record. Nil if the field is malformed, even if there
+    /// is no record: a malformed condition must not let a write pass.
+    private static func matches(_ field: RawSpan, _ record: Record?, allowsWeak: Bool) -> Bool? {
+        unsafe EntityTag.matches(
+            field, version: record?.version ?? 0, stamp: record?.stamp ?? Stamp(rawValue: 0),
+            allowsWeak: allowsWeak)
+    }
+
+    /// The reply contains the present record if the client may read it.
+    mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
+        guard unsafe store.shows(record, to: work.caller) else {
+            return .error(.preconditionFailed, "The record does not meet the precondition")
+        }
+        return unsafe .record(.preconditionFailed, record)
+    }
+
+    private mutating func patch(
+        _ command: consuming Command, _ record: Record, _ patch: RawSpan
+    ) -> Outcome {
+        guard patch.count <= JSONMergePatch.patchBytesMax else {
+            return .error(
+                .contentTooLarge, "A patch may have at most 1 MiB: apply it in parts, or use PUT")
+        }
+        if unsafe record.kind == .hash { return unsafe patchFields(command, patch) }
+        guard unsafe record.kind == .json, unsafe JSONKind(of: record.value.bytes) == .object else {
+            return .error(
+                .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
+            )
+        }
+        if unsafe record.mayBeLongText { unsafe replyMemory.countRendering(record.valueCount) }
+        let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value.bytes)
+        return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) {
+            [command] room in
+            unsafe merge(patch, into: record, command, room: room)
+        }
+    }
+
+    private mutating func merge(
+        _ patch: RawSpan, into record: Record, _ command: consuming Command,
+        room: UnsafeMutableRawBufferPointer
+    ) -> Outcome {
+        let hashing = store.keyspace.hashing
+        switch unsafe JSONMergePatch.apply(
+            patch, to: record.value.bytes, into: room, hash: { hashing.hash($0, $1) })
+        {
+        case .merged(let count):
+            guard count <= store.limits.valueBytesMax else {
+                return .error(
+                    .contentTooLarge, "The patched value would be longer than --max-value allows")
+            }
+            unsafe command.value = Value(.json, UnsafeRawBufferPointer(rebasing: room[..<count]))
+            var made = unsafe outcome(of: command)
+            if made.status == .created { made.status = .ok }
+            return made
+        case .tooLarge: return outcome(refused: .tooLarge)
+        case .tooManyMembers:
+            return .error(
+                .contentTooLarge, "A patch may have at most 32768 fields: apply it in parts")
+        case .tooManyTargetMembers:
+            return .error(
+                .contentTooLarge,
+                "The objects that a patch changes may have at most 100000 fields together: replace the value with PUT"
+            )
+        case .tooManyEscapes:
+            return .error(
+                .contentTooLarge,
+                "The field names of a patch and of the objects that it changes may have at most 250000 escapes: replace the value with PUT"
+            )
+        case .invalidPatch(let offset, let reason):
+            return Outcome(status: .badRequest, body: .notJSON(offset, reason))
+        case .invalidTarget:
+            return .error(
+                .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
+            )
+        }
+    }
+
+    /// Runs a command on a key of this shard, without a look at the table's rules.
+    @unsafe public mutating func outcome(of command: borrowing Command) -> Outcome {
+        let reply = unsafe store.change(command)
+        switch reply.status {
+        case .created, .updated, .found:
+            guard let record = unsafe reply.record else { return .keyNotFound }
+            // Every PUT answers 201, whether the key is new or not.
+            var made = unsafe Outcome.record(.created, record)
+            made.position = reply.position
+            made.needsSync = unsafe command.key.table < ReservedTable.count
+            return made
+        case .deleted:
+            return Outcome(
+                status: .ok, body: .text("{\"message\":\"Deleted locally\"}"),
+                position: reply.position)
+        default:
+            guard reply.status == .conditionFailed, let record = unsafe reply.record else {
+                return outcome(refused: reply.status)
+            }
+            return unsafe .record(.preconditionFailed, record)
+        }
+    }
+
+    @inline(never)
+    package mutating func outcome(refused status: Reply.Status) -> Outcome {
+        switch status {
+        case .created, .updated, .found, .deleted, .missing: return .keyNotFound
+        case .notOwner:
+            return .error(.unauthorized, Self.notOwner)
+        case .conditionFailed: return .error(.preconditionFailed, "There is no such record")
+        case .outOfMemory: return .outOfMemory
+        case .overQuota:
+            let owner = store.owners.name(of: store.ownerOverQuota.rawValue)
+            return unsafe Outcome(
+                status: .insufficientStorage, body: .overQuota(owner.unsafeBuffer))
+        case .tooLarge, .grownTooLarge:
+            return .error(
+                .contentTooLarge, "The key or the value is too long: see --max-value")
+        case .unwritable: return store.journalRefusal
+        case .strongLog:
+            return .error(
+                .conflict,
+                "The key holds a log under the table rule \"logs\":\"strong\": delete it first")
+        }
+    }
+}

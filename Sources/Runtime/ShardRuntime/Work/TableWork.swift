@@ -1,0 +1,291 @@
+package import Compression
+public import HTTPAPI
+public import Keyspace
+import Safety
+import Storage
+
+/// A request to the shard that owns a key: a command and its conditions. Only that shard can check
+/// the conditions, because only there nothing changes between the check and the write.
+///
+/// The bytes belong to the caller and are valid during the call. For another shard, they are copied
+/// into the message. If they are many, they get memory of their own that the message carries.
+@unsafe public struct TableWork {
+    /// What the work does. The numbers of kinds and forms travel between nodes.
+    public enum Kind: UInt8, Sendable, BitwiseCopyable {
+        case get, put, patch, delete
+        /// Whether a put would be allowed: the first step of a put of many keys.
+        case check
+        /// Sends a message that is not stored to the key's listeners.
+        case publish
+        /// Adds counts to a user's usage history.
+        case addUse
+        /// Adds an entry to a log.
+        case append
+        /// A write of the Durable Streams protocol. From this kind on they are no plain writes,
+        /// and come last so that one comparison finds them.
+        case logStep
+        /// How many subscribers the key has.
+        case listeners
+        /// Deletes the entry of a log that `entryQuery` names.
+        case deleteEntry
+    }
+
+    /// The format of the request's body and of the reply.
+    public enum Form: UInt8, Sendable, BitwiseCopyable {
+        /// The record, as JSON.
+        case record
+        /// The value alone, as bytes: `/v1/kv`.
+        case value
+        /// A user's history, as `/usage` shows it.
+        case usageByHour, usageByDay, usageTotals
+        /// The record, with the offset in a log that `from` names.
+        case place
+        /// Nothing: `logStep` does the work, and keeps its result.
+        case log
+        /// For `listeners`: `subscribersCounted` alone, because it includes those of this node.
+        case total
+        /// The entries of a log that `entryQuery` names.
+        case entries
+    }
+
+    /// What only some work needs. No work needs two of these, so they share one field, which keeps
+    /// the work and its message small. Only code that copies work uses the bytes.
+    ///
+    /// It is safe because it only keeps a pointer, and each use of that is marked.
+    @safe struct Argument {
+        enum Kind: UInt8 {
+            case none, ifNoneMatch, from, appendOptions, logStep, subscribers, entryQuery
+        }
+
+        var bytes = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var kind = Kind.none
+    }
+
+    /// What the work does.
+    @safe public var kind: Kind
+    @safe package var form = Form.record
+    /// The content type of the value, if the value is raw bytes.
+    @safe package var contentType = ContentTypes.unknown
+    /// The write is on the disk before the answer leaves, whatever `--fsync` says.
+    @safe public var needsSync = false
+    /// What `X-Consistency` asks for.
+    @safe public var consistency = TableConsistency.inherited
+    /// The work is a draft of a strong operation and may run again. So its usage is counted only
+    /// when it is answered.
+    @safe public internal(set) var isDraft = false
+    /// The reply gives the length of its body, but no body.
+    @safe package var isHead = false
+    /// Whose rights the key's shard checks.
+    @safe public package(set) var caller = Caller.nobody
+    /// A route checks its request before it may create a table. It then sets both with `address`.
+    @safe public package(set) var table: TableNumber = 0
+    @safe package var hash: UInt64 = 0
+    /// 0: the record does not expire.
+    @safe public var ttlMs: Int64 = 0
+    /// The key that the work is about.
+    public package(set) var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    /// What the work writes, adds or sends.
+    public var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    /// The header field as it was sent; nil if it is absent.
+    public var ifMatch: UnsafeRawBufferPointer? = nil
+    var argument = Argument()
+
+    package init(
+        kind: Kind, form: Form = .record, contentType: UInt16 = ContentTypes.unknown,
+        needsSync: Bool = false, consistency: TableConsistency = .inherited, isDraft: Bool = false,
+        isHead: Bool = false, caller: Caller = .nobody, table: TableNumber = 0, hash: UInt64 = 0,
+        ttlMs: Int64 = 0, key: UnsafeRawBufferPointer = unsafe .init(start: nil, count: 0),
+        value: UnsafeRawBufferPointer = unsafe .init(start: nil, count: 0),
+        ifMatch: UnsafeRawBufferPointer? = nil
+    ) {
+        self.kind = kind
+        self.form = form
+        self.contentType = contentType
+        self.needsSync = needsSync
+        self.consistency = consistency
+        self.isDraft = isDraft
+        self.isHead = isHead
+        self.caller = caller
+        self.table = table
+        self.hash = hash
+        self.ttlMs = ttlMs
+        unsafe self.key = key
+        unsafe self.value = value
+        unsafe self.ifMatch = ifMatch
+    }
+
+    /// It is safe because it reads no bytes.
+    @safe public var valueCount: Int { unsafe value.count }
+
+    /// Whether the work may need more memory. It is safe because it reads no bytes.
+    @safe public var grows: Bool {
+        kind == .put || kind == .patch || kind == .append
+            || (kind == .logStep && valueCount > 0)
+    }
+
+    /// Whether it writes a log, whatever the key holds now.
+    var writesLog: Bool {
+        kind == .append || kind == .deleteEntry || (kind == .logStep && form == .log)
+    }
+
+    /// Whether it is a write whose effect depends on the record that it finds.
+    var readsFirst: Bool {
+        unsafe kind == .patch || kind == .append || kind == .logStep || kind == .deleteEntry
+            || (kind != .get && (ifMatch != nil || ifNoneMatch != nil))
+    }
+}
+
+extension TableWork {
+    /// Work that has no table yet. It borrows the key's bytes.
+    public init(_ kind: Kind, as caller: Caller, key: RawSpan) {
+        unsafe self.init(kind: kind, caller: caller, key: key.unsafeBuffer)
+    }
+
+    /// Sets the table, and the hash by which the shards find the key.
+    public mutating func address(to table: TableNumber, on shard: borrowing Shard) {
+        unsafe address(to: table, shard.store.keyspace.hashing)
+    }
+
+    /// Sets the table, and the hash that depends on it.
+    @inline(__always)
+    package mutating func address(to table: TableNumber, _ hashing: KeyHash) {
+        self.table = table
+        hash = unsafe hashing.hash(table, key.bytes)
+    }
+}
+
+extension Shard {
+    /// Lends complete work on a key to `body`.
+    public mutating func withWork<Value>(
+        _ kind: TableWork.Kind, form: TableWork.Form = .record, as caller: Caller,
+        in table: TableNumber,
+        key: [UInt8], value: RawSpan = RawSpan(), _ body: (inout Shard, inout TableWork) -> Value
+    ) -> Value {
+        unsafe key.withUnsafeBytes { key in
+            unsafe value.withUnsafeBytes { value in
+                var work = unsafe TableWork(
+                    kind: kind, form: form, caller: caller, key: key, value: value)
+                unsafe work.address(to: table, store.keyspace.hashing)
+                return unsafe body(&self, &work)
+            }
+        }
+    }
+}
+
+/// The arguments by their names. Work refers to its argument, so a value is lent for one call.
+extension TableWork {
+    /// The header field as it was sent; nil if it is absent.
+    public var ifNoneMatch: UnsafeRawBufferPointer? {
+        get { unsafe bytes(of: .ifNoneMatch) }
+        set { unsafe set(.ifNoneMatch, to: newValue) }
+    }
+
+    /// The text of a `LogFrom`, or of `LogFrom.counted`.
+    package var from: UnsafeRawBufferPointer? {
+        get { unsafe bytes(of: .from) }
+        set { unsafe set(.from, to: newValue) }
+    }
+
+    var appendOptions: AppendOptions { unsafe load(.appendOptions) ?? AppendOptions() }
+
+    var entryQuery: EntryQuery { unsafe load(.entryQuery) ?? EntryQuery() }
+
+    var logStep: LogStep? {
+        let step: Unmanaged<LogStep>? = unsafe load(.logStep)
+        return unsafe step?.takeUnretainedValue()
+    }
+
+    /// The subscribers that were counted before the work reached the key's shard.
+    var subscribersCounted: Int { unsafe load(.subscribers) ?? 0 }
+
+    /// Lends an append with its options.
+    public func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
+        unsafe lend(options, as: .appendOptions, body)
+    }
+
+    package func with<Value>(_ query: EntryQuery, _ body: (TableWork) -> Value) -> Value {
+        unsafe lend(query, as: .entryQuery, body)
+    }
+
+    /// The caller keeps the step alive until the work is answered.
+    public func with<Value>(_ step: LogStep, _ body: (TableWork) -> Value) -> Value {
+        unsafe lend(Unmanaged.passUnretained(step), as: .logStep, body)
+    }
+
+    package func with<Value>(subscribersCounted count: Int, _ body: (TableWork) -> Value) -> Value {
+        unsafe lend(count, as: .subscribers, body)
+    }
+
+    private func bytes(of kind: Argument.Kind) -> UnsafeRawBufferPointer? {
+        unsafe argument.kind == kind ? argument.bytes : nil
+    }
+
+    private mutating func set(_ kind: Argument.Kind, to bytes: UnsafeRawBufferPointer?) {
+        if let bytes = unsafe bytes {
+            unsafe argument = Argument(bytes: bytes, kind: kind)
+        } else if unsafe argument.kind == kind {
+            unsafe argument = Argument()
+        }
+    }
+
+    private func load<Plain: BitwiseCopyable>(_ kind: Argument.Kind) -> Plain? {
+        unsafe bytes(of: kind)?.loadUnaligned(as: Plain.self)
+    }
+
+    private func lend<Plain: BitwiseCopyable, Value>(
+        _ plain: Plain, as kind: Argument.Kind, _ body: (TableWork) -> Value
+    ) -> Value {
+        unsafe withUnsafeBytes(of: plain) { bytes in
+            var work = unsafe self
+            unsafe work.set(kind, to: bytes)
+            return unsafe body(work)
+        }
+    }
+}
+
+/// The optional header fields of a reply.
+public struct AnswerExtras {
+    /// No further fields.
+    public static var none: AnswerExtras { AnswerExtras() }
+    /// No cache may store the reply.
+    public static var uncached: AnswerExtras { AnswerExtras(noStore: true) }
+    /// The client should try again in a second.
+    public static var retrySoon: AnswerExtras { AnswerExtras(retryAfterS: 1) }
+
+    /// 0: the reply has no Retry-After field.
+    package internal(set) var retryAfterS: UInt32 = 0
+    /// The body contains a secret, so no cache may store it.
+    package internal(set) var noStore = false
+    /// The body is long and public, so it may be compressed.
+    package internal(set) var isCompressible = false
+    /// For 304: the content coding of the client's cached copy.
+    package internal(set) var heldCoding = ContentCoding.identity
+    /// The request went through the strong log, which decides its `X-Needletail-Token`.
+    package internal(set) var isAgreed = false
+    /// The content type of a body that is user data, not the node's own JSON. Browsers get such a
+    /// body in a sandbox.
+    package internal(set) var valueType: UInt16? = nil
+    /// The reply is that to an earlier request with the same `Idempotency-Key`.
+    package internal(set) var isReplayed = false
+    /// The number of the owner whose quota the reply shows; 0: it shows none.
+    package internal(set) var quotaOwner: UInt32 = 0
+    /// For HEAD: the length of a long body that was not made.
+    package internal(set) var headLength: UInt32 = 0
+
+    package init(
+        retryAfterS: UInt32 = 0, noStore: Bool = false, isCompressible: Bool = false,
+        heldCoding: ContentCoding = ContentCoding.identity, isAgreed: Bool = false,
+        valueType: UInt16? = nil, isReplayed: Bool = false, quotaOwner: UInt32 = 0,
+        headLength: UInt32 = 0
+    ) {
+        self.retryAfterS = retryAfterS
+        self.noStore = noStore
+        self.isCompressible = isCompressible
+        self.heldCoding = heldCoding
+        self.isAgreed = isAgreed
+        self.valueType = valueType
+        self.isReplayed = isReplayed
+        self.quotaOwner = quotaOwner
+        self.headLength = headLength
+    }
+}

@@ -1,0 +1,348 @@
+import Accounts
+import Files
+import Glibc
+import HTTPAPI
+import HookDelivery
+import Keyspace
+public import Machine
+import Monitoring
+public import Options
+import Pusher
+import Replication
+import Safety
+public import ShardRuntime
+import Storage
+import Synchronization
+
+/// A whole node: finds out what the machine supports, starts a shard for each core, and shuts them
+/// down in order.
+public struct Node {
+    private let setup: Setup
+    /// What the shards are given.
+    private let parts: ShardStart
+    private let database: DatabaseThread?
+    private let adminPassword: AdminPassword
+    private let report: ShardReport
+
+    private var log: Logger { setup.log }
+    private var state: Immortal<NodeState> { parts.state }
+
+    /// Serves until a signal ends it. The result is the process's exit status.
+    public static func run(
+        _ configuration: Configuration, features: [any Feature.Type], log: Logger
+    ) throws -> Int32 {
+        CrashReport.install(program: "needletail", version: OptionsText.number)
+        Clock.advance(ms: UInt64(configuration.testClockMs))
+        problems.start(log)
+        Memory.returnLongBlocks()
+        let signals = Signals.block()
+        do {
+            return try serve(configuration, features, signals, log)
+        } catch {
+            // systemd may retry for hours. Meanwhile clients must be refused, and not hang.
+            for fd in Systemd.storedListeners { Systemd.discard(listener: fd) }
+            throw error
+        }
+    }
+
+    private static func serve(
+        _ configuration: Configuration, _ features: [any Feature.Type], _ signals: Signals,
+        _ log: Logger
+    ) throws -> Int32 {
+        let shardCount = try ShardMemory.shardCount(configuration)
+        let descriptors = Descriptors.raise(shards: shardCount)
+        let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
+        let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
+        let setup = try Setup(configuration, directory, shardCount: shardCount, descriptors, log)
+        let node = try Node(setup, features, postgres)
+        try node.startShards()
+        try node.load(signals)
+        try node.open()
+        try node.startFeatures()
+        node.notifySystemd()
+        let signal = node.releaseClients(signals) ?? node.wait(signals)
+        return node.stop(after: signal, signals)
+    }
+
+    /// Makes what the shards share.
+    private init(_ setup: Setup, _ features: [any Feature.Type], _ postgres: Postgres?) throws {
+        let configuration = setup.configuration
+        let keyspace = setup.keyspace
+        let log = setup.log
+        let shardCount = setup.shardCount
+        let limits = setup.limits
+        let settings = try setup.settings()
+        let features = try features.map {
+            try $0.init(configuration, shardCount: shardCount, log: log)
+        }
+        let files = FileStore(
+            directory: setup.facts.directory, fileBytesMax: configuration.fileBytesMax,
+            quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
+        let state = try NodeState.make(
+            shardCount: shardCount, socketsMax: setup.connectionsMax,
+            clientBytesMax: setup.clientBytes - settings.capacities.blockPoolBytes * shardCount,
+            mailboxBytes: settings.capacities.mailboxBytes,
+            bodyBytesMax: settings.bodyBudgetBytes, valueBytesMax: limits.valueBytesMax,
+            facts: setup.facts, files: files,
+            limitBytes: limits.memoryBytesMax + setup.clientBytes)
+        setup.logDecisions()
+
+        let registry = TableRegistry(
+            seed: keyspace.seed, memoryBytes: limits.memoryBytesMax, quota: keyspace.quota?.limit)
+        state.value.options.begin(with: configuration, registry)
+        state.value.bandwidth = configuration.bandwidthBitsPerS.map {
+            Bandwidth(
+                bitsPerS: $0,
+                drainMs: min(UInt64(configuration.drainTimeoutMs), Self.finishingMsMax))
+        }
+        // Also without an app: the table may hold private events from an earlier start, and nobody
+        // may put false members into it for a later one.
+        registry.addChannels(named: ChannelKey.table)
+        let owners = OwnerNumbers.make()
+        let usage = UsageCounters(shards: shardCount)
+        let accounts = try setup.accounts(isLocalMode: settings.isLocalMode)
+        adminPassword = try AdminPassword(accounts, directory: setup.path, log: log)
+        let wakers = (0..<shardCount).map { state.value.wakers[$0] }
+        let database = try postgres.map {
+            let mirror = AccountMirror(
+                postgres: $0, credentials: accounts.shared, owners: owners, shardWakers: wakers,
+                log: log)
+            return try DatabaseThread(mirror, usage: usage)
+        }
+        let durability = try Durability.make(
+            setup.disk, in: setup.path, configuration, wakers: wakers)
+        let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
+        state.value.hooks = HookExchange(configuration, accounts.shared, exchange, log)
+        state.value.problemCheck = ProblemCheck(state, durability, exchange)
+        state.value.features = features
+        durability.lastBackup.expectNext()
+
+        self.setup = setup
+        self.database = database
+        report = ShardReport(expecting: shardCount)
+        parts = ShardStart(
+            settings: settings, limits: limits, state: state, choice: setup.choice,
+            slotCount: setup.connectionsMax + state.value.http2StreamsMax
+                + settings.refusalsMax, log: log,
+            keyspace: keyspace, registry: registry, owners: owners,
+            contentTypes: ContentTypes(seed: keyspace.seed), usage: usage, accounts: accounts,
+            rates: ServedRates(configuration.rate), certificates: setup.certificates,
+            database: database?.exchange, durability: durability, exchange: exchange)
+    }
+
+    /// From here on the node answers, at first only that it is loading. See also `releaseClients`.
+    private func startShards() throws(SystemError) {
+        state.value.holdsClients.store(setup.listeners.areInherited, ordering: .relaxed)
+        for number in 0..<setup.shardCount {
+            var start = parts
+            start.number = number
+            if number == 0 { start.listenerFDs = setup.listeners.fds }
+            // The thread is not joined: `report` says when it has ended.
+            _ = try Thread.start(name: "shard-\(number)") { [start, report] in start.run(report) }
+        }
+        if let failure = report.waitUntilReady() { throw failure }
+    }
+
+    /// Reads what earlier runs have left, and hands it to the shards.
+    private func load(_ signals: Signals) throws {
+        var configuration = setup.configuration
+        let dump = DumpFile(
+            path: parts.durability.dumpPath, valueBytesMax: configuration.valueBytesMax)
+        try DumpImport(disk: setup.disk, directory: setup.path, file: dump, log: log)
+            .runAtFirstStart()
+        var loading = Loading(
+            setup.disk, in: setup.path, shardCount: setup.shardCount, keyspace: setup.keyspace,
+            registry: parts.registry, owners: parts.owners, contentTypes: parts.contentTypes,
+            parseSettings: TableSettingsBody.readStored, log: log)
+        loading.signals = signals
+        loading.memberEnds = setup.cluster?.journalEnds
+        let loaded = try loading.load(
+            policy: configuration.fsync,
+            stampMin: (setup.cluster ?? setup.bootstrap.alone)?.reserved ?? Stamp(rawValue: 0))
+        parts.accounts.shared.adopt(loaded)
+        if adminPassword.revokeLoginsIfChanged(nowS: Clock.wallMs() / 1000) {
+            let store = state.value.inboxes[0].later { (shard, revocation: AdminRevocation) in
+                revocation.store(on: &shard)
+            }
+            store(AdminRevocation(password: adminPassword))
+        }
+        if let conflict = configuration.takeOver(setup.bootstrap.savedRules + loaded.found.rules) {
+            throw LoadFailure(conflict)
+        }
+        state.value.options.begin(with: configuration, parts.registry)
+        try database?.load(into: &loaded.shards[0].value.accounts)
+        let keyEvents =
+            configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
+        state.value.stores.value.keyEvents.store(keyEvents?.rawValue ?? 0, ordering: .relaxed)
+        for feature in state.value.features {
+            feature.didLoad(loaded.found, memory: state.value.clientMemory)
+        }
+        state.value.loaded.withLock { $0 = loaded.shards }
+        try parts.durability.handOver(
+            loaded, startedS: setup.facts.startedMs / 1000,
+            wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log)
+        try database?.start()
+        state.value.wakeAll()
+    }
+
+    /// Opens the node to the other members, and logs that it is ready.
+    private func open() throws {
+        let options = state.value.options
+        let registry = parts.registry
+        try setup.bootstrap.open(
+            parts.exchange, setup.cluster, signingKey: parts.accounts.jwtKey,
+            turnNsMax: parts.settings.testTurnNs ?? TimeCheck.usualTurnNsMax,
+            journalEpoch: { [files = parts.durability.runFiles] in files?.existingEpoch },
+            options: { options.current }, spreadExceptions: { registry.spreadExceptions })
+        setup.logWhoGetsIn(parts.settings, options)
+        setup.logWhatStrangersRead(registry)
+        setup.logListeners()
+    }
+
+    private func startFeatures() throws {
+        let check: ProblemCheck = state.value.problemCheck
+        let exchange = parts.exchange
+        let wasMember = setup.cluster != nil
+        let node = RunningNode(
+            id: setup.facts.nodeID, lineage: setup.bootstrap.lineage,
+            isReady: { check.whyNotReady == nil },
+            isInCluster: { wasMember || exchange.view.withLock { $0 != nil } },
+            inbox: state.value.inboxes[0])
+        for feature in state.value.features { try feature.start(in: node) }
+    }
+
+    private func notifySystemd() {
+        guard Systemd.isSupervising else { return }
+        // Each shard takes its records over in its next turn. Until then /ready answers 503.
+        while !parts.durability.isReady { usleep(200) }
+        for case let fd? in setup.listeners.fds { Systemd.store(listener: fd, log) }
+        Systemd.notifyReady(status: "Listening on \(setup.listeners.main.address.text)", log)
+    }
+
+    /// After a restart under systemd, clients have waited instead of getting 503. A member lets them
+    /// wait a little longer, while it catches up. Returns a signal that has ended the wait.
+    private func releaseClients(_ signals: Signals) -> Int32? {
+        guard setup.listeners.areInherited else { return nil }
+        let check: ProblemCheck = state.value.problemCheck
+        let signal = wait(signals, atMostMs: Self.catchingUpMsMax) {
+            // Without a journal a member cannot catch up.
+            check.whyNotReady == nil
+                || (parts.durability.isReady && parts.durability.runFiles?.exist == false)
+        }
+        state.value.holdsClients.store(false, ordering: .sequentiallyConsistent)
+        state.value.wakeAll()
+        return signal
+    }
+
+    /// Returns a signal that has ended the wait.
+    private func wait(_ signals: Signals, atMostMs: UInt64, until isOver: () -> Bool) -> Int32? {
+        let endMs = Clock.monotonicMs() + atMostMs
+        while !isOver(), Clock.monotonicMs() < endMs {
+            if let signal = signals.wait(timeoutMs: Self.pollMs) { return signal }
+        }
+        return nil
+    }
+
+    /// Drains the shards and ends the other threads. The result is the process's exit status.
+    private func stop(after signal: Int32, _ signals: Signals) -> Int32 {
+        let bound = setup.listeners.main.address.text
+        let exchange = parts.exchange
+        log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
+        var drainMs = UInt64(setup.configuration.drainTimeoutMs)
+        // A long drain still accepts writes. A removed member cannot replicate them, so it drains
+        // briefly.
+        if exchange.isRemoved.load(ordering: .sequentiallyConsistent) {
+            drainMs = min(drainMs, Self.finishingMsMax)
+        }
+        for feature in state.value.features { feature.stop() }
+        drain(signals, timeoutMs: drainMs)
+        exchange.stop(withinMs: ClusterBootstrap.stopMs)
+        state.value.hooks.stop()
+        database?.stop()
+        parts.durability.snapshotter?.close()
+        state.value.backendAddresses.saveIfChanged(log)
+        log.info("stopped", ("addr", bound))
+        return exchange.isRemoved.load(ordering: .sequentiallyConsistent) ? 1 : 0
+    }
+
+    /// Waits for a signal that ends the node, and meanwhile renews the certificate and looks for problems.
+    ///
+    /// The first seconds run start-up code that is rarely needed again, such as OpenSSL's initialisation at the
+    /// first login, or the first snapshot. Its memory pages are released a few times, at growing intervals, and
+    /// then no more.
+    private func wait(_ signals: Signals) -> Int32 {
+        let certificates = setup.certificates
+        var releaseMs: UInt64? = 200
+        while true {
+            if releaseMs != nil { StartupPages.forget() }
+            let pauseMs =
+                certificates == nil ? releaseMs : min(releaseMs ?? .max, Certificates.checkMs)
+            let endMs = pauseMs.map { Clock.monotonicMs() + $0 } ?? .max
+            var signal: Int32?
+            repeat {
+                let dueMs = problems.advance(latestMs: endMs)
+                let nowMs = Clock.monotonicMs()
+                signal = signals.waitOrReload(
+                    timeoutMs: dueMs == .max ? nil : max(dueMs, nowMs) - nowMs)
+                if let signal, signal != SIGHUP, signal != SIGALRM { return signal }
+                state.value.quota.refresh()
+                state.value.problemCheck.run()
+                state.value.extendHistory()
+            } while signal != SIGHUP && Clock.monotonicMs() < endMs
+            certificates?.refresh(isAsked: signal == SIGHUP)
+            releaseMs = releaseMs.flatMap { $0 < 60_000 ? 2 * $0 : nil }
+        }
+    }
+
+    /// Lets the shards finish. After `timeoutMs`, or at a second signal, waits no longer.
+    private func drain(_ signals: Signals, timeoutMs: UInt64) {
+        if timeoutMs > Self.finishingMsMax { shed(signals, forMs: timeoutMs - Self.finishingMsMax) }
+        let end = Clock.monotonicMs() + min(timeoutMs, Self.finishingMsMax)
+        if Systemd.isSupervising {
+            closeListeners(signals, withinMs: min(timeoutMs / 2, Self.closingMsMax))
+        }
+        state.value.enter(.draining)
+        while !report.allEnded {
+            let now = Clock.monotonicMs()
+            let signal = signals.wait(timeoutMs: now < end ? min(end - now, Self.pollMs) : 0)
+            if now < end, signal == nil { continue }
+            let left = state.value.socketCount
+            log.warn("drain cut short", ("connections", left))
+            break
+        }
+    }
+
+    /// Leaves new clients to the next process, and waits for the first requests of those that this
+    /// one has accepted. Another signal ends the wait.
+    private func closeListeners(_ signals: Signals, withinMs: UInt64) {
+        state.value.enter(.closing)
+        _ = wait(signals, atMostMs: withinMs) {
+            state.value.wakeAll()
+            return state.value.shardsClosed.load(ordering: .relaxed) == setup.shardCount
+        }
+    }
+
+    private static let closingMsMax: UInt64 = 2000
+    /// More than a member's first calls to the others can take.
+    private static let catchingUpMsMax: UInt64 = 4000
+
+    /// The longest final phase of a drain, in which requests are finished. Streams are ended before
+    /// it.
+    private static let finishingMsMax: UInt64 = 10_000
+
+    /// Waits while the shards end their streams. Another signal ends the wait.
+    private func shed(_ signals: Signals, forMs: UInt64) {
+        let end = Clock.monotonicMs() + forMs
+        state.value.shedUntilMs.store(end, ordering: .sequentiallyConsistent)
+        state.value.enter(.shedding)
+        while Clock.monotonicMs() < end,
+            state.value.shardsShed.load(ordering: .relaxed) < state.value.shardCount,
+            signals.wait(timeoutMs: ShardSettings.sheddingStepMs) == nil
+        {
+            state.value.wakeAll()
+        }
+    }
+
+    /// How soon the main thread notices that the last shard has drained.
+    private static let pollMs: UInt64 = 10
+}
