@@ -147,35 +147,35 @@ let package = Package(
         module("Sources/Core/Compression", ["Safety", "CZlib", "CZstd"], links: ["z", "zstd"]),
         module("Sources/Core/Cluster", ["Safety", "Keyspace"], small),
         module(
-            "Sources/Server/Engine",
+            "Sources/Services/Engine",
             ["Cluster", "Identity", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
             small),
         module("Sources/Core/Options", [], small),
         module(
-            "Sources/Server/NodeAccess", ["Machine", "Options", "COpenSSL"], small, links: openSSL),
-        module("Sources/Server/Buffers", ["Pools", "Machine", "Wire", "Keyspace", "Compression"]),
+            "Sources/Services/NodeAccess", ["Machine", "Options", "COpenSSL"], small, links: openSSL),
+        module("Sources/Services/Buffers", ["Pools", "Machine", "Wire", "Keyspace", "Compression"]),
         module(
-            "Sources/Server/Storage",
+            "Sources/Services/Storage",
             ["Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster"]),
-        module("Sources/Server/RedisCommands", ["Storage", "Buffers", "Safety", "CScripts"]),
+        module("Sources/Protocols/RedisCommands", ["Storage", "Buffers", "Safety", "CScripts"]),
         module(
-            "Sources/Server/HTTPAPI", ["Safety", "Wire", "Keyspace", "Identity", "Compression"]),
+            "Sources/Core/HTTPAPI", ["Safety", "Wire", "Keyspace", "Identity", "Compression"]),
         module(
-            "Sources/Server/Hooks", ["Pools", "HTTPAPI", "Wire", "Keyspace", "Identity"], small),
+            "Sources/Core/Hooks", ["Pools", "HTTPAPI", "Wire", "Keyspace", "Identity"], small),
         module(
-            "Sources/Server/Pusher",
+            "Sources/Core/Pusher",
             ["Pools", "Wire", "Identity", "Options", "Cluster", "COpenSSL"], small),
         module(
-            "Sources/Server/Files", ["Pools", "Machine", "Wire", "COpenSSL"], small,
+            "Sources/Services/Files", ["Pools", "Machine", "Wire", "COpenSSL"], small,
             links: ["crypto"]),
-        module("Sources/Server/Accounts", ["Storage", "CPostgres"]),
+        module("Sources/Services/Accounts", ["Storage", "CPostgres"]),
         module(
-            "Sources/Server/Replication", ["Engine", "Journal", "Options", "NodeAccess"], small),
+            "Sources/Services/Replication", ["Engine", "Journal", "Options", "NodeAccess"], small),
         module(
-            "Sources/Server/HookDelivery", ["Hooks", "Accounts", "Replication", "Pusher", "CCurl"],
+            "Sources/Services/HookDelivery", ["Hooks", "Accounts", "Replication", "Pusher", "CCurl"],
             small),
-        module("Sources/Server/Outbox", ["Accounts", "HTTPAPI"], small),
-        module("Sources/Server/Monitoring", ["Storage", "Replication", "Files", "Hooks"], small),
+        module("Sources/Services/Outbox", ["Accounts", "HTTPAPI"], small),
+        module("Sources/Services/Monitoring", ["Storage", "Replication", "Files", "Hooks"], small),
         module(
             "Sources/Runtime/ShardRuntime",
             [

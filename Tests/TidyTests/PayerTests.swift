@@ -14,7 +14,7 @@ private let filesWithBuffers = """
             Tree.files(below: $0, endingIn: [".swift"])
         }
         let paths = sources.filter { path in
-            !path.hasPrefix("Sources/Server/Buffers/")
+            !path.hasPrefix("Sources/Services/Buffers/")
                 && Tree.lines(path).contains {
                     Tree.has($0, "holdBuffer(") || Tree.has($0, "SharedBytes(")
                 }

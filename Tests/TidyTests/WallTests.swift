@@ -17,7 +17,7 @@ import Testing
 
     @Test func `the store and the commands name no connection and no shard`() {
         let files = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
-            $0.hasPrefix("Sources/Server/Storage/") || $0.hasPrefix("Sources/Server/RedisCommands/")
+            $0.hasPrefix("Sources/Services/Storage/") || $0.hasPrefix("Sources/Protocols/RedisCommands/")
         }
         #expect(!files.isEmpty)
         for path in files {
@@ -37,8 +37,8 @@ import Testing
             Tree.has(Tree.text($0), "keyspace.run(")
         }
         // An import builds streams in a keyspace of its own, before there is a store.
-        let importing = "Sources/Server/Storage/Dump/StreamImport.swift"
-        #expect(running == [importing, "Sources/Server/Storage/Store+Changes.swift"])
+        let importing = "Sources/Services/Storage/Dump/StreamImport.swift"
+        #expect(running == [importing, "Sources/Services/Storage/Store+Changes.swift"])
     }
 
     @Test func `no feature extends the shard`() {

@@ -205,7 +205,7 @@ def test_nobody_writes_without_the_grant_or_reads_without_a_rule(scene):
         "TABLE needletail.outbox",
     ):
         assert (sql, app.refusal(sql)) == (sql, "22023" if "files" in sql else "42501")
-    with open(TOP + "/Sources/Server/HTTPAPI/TableName.swift") as file:
+    with open(TOP + "/Sources/Core/HTTPAPI/TableName.swift") as file:
         reserved = [name + "/k" for name in re.findall(r'(?:packed|equals)\("(.+?)"\)', file.read())]
     for topic in ["files/admin/a", "_accounts/admin", ".x/k", "t", "t/", "/k", "a b/k", "t/" + "k" * 1025, *reserved]:
         assert (topic, app.refusal(f"SELECT needletail.put('{topic}', '1')")) == (topic, "22023")
