@@ -9,6 +9,12 @@ enum HTTP2Conversation: Conversation {
     private static let stepBytesMax = 4096
 
     static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+        shard.serveEach(in: bytes, from: connection, step: takeFrames)
+    }
+
+    private static func takeFrames(
+        _ connection: Connection, _ bytes: RawSpan, on shard: inout Shard
+    ) -> Int {
         guard case .http2(let session) = connection.session else { return 0 }
         let part = bytes.extracting(first: stepBytesMax)
         let used = unsafe session.receive(part.unsafeBuffer, nowMs: shard.turn.nowMs)

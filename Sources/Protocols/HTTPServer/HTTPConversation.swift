@@ -5,6 +5,7 @@ import HTTP2
 import HTTPAPI
 import Keyspace
 import Live
+import Machine
 import Pools
 import Safety
 import ShardRuntime
@@ -16,8 +17,16 @@ enum HTTPConversation: RequestServer {
     /// Longer keys are not prefetched. They are served correctly, only without the head start.
     private static var prefetchedKeyBytesMax: Int { 64 }
 
-    @inline(always)
     static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+        shard.serveEach(in: bytes, from: connection, step: takeNext)
+    }
+
+    @inline(always)
+    private static func takeNext(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
+        -> Int
+    {
+        // What follows an upgrade belongs to the new protocol.
+        if case .handler = connection.session { return 0 }
         if connection.phase == .body {
             return RequestBodies.takeBody(connection, bytes, on: &shard)
         }
@@ -104,8 +113,17 @@ enum HTTPConversation: RequestServer {
 
     // MARK: Connections
 
-    static func hashOfFirstKey(in bytes: RawSpan, on shard: inout Shard) -> UInt64? {
-        guard let input = unsafe bytes.unsafeBuffer.baseAddress else { return nil }
+    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard) {
+        shard.addKeys(in: batch, count: &count, hash: hashOfFirstKey)
+    }
+
+    @inline(always)
+    private static func hashOfFirstKey(
+        from connection: Connection, in bytes: RawSpan, on shard: borrowing Shard
+    ) -> UInt64? {
+        guard !connection.sendsCommands, let input = unsafe bytes.unsafeBuffer.baseAddress else {
+            return nil
+        }
         let start = unsafe shard[.http].plainTable.anyKeyPlace(
             in: input.assumingMemoryBound(to: UInt8.self), count: bytes.count)
         guard start > 0 else { return nil }

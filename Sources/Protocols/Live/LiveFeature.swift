@@ -22,7 +22,7 @@ public struct LiveFeature: Feature {
 }
 
 /// What the shards of a node share about live updates.
-final class SharedLiveState: Sendable {
+struct SharedLiveState: Sendable {
     let fullTopics = FullTopics()
     let subscriptionsInFlight: SubscriptionsInFlight
     /// With `--bandwidth`: the numbers of owners who have published a message as a backend.

@@ -1,5 +1,6 @@
 import Cluster
 import Keyspace
+import Machine
 import Pools
 import RedisCommands
 import Safety
@@ -9,10 +10,11 @@ import Wire
 
 /// RESP, the protocol of Redis. It takes the runtime's calls, and passes each to the type whose work it is.
 enum RESPConversation: CommandServer {
-    @inline(__always)
     static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
         guard let session = connection.resp else { return 0 }
-        return Sessions.takeCommands(connection, session, bytes, on: &shard)
+        return shard.serveEach(in: bytes, from: connection) {
+            Sessions.takeCommands($0, session, $1, on: &$2)
+        }
     }
 
     static func rest(_ connection: Connection, on shard: inout Shard) {
@@ -50,8 +52,14 @@ enum RESPConversation: CommandServer {
         return true
     }
 
-    static func hashOfFirstKey(
-        in bytes: RawSpan, from connection: Connection, on shard: inout Shard
+    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard) {
+        guard shard[.sessions].count > 0 else { return }
+        shard.addKeys(in: batch, count: &count, hash: hashOfFirstKey)
+    }
+
+    @inline(always)
+    private static func hashOfFirstKey(
+        from connection: Connection, in bytes: RawSpan, on shard: borrowing Shard
     ) -> UInt64? {
         guard let session = connection.resp,
             let (key, _) = RESPLookahead.firstArgument(bytes, at: 0)

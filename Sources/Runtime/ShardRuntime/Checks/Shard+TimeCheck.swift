@@ -1,8 +1,8 @@
 import Accounts
 public import Identity
 public import Keyspace
-import Machine
-import Monitoring
+public import Machine
+public import Monitoring
 import Pools
 import Storage
 import Synchronization
@@ -49,7 +49,7 @@ extension Shard {
 
     // MARK: Charging
 
-    @inline(__always)
+    @inlinable @inline(__always)
     package func tookLong(since start: UInt64) -> Bool {
         Clock.ticks() &- start > TimeCheck.longTicksMin
     }

@@ -4,7 +4,7 @@ import Keyspace
 import Machine
 import Monitoring
 import Safety
-import Storage
+public import Storage
 import Wire
 
 /// The commit point: the moment from which the changes of a turn may be revealed.
@@ -145,13 +145,13 @@ extension Shard {
 
     /// Passes the store's changed keys on to notifications, blocked clients and tracking. It follows
     /// each command, so that a later PUBLISH can't overtake the command's notifications.
-    @inline(__always)
+    @inlinable @inline(__always)
     package mutating func announceChanges() {
         if store.hasChangedKeys { announceChangedKeys() }
     }
 
-    @inline(never)
-    private mutating func announceChangedKeys() {
+    @usableFromInline @inline(never)
+    mutating func announceChangedKeys() {
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
         while let changed = store.nextChangedKey() {

@@ -105,13 +105,13 @@ extension Shard {
         return handlers[id].listing
     }
 
-    /// Kept apart, so that the loop over a buffer's requests counts no reference.
+    /// Kept apart, so that the other protocols count no reference.
     @inline(never)
     mutating func passToHandler(_ id: HandlerID, _ bytes: RawSpan, from connection: Connection)
         -> Int
     {
         let handler = handlers[id].handler
-        return handler.receive(bytes, from: connection, on: &self)
+        return serveEach(in: bytes, from: connection) { handler.receive($1, from: $0, on: &$2) }
     }
 
     @inline(never)

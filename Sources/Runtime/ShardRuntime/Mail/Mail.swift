@@ -9,7 +9,7 @@ import Storage
 /// are pending because another thread makes them.
 ///
 /// It is safe because only code marked `unsafe` can follow its pointers.
-@safe package struct Mail: ~Copyable {
+@usableFromInline @safe package struct Mail: ~Copyable {
     /// Replies that are pending, or that wait for earlier ones.
     package var pending: PendingReplies
     /// Each has a slot in `pending`, which bounds them.
@@ -24,7 +24,7 @@ import Storage
     /// The entries of the last `Outcome` that has some.
     let entryPage = Immortal(EntryPage())
     /// This turn's answers to other shards that reveal a write: they leave after the commit point.
-    var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
+    @usableFromInline var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
     /// Work that goes on in the next turn: it found a mailbox full, or has had its share of this turn.
     package var postponed: [(inout Shard) -> Void] = []
     /// The work of `after(ms:)`, and when the first is due; `.max` if there is none.

@@ -4,8 +4,8 @@ import Pools
 
 /// The messages between shards. Each begins with its kind; the rest is plain data, written in
 /// place in the mailbox.
-package enum Message {
-    package enum Kind: UInt32, BitwiseCopyable {
+@usableFromInline package enum Message {
+    @usableFromInline package enum Kind: UInt32, BitwiseCopyable {
         case connection = 1
         case work
         case answer

@@ -1,17 +1,17 @@
-import Machine
-import Safety
-package import Wire
+public import Machine
+public import Safety
+public import Wire
 
 /// Requests or replies that travel in one message. They follow its head, each as a ticket, a length
 /// and that many bytes.
 ///
 /// It is safe because it cannot outlive its message, and checks that each part lies within it.
-@safe package struct MessageParts: ~Escapable {
-    package struct Part: ~Escapable {
-        package let ticket: UInt64
-        package let bytes: RawSpan
+@usableFromInline @safe package struct MessageParts: ~Escapable {
+    @usableFromInline package struct Part: ~Escapable {
+        @usableFromInline package let ticket: UInt64
+        @usableFromInline package let bytes: RawSpan
 
-        @inline(always) @_lifetime(copy bytes)
+        @inlinable @inline(always) @_lifetime(copy bytes)
         init(ticket: UInt64, bytes: RawSpan) {
             self.ticket = ticket
             self.bytes = bytes
@@ -19,10 +19,10 @@ package import Wire
     }
 
     /// The ticket and the length of a part.
-    package static var headBytes: Int { 16 }
+    @inlinable package static var headBytes: Int { 16 }
 
-    private var at: UnsafeRawPointer
-    private var remaining: Int
+    @usableFromInline var at: UnsafeRawPointer
+    @usableFromInline var remaining: Int
 
     @inline(always) @_lifetime(copy message)
     package init(of message: MessageView, after headBytes: Int) {
@@ -32,7 +32,7 @@ package import Wire
     }
 
     @inline(always) @_lifetime(copy self)
-    package mutating func next() -> Part? {
+    @inlinable package mutating func next() -> Part? {
         guard remaining >= Self.headBytes else { return nil }
         let ticket = unsafe at.loadUnaligned(as: UInt64.self)
         let count = unsafe Int(at.loadUnaligned(fromByteOffset: 8, as: UInt32.self))
@@ -46,7 +46,7 @@ package import Wire
 
 extension ByteWriter {
     /// Adds a part to a message, and returns the place for its bytes.
-    @inline(__always)
+    @inlinable @inline(__always)
     package mutating func addPart(ticket: UInt64, count: Int) -> UnsafeMutableRawPointer {
         let part = unsafe UnsafeMutableRawPointer(reserve(MessageParts.headBytes &+ count))
         unsafe part.storeBytes(of: ticket, as: UInt64.self)
@@ -60,7 +60,7 @@ extension Mailbox.Writer {
     /// Begins a message with room for `partBytes` of parts; nil: the mailbox is full. Trim it to
     /// the writer's count before the next message begins.
     @inline(__always)
-    @unsafe @_lifetime(immortal)
+    @inlinable @unsafe @_lifetime(immortal)
     package func begin<Head: BitwiseCopyable>(_ head: Head, partBytes: Int) -> ByteWriter? {
         let headBytes = MemoryLayout<Head>.size
         guard let place = unsafe reserve(headBytes &+ partBytes) else { return nil }

@@ -1,25 +1,25 @@
 package import Buffers
 import Machine
-import Safety
-package import Wire
+public import Safety
+public import Wire
 
 // Only this file and `MessageParts` turn messages into bytes and back. A message is aligned to 8
 // bytes. It has a head, and then a body of bytes that the head describes.
 
 /// The start of a message: plain data whose first field is its kind.
-package protocol MessageHead {
+@usableFromInline package protocol MessageHead {
     /// No two types have the same.
     static var kind: Message.Kind { get }
 }
 
 extension MessageHead {
-    @inline(__always)
+    @inlinable @inline(__always)
     package static func messageBytes(bodyCount: Int) -> Int {
         MemoryLayout<Self>.stride + bodyCount
     }
 
     /// `place` must have room for `messageBytes(bodyCount:)`.
-    @inline(always)
+    @inlinable @inline(always)
     func write(
         to place: UnsafeMutableRawPointer, bodyCount: Int, body: (inout ByteWriter) -> Void
     ) {
@@ -42,45 +42,45 @@ extension MessageHead {
 }
 
 /// A message that is lent to its handler.
-package struct MessageView: ~Escapable {
-    package let bytes: RawSpan
+@usableFromInline package struct MessageView: ~Escapable {
+    @usableFromInline package let bytes: RawSpan
 
     /// The bytes must be a whole message.
     @unsafe @inline(always) @_lifetime(copy bytes)
     init(unchecked bytes: RawSpan) { self.bytes = bytes }
 
-    package var count: Int { bytes.count }
+    @inlinable package var count: Int { bytes.count }
 
-    @inline(__always)
+    @inlinable @inline(__always)
     package var kind: Message.Kind {
         unsafe bytes.unsafeLoad(fromUncheckedByteOffset: 0, as: Message.Kind.self)
     }
 
-    @inline(__always)
+    @inlinable @inline(__always)
     package func head<Head: MessageHead>(as type: Head.Type) -> Head {
         invariant(kind == Head.kind, "a message is read as another kind")
         return unsafe bytes.unsafeBuffer.load(as: Head.self)
     }
 
     @inline(always) @_lifetime(copy self)
-    package func body<Head: MessageHead>(after head: Head) -> MessageBody {
+    @inlinable package func body<Head: MessageHead>(after head: Head) -> MessageBody {
         MessageBody(bytes, from: MemoryLayout<Head>.stride)
     }
 }
 
 /// Reads the fields of a message's body, one after another.
-package struct MessageBody: ~Escapable {
-    private let bytes: RawSpan
-    private var offset: Int
+@usableFromInline package struct MessageBody: ~Escapable {
+    @usableFromInline let bytes: RawSpan
+    @usableFromInline var offset: Int
 
-    @inline(always) @_lifetime(copy bytes)
+    @inlinable @inline(always) @_lifetime(copy bytes)
     init(_ bytes: RawSpan, from offset: Int) {
         self.bytes = bytes
         self.offset = offset
     }
 
     @inline(always) @_lifetime(copy self)
-    package mutating func take(_ count: some BinaryInteger) -> RawSpan {
+    @inlinable package mutating func take(_ count: some BinaryInteger) -> RawSpan {
         let start = offset
         offset += Int(count)
         return bytes.extracting(start..<offset)
@@ -161,7 +161,7 @@ extension Mailbox.Writer {
 /// answers to one connection keep their order.
 extension Shard {
     /// With `revealsWrite`, the message is an answer that becomes an error if this turn's commit fails.
-    @inline(__always)
+    @inlinable @inline(__always)
     package mutating func postMessage<Head: MessageHead>(
         _ head: Head, to target: Int, revealsWrite: Bool = false, bodyCount: Int = 0,
         body: (inout ByteWriter) -> Void = { _ in }
@@ -177,7 +177,9 @@ extension Shard {
     }
 
     /// The place is valid until the mailboxes are published.
-    private mutating func reserveMessage(_ size: Int, to target: Int) -> UnsafeMutableRawPointer {
+    @usableFromInline mutating func reserveMessage(_ size: Int, to target: Int)
+        -> UnsafeMutableRawPointer
+    {
         if mail.backlogs[target].isEmpty, let place = unsafe mailbox(to: target).reserve(size) {
             return unsafe place
         }

@@ -99,7 +99,7 @@ package enum Recipient {
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a
 /// connection's next request waits.
 package struct PendingReplies: ~Copyable {
-    package static let none = UInt32.max
+    package static var none: UInt32 { .max }
     /// Buffers up to this size stay with their slot for reuse. The worst case, with every regular
     /// slot in use at once, is 32 MiB a shard.
     static let keptBytesMax = 2048

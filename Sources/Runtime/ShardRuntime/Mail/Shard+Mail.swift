@@ -1,10 +1,10 @@
 package import Buffers
 public import HTTPAPI
 package import Keyspace
-package import Machine
+public import Machine
 import Monitoring
 import Pools
-import Safety
+public import Safety
 import Storage
 public import Wire
 
@@ -16,7 +16,7 @@ public import Wire
 /// full mailboxes would wait for each other. It goes to a backlog, which is bounded by the slots of
 /// the shard that asked.
 extension Shard {
-    package mutating func mailbox(to target: Int) -> Mailbox.Writer {
+    @inlinable package mutating func mailbox(to target: Int) -> Mailbox.Writer {
         nodeState.mailboxes[number * shardCount + target].writer
     }
 

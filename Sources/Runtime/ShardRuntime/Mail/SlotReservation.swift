@@ -75,7 +75,7 @@ package struct SlotBudget: ~Copyable {
     }
 
     /// Whether it is worth beginning work that will reserve so many slots. This promises nothing.
-    @inline(__always)
+    @inlinable @inline(__always)
     package func admits(_ purpose: Purpose, count: Int = 1) -> Bool {
         usedCount.value &+ count <= limit(for: purpose)
     }

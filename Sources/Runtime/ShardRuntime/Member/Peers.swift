@@ -5,7 +5,7 @@ package import Replication
 import Storage
 
 /// This shard's replication state: its changes to send to other nodes, and their changes to merge.
-package struct Peers: ~Copyable {
+@usableFromInline package struct Peers: ~Copyable {
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
     /// The size and time limits for one slice of a scan or a transfer.
@@ -36,7 +36,7 @@ package struct Peers: ~Copyable {
 
     package let exchange: ClusterExchange
     /// The first full copy of the records has not arrived yet.
-    var isNew = false
+    @usableFromInline var isNew = false
     /// Whether `exchange.unfitness` was set at its last change, for the paths of all requests.
     var isUnfit = false
     /// How often the other members went on without this node's writes. No receipt confirms those.

@@ -1,6 +1,7 @@
 package import Accounts
 package import Cluster
 package import Keyspace
+package import Machine
 package import Pools
 package import Storage
 
@@ -8,13 +9,12 @@ package import Storage
 package protocol CommandServer: Conversation {
     // MARK: Connections
 
+    /// Tells the shard which records to prefetch, with `Shard.addKeys`.
+    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard)
+
     /// Gives a connection its session. False: it has got a refusal, and ends.
     static func beginSession(of connection: Connection, allowsInline: Bool, on shard: inout Shard)
         -> Bool
-    /// The hash of the first command's key, if that is cheap to find. The shard prefetches the record.
-    static func hashOfFirstKey(
-        in bytes: RawSpan, from connection: Connection, on shard: inout Shard
-    ) -> UInt64?
     /// nil: the connection has another protocol.
     static func session(of connection: Connection, on shard: inout Shard) -> CommandSession?
     static func loginWasAnswered(

@@ -1,8 +1,7 @@
 /// The interface between a shard and the protocol of a connection. The shard holds a type and no
 /// object, so a call counts no reference. A feature's protocol is a `ConnectionHandler` instead.
 package protocol Conversation {
-    /// Consumes the first request, command or frame, and returns how many bytes it was; 0 when more
-    /// bytes are needed.
+    /// Consumes requests, commands or frames with `Shard.serveEach`, and returns how many bytes they were.
     static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int
 
     /// Called when nothing is being sent. Sets the deadline for the client's next input.

@@ -2,6 +2,7 @@ package import Accounts
 package import Buffers
 package import HTTP2
 package import HTTPAPI
+package import Machine
 package import Pools
 package import Wire
 
@@ -10,8 +11,9 @@ package import Wire
 package protocol RequestServer: Conversation {
     // MARK: Connections
 
-    /// The hash of the first request's key, if that is cheap to find. The shard prefetches the record.
-    static func hashOfFirstKey(in bytes: RawSpan, on shard: inout Shard) -> UInt64?
+    /// Tells the shard which records to prefetch, with `Shard.addKeys`.
+    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard)
+
     /// Who gets the long reply that is in progress, if a revocation must end it.
     static func credential(of connection: Connection, on shard: inout Shard) -> Credential?
     /// The memory of the body that is arriving; nil if there is none.

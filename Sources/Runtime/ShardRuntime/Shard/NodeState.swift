@@ -1,10 +1,10 @@
 package import Buffers
 package import Files
 package import HookDelivery
-package import Machine
+public import Machine
 package import Monitoring
 package import Pools
-package import Safety
+public import Safety
 package import Storage
 package import Synchronization
 
@@ -13,7 +13,7 @@ package import Synchronization
 /// not fit one buffer, never for an ordinary request.
 ///
 /// It is safe because only code marked `unsafe` can follow the pointers in `loaded`.
-@safe package struct NodeState: ~Copyable {
+@usableFromInline @safe package struct NodeState: ~Copyable {
     package enum Stage: UInt8, AtomicRepresentable {
         case serving
         /// The first part of a long drain: requests are served, and streams end one after another.
@@ -69,7 +69,7 @@ package import Synchronization
     package let shardConnections: ImmortalArray<Atomic<Int>>
     package let shardCount: Int
     /// A mailbox for each pair of shards: `[from * shardCount + to]`.
-    let mailboxes: ImmortalArray<Mailbox>
+    @usableFromInline let mailboxes: ImmortalArray<Mailbox>
     let wakeFlags: ImmortalArray<WakeFlag>
     package let wakers: ImmortalArray<Waker>
     package let inboxes: [ShardInbox]

@@ -1,15 +1,15 @@
 import Accounts
 import HookDelivery
+import Keyspace
 import Machine
 import Safety
-import Storage
-import Keyspace
+public import Storage
 
 /// A shard while the files of earlier runs are read, and the moment when it takes over their
 /// records. Until then it replies that the node is loading.
 extension Shard {
     /// Also while a node that has joined a cluster waits for the first copy of its records.
-    public var isLoading: Bool { store.journal == nil || peers.isNew }
+    @inlinable public var isLoading: Bool { store.journal == nil || peers.isNew }
 
     /// Takes over this shard's loaded records and its journal, once those of all shards are loaded.
     ///

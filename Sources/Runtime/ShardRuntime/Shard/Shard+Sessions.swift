@@ -1,6 +1,6 @@
-import Buffers
+public import Buffers
 import HTTPAPI
-import Safety
+public import Safety
 import Wire
 
 /// Detects a connection's protocol, and passes its input and its events to the server of that protocol.
@@ -9,6 +9,7 @@ extension Shard {
     ///
     /// A request is parsed only when there is room for its reply and the connection has not used up
     /// its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
+    @inline(always)
     mutating func serve(_ connection: Connection, _ input: RawSpan) -> Int {
         if turn.isBusy, !awaitsSender(connection), postponeInput(of: connection) { return 0 }
         beginStep()
@@ -17,11 +18,14 @@ extension Shard {
         if connection.turn != UInt16(truncatingIfNeeded: turn.number) {
             // A connection that used its whole share last turn gets a smaller one now. Short turns
             // for everyone matter more than throughput for one greedy client.
-            let isGreedy = connection.isGreedy
-            let part = isGreedy ? ShardSettings.greedyPart : 1
+            var share = (requests: settings.turnRequestsMax, bytes: settings.turnBytesMax)
+            if connection.isGreedy {
+                share.requests /= ShardSettings.greedyPart
+                share.bytes /= ShardSettings.greedyPart
+            }
             connection.turn = UInt16(truncatingIfNeeded: turn.number)
-            connection.turnRequests = max(1, settings.turnRequestsMax / part)
-            connection.turnBytes = max(1, settings.turnBytesMax / part)
+            connection.turnRequests = max(1, share.requests)
+            connection.turnBytes = max(1, share.bytes)
         }
         if case .unknown = connection.session, count > 0 {
             if let used = beginSession(connection, input) { return used }
@@ -31,37 +35,49 @@ extension Shard {
             }
         }
         replyMemory.payer = payer(of: connection)
-        var used = 0
-        while used < count, mayServe(connection) {
-            if connection.turnRequests <= 0 || connection.turnBytes <= 0 {
-                makeRunnable(connection)
-                break
-            }
-            if !hasReplyRoom(connection) {
-                makeRunnable(connection)
-                break
-            }
-            // The request would be refused if it needed a slot or a mailbox, so it waits instead.
-            if !replySlots.admits(.request) || !hasMailRoom() {
-                mail.awaitsMailRoom = true
-                makeRunnable(connection)
-                break
-            }
-            let rest = input.extracting(used..<count)
-            let step: Int
+        let used =
             switch connection.session {
-            case .http, .unknown: step = requestServer.receive(connection, rest, on: &self)
-            case .resp: step = commandServer!.receive(connection, rest, on: &self)
-            case .http2: step = requestServer.http2.receive(connection, rest, on: &self)
-            case .handler(let id): step = passToHandler(id, rest, from: connection)
+            case .http, .unknown: requestServer.receive(connection, input, on: &self)
+            case .resp: commandServer!.receive(connection, input, on: &self)
+            case .http2: requestServer.http2.receive(connection, input, on: &self)
+            case .handler: 0
             }
+        // A request may have installed the handler just now.
+        guard let id = connection.handlerID else { return used }
+        return used + passToHandler(id, input.extracting(droppingFirst: used), from: connection)
+    }
+
+    /// Lets `step` consume one request after another, as far as the connection may go on. `step` returns
+    /// how many bytes it has used, or 0 if it needs more. So does this. The compiler inlines
+    /// a function that is marked so, but not a closure.
+    @inlinable @inline(always)
+    package mutating func serveEach(
+        in input: RawSpan, from connection: Connection,
+        step: (Connection, RawSpan, inout Shard) -> Int
+    ) -> Int {
+        var used = 0
+        while used < input.count, admitsRequest(from: connection) {
+            let count = step(connection, input.extracting(droppingFirst: used), &self)
             // Once a turn has worked on a long value, the clock is read after every request.
             if replyMemory.bytesMade > 0 { watchShare(connection) }
-            connection.turnBytes &-= Int32(truncatingIfNeeded: step)
-            used += step
-            if step == 0 { break }
+            connection.turnBytes &-= Int32(truncatingIfNeeded: count)
+            used += count
+            if count == 0 { break }
         }
         return used
+    }
+
+    /// Whether the connection's next request may begin. If it has to wait, it gets a later turn.
+    @usableFromInline
+    mutating func admitsRequest(from connection: Connection) -> Bool {
+        guard mayServe(connection) else { return false }
+        if !connection.isGreedy, hasReplyRoom(connection) {
+            // The request would be refused if it needed a slot or a mailbox, so it waits instead.
+            if replySlots.admits(.request), hasMailRoom() { return true }
+            mail.awaitsMailRoom = true
+        }
+        makeRunnable(connection)
+        return false
     }
 
     /// Whether it is too early to say whose turn the connection has to wait for. A handshake has a

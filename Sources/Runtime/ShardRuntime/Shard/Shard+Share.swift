@@ -24,7 +24,7 @@ extension Shard {
     }
 
     /// Ends the connection's share if its time is over.
-    @inline(never)
+    @usableFromInline @inline(never)
     package mutating func watchShare(_ connection: Connection) {
         turn.isClockDue = false
         guard isShareOver() else { return }

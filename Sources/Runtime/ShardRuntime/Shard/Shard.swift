@@ -8,7 +8,7 @@ public import Monitoring
 public import Options
 import Pools
 import Replication
-package import Safety
+public import Safety
 public import Storage
 import Synchronization
 public import Wire
@@ -29,7 +29,7 @@ public import Wire
     /// The limits and timeouts that were fixed at the start.
     public let settings: ShardSettings
     /// The state that all shards share.
-    let sharedState: Immortal<NodeState>
+    @usableFromInline let sharedState: Immortal<NodeState>
     /// The clock of this turn.
     public package(set) var turn: Turn
     /// Work that waits for its payer's turn, or for the CPU quota.
@@ -37,15 +37,15 @@ public import Wire
     /// Sockets, their input and their output.
     public var transport: Transport
     /// The records, the journal, and the commit point.
-    package let storePlace: Immortal<Store>
+    @usableFromInline package let storePlace: Immortal<Store>
     /// Locked keys, and the transactions that hold them.
-    package var transactions = OpenTransactions()
+    @usableFromInline package var transactions = OpenTransactions()
     /// This shard's side of the cluster.
-    package var peers: Peers
+    @usableFromInline package var peers: Peers
     /// The last turn found a snapshot or a dump to work on.
     var hasSnapshotWork = false
     /// Messages between this shard and the others, and the replies that are pending.
-    package var mail: Mail
+    @usableFromInline package var mail: Mail
     /// Identifies who sends a request, and limits how many requests they may send.
     public package(set) var accounts: ShardAccounts
     /// The state of the modules above this one.
@@ -54,7 +54,9 @@ public import Wire
     public let requestScratchMemory = UnsafeMutablePointer<UInt8>.allocate(
         capacity: requestScratchBytes)
     /// The hashes of the keys whose records are being prefetched.
-    package let aheadHashes = ImmortalArray<UInt64>(count: fetchedAheadMax) { _ in 0 }
+    @usableFromInline package let aheadHashes = ImmortalArray<UInt64>(count: fetchedAheadMax) { _ in
+        0
+    }
     /// The responses that features are producing. Each belongs to a connection.
     var producers = Slab<any ResponseProducer>(countMax: Int(Int32.max))
     /// The handler of each connection that a feature serves.
@@ -69,9 +71,11 @@ public import Wire
     /// Other threads hand steps to this shard through it.
     public let inbox: ShardInbox
 
-    package var nodeState: NodeState { @inline(__always) _read { yield sharedState.value } }
+    @inlinable package var nodeState: NodeState {
+        @inline(__always) _read { yield sharedState.value }
+    }
     /// The records of this shard. They lie outside the shard, so that a command can use them alone.
-    public var store: Store {
+    @inlinable public var store: Store {
         unsafeAddress { unsafe UnsafePointer(storePlace.address) }
         nonmutating unsafeMutableAddress { unsafe storePlace.address }
     }

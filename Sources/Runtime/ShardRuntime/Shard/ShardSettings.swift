@@ -107,7 +107,7 @@ public import Wire
     package static let roomWaitMs: UInt64 = 5_000
     /// The free space that every reply starts with. Any head fits together with a short body, so a
     /// reply checks for space only once.
-    package static let replyRoomBytes = 2048
+    @inlinable package static var replyRoomBytes: Int { 2048 }
     /// Output longer than this is sent at once. Shorter output waits for replies from other shards,
     /// so that they can be sent together.
     static let corkedBytesMax: UInt32 = 8 * 1024

@@ -5,7 +5,7 @@ import Storage
 
 /// The locked keys of this shard, and the requests that wait for them. Locks are taken by
 /// transactions, and by commands that run over several turns. See docs/reference/transactions.md.
-package struct KeyLocks: ~Copyable {
+@usableFromInline package struct KeyLocks: ~Copyable {
     /// The scope of a lock or of a request: some keys, or the whole shard.
     package struct LockSet {
         package var keys: KeyHashes
@@ -62,7 +62,8 @@ package struct KeyLocks: ~Copyable {
     private var candidates: [Int] = []
     private var checked = 0
 
-    var isEmpty: Bool { granted.isEmpty && queue.isEmpty }
+    /// Whether nothing is locked and nothing waits. Each request asks, so the answer is kept.
+    @usableFromInline private(set) var isEmpty = true
     /// The numbers from the oldest waiting request up to the next unused number.
     var waitingNumbers: Range<Int> { queue.numbers }
 
@@ -76,6 +77,7 @@ package struct KeyLocks: ~Copyable {
 
     package mutating func lock(_ lockSet: LockSet, for transaction: UInt64) {
         overtaking = lockSet.isAll || shardQueue.isEmpty ? 0 : overtaking + 1
+        isEmpty = false
         grantedCount &+= 1
         granted.append(Lock(transaction: transaction, lockSet: lockSet, number: grantedCount))
     }
@@ -83,6 +85,7 @@ package struct KeyLocks: ~Copyable {
     mutating func wait(_ waiting: Waiting) {
         // No release would ever wake such a request.
         invariant(!waiting.lockSet.isEmpty, "a request waits for no key")
+        isEmpty = false
         let number = queue.append(waiting)
         if waiting.lockSet.isAll { shardQueue.append(number) }
         for key in waiting.lockSet.keys.all {
@@ -93,11 +96,13 @@ package struct KeyLocks: ~Copyable {
     mutating func release(_ transaction: UInt64) {
         for one in granted where one.transaction == transaction { addCandidates(one.lockSet) }
         granted.removeAll { $0.transaction == transaction }
+        isEmpty = granted.isEmpty && queue.isEmpty
     }
 
     /// Removes and returns a request that need not wait any longer. Call this again after that
     /// request has continued, until it returns nil.
     mutating func next() -> Waiting? {
+        defer { isEmpty = granted.isEmpty && queue.isEmpty }
         while checked < candidates.count {
             let number = candidates[checked]
             checked += 1
@@ -227,7 +232,7 @@ extension Message {
 }
 
 extension Shard {
-    package var hasLocks: Bool { !transactions.locks.isEmpty }
+    @inlinable package var hasLocks: Bool { !transactions.locks.isEmpty }
     /// The number of the lock that has been held the longest, or 0.
     var oldestLock: UInt64 {
         mutating get {

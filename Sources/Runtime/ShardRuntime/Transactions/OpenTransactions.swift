@@ -1,6 +1,6 @@
 /// What the locks, the journal and the snapshots of one shard know about unfinished transactions.
-package struct OpenTransactions: ~Copyable {
-    package var locks = KeyLocks()
+@usableFromInline package struct OpenTransactions: ~Copyable {
+    @usableFromInline package var locks = KeyLocks()
     /// The current message has already waited for its locks, so it skips the lock check.
     package internal(set) var passesLocks = false
     /// A loop is running the work that waited for locks. If that work releases more locks, the same

@@ -6,7 +6,7 @@
 public struct Connection: BitwiseCopyable {
     /// Names the connection on its shard, until it is closed.
     public let number: UInt32
-    private let slot: ZeroedTable<ConnectionSlot>.Entry
+    @usableFromInline let slot: ZeroedTable<ConnectionSlot>.Entry
 
     @inline(__always)
     init(_ slots: ZeroedTable<ConnectionSlot>, _ number: UInt32) {
@@ -15,7 +15,7 @@ public struct Connection: BitwiseCopyable {
     }
 
     /// Whether the `CommandServer` serves the connection.
-    var sendsCommands: Bool {
+    package var sendsCommands: Bool {
         if case .resp = session { true } else { false }
     }
 
@@ -79,15 +79,15 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.layer }
         @inline(__always) nonmutating set { slot.value.layer = newValue }
     }
-    package var flags: ConnectionSlot.Flags {
+    @inlinable package var flags: ConnectionSlot.Flags {
         @inline(__always) get { slot.value.flags }
         @inline(__always) nonmutating set { slot.value.flags = newValue }
     }
-    package var deadlineMs: UInt64 {
+    @inlinable package var deadlineMs: UInt64 {
         @inline(__always) get { slot.value.deadlineMs }
         @inline(__always) nonmutating set { slot.value.deadlineMs = newValue }
     }
-    var timerMs: UInt64 {
+    @inlinable var timerMs: UInt64 {
         @inline(__always) get { slot.value.timerMs }
         @inline(__always) nonmutating set { slot.value.timerMs = newValue }
     }
@@ -103,7 +103,7 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.firstBlock }
         @inline(__always) nonmutating set { slot.value.firstBlock = newValue }
     }
-    var lastBlock: UInt32 {
+    @inlinable var lastBlock: UInt32 {
         @inline(__always) get { slot.value.lastBlock }
         @inline(__always) nonmutating set { slot.value.lastBlock = newValue }
     }
@@ -139,7 +139,7 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.turnRequests }
         @inline(__always) nonmutating set { slot.value.turnRequests = newValue }
     }
-    var turnBytes: Int32 {
+    @inlinable var turnBytes: Int32 {
         @inline(__always) get { slot.value.turnBytes }
         @inline(__always) nonmutating set { slot.value.turnBytes = newValue }
     }

@@ -46,78 +46,78 @@ public struct ConnectionSlot {
         case beat
     }
 
-    package struct Flags: OptionSet {
-        package let rawValue: UInt32
+    @usableFromInline package struct Flags: OptionSet {
+        @usableFromInline package let rawValue: UInt32
 
-        package init(rawValue: UInt32) { self.rawValue = rawValue }
+        @inlinable package init(rawValue: UInt32) { self.rawValue = rawValue }
 
         /// Serve no more requests, and close once everything is sent.
-        package static let closeAfterReply = Flags(rawValue: 1 << 0)
+        @inlinable package static var closeAfterReply: Self { Self(rawValue: 1 << 0) }
         /// The peer has closed its sending direction.
-        package static let peerEnded = Flags(rawValue: 1 << 1)
-        package static let sendInFlight = Flags(rawValue: 1 << 2)
+        @inlinable package static var peerEnded: Self { Self(rawValue: 1 << 1) }
+        @inlinable package static var sendInFlight: Self { Self(rawValue: 1 << 2) }
         /// The connection is in the shard's list of those that continue in the next turn.
-        package static let runnable = Flags(rawValue: 1 << 3)
+        @inlinable package static var runnable: Self { Self(rawValue: 1 << 3) }
         /// It is `runnable`, but waits in the scheduler instead of that list.
-        static let scheduled = Flags(rawValue: 1 << 20)
+        static var scheduled: Self { Self(rawValue: 1 << 20) }
         /// Its input is still encrypted: bytes of a TLS handshake that wait for their turn.
-        static let holdsHandshake = Flags(rawValue: 1 << 25)
+        static var holdsHandshake: Self { Self(rawValue: 1 << 25) }
         /// The peer has closed its sending direction behind those bytes.
-        static let holdsEnd = Flags(rawValue: 1 << 31)
+        static var holdsEnd: Self { Self(rawValue: 1 << 31) }
         /// The connection is in the shard's list of those with output to send.
-        static let dirty = Flags(rawValue: 1 << 4)
-        static let receivePaused = Flags(rawValue: 1 << 5)
+        @inlinable static var dirty: Self { Self(rawValue: 1 << 4) }
+        static var receivePaused: Self { Self(rawValue: 1 << 5) }
         /// Over its `ConnectionLimit`: its first request gets a 503.
-        package static let refused = Flags(rawValue: 1 << 6)
+        @inlinable package static var refused: Self { Self(rawValue: 1 << 6) }
         /// A request for a stream waits until the node has loaded.
-        package static let awaitsLoading = Flags(rawValue: 1 << 7)
+        @inlinable package static var awaitsLoading: Self { Self(rawValue: 1 << 7) }
         /// The streamed reply has no chunks: for HTTP/1.0 it ends when the connection closes.
-        package static let unframed = Flags(rawValue: 1 << 8)
+        @inlinable package static var unframed: Self { Self(rawValue: 1 << 8) }
         /// Accepted by the listener that speaks only RESP.
-        static let respListener = Flags(rawValue: 1 << 10)
+        static var respListener: Self { Self(rawValue: 1 << 10) }
         /// Earlier requests wait for answers from other threads, so later replies are buffered
         /// until those arrive.
-        package static let defersReplies = Flags(rawValue: 1 << 9)
+        @inlinable package static var defersReplies: Self { Self(rawValue: 1 << 9) }
         /// The connection is in the shard's list of those that delay short replies, to send them
         /// together with the next ones.
-        static let corked = Flags(rawValue: 1 << 11)
+        static var corked: Self { Self(rawValue: 1 << 11) }
         /// The reply of `awaitsReply` is that of a blocked Redis command, such as BLPOP.
-        package static let waiting = Flags(rawValue: 1 << 12)
+        @inlinable package static var waiting: Self { Self(rawValue: 1 << 12) }
         /// The connection is in the shard's list of HTTP/2 connections with frames to send.
-        static let awaitsFrames = Flags(rawValue: 1 << 13)
+        static var awaitsFrames: Self { Self(rawValue: 1 << 13) }
         /// A plain connection under `--tls-only`. Replies direct the client to TLS.
-        package static let needsTLS = Flags(rawValue: 1 << 14)
+        @inlinable package static var needsTLS: Self { Self(rawValue: 1 << 14) }
         /// `awaitsSignature`: a worker is checking the signature of the request's token.
         /// `signatureChecked`: the check is done, and the request is served next.
-        static let awaitsSignature = Flags(rawValue: 1 << 18)
-        static let signatureChecked = Flags(rawValue: 1 << 19)
+        static var awaitsSignature: Self { Self(rawValue: 1 << 18) }
+        static var signatureChecked: Self { Self(rawValue: 1 << 19) }
         /// Whether the client's process runs as the node's OS user or as another. Neither is set
         /// until this has been checked.
-        static let ownUser = Flags(rawValue: 1 << 16)
-        static let otherUser = Flags(rawValue: 1 << 17)
+        static var ownUser: Self { Self(rawValue: 1 << 16) }
+        static var otherUser: Self { Self(rawValue: 1 << 17) }
         /// Later requests wait for a pending reply: see `pause(_:until:)`.
-        package static let awaitsReply = Flags(rawValue: 1 << 15)
+        @inlinable package static var awaitsReply: Self { Self(rawValue: 1 << 15) }
         /// The connection's input waits for other nodes: see `ClusterWait`.
-        package static let awaitsCluster = Flags(rawValue: 1 << 24)
+        @inlinable package static var awaitsCluster: Self { Self(rawValue: 1 << 24) }
         /// The write that the next request's `X-Needletail-Token` names has arrived.
-        package static let hasWrite = Flags(rawValue: 1 << 26)
+        @inlinable package static var hasWrite: Self { Self(rawValue: 1 << 26) }
         /// A pending reply may be that of a write to a strong log. More such writes can follow at
         /// once, but any other request would overtake it.
-        package static let writesStrongLog = Flags(rawValue: 1 << 21)
+        @inlinable package static var writesStrongLog: Self { Self(rawValue: 1 << 21) }
         /// Input waits, and the connection stays open, until a feature goes on.
-        static let inputHeld = Flags(rawValue: 1 << 27)
+        static var inputHeld: Self { Self(rawValue: 1 << 27) }
         /// The next request may say who pays for the connection.
-        package static let needsPayer = Flags(rawValue: 1 << 28)
+        @inlinable package static var needsPayer: Self { Self(rawValue: 1 << 28) }
         /// Accepted by the listener of `--operations`.
-        package static let operations = Flags(rawValue: 1 << 29)
+        @inlinable package static var operations: Self { Self(rawValue: 1 << 29) }
         /// `--log-level` is `debug`: each request is noted, so that its refusal can be logged.
-        package static let logsRefusals = Flags(rawValue: 1 << 30)
+        @inlinable package static var logsRefusals: Self { Self(rawValue: 1 << 30) }
         /// `paced`: its sends count for `--bandwidth`. `awaitsBandwidth`: the next one waits for its turn.
-        package static let paced = Flags(rawValue: 1 << 22)
-        package static let awaitsBandwidth = Flags(rawValue: 1 << 23)
+        @inlinable package static var paced: Self { Self(rawValue: 1 << 22) }
+        @inlinable package static var awaitsBandwidth: Self { Self(rawValue: 1 << 23) }
     }
 
-    package static let noBlock = UInt32.max
+    @inlinable package static var noBlock: UInt32 { .max }
 
     // The order of the fields leaves no gaps: a slot takes 128 bytes.
 
@@ -125,7 +125,7 @@ public struct ConnectionSlot {
     var state = State.free
     var phase = Phase.head
     var deadlineMeaning = Deadline.idle
-    var flags: Flags = []
+    @usableFromInline var flags: Flags = []
 
     /// The kind of reply that is being produced, and how much of it is left.
     var stream = AnswerStream.none
@@ -136,13 +136,13 @@ public struct ConnectionSlot {
     /// The requests and bytes that the connection may still use in this turn. Bytes that are
     /// discarded, while it lingers or on an event stream, count too.
     var turnRequests: Int32 = 1
-    var turnBytes: Int32 = 1
+    @usableFromInline var turnBytes: Int32 = 1
     /// The last turn in which a reply revealed a write.
     var revealedTurn: UInt32 = 0
 
-    var deadlineMs: UInt64 = 0
+    @usableFromInline var deadlineMs: UInt64 = 0
     /// When the timer wheel will check the connection; never later than the deadline.
-    var timerMs: UInt64 = 0
+    @usableFromInline var timerMs: UInt64 = 0
 
     /// The TLS session or HTTP/2 stream under the connection; nil for a plain socket.
     var layer: LayerID? = nil
@@ -155,7 +155,7 @@ public struct ConnectionSlot {
     /// A chain of blocks. Sending continues at the first one, and replies are added to the last
     /// one.
     var firstBlock = ConnectionSlot.noBlock
-    var lastBlock = ConnectionSlot.noBlock
+    @usableFromInline var lastBlock = ConnectionSlot.noBlock
     var blockCount: UInt32 = 0
     /// How many bytes the send in flight covers.
     var sendCount: UInt32 = 0

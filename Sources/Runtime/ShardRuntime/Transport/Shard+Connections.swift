@@ -1,5 +1,5 @@
 import Glibc
-import Machine
+public import Machine
 import Monitoring
 import Safety
 import Synchronization
@@ -206,7 +206,7 @@ extension Shard {
     /// The timer wheel gets a new entry only if the new deadline is earlier than the present entry.
     /// For a later deadline, the entry is moved when it expires. So a busy connection costs the
     /// wheel nothing.
-    public mutating func setDeadline(
+    @inlinable public mutating func setDeadline(
         _ connection: Connection, _ meaning: ConnectionSlot.Deadline, after delayMs: UInt64
     ) {
         connection.deadlineMeaning = meaning

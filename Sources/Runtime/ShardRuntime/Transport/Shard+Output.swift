@@ -1,5 +1,5 @@
 import Buffers
-import Machine
+public import Machine
 import Monitoring
 import Pools
 import Safety
@@ -22,6 +22,7 @@ extension Shard {
     }
 
     /// Whether the output blocks have room for a reply that is written at once.
+    @inline(__always)
     package mutating func hasBlockRoom(_ connection: Connection) -> Bool {
         lastBlockHasRoom(connection) || mayTakeBlock(connection)
     }
@@ -39,7 +40,7 @@ extension Shard {
             ? transport.pool.canTake(mayUseReserve: true) : transport.pool.hasHalfItsReserve
     }
 
-    @inline(__always)
+    @inlinable @inline(__always)
     package mutating func lastBlockHasRoom(
         _ connection: Connection, for bytes: Int = ShardSettings.replyRoomBytes
     ) -> Bool {
@@ -103,7 +104,7 @@ extension Shard {
     }
 
     /// Adds what was written to the reply.
-    @inline(__always)
+    @inlinable @inline(__always)
     public mutating func commit(_ connection: Connection, _ writer: ByteWriter) {
         if connection.flags.contains(.defersReplies) || !lastBlockHasRoom(connection) {
             return commitCopy(connection, writer.bytes())
@@ -111,8 +112,8 @@ extension Shard {
         commitToLastBlock(connection, writer)
     }
 
-    @inline(never)
-    private mutating func commitCopy(_ connection: Connection, _ bytes: RawSpan) {
+    @usableFromInline @inline(never)
+    mutating func commitCopy(_ connection: Connection, _ bytes: RawSpan) {
         if connection.flags.contains(.defersReplies) { return deferReply(connection, bytes) }
         if !append(connection, bytes, isNeeded: true) {
             disconnect(connection, forLackOf: .replyBlocks)
@@ -138,12 +139,13 @@ extension Shard {
             && addBlock(connection)
     }
 
-    @inline(__always)
+    @inlinable @inline(__always)
     package mutating func commitToLastBlock(_ connection: Connection, _ writer: ByteWriter) {
         transport.pool[link: connection.lastBlock].end &+= UInt32(truncatingIfNeeded: writer.count)
         makeDirty(connection)
     }
 
+    @inlinable
     package mutating func makeDirty(_ connection: Connection) {
         guard !connection.flags.contains(.dirty) else { return }
         connection.flags.insert(.dirty)

@@ -2,8 +2,8 @@ public import Buffers
 package import Keyspace
 import Machine
 public import Pools
-import Safety
-import Storage
+public import Safety
+public import Storage
 
 /// Handles the exhaustion of client memory.
 ///
@@ -15,7 +15,7 @@ extension Shard {
     public var clientMemory: ClientMemory { nodeState.clientMemory }
 
     /// This shard's part of that account, and the long texts that its replies share.
-    public var replyMemory: ReplyMemory {
+    @inlinable public var replyMemory: ReplyMemory {
         @inline(__always) _read { yield store.replyMemoryPlace.value }
         @inline(__always) nonmutating _modify { yield &store.replyMemoryPlace.value }
     }

@@ -1,7 +1,7 @@
 package import Buffers
 import Compression
 package import HTTP2
-package import Machine
+public import Machine
 import Safety
 import Synchronization
 package import Wire
@@ -16,7 +16,7 @@ package import Wire
 @safe public struct Transport: ~Copyable {
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
-    package let driver: Driver
+    @usableFromInline package let driver: Driver
     let connections: ZeroedTable<ConnectionSlot>
     package let slotCount: Int
     /// Numbers of slots that were used and are free again. Slots from `untouchedSlots` on were never used.
@@ -33,7 +33,7 @@ package import Wire
     var bills: [Bill] = []
     var claims = PoolClaims()
 
-    package internal(set) var pool: BlockPool
+    @usableFromInline package internal(set) var pool: BlockPool
     /// Memory for long replies.
     var room = RoomWaiters()
     /// Parts of output that refer to a shared text instead of holding bytes of their own.
@@ -48,11 +48,11 @@ package import Wire
     var giveBackDueMs: UInt64?
     package var freedFrames = 0
 
-    var timers: TimerWheel
+    @usableFromInline var timers: TimerWheel
     /// Connections with unread input that have used up their share of the turn.
     var runnable: IndexQueue
     /// Connections with output to send.
-    package var dirty: IndexQueue
+    @usableFromInline package var dirty: IndexQueue
     /// Connections whose short replies wait for the next ones, and until when.
     var corked: IndexQueue
     var corkDueMs: UInt64?

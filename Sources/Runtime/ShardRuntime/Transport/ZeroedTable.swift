@@ -5,14 +5,14 @@ import Safety
 /// `ImmortalArray`, it takes memory only for the pages that are written.
 ///
 /// It is safe because the memory is never freed, and each index is checked.
-@safe struct ZeroedTable<Element: ~Copyable>: BitwiseCopyable {
+@usableFromInline @safe struct ZeroedTable<Element: ~Copyable>: BitwiseCopyable {
     /// One value of a table, for code that uses it many times and wants one check.
     ///
     /// It is safe because only a table makes it, from a checked index.
-    @safe struct Entry: BitwiseCopyable {
-        fileprivate let address: UnsafeMutablePointer<Element>
+    @usableFromInline @safe struct Entry: BitwiseCopyable {
+        @usableFromInline let address: UnsafeMutablePointer<Element>
 
-        var value: Element {
+        @inlinable var value: Element {
             @_transparent unsafeAddress { unsafe UnsafePointer(address) }
             @_transparent nonmutating unsafeMutableAddress { unsafe address }
         }

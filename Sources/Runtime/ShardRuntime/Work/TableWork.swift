@@ -2,7 +2,7 @@ package import Compression
 public import HTTPAPI
 public import Keyspace
 import Safety
-import Storage
+public import Storage
 
 /// A request to the shard that owns a key: a command and its conditions. Only that shard can check
 /// the conditions, because only there nothing changes between the check and the write.
@@ -63,34 +63,34 @@ import Storage
 
     /// What the work does.
     @safe public var kind: Kind
-    @safe package var form = Form.record
+    @usableFromInline @safe package var form = Form.record
     /// The content type of the value, if the value is raw bytes.
-    @safe package var contentType = ContentTypes.unknown
+    @usableFromInline @safe package var contentType = ContentTypes.unknown
     /// The write is on the disk before the answer leaves, whatever `--fsync` says.
     @safe public var needsSync = false
     /// What `X-Consistency` asks for.
     @safe public var consistency = TableConsistency.inherited
     /// The work is a draft of a strong operation and may run again. So its usage is counted only
     /// when it is answered.
-    @safe public internal(set) var isDraft = false
+    @safe public var isDraft = false
     /// The reply gives the length of its body, but no body.
-    @safe package var isHead = false
+    @usableFromInline @safe package var isHead = false
     /// Whose rights the key's shard checks.
-    @safe public package(set) var caller = Caller.nobody
+    @safe public var caller = Caller.nobody
     /// A route checks its request before it may create a table. It then sets both with `address`.
-    @safe public package(set) var table: TableNumber = 0
-    @safe package var hash: UInt64 = 0
+    @safe public var table: TableNumber = 0
+    @usableFromInline @safe package var hash: UInt64 = 0
     /// 0: the record does not expire.
     @safe public var ttlMs: Int64 = 0
     /// The key that the work is about.
-    public package(set) var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// What the work writes, adds or sends.
     public var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
     /// The header field as it was sent; nil if it is absent.
     public var ifMatch: UnsafeRawBufferPointer? = nil
     var argument = Argument()
 
-    package init(
+    @inlinable package init(
         kind: Kind, form: Form = .record, contentType: UInt16 = ContentTypes.unknown,
         needsSync: Bool = false, consistency: TableConsistency = .inherited, isDraft: Bool = false,
         isHead: Bool = false, caller: Caller = .nobody, table: TableNumber = 0, hash: UInt64 = 0,
@@ -147,7 +147,7 @@ extension TableWork {
     }
 
     /// Sets the table, and the hash that depends on it.
-    @inline(__always)
+    @inlinable @inline(__always)
     package mutating func address(to table: TableNumber, _ hashing: KeyHash) {
         self.table = table
         hash = unsafe hashing.hash(table, key.bytes)
