@@ -58,7 +58,7 @@ final class Parcel {
     private func startRuns(on shard: inout Shard) {
         for place in runs.indices[startedCount...].prefix(Self.runsPerTurnMax) {
             guard shard.mayWaitForCluster, shard.hasMailRoom() else {
-                return shard.after(ms: 1) { self.proceed(on: &$0) }
+                return shard.retry { self.proceed(on: &$0) }
             }
             startedCount += 1
             start(place, on: &shard)

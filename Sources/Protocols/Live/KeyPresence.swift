@@ -39,7 +39,7 @@ enum KeyPresence {
         }
         let check = checkPresence(of: name, caller, on: &shard)
         if check.mustWait || (shard.hasLocks && shard.mustWait(shard.store.hash(of: name))) {
-            return shard.runLater(on: shard.number) {
+            return shard.retry {
                 addPresentClient(of: name, caller, terms, on: &$0, then: then)
             }
         }

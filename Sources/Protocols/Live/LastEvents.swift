@@ -50,7 +50,7 @@ extension LastEvents {
     /// The confirmation follows the events through the same mailbox.
     private static func confirmEvents(through seq: UInt64, to asker: Int, on shard: inout Shard) {
         if shard.store.events.hasSubscribers, shard[.live].publisher.lastSeq(sentTo: asker) < seq {
-            return shard.runLater(on: shard.number) {
+            return shard.retry {
                 confirmEvents(through: seq, to: asker, on: &$0)
             }
         }

@@ -94,8 +94,9 @@ enum LiveStreams: StreamServer {
 
     static func nextWorkMs(on shard: inout Shard) -> UInt64 {
         if Publishing.hasUndelivered(on: &shard) || FanOut.hasToFanOut(on: &shard) { return 0 }
-        let awaitsMailbox = shard[.live].publisher.behindCount > 0
-        return awaitsMailbox ? shard.turn.nowMs + Shard.backlogRetryMs : .max
+        // Changes wait for room in a mailbox.
+        if shard[.live].publisher.behindCount > 0 { shard.retryInLaterTurn() }
+        return .max
     }
 
     static func hasEventsToDeliver(on shard: inout Shard) -> Bool {

@@ -122,7 +122,7 @@ public enum LogFollowing {
     private static func answerEndedPolls(on shard: inout Shard) {
         while shard[.live].endedPolls.count > 0 {
             guard shard.replySlots.admits(.request), shard.hasMailRoom() else {
-                return shard.after(ms: 1) { answerEndedPolls(on: &$0) }
+                return shard.retry { answerEndedPolls(on: &$0) }
             }
             guard let poll = shard[.live].endedPolls.next(inTurn: shard.turn.number) else {
                 return shard.after(ms: 0) { answerEndedPolls(on: &$0) }

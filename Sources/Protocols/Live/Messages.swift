@@ -135,11 +135,26 @@ package enum Messages {
         return unsafe work.count + (head.valueMemory == nil ? 0 : Int(head.valueCount))
     }
 
+    /// Wakes this shard when any topic next gets room.
+    package static func watchTopics(on shard: borrowing Shard) {
+        shard[.live].shared.fullTopics.addWaitingShard(shard.number)
+    }
+
     /// Lets the waiting messages try again in the next turn.
     static func scheduleWaitingMessages(on shard: inout Shard) {
         guard !shard[.live].waitingMessages.isScheduled else { return }
         shard[.live].waitingMessages.isScheduled = true
         shard.runLater(on: shard.number) { resumeMessages(on: &$0) }
+    }
+
+    /// The same once memory, a mailbox or the way to the other nodes may have room.
+    private static func retryWaitingMessages(on shard: inout Shard) {
+        guard !shard[.live].waitingMessages.isRetried else { return }
+        shard[.live].waitingMessages.isRetried = true
+        shard.retry { shard in
+            shard[.live].waitingMessages.isRetried = false
+            if !shard[.live].waitingMessages.isScheduled { resumeMessages(on: &shard) }
+        }
     }
 
     /// Wakes the shard when its oldest message has to be refused. No later message is due earlier.
@@ -160,7 +175,7 @@ package enum Messages {
         shard[.live].waitingMessages.isScheduled = false
         guard !shard[.live].waitingMessages.queues.isEmpty else { return }
         // Before the topics are looked at, so that none can get room unnoticed.
-        shard[.live].shared.fullTopics.addWaitingShard(shard.number)
+        watchTopics(on: shard)
         let turns = Swift.exchange(&shard[.live].waitingMessages.turns, with: [])
         let ofBackends = turns.filter { $0.name.payer == .backend }
         var sentBytes: [Payer: Int] = [:]
@@ -215,8 +230,12 @@ package enum Messages {
                 refuseMessage(work, from: waiter.from, on: &shard)
             } else {
                 // Only a topic announces that it has room again.
-                let waitsForTopic = bytes < bytesMax && (delay == .ownFlood || delay == .fullTopic)
-                if !waitsForTopic { scheduleWaitingMessages(on: &shard) }
+                let waitsForTopic = delay == .ownFlood || delay == .fullTopic
+                if bytes >= bytesMax {
+                    scheduleWaitingMessages(on: &shard)
+                } else if !waitsForTopic {
+                    retryWaitingMessages(on: &shard)
+                }
                 break
             }
             queue.waiters.removeFirst()

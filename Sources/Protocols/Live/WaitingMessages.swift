@@ -28,6 +28,7 @@ struct WaitingMessages {
     var turns: [Queue] = []
     /// The queues try again in the next turn.
     var isScheduled = false
+    var isRetried = false
     var hasTimer = false
     private var pool: Pool
 

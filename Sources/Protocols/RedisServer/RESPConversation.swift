@@ -111,9 +111,8 @@ enum RESPConversation: CommandServer {
             || TransactionJournal.hasDecided(on: &shard) || shard[.redis].channels.hasLeaving
             || Followers.hasFollowers(on: &shard) && Followers.hasReadyFollowers(on: &shard)
         if canGoOn { return 0 }
-        let dueMs = Blocking.waitingDueMs(on: &shard) ?? .max
-        return shard[.redis].stalled.isEmpty
-            ? dueMs : min(dueMs, shard.turn.nowMs + Shard.backlogRetryMs)
+        if !shard[.redis].stalled.isEmpty { shard.retryInLaterTurn() }
+        return Blocking.waitingDueMs(on: &shard) ?? .max
     }
 
     static func hasLongCommands(on shard: inout Shard) -> Bool {

@@ -220,7 +220,7 @@ final class BatchAppend {
             guard isSubmitted else {
                 items.putBack(item)
                 busySinceMs = busySinceMs ?? shard.turn.nowMs
-                return shard.after(ms: 1, scheduleStep)
+                return shard.retry(scheduleStep)
             }
             keysLeft -= 1
         }

@@ -161,7 +161,7 @@ enum ManyKeysRoutes {
                 guard ask(request, for: item, on: &shard) else {
                     request.items.putBack(item)
                     if request.inFlight == 0 {
-                        shard.mail.postponed.append { continueManyKeys(request, on: &$0) }
+                        shard.retry { continueManyKeys(request, on: &$0) }
                     }
                     return
                 }

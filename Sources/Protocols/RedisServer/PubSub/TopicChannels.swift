@@ -40,7 +40,8 @@ enum TopicChannels {
             if shard[.sessions][session].isPaused { return false }
             shard[.sessions][session].isPaused = true
             let id = shard[.sessions][session].id
-            shard.after(ms: 1) { shard in
+            Messages.watchTopics(on: shard)
+            shard.retry { shard in
                 guard let session = Sessions.session(of: connection, withClientID: id, on: shard)
                 else {
                     return

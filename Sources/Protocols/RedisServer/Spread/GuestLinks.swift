@@ -47,7 +47,7 @@ enum GuestLinks {
     ) -> Monitors.HookVerdict {
         shard.awaitCluster(connection, .passedCommands)
         // Then it waits for another shard or for room, which do not report here.
-        if passing.isIdle { shard.after(ms: 1) { continuePassing(passing, on: &$0) } }
+        if passing.isIdle { shard.retry { continuePassing(passing, on: &$0) } }
         return .waits
     }
 
@@ -210,7 +210,7 @@ enum GuestLinks {
             return
         }
         shard.pause(flow)
-        shard.after(ms: 1) { pace(guest, passing, on: &$0) }
+        shard.retry { pace(guest, passing, on: &$0) }
     }
 
     private static func take(

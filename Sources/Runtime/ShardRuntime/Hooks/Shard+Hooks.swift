@@ -54,11 +54,15 @@ extension Shard {
     // MARK: On every shard
 
     mutating func forwardHookedLater() {
-        runLater(on: number) { shard in
-            shard.forwardHooked()
-            shard.store.hooked.isAnnounced = !shard.store.hooked.changes.isEmpty
-            if shard.store.hooked.isAnnounced { shard.forwardHookedLater() }
-        }
+        runLater(on: number) { $0.forwardAnnounced() }
+    }
+
+    private mutating func forwardAnnounced() {
+        forwardHooked()
+        store.hooked.isAnnounced = !store.hooked.changes.isEmpty
+        guard let next = store.hooked.changes.first else { return }
+        if next.position <= store.deliverable { return forwardHookedLater() }
+        retry { $0.forwardAnnounced() }
     }
 
     fileprivate mutating func forwardHooked() {

@@ -25,11 +25,12 @@ import Storage
     let entryPage = Immortal(EntryPage())
     /// This turn's answers to other shards that reveal a write: they leave after the commit point.
     @usableFromInline var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
-    /// Work that goes on in the next turn: it found a mailbox full, or has had its share of this turn.
-    package var postponed: [(inout Shard) -> Void] = []
-    /// The work of `after(ms:)`, and when the first is due; `.max` if there is none.
-    var timers: [(dueMs: UInt64, step: (inout Shard) -> Void)] = []
-    var timersDueMs = UInt64.max
+    /// Work that goes on in the next turn, because it has had its share of this one.
+    var postponed: [(inout Shard) -> Void] = []
+    /// The work of `after(ms:)` and `retry`.
+    var waits = WaitList<(inout Shard) -> Void>()
+    /// What the shard had sent and written when it last looked for events.
+    var seenProgress: UInt64 = 0
     /// The steps of `watchWakeUps`.
     var wakeWatchers: [(inout Shard) -> Bool] = []
     /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.

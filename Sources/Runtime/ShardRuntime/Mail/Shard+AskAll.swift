@@ -36,7 +36,7 @@ public protocol ShardJob: Sendable {
 /// How a step of a `ShardJob` has ended.
 public enum JobStep<Output> {
     case more
-    /// Nothing can be done before the next turn.
+    /// Nothing can be done now. The shard retries the step: see `Shard.retry`.
     case waits
     case done(Output)
 }
@@ -114,11 +114,11 @@ extension Shard {
         _ survey: ShardSurvey, _ work: @escaping (inout Shard) -> JobStep<any Sendable>
     ) {
         let step = work(&self)
-        if case .more = step, let payer = survey.payer {
-            return schedule(.job { $0.answer(survey, work) }, as: .bulk, for: payer)
-        }
         guard case .done(let answer) = step else {
-            return mail.postponed.append { $0.answer(survey, work) }
+            let next: (inout Shard) -> Void = { $0.answer(survey, work) }
+            if case .waits = step { return retry(next) }
+            guard let payer = survey.payer else { return mail.postponed.append(next) }
+            return schedule(.job(next), as: .bulk, for: payer)
         }
         let shard = number
         let isLast = survey.answers.withLock {

@@ -6,6 +6,7 @@ import Monitoring
 import Pools
 public import Safety
 import Storage
+import Synchronization
 public import Wire
 
 /// Requests for keys of other shards, and their answers.
@@ -245,11 +246,14 @@ extension Shard {
             let writer = mailbox(to: target)
             guard writer.hasUnpublished else { continue }
             writer.publish()
-            if nodeState.wakeFlags[target].claimWake() {
-                metrics.counters.wakeUps &+= 1
-                nodeState.wakers[target].wake()
-            }
+            wakeIfAsleep(target)
         }
+    }
+
+    private mutating func wakeIfAsleep(_ target: Int) {
+        guard nodeState.wakeFlags[target].claimWake() else { return }
+        metrics.counters.wakeUps &+= 1
+        nodeState.wakers[target].wake()
     }
 
     /// Whether a message was written after this turn's messages were published. That happens when
@@ -330,6 +334,7 @@ extension Shard {
         answerReads(&asked, from: shard)
         endStep(of: stepLine?.payer)
         reader.consume()
+        if nodeState.isWaiting[shard].load(ordering: .relaxed) { wakeIfAsleep(shard) }
     }
 
     private mutating func line(of message: MessageView) -> WaitingMail.Line? {

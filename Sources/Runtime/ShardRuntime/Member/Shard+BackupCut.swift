@@ -24,7 +24,7 @@ extension Shard {
     mutating func passCut(ofSnapshot snapshot: UInt64) -> Bool {
         guard store.durability.snapshotter?.holdsMerges(of: number, forSnapshot: snapshot) == true
         else { return true }
-        peers.retryMs = turn.nowMs + 1
+        retryParcels()
         return false
     }
 }

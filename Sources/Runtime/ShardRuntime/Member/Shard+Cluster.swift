@@ -24,13 +24,11 @@ extension Shard {
     /// When the shard next has cluster work to do; nil: it has none.
     var clusterDueMs: UInt64? {
         mutating get {
-            if !peers.parcels.isEmpty {
+            if !peers.parcels.isEmpty, peers.retryMs != .max {
                 return max(peers.retryMs, turn.nowMs)
             }
-            if peers.isSendingWhole {
-                return turn.nowMs + (store.pendingChanges.isBacklogged ? 1 : 0)
-            }
-            if !peers.leaseWaiters.barriers.isEmpty { return turn.nowMs + 1 }
+            if peers.isSendingWhole, !store.pendingChanges.isBacklogged { return turn.nowMs }
+            if peers.isSendingWhole || !peers.leaseWaiters.barriers.isEmpty { retryInLaterTurn() }
             if !store.pendingChanges.late.isEmpty { return store.pendingChanges.lateDueMs }
             return peers.requests.isEmpty ? nil : peers.requests[0].endMs
         }
@@ -215,6 +213,12 @@ extension Shard {
         return false
     }
 
+    /// Leaves the parcels until the first one may be able to go on.
+    mutating func retryParcels() {
+        peers.retryMs = .max
+        retry { $0.peers.retryMs = 0 }
+    }
+
     // MARK: Merging
 
     private mutating func merge(_ entries: [Entry], until endNs: UInt64) -> Bool {
@@ -236,7 +240,7 @@ extension Shard {
                 return true
             }
             guard isDone else {
-                peers.retryMs = turn.nowMs + 1
+                retryParcels()
                 return false
             }
             bytes += value.count

@@ -63,7 +63,7 @@ extension Shard {
     /// Waits for the strong writes under the former rules.
     private mutating func afterLogWrites(_ step: @escaping (inout Shard) -> Void) {
         guard peers.requests.contains(where: { $0.role != .plain }) else { return step(&self) }
-        after(ms: 1) { $0.afterLogWrites(step) }
+        retry { $0.afterLogWrites(step) }
     }
 
     private mutating func endChangeOfLogRules() {

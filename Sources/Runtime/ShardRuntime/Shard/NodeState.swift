@@ -71,6 +71,8 @@ package import Synchronization
     /// A mailbox for each pair of shards: `[from * shardCount + to]`.
     @usableFromInline let mailboxes: ImmortalArray<Mailbox>
     let wakeFlags: ImmortalArray<WakeFlag>
+    /// Whether a shard has steps to retry. They may wait for room in a mailbox, so its readers wake it.
+    let isWaiting: ImmortalArray<Atomic<Bool>>
     package let wakers: ImmortalArray<Waker>
     package let inboxes: [ShardInbox]
     /// The metrics of each shard. Any shard may read them.
@@ -117,6 +119,7 @@ package import Synchronization
         self.shardCount = shardCount
         self.mailboxes = mailboxes
         self.wakeFlags = wakeFlags
+        isWaiting = ImmortalArray(count: shardCount) { _ in Atomic(false) }
         self.wakers = wakers
         inboxes = (0..<shardCount).map { ShardInbox(wakers[$0]) }
         metrics = (0..<shardCount).map { _ in .make() }

@@ -1,22 +1,40 @@
 public import Keyspace
+import Monitoring
 import Safety
 import Storage
+import Synchronization
 
 /// Work that goes on after some time, or after a commit. It allocates, so it is for cold paths.
 extension Shard {
     /// Calls `step` after `ms` milliseconds, and never before this call has returned.
     public mutating func after(ms: UInt64, _ step: @escaping (inout Shard) -> Void) {
-        mail.timers.append((turn.nowMs + ms, step))
-        mail.timersDueMs = min(mail.timersDueMs, turn.nowMs + ms)
+        mail.waits.add(step, atMs: turn.nowMs + ms)
+    }
+
+    /// Calls `step` when it may be able to go on: see `WaitList`. If it can't, it calls this again.
+    public mutating func retry(_ step: @escaping (inout Shard) -> Void) {
+        mail.waits.add(retry: step)
+    }
+
+    /// The same for work that each turn tries by itself, and that only needs the turn.
+    package mutating func retryInLaterTurn() {
+        if !mail.waits.hasRetries { retry { _ in } }
+    }
+
+    /// Looks for events in the turn so far. Input, output, a write and a wake-up are events.
+    @inline(never)
+    mutating func watchEvents() {
+        let progress = metrics.counters.sentBytes &+ store.keyspace.position
+        if exchange(&mail.seenProgress, with: progress) != progress || !turn.isIdle {
+            mail.waits.noteEvent()
+        }
+        nodeState.isWaiting[number].store(true, ordering: .relaxed)
     }
 
     @inline(never)
-    mutating func runTimers() {
-        let nowMs = turn.nowMs
-        let due = mail.timers.filter { $0.dueMs <= nowMs }
-        mail.timers.removeAll { $0.dueMs <= nowMs }
-        mail.timersDueMs = mail.timers.reduce(UInt64.max) { min($0, $1.dueMs) }
-        for timer in due { timer.step(&self) }
+    mutating func runWaitingSteps() {
+        for step in mail.waits.takeDue(atMs: turn.nowMs) { step(&self) }
+        if !mail.waits.hasRetries { nodeState.isWaiting[number].store(false, ordering: .relaxed) }
     }
 
     /// Calls `step` whenever another thread has woken the shard, for as long as it returns true.
@@ -38,6 +56,6 @@ extension Shard {
         let position = position ?? store.keyspace.position
         if store.makeSafe(position) { return then(&self, true) }
         if store.journal?.value.trouble == .failed { return then(&self, false) }
-        runLater(on: number) { $0.whenCommitted(position, then) }
+        retry { $0.whenCommitted(position, then) }
     }
 }

@@ -112,8 +112,8 @@ public import Wire
     /// Makes every shard begin a turn, in which it notices revocations and new rules.
     public func wakeAllShards() { nodeState.wakeAll() }
 
-    /// How soon a shard tries again when a mailbox was too full for its answers.
-    package static let backlogRetryMs: UInt64 = 1
+    /// An idle shard pauses for this long before it goes on with postponed work.
+    private static let postponedMs: UInt64 = 1
 
     /// The pause before accepting again when the kernel had no descriptors or memory left.
     static let acceptRetryAfterMs: UInt64 = 100
@@ -210,7 +210,8 @@ public import Wire
             if turn.isBusy { resumeScheduled() }
             replyMemory.payer = .backend
             resumePostponed()
-            if mail.timersDueMs <= turn.nowMs { runTimers() }
+            if mail.waits.hasRetries { watchEvents() }
+            if mail.waits.dueMs <= turn.nowMs { runWaitingSteps() }
             if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
             commandServer?.continueCommands(on: &self)
             expireTimers()
@@ -257,12 +258,12 @@ public import Wire
         if serverMs == 0 || store.hasChangedKeys { return 0 }
         if store.hasUpkeep || (hasSnapshotWork && snapshotsContinue) { return 0 }
         var wakeMs = earlier(transportDueMs, store.nextDueMs)
-        if !mail.postponed.isEmpty || hasUnsentMail() || mail.awaitsMailRoom {
-            wakeMs = earlier(wakeMs, turn.nowMs + Self.backlogRetryMs)
-        }
-        if mail.timersDueMs != .max { wakeMs = earlier(wakeMs, mail.timersDueMs) }
-        if serverMs != .max { wakeMs = earlier(wakeMs, serverMs) }
+        if !mail.postponed.isEmpty { wakeMs = earlier(wakeMs, turn.nowMs + Self.postponedMs) }
         wakeMs = earlier(wakeMs, clusterDueMs)
+        if hasUnsentMail() || mail.awaitsMailRoom { retryInLaterTurn() }
+        if mail.waits.hasRetries { watchEvents() }
+        let stepMs = min(serverMs, mail.waits.dueMs)
+        if stepMs != .max { wakeMs = earlier(wakeMs, stepMs) }
         wakeMs = earlier(wakeMs, earlier(accounts.nextDueMs, metrics.checks.wakeMs))
         var timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
         if scheduling.isActive { timeout = earlier(timeout, schedulingWaitMs()) }
