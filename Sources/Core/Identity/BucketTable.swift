@@ -1,3 +1,5 @@
+import Safety
+
 /// Token buckets for any number of principals in fixed memory.
 ///
 /// A bucket is one number: the time at which it is full again (the 'theoretical arrival time' of
@@ -28,16 +30,16 @@ struct BucketTable: ~Copyable {
 
     private static let ways = 8
 
-    private var keys: ZeroedArray<UInt64>
-    private var fullAtNs: ZeroedArray<UInt64>
+    private var keys: PagedArray<UInt64>
+    private var fullAtNs: PagedArray<UInt64>
     private let setMask: Int
 
     /// Room for at least `capacity` buckets, rounded up to a power of two; 16 bytes each.
     init(capacity: Int) {
         var sets = 1
         while sets * Self.ways < capacity { sets *= 2 }
-        keys = ZeroedArray(count: sets * Self.ways)
-        fullAtNs = ZeroedArray(count: sets * Self.ways)
+        keys = .zeroes(sets * Self.ways)
+        fullAtNs = .zeroes(sets * Self.ways)
         setMask = sets - 1
     }
 

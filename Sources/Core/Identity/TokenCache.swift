@@ -72,9 +72,9 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     private let slotBytes: Int
     private let slots: UnsafeMutableRawPointer
     /// Per slot the hash with its lowest bit set, or zero for a free slot.
-    private var tags: ZeroedArray<UInt64>
+    private var tags: PagedArray<UInt64>
     /// Per set: bits 0-3 mark the recently used slots, and bits 4-5 are the CLOCK hand.
-    private var clocks: ZeroedArray<UInt8>
+    private var clocks: PagedArray<UInt8>
     private let setMask: Int
     private let seed: SipKey
     private var revocations: UInt64 = 0
@@ -97,8 +97,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
             invariantBroken("out of memory for the token cache")
         }
         unsafe slots = memory
-        tags = ZeroedArray(count: count)
-        clocks = ZeroedArray(count: sets)
+        tags = .zeroes(count)
+        clocks = .zeroes(sets)
     }
 
     deinit {

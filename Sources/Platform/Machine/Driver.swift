@@ -1,5 +1,6 @@
 import CMachine
 import Glibc
+import Safety
 
 /// The socket I/O of one thread: accept, receive, send, close, wait.
 ///

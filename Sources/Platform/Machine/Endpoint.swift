@@ -1,3 +1,5 @@
+import Safety
+
 /// A driver's state for one open socket. It is plain data in a slab, at the connection's index. The
 /// generation distinguishes stale completions from those of the current socket.
 ///

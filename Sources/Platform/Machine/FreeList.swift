@@ -1,3 +1,5 @@
+import Safety
+
 /// The indices of the free, equal-sized parts of a memory reservation. Parts are reused last-in
 /// first-out, so few pages are touched. A part that stays free between two calls of `cool` returns
 /// its memory to the kernel. So a burst costs memory only while it lasts.

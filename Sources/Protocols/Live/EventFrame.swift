@@ -49,10 +49,10 @@ final class EventFrame {
         }
         dataStart = chunk.content.upperBound - dataCount
         self.pool = pool
-        pool.value.bytesInUse += Self.ownBytes + key.count
+        unsafe pool.unsafeValue.bytesInUse += Self.ownBytes + key.count
     }
 
-    deinit { pool.value.bytesInUse -= Self.ownBytes + topic.key.count }
+    deinit { unsafe pool.unsafeValue.bytesInUse -= Self.ownBytes + topic.key.count }
 
     /// Where the data line and the empty line behind it lie in the chunk's frame.
     var data: Range<Int> { dataStart..<chunk.content.upperBound }

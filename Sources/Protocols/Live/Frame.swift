@@ -22,7 +22,7 @@ import Wire
         in pool: Immortal<FramePool>, capacity: Int, headCapacity: Int = 0,
         body: (inout ByteWriter) -> Void, head: (Int, inout ByteWriter) -> Void = { _, _ in }
     ) {
-        let block = unsafe pool.value.takeBlock(headCapacity + capacity)
+        let block = unsafe pool.unsafeValue.takeBlock(headCapacity + capacity)
         let start = unsafe block.baseAddress!.assumingMemoryBound(to: UInt8.self)
         var bodyWriter = unsafe ByteWriter(start + headCapacity, capacity: capacity)
         body(&bodyWriter)
@@ -40,13 +40,13 @@ import Wire
     /// A frame that refers to shared bytes instead of containing them.
     init(in pool: Immortal<FramePool>, sharing shared: SharedBytes) {
         // The pool counts a frame by its block.
-        unsafe block = pool.value.takeBlock(0)
+        unsafe block = pool.unsafeValue.takeBlock(0)
         unsafe content = shared.bytes
         self.pool = pool
         self.shared = shared
     }
 
-    deinit { unsafe pool.value.returnBlock(block) }
+    deinit { unsafe pool.unsafeValue.returnBlock(block) }
 
     var count: Int { unsafe content.count }
 

@@ -226,7 +226,7 @@ enum LiveStreams: StreamServer {
 
     static func releaseMemory(most: Int, on shard: inout Shard) -> Bool {
         let frames = shard[.subscribers].frames
-        return frames.value.giveBack(most: most, freed: &shard.transport.freedFrames)
+        return unsafe frames.unsafeValue.giveBack(most: most, freed: &shard.transport.freedFrames)
     }
 
     static func leftovers(on shard: inout Shard) -> Leftovers {

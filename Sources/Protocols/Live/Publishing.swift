@@ -60,7 +60,7 @@ enum Publishing {
         }
         if !shard.store.events.presences.isEmpty { KeyPresence.advancePresences(on: &shard) }
         let place = shard.storePlace
-        shard[.live].publisher.forget(at: shard.turn.nowMs, in: &place.value.events)
+        unsafe shard[.live].publisher.forget(at: shard.turn.nowMs, in: &place.unsafeValue.events)
     }
 
     /// Whether a queued answer is ready for delivery in the next turn.

@@ -55,7 +55,7 @@ public import Wire
 
     @inlinable var store: Store {
         @_transparent _read { yield storePlace.value }
-        @_transparent nonmutating _modify { yield &storePlace.value }
+        @_transparent nonmutating _modify { yield unsafe &storePlace.unsafeValue }
     }
 
     @inlinable var scratch: CommandScratch {

@@ -34,9 +34,9 @@ enum Execution {
             // Commands on data skip `executeWhole`, because a call costs 28 instructions.
             switch facts.command {
             case .set where words.count == 3:
-                withCall(facts, words, context, into: &out, on: shard) { $0.setPlain() }
+                withCall(facts, words, context, into: &out, on: &shard) { $0.setPlain() }
             case _ where !facts.flags.isDisjoint(with: [.write, .readonly]):
-                withCall(facts, words, context, into: &out, on: shard) { $0.run() }
+                withCall(facts, words, context, into: &out, on: &shard) { $0.run() }
             default: executeWhole(facts, words, context, into: &out, on: &shard)
             }
             if isTogether { shard.store.endAtomicWrites() }
@@ -63,7 +63,7 @@ enum Execution {
         InfoCommand.countCommand(facts, on: &shard)
         let start = out.count
         LongReplies.limitReply(facts, context, &out, on: &shard)
-        withCall(facts, words, context, into: &out, on: shard) { $0.get() }
+        withCall(facts, words, context, into: &out, on: &shard) { $0.get() }
         finishCommand(facts, from: start, &out, on: &shard)
     }
 
@@ -105,7 +105,7 @@ enum Execution {
         case .readonly, .readwrite: out.error("ERR Command not allowed inside a transaction")
         case .script: ScriptCommand.scriptCommand(words, context.caller, into: &out, on: &shard)
         case .function: FunctionCommand.functionCommand(words, into: &out, on: &shard)
-        default: withCall(facts, words, context, into: &out, on: shard) { $0.run() }
+        default: withCall(facts, words, context, into: &out, on: &shard) { $0.run() }
         }
     }
 
@@ -113,7 +113,7 @@ enum Execution {
     @inline(__always)
     static func withCall<Result>(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
-        into out: inout RESPWriter, on shard: borrowing Shard, _ body: (Call) -> Result
+        into out: inout RESPWriter, on shard: inout Shard, _ body: (Call) -> Result
     ) -> Result {
         shard.store.keyspace.writer = context.caller
         return unsafe withUnsafeMutablePointer(to: &out) {

@@ -335,8 +335,9 @@ enum LongCommands {
             // them.
             long.work = .keys(KeysWalk())
             if hasChanged(long, on: &shard) { walk = ListWalk() }
-            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
-            {
+            isDone = Execution.withCall(
+                head.facts, words, head.context, into: &long.out, on: &shard
+            ) {
                 $0.step(&walk)
             }
             long.work = .list(walk)
@@ -344,8 +345,9 @@ enum LongCommands {
             let mayStore = !long.mustBeginWriting
             shard[.redis].scratch.lent = long.lent
             swap(&shard[.redis].scratch.members, &long.gathered)
-            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
-            {
+            isDone = Execution.withCall(
+                head.facts, words, head.context, into: &long.out, on: &shard
+            ) {
                 $0.step(&walk, mayStore: mayStore)
             }
             swap(&shard[.redis].scratch.members, &long.gathered)
@@ -354,8 +356,9 @@ enum LongCommands {
             if !isDone, !walk.isChanging, !countGathered(long, on: &shard) { isDone = true }
         case .keys(var walk):
             long.work = .list(ListWalk())
-            isDone = Execution.withCall(head.facts, words, head.context, into: &long.out, on: shard)
-            {
+            isDone = Execution.withCall(
+                head.facts, words, head.context, into: &long.out, on: &shard
+            ) {
                 $0.step(&walk)
             }
             long.work = .keys(walk)

@@ -90,7 +90,7 @@ public struct Node {
         let registry = TableRegistry(
             seed: keyspace.seed, memoryBytes: limits.memoryBytesMax, quota: keyspace.quota?.limit)
         state.value.options.begin(with: configuration, registry)
-        state.value.bandwidth = configuration.bandwidthBitsPerS.map {
+        unsafe state.unsafeValue.bandwidth = configuration.bandwidthBitsPerS.map {
             Bandwidth(
                 bitsPerS: $0,
                 drainMs: min(UInt64(configuration.drainTimeoutMs), Self.finishingMsMax))
@@ -112,9 +112,9 @@ public struct Node {
         let durability = try Durability.make(
             setup.disk, in: setup.path, configuration, wakers: wakers)
         let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
-        state.value.hooks = HookExchange(configuration, accounts.shared, exchange, log)
-        state.value.problemCheck = ProblemCheck(state, durability, exchange)
-        state.value.features = features
+        unsafe state.unsafeValue.hooks = HookExchange(configuration, accounts.shared, exchange, log)
+        unsafe state.unsafeValue.problemCheck = ProblemCheck(state, durability, exchange)
+        unsafe state.unsafeValue.features = features
         durability.lastBackup.expectNext()
 
         self.setup = setup

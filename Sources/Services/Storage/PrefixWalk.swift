@@ -49,7 +49,9 @@ extension Store {
     /// Whether a reply may reveal the write at this position. If that takes a sync, asks for it.
     public mutating func makeSafe(_ position: CommitPosition) -> Bool {
         if position <= commitPoint.safe { return true }
-        if commitPoint.waitsForDisk { journal?.value.wantSync(upTo: position, from: 0) }
+        if commitPoint.waitsForDisk {
+            unsafe journal?.unsafeValue.wantSync(upTo: position, from: 0)
+        }
         return false
     }
 }

@@ -91,7 +91,7 @@ extension Store {
             if journalRange.last == 0 { journalRange.first = change.position }
             journalRange.last = change.position
         }
-        unsafe journal.value.append(record)
+        unsafe journal.unsafeValue.append(record)
     }
 
     /// Converts a change to a journal record, replacing the keyspace's numbers with names.
@@ -124,13 +124,13 @@ extension Store {
                 ? inserted * 6 + MemberBuffer.pagedBytesMin : inserted * 2 + ListForm.roomBytesMin
         }
         guard let journal else { return false }
-        return journal.value.hasRoom(bytes + JournalRecord.overheadBytesMax)
+        return unsafe journal.unsafeValue.hasRoom(bytes + JournalRecord.overheadBytesMax)
     }
 
     /// Whether the journal has room for `count` changes together, with `valueBytes` bytes of values.
     public mutating func hasJournalRoom(changes count: Int, valueBytes: Int = 0) -> Bool {
         guard let journal else { return false }
-        return journal.value.hasRoom(Self.journalBytes(changes: count) + valueBytes)
+        return unsafe journal.unsafeValue.hasRoom(Self.journalBytes(changes: count) + valueBytes)
     }
 
     /// The most journal space that changes take, besides the values that they write.

@@ -23,8 +23,8 @@ extension Store {
             }
             guard let journal else { return due }
             // Requests that continued after the commit point may have written to the journal.
-            if journal.value.hasUnwritten { return 0 }
-            return earlier(earlier(due, nextTimedSnapshotMs), journal.value.nextDueMs)
+            if unsafe journal.unsafeValue.hasUnwritten { return 0 }
+            return unsafe earlier(earlier(due, nextTimedSnapshotMs), journal.unsafeValue.nextDueMs)
         }
     }
 

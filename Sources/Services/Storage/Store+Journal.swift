@@ -36,7 +36,7 @@ extension Store {
     /// Writes this turn's records. False: the disk refused, and no reply may reveal them.
     public mutating func writeJournal() -> Bool {
         guard let journal else { return true }
-        guard journal.value.write(at: nowMs) else { return false }
+        guard unsafe journal.unsafeValue.write(at: nowMs) else { return false }
         commitPoint.wrote(journal.value.writer.written, keyspace.clock.last)
         return true
     }
@@ -46,7 +46,7 @@ extension Store {
         guard let journal, journal.value.hasFinishedWork else {
             return
         }
-        if let (position, stamp) = journal.value.takeFinished() {
+        if let (position, stamp) = unsafe journal.unsafeValue.takeFinished() {
             commitPoint.synced(position, stamp)
         }
     }
@@ -64,13 +64,13 @@ extension Store {
             return
         }
         readDiskWork()
-        journal.value.syncNext(at: nowMs, stamp: commitPoint.writtenStamp)
+        unsafe journal.unsafeValue.syncNext(at: nowMs, stamp: commitPoint.writtenStamp)
     }
 
     /// Writes and closes the journal. This is the last step before the shard's thread ends.
     public mutating func finishJournal() {
         guard let journal else { return }
-        if let end = journal.value.finish(at: nowMs) {
+        if let end = unsafe journal.unsafeValue.finish(at: nowMs) {
             durability.snapshotter?.finished(shard, end)
         }
         self.journal = nil

@@ -65,7 +65,7 @@ extension Store {
             let change = keyspace.change(place)
             countOwnSpace(change)
             let record = unsafe journalRecord(of: change)
-            unsafe journal?.value.append(record)
+            unsafe journal?.unsafeValue.append(record)
         }
         return true
     }

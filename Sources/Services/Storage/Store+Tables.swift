@@ -51,7 +51,7 @@ extension Store {
     public mutating func syncBeforeRevealing() {
         guard !isInCluster, let journal else { return }
         commitPoint.waitForDisk(until: keyspace.position)
-        journal.value.wantSync(upTo: keyspace.position, from: 0)
+        unsafe journal.unsafeValue.wantSync(upTo: keyspace.position, from: 0)
     }
 }
 

@@ -62,12 +62,12 @@ extension Store {
 
     public mutating func reserveJournal(_ bytes: Int) -> Bool {
         guard let journal else { return false }
-        return journal.value.reserve(bytes)
+        return unsafe journal.unsafeValue.reserve(bytes)
     }
 
     public mutating func releaseJournalRoom(_ bytes: Int) {
         guard bytes > 0, let journal else { return }
-        journal.value.releaseReserved(bytes)
+        unsafe journal.unsafeValue.releaseReserved(bytes)
     }
 
     /// Reserves journal room for a later step of a transaction: once another shard has written its
@@ -89,7 +89,7 @@ extension Store {
     public mutating func journalEnd(_ end: TransactionEnd) -> CommitPosition {
         let position = keyspace.passPosition()
         guard let journal else { return position }
-        let journaled = journal.value.append(end)
+        let journaled = unsafe journal.unsafeValue.append(end)
         invariant(journaled == position, "the journal counts other positions than the keyspace")
         return position
     }

@@ -144,7 +144,7 @@ public struct Store: ~Copyable {
     @inlinable
     public var replyMemory: ReplyMemory {
         @_transparent _read { yield replyMemoryPlace.value }
-        @_transparent nonmutating _modify { yield &replyMemoryPlace.value }
+        @_transparent _modify { yield unsafe &replyMemoryPlace.unsafeValue }
     }
 
     @inlinable

@@ -100,7 +100,9 @@ struct FileLookup: ShardJob {
             path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
         }
         // No reply reveals a write before it is safe.
-        guard !isSafe, shard.store.journal?.value.trouble == nil else { return .done(place) }
+        guard !isSafe, unsafe shard.store.journal?.unsafeValue.trouble == nil else {
+            return .done(place)
+        }
         walk = PrefixWalk(table, prefix: folderKey)
         return .waits
     }

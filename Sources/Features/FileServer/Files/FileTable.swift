@@ -99,8 +99,9 @@ private struct JournalSync: ShardJob {
         guard let journal = shard.store.journal, shard.turn.nowMs < endMs else {
             return .done(false)
         }
-        journal.value.wantSync(upTo: position, from: 0)
+        unsafe journal.unsafeValue.wantSync(upTo: position, from: 0)
         let isCommitted = shard.store.uncommitted.allSatisfy { $0.position > position }
-        return isCommitted && journal.value.covers(position, from: 0) ? .done(true) : .waits
+        return unsafe isCommitted && journal.unsafeValue.covers(position, from: 0)
+            ? .done(true) : .waits
     }
 }

@@ -23,7 +23,7 @@ enum MemoryCommand {
                 guard count >= 0 else { return out.error(RedisError.syntax) }
             }
             switch Execution.withCall(
-                facts, words, context, into: &out, on: shard, { $0.look(words[2]) })
+                facts, words, context, into: &out, on: &shard, { $0.look(words[2]) })
             {
             case .refused: break
             case .missing: out.null()

@@ -361,7 +361,7 @@ enum CommandParts {
         let isRename = facts.command != .copy
         var options: CopyOptions?
         let refusal = written(context.version, on: &shard) { shard, out in
-            options = Execution.withCall(facts, words, context, into: &out, on: shard) {
+            options = Execution.withCall(facts, words, context, into: &out, on: &shard) {
                 $0.copyOptions()
             }
         }
@@ -425,7 +425,7 @@ enum CommandParts {
     ) -> Bool {
         var move: (fromFront: Bool, toFront: Bool, waitsMs: UInt64?)?
         let refusal = written(context.version, on: &shard) { shard, out in
-            move = Execution.withCall(facts, words, context, into: &out, on: shard) {
+            move = Execution.withCall(facts, words, context, into: &out, on: &shard) {
                 $0.elementMove()
             }
         }
@@ -526,7 +526,7 @@ enum CommandParts {
             Blocking.executeWaiting(facts, words, context, into: &out, on: &shard)
         case .borrow: RemoteKeys.executeWithLent(facts, words, context, into: &out, on: &shard)
         case .stamp, .check, .allow, .lend, .dump, .restore:
-            Execution.withCall(facts, words, context, into: &out, on: shard) { $0.runStep() }
+            Execution.withCall(facts, words, context, into: &out, on: &shard) { $0.runStep() }
         }
     }
 }

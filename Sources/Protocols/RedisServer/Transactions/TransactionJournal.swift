@@ -100,7 +100,7 @@ enum TransactionJournal {
 
     private static func hasJournalFailed(on shard: inout Shard) -> Bool {
         guard let journal = shard.store.journal else { return false }
-        return journal.value.journalFailure != nil
+        return unsafe journal.unsafeValue.journalFailure != nil
     }
 
     /// Finishes the transactions whose end record is safe. Requests that wait for their keys then

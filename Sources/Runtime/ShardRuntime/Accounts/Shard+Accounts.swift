@@ -141,7 +141,7 @@ extension Shard {
 
     mutating func forgetLogin(_ caller: LoginCaller) {
         guard let service = accounts.service else { return }
-        service.value.forget(caller: caller.number)
+        unsafe service.unsafeValue.forget(caller: caller.number)
     }
 
     /// Has the account service carry out an order, and replies to the HTTP request with its answer.
@@ -162,7 +162,7 @@ extension Shard {
 
     private mutating func runOrder(_ order: AccountOrder, for caller: LoginCaller) {
         guard let service = accounts.service else { return }
-        let answer = service.value.carryOut(
+        let answer = unsafe service.unsafeValue.carryOut(
             order, caller: caller.number, nowMs: UInt64(turn.wallMs))
         if let answer { answerLogin(answer, to: caller) }
         storeAccounts()
@@ -176,7 +176,7 @@ extension Shard {
         email: EMailAddress?, form: LoginForm
     ) {
         guard let service = accounts.service else { return }
-        let answer = service.value.login(
+        let answer = unsafe service.unsafeValue.login(
             name: name, secret: secret, from: address, caller: caller.number,
             onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, form: form,
             nowMs: UInt64(turn.wallMs),
@@ -191,7 +191,7 @@ extension Shard {
         guard let service = accounts.service, service.value.hasWork else { return }
         var left = Self.loginsAnsweredMax
         while left > 0,
-            let (caller, answer) = service.value.nextAnswer(
+            let (caller, answer) = unsafe service.unsafeValue.nextAnswer(
                 nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
         {
             answerLogin(answer, to: LoginCaller(number: caller))
@@ -205,7 +205,7 @@ extension Shard {
     /// is durable.
     mutating func storeAccounts() {
         guard let service = accounts.service else { return }
-        while let record = service.value.nextToStore() {
+        while let record = unsafe service.unsafeValue.nextToStore() {
             if storeInDatabase(record) { continue }
             if store.isInCluster, record.table == ReservedTable.accounts {
                 storeShared(record)
@@ -230,10 +230,10 @@ extension Shard {
     mutating func accountStored(_ serial: UInt64, _ status: HTTPStatus) {
         guard let service = accounts.service else { return }
         if accounts.storedAsLeader.remove(serial) != nil { unpinLease() }
-        let needless = service.value.needless.removeValue(forKey: serial) ?? []
+        let needless = unsafe service.unsafeValue.needless.removeValue(forKey: serial) ?? []
         if status == .created { accounts.needlessLogins += needless }
         removeNeedlessLogins()
-        let account = service.value.storeEnded(
+        let account = unsafe service.unsafeValue.storeEnded(
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let account { announce(account) }

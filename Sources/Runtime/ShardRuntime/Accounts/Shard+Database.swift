@@ -76,10 +76,10 @@ extension Shard {
         if isLoading { takeLoaded() }
         for account in changed {
             let former = service.value.logins.account(named: account.name)
-            service.value.adopt(account)
+            unsafe service.unsafeValue.adopt(account)
             announce(account)
             guard account.state != .active, account.state != former?.state else { continue }
-            service.value.end(
+            unsafe service.unsafeValue.end(
                 nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
                 caller: LoginAnswer.nobody)
         }

@@ -18,19 +18,19 @@ extension Shard {
                 token, nowS: turn.wallMs / 1000)
         else { return false }
         connection.flags.insert(.awaitsSignature)
-        checks.value.check(token, by: keys, keysSeen: seen, for: connection.number)
+        unsafe checks.unsafeValue.check(token, by: keys, keysSeen: seen, for: connection.number)
         return true
     }
 
     /// Collects the worker's results and resumes the requests that waited for them.
     mutating func takeCheckedSignatures() {
         guard let checks = accounts.signatures, checks.value.hasFinished else { return }
-        for check in checks.value.takeFinished() {
+        for check in unsafe checks.unsafeValue.takeFinished() {
             accounts.authenticator.add(
                 check.token, isSigned: check.isSigned, keysSeen: check.keysSeen)
             resumeAfterSignature(check.connection, isChecked: true)
         }
-        for connection in checks.value.takeWaiting() {
+        for connection in unsafe checks.unsafeValue.takeWaiting() {
             resumeAfterSignature(connection, isChecked: false)
         }
     }

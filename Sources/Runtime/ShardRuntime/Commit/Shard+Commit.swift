@@ -17,7 +17,7 @@ extension Shard {
         if unsafe !mail.revealingAnswers.isEmpty {
             unsafe mail.revealingAnswers.removeAll(keepingCapacity: true)
         }
-        journal.value.startWork(
+        unsafe journal.unsafeValue.startWork(
             at: turn.nowMs, isSyncWanted: store.commitPoint.heldCount > 0,
             stamp: store.keyspace.clock.last)
         let isAwaited = journal.value.isAwaited
@@ -59,7 +59,7 @@ extension Shard {
     /// After the disk has failed, the writes that wait for it will never be durable. Their clients
     /// get an error.
     private mutating func refuseHeld() {
-        guard let journal = store.journal, journal.value.trouble == .failed else {
+        guard let journal = store.journal, unsafe journal.unsafeValue.trouble == .failed else {
             return
         }
         while let (target, bytes) = store.commitPoint.nextHeld() {
@@ -108,7 +108,7 @@ extension Shard {
     /// Reports a change of the disk's state: once in the node's log, and in the metrics.
     private mutating func noteTrouble() {
         guard let journal = store.journal else { return }
-        let trouble = journal.value.trouble
+        let trouble = unsafe journal.unsafeValue.trouble
         metrics.counters.journalBytes = journal.value.writer.bytesWritten
         metrics.counters.syncs = journal.value.syncs
         let isSyncing = journal.value.isSyncing

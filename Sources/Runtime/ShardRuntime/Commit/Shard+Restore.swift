@@ -84,7 +84,7 @@ struct RestoreJob: GatherJob {
         items = items.drop { !isMine($0) }
         guard let item = items.first else {
             if shard.store.makeSafe(shard.store.keyspace.position) { return .done(tally) }
-            return unsafe shard.store.journal?.value.trouble == nil
+            return unsafe shard.store.journal?.unsafeValue.trouble == nil
                 ? .waits : .done(PrefixResult(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return unsafe .done(PrefixResult(refusal)) }

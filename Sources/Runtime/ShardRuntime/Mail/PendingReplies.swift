@@ -112,11 +112,11 @@ package struct PendingReplies: ~Copyable {
 
     let budget: SlotBudget
     private let clientMemory: ClientMemory
-    private let places: ZeroedTable<PendingReply>
-    private let free: ZeroedTable<UInt32>
+    private let places: ImmortalArray<PendingReply>
+    private let free: ImmortalArray<UInt32>
     /// These belong to the slot of the same number. They are kept apart, so that slots are plain data.
-    private let closures: ZeroedTable<Closure?>
-    private let longParts: ZeroedTable<[LongPart]?>
+    private let closures: ImmortalArray<Closure?>
+    private let longParts: ImmortalArray<[LongPart]?>
     private var freeCount = 0
     private var untouched = 0
     /// Always odd, because 0 marks a free slot, and a command with ticket 0 gets no reply.
@@ -127,15 +127,15 @@ package struct PendingReplies: ~Copyable {
     ) throws(SystemError) -> PendingReplies {
         let capacity = budget.slotCount
         return try unsafe PendingReplies(
-            places: .init(count: capacity), free: .init(count: capacity),
-            closures: .init(count: capacity), longParts: .init(count: capacity),
+            places: .init(zeroes: capacity), free: .init(zeroes: capacity),
+            closures: .init(zeroes: capacity), longParts: .init(zeroes: capacity),
             budget: budget, clientMemory: clientMemory)
     }
 
     private init(
-        places: ZeroedTable<PendingReply>, free: ZeroedTable<UInt32>,
-        closures: ZeroedTable<Closure?>,
-        longParts: ZeroedTable<[LongPart]?>, budget: consuming SlotBudget,
+        places: ImmortalArray<PendingReply>, free: ImmortalArray<UInt32>,
+        closures: ImmortalArray<Closure?>,
+        longParts: ImmortalArray<[LongPart]?>, budget: consuming SlotBudget,
         clientMemory: ClientMemory
     ) {
         self.budget = budget
@@ -152,7 +152,7 @@ package struct PendingReplies: ~Copyable {
     }
 
     @inline(always)
-    func entry(_ place: UInt32) -> ZeroedTable<PendingReply>.Entry { places.entry(Int(place)) }
+    func entry(_ place: UInt32) -> ImmortalArray<PendingReply>.Entry { places.entry(Int(place)) }
 
     /// The slots in use.
     var count: Int { untouched - freeCount }

@@ -9,12 +9,12 @@ public struct SlotReservation: ~Copyable {
 
     @inline(always)
     fileprivate init(countedIn usedCount: Immortal<Int>, isSpare: Bool) {
-        usedCount.value &+= 1
+        unsafe usedCount.unsafeValue &+= 1
         self.usedCount = usedCount
         self.isSpare = isSpare
     }
 
-    deinit { usedCount.value &-= 1 }
+    deinit { unsafe usedCount.unsafeValue &-= 1 }
 
     /// The slot stays counted until `SlotBudget.release`.
     @inline(always)
@@ -101,6 +101,6 @@ package struct SlotBudget: ~Copyable {
     @inline(always)
     func release(isSpare: Bool) {
         let count = isSpare ? usedSpareCount : usedCount
-        count.value &-= 1
+        unsafe count.unsafeValue &-= 1
     }
 }

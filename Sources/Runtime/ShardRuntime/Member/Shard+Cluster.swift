@@ -415,7 +415,7 @@ extension Shard {
         guard let service = self.accounts.service else { return }
         for encoded in accounts {
             guard let account = Account(encoded: encoded.bytes) else { continue }
-            service.value.adopt(account)
+            unsafe service.unsafeValue.adopt(account)
             announce(account)
         }
     }

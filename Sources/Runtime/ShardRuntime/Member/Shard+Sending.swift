@@ -61,13 +61,13 @@ extension Shard {
         peers.syncs.append(
             Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))
         if let journal = store.journal {
-            journal.value.wantSync(upTo: position, from: 0)
+            unsafe journal.unsafeValue.wantSync(upTo: position, from: 0)
         }
     }
 
     private mutating func answerSyncs() {
         while let first = peers.syncs.first, let journal = store.journal,
-            journal.value.covers(first.position, from: 0),
+            unsafe journal.unsafeValue.covers(first.position, from: 0),
             peers.isDone(first.flush), !peers.holdsSyncs
         {
             peers.exchange.send(

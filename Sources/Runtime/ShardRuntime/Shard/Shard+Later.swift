@@ -55,7 +55,7 @@ extension Shard {
     ) {
         let position = position ?? store.keyspace.position
         if store.makeSafe(position) { return then(&self, true) }
-        if store.journal?.value.trouble == .failed { return then(&self, false) }
+        if unsafe store.journal?.unsafeValue.trouble == .failed { return then(&self, false) }
         retry { $0.whenCommitted(position, then) }
     }
 }

@@ -19,7 +19,7 @@ extension Shard {
         guard store.journal == nil, store.durability.isLoaded else { return }
         let loaded = nodeState.loaded.withLock { $0[number] }.take()
         if let service = accounts.service {
-            for account in loaded.accounts { service.value.adopt(account) }
+            for account in loaded.accounts { unsafe service.unsafeValue.adopt(account) }
         }
         store.open(
             loaded.keyspace, loaded.writer, waker: nodeState.wakers[number],

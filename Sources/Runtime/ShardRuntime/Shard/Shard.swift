@@ -77,7 +77,7 @@ public import Wire
     /// The records of this shard. They lie outside the shard, so that a command can use them alone.
     @inlinable public var store: Store {
         unsafeAddress { unsafe UnsafePointer(storePlace.address) }
-        nonmutating unsafeMutableAddress { unsafe storePlace.address }
+        unsafeMutableAddress { unsafe storePlace.address }
     }
 
     /// Room to decode a request's target. Each writer begins at the start, and overwrites what the
@@ -215,7 +215,7 @@ public import Wire
             if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
             commandServer?.continueCommands(on: &self)
             expireTimers()
-            accounts.service?.value.summarize(nowMs: turn.nowMs)
+            unsafe accounts.service?.unsafeValue.summarize(nowMs: turn.nowMs)
             saveUsage()
             if store.runUpkeep() { measureKeyspace() }
             pollCluster()

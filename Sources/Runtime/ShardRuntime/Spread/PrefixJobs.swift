@@ -183,7 +183,7 @@ package struct PrefixDeletion: GatherJob {
         let isAtEnd = keys.isEmpty && walk.isAtEnd
         // Events leave only when their writes are safe.
         if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
-            if shard.store.journal?.value.trouble != nil {
+            if unsafe shard.store.journal?.unsafeValue.trouble != nil {
                 return unsafe .done(PrefixResult(shard.store.journalRefusal))
             }
             return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")

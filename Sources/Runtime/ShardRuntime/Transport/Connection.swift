@@ -1,3 +1,5 @@
+public import Safety
+
 /// A connection to a client, as the rest of the node sees it: the number of its slot, and the slot
 /// itself.
 ///
@@ -6,10 +8,10 @@
 public struct Connection: BitwiseCopyable {
     /// Names the connection on its shard, until it is closed.
     public let number: UInt32
-    @usableFromInline let slot: ZeroedTable<ConnectionSlot>.Entry
+    @usableFromInline let slot: ImmortalArray<ConnectionSlot>.Entry
 
     @inline(__always)
-    init(_ slots: ZeroedTable<ConnectionSlot>, _ number: UInt32) {
+    init(_ slots: ImmortalArray<ConnectionSlot>, _ number: UInt32) {
         self.number = number
         slot = slots.entry(Int(number))
     }

@@ -17,7 +17,7 @@ extension Shard {
     /// This shard's part of that account, and the long texts that its replies share.
     @inlinable public var replyMemory: ReplyMemory {
         @inline(__always) _read { yield store.replyMemoryPlace.value }
-        @inline(__always) nonmutating _modify { yield &store.replyMemoryPlace.value }
+        @inline(__always) _modify { yield unsafe &store.replyMemoryPlace.unsafeValue }
     }
 
     /// An empty reservation for a caller's work.

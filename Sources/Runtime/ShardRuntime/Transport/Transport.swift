@@ -17,10 +17,10 @@ package import Wire
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     @usableFromInline package let driver: Driver
-    let connections: ZeroedTable<ConnectionSlot>
+    let connections: ImmortalArray<ConnectionSlot>
     package let slotCount: Int
     /// Numbers of slots that were used and are free again. Slots from `untouchedSlots` on were never used.
-    let freeSlots: ZeroedTable<UInt32>
+    let freeSlots: ImmortalArray<UInt32>
     var freeCount = 0
     var untouchedSlots = 0
     /// Unused slots below `untouchedSlots`, which are set aside for HTTP/2 streams.
@@ -102,8 +102,8 @@ package import Wire
         let pool = try BlockPool.make(
             byteCountMax: capacities.blockPoolBytes, furtherLinks: capacities.longParts)
         let timers = try TimerWheel(capacity: slotCount, nowMs: nowMs)
-        let connections = try unsafe ZeroedTable<ConnectionSlot>(count: slotCount)
-        let freeSlots = try unsafe ZeroedTable<UInt32>(count: slotCount)
+        let connections = try unsafe ImmortalArray<ConnectionSlot>(zeroes: slotCount)
+        let freeSlots = try unsafe ImmortalArray<UInt32>(zeroes: slotCount)
         let runnable = try IndexQueue(capacity: slotCount)
         let dirty = try IndexQueue(capacity: slotCount)
         let corked = try IndexQueue(capacity: slotCount)
@@ -117,7 +117,7 @@ package import Wire
 
     private init(
         driver: Driver, slotCount: Int, pool: consuming BlockPool, timers: consuming TimerWheel,
-        connections: ZeroedTable<ConnectionSlot>, freeSlots: ZeroedTable<UInt32>,
+        connections: ImmortalArray<ConnectionSlot>, freeSlots: ImmortalArray<UInt32>,
         runnable: consuming IndexQueue, dirty: consuming IndexQueue, corked: consuming IndexQueue,
         carriers: consuming IndexQueue, certificates: Certificates?, longPartsMax: Int
     ) {

@@ -15,7 +15,7 @@ enum EntryWork {
         let query = unsafe work.entryQuery
         let page = shard.mail.entryPage
         do {
-            try unsafe page.value.load(
+            try unsafe page.unsafeValue.load(
                 from: log, before: query.offset, limit: query.limit, mayWait: !work.isDraft,
                 in: &shard.store)
         } catch {

@@ -278,7 +278,7 @@ extension Store {
             guard let journal = journal else {
                 return .error(.serviceUnavailable, "The node is still loading")
             }
-            let trouble = journal.value.trouble ?? .full
+            let trouble = unsafe journal.unsafeValue.trouble ?? .full
             return .error(.serviceUnavailable, trouble.message)
         }
     }

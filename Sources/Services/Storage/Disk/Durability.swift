@@ -85,15 +85,15 @@ public struct Durability: @unchecked Sendable {
         } catch {
             throw LoadFailure("\(error)")
         }
-        handover.value.snapshotter = Snapshotter(
+        unsafe handover.unsafeValue.snapshotter = Snapshotter(
             disk, loaded.files.manifest, epoch: loaded.files.epoch, signals: sharedSignals,
             worker: worker,
             wakers: wakers, log: log)
-        handover.value.dumper = Dumper(
+        unsafe handover.unsafeValue.dumper = Dumper(
             to: dumpPath, dumpDialect, startedS: startedS, signals: sharedSignals, worker: worker,
             wakers: wakers,
             log: log)
-        handover.value.runFiles = loaded.files
+        unsafe handover.unsafeValue.runFiles = loaded.files
         handover.value.isComplete.store(true, ordering: .releasing)
     }
 

@@ -83,14 +83,14 @@ extension Store {
         // A failed journal gets no new segment. The snapshot then fails in its last stage, as after
         // any other failure.
         if snapshot.stage == .rotating,
-            journal.value.journalFailure != nil || journal.value.rotate()
+            unsafe journal.unsafeValue.journalFailure != nil || journal.unsafeValue.rotate()
         {
-            snapshot.segment = journal.value.openSequence
+            snapshot.segment = unsafe journal.unsafeValue.openSequence
             snapshotter.begin(
                 shard, start: journal.value.writer.appended, segment: snapshot.segment)
             snapshot.stage = .waiting
         }
-        if snapshot.stage == .rotating, journal.value.trouble != nil {
+        if snapshot.stage == .rotating, unsafe journal.unsafeValue.trouble != nil {
             snapshotter.failBackup(
                 because:
                     "the disk has no room for a snapshot; free space, or stop the node and back up its directory"
@@ -107,11 +107,11 @@ extension Store {
             continueEnding(snapshotter, longWriters: longWriters, activeWriters: activeWriters)
         }
         if snapshot.stage == .syncing,
-            journal.value.covers(snapshot.end, from: snapshot.segment)
+            unsafe journal.unsafeValue.covers(snapshot.end, from: snapshot.segment)
                 || journal.value.writer.state == .failed
         {
             snapshot.stage = .none
-            snapshotter.synced(journalFailure: journal.value.journalFailure)
+            unsafe snapshotter.synced(journalFailure: journal.unsafeValue.journalFailure)
         }
         return startNs
     }
@@ -161,7 +161,7 @@ extension Store {
         {
             snapshot.stage = .ended
             snapshot.end = journal.value.writer.appended
-            journal.value.wantSync(upTo: snapshot.end, from: snapshot.segment)
+            unsafe journal.unsafeValue.wantSync(upTo: snapshot.end, from: snapshot.segment)
             snapshotter.ended(shard, end: snapshot.end)
         }
         if snapshot.stage == .ended,
@@ -293,7 +293,7 @@ extension Store {
     /// The journal's own files may have filled the disk. A snapshot replaces them with a smaller file.
     public mutating func relieveDisk() {
         guard let journal, journal.value.isRetrying,
-            journal.value.trouble == .full,
+            unsafe journal.unsafeValue.trouble == .full,
             journal.value.writer.state != .unopened,
             hasSnapshotWork
         else { return }

@@ -29,13 +29,6 @@ extension MutableSpan<UInt8> {
     }
 }
 
-extension PagedArray where Element: Zeroable & ~Copyable {
-    /// For memory without which the generator can't run.
-    static func zeroes(_ count: Int) -> Self {
-        do { return try Self(count: count) } catch { fatalError("no memory for \(count) values") }
-    }
-}
-
 extension PagedArray<UInt8> {
     init(copying bytes: [UInt8]) {
         self = .zeroes(bytes.count)

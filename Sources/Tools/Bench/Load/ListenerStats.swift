@@ -1,4 +1,5 @@
 import Machine
+import Safety
 
 /// The counters of one listening thread.
 struct ListenerStats: LoadStats {

@@ -1,4 +1,3 @@
-public import Safety
 public import Synchronization
 
 /// A type for which memory that is all zeroes is a valid value.
@@ -6,6 +5,7 @@ public protocol Zeroable: ~Copyable {}
 
 extension UInt8: Zeroable {}
 extension UInt32: Zeroable {}
+extension UInt64: Zeroable {}
 extension Atomic: Zeroable where Value == UInt64 {}
 
 /// A fixed number of values in `Pages`. Unlike an array it has no reference count to check, and its
@@ -18,17 +18,26 @@ extension Atomic: Zeroable where Value == UInt64 {}
     public let count: Int
 
     /// Elements that are all zero. They take no memory until they are touched.
-    public init(count: Int) throws(SystemError) where Element: Zeroable {
-        self.init(try Pages(byteCount: count * MemoryLayout<Element>.stride), count: count)
+    public init(count: Int, in pages: consuming Pages) where Element: Zeroable {
+        self.init(pages, count: count)
     }
 
-    public init(count: Int, _ make: (Int) -> Element) throws(SystemError) {
-        self.init(try Pages(byteCount: count * MemoryLayout<Element>.stride), count: count)
+    public init(count: Int, in pages: consuming Pages, _ make: (Int) -> Element) {
+        self.init(pages, count: count)
         for index in 0..<count { unsafe (base + index).initialize(to: make(index)) }
     }
 
+    /// For a table of modest size. A process that can't even reserve that has to stop.
+    public static func zeroes(_ count: Int) -> Self where Element: Zeroable {
+        guard let pages = Pages(mapping: count * MemoryLayout<Element>.stride) else {
+            invariantBroken("no memory for \(count) elements")
+        }
+        return Self(pages, count: count)
+    }
+
     private init(_ pages: consuming Pages, count: Int) {
-        invariant(count >= 0, "an array of \(count) elements")
+        let isWithin = count >= 0 && count * MemoryLayout<Element>.stride <= pages.byteCount
+        invariant(isWithin, "an array of \(count) elements")
         unsafe base = pages.base.bindMemory(to: Element.self, capacity: count)
         self.pages = pages
         self.count = count

@@ -1,5 +1,4 @@
 import Glibc
-import Safety
 
 /// Zeroed memory straight from the kernel, which costs nothing until it is touched.
 ///
@@ -11,15 +10,12 @@ import Safety
     public let base: UnsafeMutableRawPointer
     public let byteCount: Int
 
-    public init(byteCount: Int) throws(SystemError) {
+    /// nil: the kernel has refused, and `errno` says why.
+    public init?(mapping byteCount: Int) {
         let rounded = (max(byteCount, 1) + 4095) & ~4095
         let flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE
         let memory = unsafe mmap(nil, rounded, PROT_READ | PROT_WRITE, flags, -1, 0)
-        guard let memory = unsafe memory, unsafe memory != MAP_FAILED else {
-            throw SystemError(
-                "mmap \(rounded) bytes", errno,
-                hint: "lower --max-connections or give the process more memory")
-        }
+        guard let memory = unsafe memory, unsafe memory != MAP_FAILED else { return nil }
         // With huge pages, the first entry of each table would cost 2 MiB.
         unsafe _ = madvise(memory, rounded, MADV_NOHUGEPAGE)
         unsafe base = memory
@@ -31,7 +27,7 @@ import Safety
     }
 
     /// Returns whole pages to the kernel. Their content is lost, and they next read as zero.
-    func giveBack(_ offset: Int, _ byteCount: Int) {
+    public func giveBack(_ offset: Int, _ byteCount: Int) {
         invariant(offset >= 0 && offset + byteCount <= self.byteCount, "gives back too much")
         unsafe _ = madvise(base + offset, byteCount, MADV_DONTNEED)
     }
