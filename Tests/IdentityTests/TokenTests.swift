@@ -18,9 +18,7 @@ func forged(header: String, payload: String, with key: [UInt8] = key) -> [UInt8]
 
 private let goodHeader = #"{"alg":"HS256","typ":"JWT"}"#
 private var goodPayload: String {
-    var bytes: [UInt8] = []
-    claims().append(to: &bytes)
-    return String(decoding: bytes, as: UTF8.self)
+    String(decoding: claims().payload, as: UTF8.self)
 }
 
 @Suite("Tokens") struct TokenTests {

@@ -1,4 +1,5 @@
 import Safety
+import Wire
 
 /// The stored form of an account: a flat JSON object, so that an operator can read it.
 ///
@@ -11,23 +12,11 @@ extension Account {
     public static let encodedBytesMax = 1024
 
     public var encoded: [UInt8] {
-        var output: [UInt8] = []
-        output.append(ascii: #"{"id":""#)
-        id.append(to: &output)
-        output.append(ascii: #"","name":""#)
-        name.append(to: &output)
-        if let email {
-            output.append(ascii: #"","email":""#)
-            output += email.text
-        }
-        output.append(ascii: #"","password":""#)
-        output.append(contentsOf: password.encoded)
-        output.append(ascii: #"","state":""#)
-        output.append(ascii: state.word)
-        output.append(ascii: #"","created_at":"#)
-        output.append(decimal: createdAtMs)
-        output.append(ascii: "}")
-        return output
+        JSONText([
+            "id": id.text, "name": name.text, "email": email.map { JSONText(string: $0.text) },
+            "password": JSONText(string: password.encoded), "state": state.word,
+            "created_at": createdAtMs,
+        ]).bytes
     }
 
     /// Reads an account. Returns nil if it is incomplete or has content unknown to this version.

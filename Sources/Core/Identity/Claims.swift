@@ -1,4 +1,5 @@
 import Safety
+import Wire
 
 /// What a token is for. A refresh token can only be exchanged for new tokens.
 public enum TokenUse: Sendable, BitwiseCopyable {
@@ -100,24 +101,11 @@ public struct Claims: Equatable, Sendable, BitwiseCopyable {
             token: token, login: login, use: use)
     }
 
-    /// Writes the payload. Nothing needs escaping: every part has its own narrow alphabet.
-    func append(to output: inout [UInt8]) {
-        output.append(ascii: #"{"iss":""#)
-        output.append(ascii: Token.issuer)
-        output.append(ascii: #"","sub":""#)
-        subject.append(to: &output)
-        output.append(ascii: #"","name":""#)
-        name.append(to: &output)
-        output.append(ascii: #"","exp":"#)
-        output.append(decimal: expiresAtS)
-        output.append(ascii: #","iat":"#)
-        output.append(decimal: issuedAtS)
-        output.append(ascii: #","jti":""#)
-        token.append(to: &output)
-        output.append(ascii: #"","sid":""#)
-        login.append(to: &output)
-        output.append(ascii: #"","typ":""#)
-        output.append(ascii: use.text)
-        output.append(ascii: #""}"#)
+    /// No part needs an escape, because each has its own narrow alphabet.
+    var payload: [UInt8] {
+        JSONText([
+            "iss": Token.issuer, "sub": subject.text, "name": name.text, "exp": expiresAtS,
+            "iat": issuedAtS, "jti": token.text, "sid": login.text, "typ": use.text,
+        ]).bytes
     }
 }

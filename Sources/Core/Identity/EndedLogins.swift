@@ -223,21 +223,22 @@ extension EndedLogins.End {
     }
 
     public var encoded: [UInt8] {
-        func members(_ login: EndedLogins.Login) -> String {
-            #""until":\#(login.untilS)"#
-                + (login.user.map { #","at":\#(login.atS),"user":"\#($0.text)""# } ?? "")
+        func text(_ login: EndedLogins.Login, renewals: (any JSONWritable)?) -> JSONText {
+            JSONText([
+                "until": login.untilS, "at": login.user == nil ? nil : login.atS,
+                "user": login.user?.text, "renewals": renewals,
+            ])
         }
-        let text =
-            switch self {
-            case .one(let login): members(login)
-            case .renewed(let login, let count): members(login) + #","renewals":\#(count)"#
-            case .all(_, let lastS): #""issued_up_to":\#(lastS)"#
-            case .application(let revocation):
-                #""issued_up_to":\#(revocation.issuedUpToS),"until":\#(revocation.untilS)"#
-                    + #","user":"\#(revocation.user.text)""#
-                    + (revocation.sparesPrivileged ? #","by":"backend""# : "")
-            }
-        return Array("{\(text)}".utf8)
+        return switch self {
+        case .one(let login): text(login, renewals: nil).bytes
+        case .renewed(let login, let count): text(login, renewals: count).bytes
+        case .all(_, let lastS): JSONText(["issued_up_to": lastS]).bytes
+        case .application(let revocation):
+            JSONText([
+                "issued_up_to": revocation.issuedUpToS, "until": revocation.untilS,
+                "user": revocation.user.text, "by": revocation.sparesPrivileged ? "backend" : nil,
+            ]).bytes
+        }
     }
 
     public init?(_ identifier: Identifier, encoded: RawSpan) {

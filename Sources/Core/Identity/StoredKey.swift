@@ -60,59 +60,34 @@ public struct StoredKey: Equatable, Sendable {
     // MARK: As text
 
     public var encoded: [UInt8] {
-        var output: [UInt8] = []
-        output.append(ascii: #"{"id":""#)
-        id.append(to: &output)
-        output.append(ascii: #"","user":""#)
-        user.append(to: &output)
-        output.append(ascii: #"","owner":""#)
-        owner.append(to: &output)
-        output.append(ascii: #"","hash":""#)
         var bytes: [UInt8] = []
         digest.append(to: &bytes)
-        Base64.append(bytes.bytes, .urlSafe, to: &output)
-        output.append(ascii: #"","#)
-        appendMembers(to: &output) { "\($0)" }
-        output.append(ascii: "}")
-        return output
+        var hash: [UInt8] = []
+        Base64.append(bytes.bytes, .urlSafe, to: &hash)
+        let head = JSONText([
+            "id": id.text, "user": user.text, "owner": owner.text, "hash": JSONText(string: hash),
+        ])
+        return head.adding(commonFields { $0 }).bytes
     }
 
     /// The JSON shown to the key's user. `secret` adds the key itself, which is shown only once.
     public func shown(secret: [UInt8]? = nil) -> [UInt8] {
-        var output: [UInt8] = []
-        output.append(ascii: #"{"id":""#)
-        id.append(to: &output)
-        output.append(ascii: #"","#)
-        if let secret {
-            output.append(ascii: #""key":""#)
-            output += secret
-            output.append(ascii: #"","#)
-        }
-        output.append(ascii: #""is_active":true,"#)
-        appendMembers(to: &output) { "\"\(HTTPDate.rfc3339(epochMs: $0))\"" }
-        output.append(ascii: "}")
-        return output
+        let head = JSONText([
+            "id": id.text, "key": secret.map { JSONText(string: $0) }, "is_active": true,
+        ])
+        return head.adding(commonFields { HTTPDate.rfc3339(epochMs: $0) }).bytes
     }
 
-    private func appendMembers(to output: inout [UInt8], time: (UInt64) -> String) {
-        output.append(ascii: #""name":"#)
-        JSONString.append(name, to: &output)
-        output.append(ascii: #","key_prefix":""#)
-        output += prefix
-        output.append(ascii: #"","scopes":["#)
-        var isFirst = true
-        for (scope, word) in Self.scopeWords where scopes.contains(scope) {
-            output.append(ascii: isFirst ? "\"" : ",\"")
-            output.append(ascii: word)
-            output.append(ascii: "\"")
-            isFirst = false
-        }
-        output.append(ascii: "]")
-        if let read { JSONText.append(read.topics, as: #","read":["#, to: &output) }
-        if let write { JSONText.append(write.topics, as: #","write":["#, to: &output) }
-        output += #","expires_at":\#(expiresAtMs == 0 ? "null" : time(expiresAtMs))"#.utf8
-        output += #","created_at":\#(time(createdAtMs))"#.utf8
-        output += #","last_used_at":\#(lastUsedAtMs == 0 ? "null" : time(lastUsedAtMs))"#.utf8
+    private func commonFields(time: (UInt64) -> any JSONWritable) -> JSONText {
+        let words = Self.scopeWords.filter { scopes.contains($0.0) }.map(\.1)
+        return JSONText([
+            "name": JSONText(string: name), "key_prefix": JSONText(string: prefix), "scopes": words,
+            "read": read?.topics.map { JSONText(string: $0) },
+            "write": write?.topics.map { JSONText(string: $0) },
+            "expires_at": expiresAtMs == 0 ? JSONText.null : time(expiresAtMs),
+            "created_at": time(createdAtMs),
+            "last_used_at": lastUsedAtMs == 0 ? JSONText.null : time(lastUsedAtMs),
+        ])
     }
 
     private static let scopeWords: [(Scopes, StaticString)] = [

@@ -49,8 +49,7 @@ public struct TokenSigner: ~Copyable {
     }
 
     public func sign(_ claims: Claims) -> [UInt8] {
-        var payload: [UInt8] = []
-        claims.append(to: &payload)
+        let payload = claims.payload
         return sign(payload)
     }
 

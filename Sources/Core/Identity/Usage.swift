@@ -36,13 +36,7 @@ public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
     }
 
     /// `[reads,writes,deletes,failures,bytes in,bytes out]`
-    func append(to output: inout [UInt8]) {
-        for (place, number) in [reads, writes, deletes, failures, bytesIn, bytesOut].enumerated() {
-            output.append(UInt8(ascii: place == 0 ? "[" : ","))
-            output.append(decimal: number)
-        }
-        output.append(UInt8(ascii: "]"))
-    }
+    var numbers: [UInt64] { [reads, writes, deletes, failures, bytesIn, bytesOut] }
 
     init?(_ numbers: ArraySlice<UInt64>) {
         guard numbers.count == 6, let first = numbers.indices.first else { return nil }
@@ -57,19 +51,14 @@ public struct UsageCounts: Equatable, Sendable, BitwiseCopyable {
         self.init(numbers[...])
     }
 
-    public var encoded: [UInt8] {
-        var output: [UInt8] = []
-        append(to: &output)
-        return output
-    }
+    public var encoded: [UInt8] { JSONText(value: numbers).bytes }
 
-    /// The JSON members that all `/usage` replies have.
-    var members: [UInt8] {
-        Array(
-            """
-            "requests":\(requests),"reads":\(reads),"writes":\(writes),"deletes":\(deletes),\
-            "failures":\(failures),"bytes_in":\(bytesIn),"bytes_out":\(bytesOut)
-            """.utf8)
+    /// The fields that all `/usage` replies have.
+    var shown: JSONText {
+        JSONText([
+            "requests": requests, "reads": reads, "writes": writes, "deletes": deletes,
+            "failures": failures, "bytes_in": bytesIn, "bytes_out": bytesOut,
+        ])
     }
 }
 
@@ -118,21 +107,10 @@ public struct UsageHistory: Equatable, Sendable {
     // MARK: As text
 
     public var encoded: [UInt8] {
-        var output = Array("{\"total\":".utf8)
-        total.append(to: &output)
-        Self.append(hours, "hours", to: &output)
-        Self.append(days, "days", to: &output)
-        output.append(UInt8(ascii: "}"))
-        return output
-    }
-
-    private static func append(_ periods: [Period], _ name: String, to output: inout [UInt8]) {
-        output += Array(",\"\(name)\":[".utf8)
-        for (place, period) in periods.enumerated() {
-            output += Array("\(place > 0 ? "," : "")[\(period.number),".utf8)
-            output += period.counts.encoded.dropFirst()
+        func rows(_ periods: [Period]) -> [[UInt64]] {
+            periods.map { [$0.number] + $0.counts.numbers }
         }
-        output.append(UInt8(ascii: "]"))
+        return JSONText(["total": total.numbers, "hours": rows(hours), "days": rows(days)]).bytes
     }
 
     public init?(encoded: [UInt8]) {
@@ -176,26 +154,18 @@ public struct UsageHistory: Equatable, Sendable {
 
     /// The answer of `/usage` and `/usage/stats`.
     public func shown(_ view: View, atMs nowMs: UInt64) -> [UInt8] {
-        var output: [UInt8] = []
         switch view {
         case .totals:
             let today = days.last.flatMap { $0.number == nowMs / Self.dayMs ? $0.counts : nil }
-            output += Array("{\"total\":{".utf8) + total.members
-            output += Array("},\"today\":{".utf8) + (today ?? UsageCounts()).members
-            output += Array("}}".utf8)
+            return JSONText(["total": total.shown, "today": (today ?? UsageCounts()).shown]).bytes
         case .hours, .days:
             let isByHour = view == .hours
             let lengthMs = isByHour ? Self.hourMs : Self.dayMs
-            output += Array("{\"period\":\"\(isByHour ? "hour" : "day")\",\"usage\":[".utf8)
-            for (place, period) in (isByHour ? hours : days).enumerated() {
+            let usage = (isByHour ? hours : days).map { period in
                 let time = HTTPDate.rfc3339(epochMs: period.number * lengthMs)
-                output += Array(
-                    "\(place > 0 ? "," : ""){\"time\":\"\(time)\",".utf8)
-                output += period.counts.members
-                output.append(UInt8(ascii: "}"))
+                return JSONText(["time": time]).adding(period.counts.shown)
             }
-            output += Array("]}".utf8)
+            return JSONText(["period": isByHour ? "hour" : "day", "usage": usage]).bytes
         }
-        return output
     }
 }

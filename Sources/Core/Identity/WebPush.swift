@@ -50,14 +50,10 @@ public enum WebPush {
         /// `https://push.example.net`. The token must expire within 24 hours (RFC 8292 section 2).
         public func authorization(origin: [UInt8], contact: [UInt8], expiresAtS: UInt64) -> [UInt8]?
         {
-            var claims: [UInt8] = []
-            claims.append(ascii: #"{"aud":"#)
-            JSONString.append(origin, to: &claims)
-            claims.append(ascii: #","exp":"#)
-            claims.append(decimal: expiresAtS)
-            claims.append(ascii: #","sub":"#)
-            JSONString.append(contact, to: &claims)
-            claims.append(ascii: "}")
+            let claims = JSONText([
+                "aud": JSONText(string: origin), "exp": expiresAtS,
+                "sub": JSONText(string: contact),
+            ]).bytes
             let dot = [UInt8(ascii: ".")]
             let signed =
                 encoded(Array(#"{"typ":"JWT","alg":"ES256"}"#.utf8)) + dot + encoded(claims)

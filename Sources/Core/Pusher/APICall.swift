@@ -88,10 +88,9 @@ public struct APICall: Sendable {
         func counts(_ channel: ChannelName, _ info: Info, isOccupied: Bool? = nil) -> JSONText {
             let hasUsers = info.users && channel.kind == .presence
             return JSONText([
-                "occupied": isOccupied.map { JSONText(unchecked: Array("\($0)".utf8)) },
-                "user_count": hasUsers ? JSONText(census.users[channel]?.count ?? 0) : nil,
-                "subscription_count": info.subscriptions
-                    ? JSONText(census.subscriptions[channel] ?? 0) : nil,
+                "occupied": isOccupied,
+                "user_count": hasUsers ? census.users[channel]?.count ?? 0 : nil,
+                "subscription_count": info.subscriptions ? census.subscriptions[channel] ?? 0 : nil,
             ])
         }
         func byName(_ channels: some Sequence<ChannelName>, _ info: Info) -> JSONText {
@@ -103,7 +102,7 @@ public struct APICall: Sendable {
             return JSONText(["channels": byName(channels, info)]).bytes
         case .batch(let events):
             let each = events.map { counts($0.channel, $0.info) }
-            return JSONText(["batch": JSONText(array: each)]).bytes
+            return JSONText(["batch": each]).bytes
         case .channels(let info):
             return JSONText(["channels": byName(census.subscriptions.keys, info)]).bytes
         case .channel(let channel, let info):
@@ -111,7 +110,7 @@ public struct APICall: Sendable {
         case .users(let channel):
             let users = (census.users[channel] ?? []).sorted { $0.lexicographicallyPrecedes($1) }
                 .map { JSONText(["id": JSONText(string: $0)]) }
-            return JSONText(["users": JSONText(array: users)]).bytes
+            return JSONText(["users": users]).bytes
         case .overview(let app):
             let names = app.map {
                 JSONText(["id": JSONText(string: $0.id), "key": JSONText(string: $0.key)])

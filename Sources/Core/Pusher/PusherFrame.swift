@@ -11,7 +11,7 @@ enum PusherFrame {
     static func established(_ socket: SocketID) -> [UInt8] {
         let data = JSONText([
             "socket_id": JSONText(string: socket.text),
-            "activity_timeout": JSONText(activityTimeoutS),
+            "activity_timeout": activityTimeoutS,
         ])
         return event("pusher:connection_established", data: data)
     }
@@ -40,19 +40,19 @@ enum PusherFrame {
     /// The one message whose data is an object, and no string.
     static func error(_ message: String, code: Int? = nil) -> [UInt8] {
         let data = JSONText([
-            "code": code.map(JSONText.init) ?? .null, "message": JSONText(string: message.utf8),
+            "code": JSONText(value: code), "message": message,
         ])
-        return JSONText(["event": JSONText(string: "pusher:error".utf8), "data": data]).bytes
+        return JSONText(["event": "pusher:error", "data": data]).bytes
     }
 
     /// SDKs hand this to the channel's own error callback, which `pusher:error` does not reach.
     static func refused(_ name: [UInt8], _ message: String, status: Int) -> [UInt8] {
         let data = JSONText([
-            "type": JSONText(string: (status == 401 ? "AuthError" : "SubscriptionError").utf8),
-            "error": JSONText(string: message.utf8), "status": JSONText(status),
+            "type": status == 401 ? "AuthError" : "SubscriptionError",
+            "error": message, "status": status,
         ])
         return JSONText([
-            "event": JSONText(string: "pusher:subscription_error".utf8),
+            "event": "pusher:subscription_error",
             "channel": JSONText(string: name), "data": JSONText(string: data.bytes),
         ]).bytes
     }
@@ -61,7 +61,7 @@ enum PusherFrame {
         -> [UInt8]
     {
         JSONText([
-            "event": JSONText(string: name.utf8),
+            "event": name,
             "channel": channel.map { JSONText(string: $0.bytes) },
             "data": JSONText(string: data.bytes),
         ]).bytes

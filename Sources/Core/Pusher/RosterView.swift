@@ -87,8 +87,8 @@ final class RosterView {
         if isJoining { roster.joiningCount -= 1 }
         isJoining = false
         let presence = JSONText([
-            "ids": JSONText(array: all.map { JSONText(string: $0.name) }),
-            "hash": JSONText(fields: all), "count": JSONText(all.count),
+            "ids": all.map { JSONText(string: $0.name) },
+            "hash": JSONText(fields: all), "count": all.count,
         ])
         return JSONText(["presence": presence])
     }

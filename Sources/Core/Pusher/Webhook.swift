@@ -30,8 +30,8 @@ public enum Webhook {
         -> (fields: [String], body: [UInt8])
     {
         let body = JSONText([
-            "time_ms": JSONText(Int(nowMs)),
-            "events": JSONText(array: [JSONText(unchecked: event)]),
+            "time_ms": nowMs,
+            "events": [JSONText(unchecked: event)],
         ]).bytes
         let fields = [
             "Content-Type: application/json",
@@ -45,7 +45,7 @@ public enum Webhook {
         _ name: String, _ channel: ChannelName, user: [UInt8]? = nil, _ sent: ChannelEvent? = nil
     ) -> [UInt8] {
         JSONText([
-            "name": JSONText(string: name.utf8), "channel": JSONText(string: channel.bytes),
+            "name": name, "channel": JSONText(string: channel.bytes),
             "event": sent.map { JSONText(string: $0.name) },
             "data": sent.map { JSONText(string: $0.data) },
             "socket_id": sent?.socket.map { JSONText(string: $0.text) },

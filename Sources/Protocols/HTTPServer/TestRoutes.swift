@@ -30,7 +30,7 @@ enum TestRoutes {
             return replyEcho(connection, request, shape, on: &shard)
         }
         if request.path.equals("/_test/shard") {
-            let body = Array("{\"shard\":\(shard.number)}".utf8)
+            let body = JSONText(["shard": shard.number]).bytes
             return connection.reply(
                 shape, .ok, contentType: "application/json", body.bytes, on: &shard)
         }
@@ -105,8 +105,7 @@ enum TestRoutes {
         _ connection: Connection, _ shape: ReplyShape, _ numbers: KeyValuePairs<String, UInt64>,
         on shard: inout Shard
     ) {
-        let fields = numbers.map { "\"\($0.key)\":\($0.value)" }
-        let body = Array("{\(fields.joined(separator: ","))}".utf8)
+        let body = JSONText(fields: numbers.map { (Array($0.utf8), JSONText(value: $1)) }).bytes
         connection.replyJSON(shape, body.bytes, on: &shard)
     }
 

@@ -195,43 +195,38 @@ extension AccountService {
     }
 
     private func page(from place: Int, limit: Int) -> [UInt8] {
-        var text = Array("{\"users\":[".utf8)
         let accounts = logins.accounts(from: place, limit: limit)
-        for account in accounts {
-            if account != accounts.first { text.append(UInt8(ascii: ",")) }
-            text += account.shown
-        }
-        text += Array("]".utf8)
-        if accounts.count == limit { text += Array(",\"cursor\":\"\(place + limit)\"".utf8) }
-        return text + Array("}".utf8)
+        return JSONText([
+            "users": accounts.map { JSONText(unchecked: $0.shown) },
+            "cursor": accounts.count == limit ? "\(place + limit)" : nil,
+        ]).bytes
     }
 }
 
 extension Account {
     /// The account as JSON, for its own user.
     public var shownToUser: [UInt8] {
-        let address = email.map { "\"\(String(decoding: $0.text, as: UTF8.self))\"" } ?? "null"
-        return Array(
-            """
-            {"id":"\(id.text)","email":\(address),"username":"\(name.text)",\
-            "is_active":\(state == .active),"created_at":"\(HTTPDate.rfc3339(epochMs: createdAtMs))"}
-            """.utf8)
+        JSONText([
+            "id": id.text, "email": email.map { JSONText(string: $0.text) } ?? JSONText.null,
+            "username": name.text, "is_active": state == .active,
+            "created_at": HTTPDate.rfc3339(epochMs: createdAtMs),
+        ]).bytes
     }
 
     /// The admin's account as JSON. The admin has no stored record.
     static var shownAdmin: [UInt8] {
-        Array(
-            """
-            {"id":"\(Identifier.admin.text)","email":null,"username":"admin","is_active":true,\
-            "created_at":"\(HTTPDate.rfc3339(epochMs: 0))"}
-            """.utf8)
+        JSONText([
+            "id": Identifier.admin.text, "email": JSONText.null, "username": "admin",
+            "is_active": true, "created_at": HTTPDate.rfc3339(epochMs: 0),
+        ]).bytes
     }
 
-    /// The account as JSON, for the admin. Names need no escapes.
+    /// The account as JSON, for the admin.
     public var shown: [UInt8] {
-        var text = Array("{\"name\":\"\(name.text)\",\"id\":\"\(id.text)\",\"is_active\":".utf8)
-        text += Array((state == .active ? "true" : "false").utf8)
-        if state == .deleted { text += Array(",\"is_deleted\":true".utf8) }
-        return text + Array(",\"created_at\":\"\(HTTPDate.rfc3339(epochMs: createdAtMs))\"}".utf8)
+        JSONText([
+            "name": name.text, "id": id.text, "is_active": state == .active,
+            "is_deleted": state == .deleted ? true : nil,
+            "created_at": HTTPDate.rfc3339(epochMs: createdAtMs),
+        ]).bytes
     }
 }

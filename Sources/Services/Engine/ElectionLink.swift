@@ -40,14 +40,14 @@ public final class ElectionLink {
 
     /// Asks all engines for the name of the group. Unlike `STREAM.INFO`, this needs no leader.
     private func askForGroup() {
-        let body = #"{"account":"\#(EngineConfiguration.account)","streams":true,"raft":true}"#
-        link.request("$SYS.REQ.SERVER.PING.JSZ", Array(body.utf8), replyTo: streamsInbox)
+        let body = JSONText(["account": EngineConfiguration.account, "streams": true, "raft": true])
+        link.request("$SYS.REQ.SERVER.PING.JSZ", body.bytes, replyTo: streamsInbox)
     }
 
     public func askForReports() {
         if group == nil { askForGroup() }
-        let body = #"{"account":"\#(EngineConfiguration.account)"}"#
-        link.request("$SYS.REQ.SERVER.PING.RAFTZ", Array(body.utf8), replyTo: reportsInbox)
+        let body = JSONText(["account": EngineConfiguration.account])
+        link.request("$SYS.REQ.SERVER.PING.RAFTZ", body.bytes, replyTo: reportsInbox)
     }
 
     /// The message has the term, the candidate's last term and last index, and its id.

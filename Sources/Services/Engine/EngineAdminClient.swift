@@ -113,7 +113,7 @@ final class EngineAdminClient {
     /// dead engine, and would answer `noSuchServer` while that engine still counts for majorities.
     func remove(_ nodeName: String) throws(EngineFailure) {
         let bytes = try ask(
-            "$JS.API.SERVER.REMOVE", "{\"peer_id\":\"\(Self.peerID(of: nodeName))\"}",
+            "$JS.API.SERVER.REMOVE", JSONText(["peer_id": Self.peerID(of: nodeName)]).description,
             waitMs: Self.changeWaitMs)
         guard let answer = JetStreamAnswer.parse(bytes) else { throw Self.strange }
         // `noSuchServer` counts as success: the server was already removed.

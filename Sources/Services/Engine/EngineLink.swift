@@ -210,12 +210,13 @@ public final class EngineLink {
     }
 
     private func attempt(_ read: UnansweredRead, _ ticket: UInt64) {
+        let body = JSONText([
+            "batch": Self.readMessagesMax, "max_bytes": Self.readBytesMax, "seq": read.after + 1,
+            "next_by_subj": prefix + read.subject,
+        ])
         let isSent = ask(
-            "DIRECT.GET.\(stream(of: read.subject))",
-            """
-            {"batch":\(Self.readMessagesMax),"max_bytes":\(Self.readBytesMax),\
-            "seq":\(read.after + 1),"next_by_subj":"\(prefix)\(read.subject)"}
-            """, .read(ticket: ticket, []), within: readWaitMs)
+            "DIRECT.GET.\(stream(of: read.subject))", body.description, .read(ticket: ticket, []),
+            within: readWaitMs)
         guard isSent else { return }
         var read = read
         read.attempts.append(number)
@@ -270,7 +271,8 @@ public final class EngineLink {
         }
         ask(
             "STREAM.PURGE.\(stream(of: subject))",
-            "{\"filter\":\"\(prefix)\(subject)\",\"seq\":\(sequence)}", .trim(ticket: ticket),
+            JSONText(["filter": prefix + subject, "seq": sequence]).description,
+            .trim(ticket: ticket),
             within: Self.provideWaitMs)
     }
 

@@ -61,14 +61,12 @@ struct Provision: JetStreamTask {
         let word = name.lowercased()
         // Only `S` is republished live. The changes in `E` are already sent live before they are
         // stored.
-        let republish =
-            name == "S"
-            ? #","republish":{"src":"\#(prefix)s.*","dest":"\#(prefix)r.{{wildcard(1)}}"}"# : ""
-        return """
-            {"name":"\(StreamName.full(name, prefix))","subjects":["\(prefix)\(word).*"],\
-            "num_replicas":\(replicas),"storage":"file","retention":"limits","discard":"old",\
-            "allow_direct":true\(republish)}
-            """
+        let republish = JSONText(["src": "\(prefix)s.*", "dest": "\(prefix)r.{{wildcard(1)}}"])
+        return JSONText([
+            "name": StreamName.full(name, prefix), "subjects": ["\(prefix)\(word).*"],
+            "num_replicas": replicas, "storage": "file", "retention": "limits", "discard": "old",
+            "allow_direct": true, "republish": name == "S" ? republish : nil,
+        ]).description
     }
 
     mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress {
@@ -107,10 +105,8 @@ struct ReplicaCheck: JetStreamTask {
             return ("STREAM.CREATE.\(stream)", Provision.configuration(names[0], replicas, prefix))
         }
         // For the stream's leader. No message has this subject.
-        return (
-            "STREAM.PURGE.\(stream)",
-            #"{"filter":"\#(prefix)\#(names[0].lowercased()).none","seq":2}"#
-        )
+        let body = JSONText(["filter": "\(prefix)\(names[0].lowercased()).none", "seq": 2])
+        return ("STREAM.PURGE.\(stream)", body.description)
     }
 
     mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress {
@@ -145,17 +141,16 @@ struct Tidying: JetStreamTask {
     private var stream: String { StreamName.full("E", prefix) }
 
     var question: (name: String, body: String) {
-        switch step {
-        case .look: ("STREAM.INFO.\(stream)", #"{"subjects_filter":"\#(prefix)e.*"}"#)
-        case .firstKept:
-            (
-                "DIRECT.GET.\(stream)",
-                #"{"start_time":"\#(keptSince)","next_by_subj":"\#(prefix)e.*"}"#
-            )
-        case .last: ("DIRECT.GET.\(stream)", #"{"last_by_subj":"\#(subjects[0])"}"#)
-        case .trim:
-            ("STREAM.PURGE.\(stream)", #"{"filter":"\#(subjects[0])","seq":\#(cut)}"#)
-        }
+        let all = "\(prefix)e.*"
+        let (name, body) =
+            switch step {
+            case .look: ("STREAM.INFO", JSONText(["subjects_filter": all]))
+            case .firstKept:
+                ("DIRECT.GET", JSONText(["start_time": keptSince, "next_by_subj": all]))
+            case .last: ("DIRECT.GET", JSONText(["last_by_subj": subjects[0]]))
+            case .trim: ("STREAM.PURGE", JSONText(["filter": subjects[0], "seq": cut]))
+            }
+        return ("\(name).\(stream)", body.description)
     }
 
     /// The time in the form of RFC 3339.

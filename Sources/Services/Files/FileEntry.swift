@@ -51,18 +51,12 @@ public struct FileEntry: Sendable, Equatable {
     }
 
     public var json: [UInt8] {
-        let rest =
-            isFolder
-            ? "\"folder\":true,\"time\":\(timeMs)"
-            : "\"size\":\(size),\"type\":\(Self.quoted(Array(type.utf8))),\"time\":\(timeMs),"
-                + "\"sha256\":\"\(sha256)\",\"id\":\"\(id?.description ?? "")\""
-        return Array("{\"name\":\(Self.quoted(name)),\(rest)}".utf8)
-    }
-
-    /// Names and types have no control characters.
-    private static func quoted(_ text: [UInt8]) -> String {
-        let escaped = text.flatMap { $0 == 0x22 || $0 == 0x5C ? [0x5C, $0] : [$0] }
-        return "\"\(String(decoding: escaped, as: UTF8.self))\""
+        let name = String(decoding: name, as: UTF8.self)
+        if isFolder { return JSONText(["name": name, "folder": true, "time": timeMs]).bytes }
+        return JSONText([
+            "name": name, "size": size, "type": type, "time": timeMs, "sha256": sha256,
+            "id": id?.description ?? "",
+        ]).bytes
     }
 
     /// A type that followed from the old name follows the new one: clients upload `a.jpg.part`

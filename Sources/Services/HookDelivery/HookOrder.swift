@@ -99,13 +99,13 @@ public struct HookOrder: Sendable {
 
     private func execute(_ service: HookService, _ store: inout Store) -> HTTPReply {
         if case .list(let after, let limit, let owner) = verb {
-            return (.ok, ReplyBody(json: list(after, limit: limit, owner: owner, service, &store)))
+            return (.ok, .json(list(after, limit: limit, owner: owner, service, &store).bytes))
         }
         if case .pushKey = verb {
             guard let key = store.value(.pushKey).flatMap({ WebPush.Key(secret: $0) }) else {
                 return Self.error(.serviceUnavailable, "The key for Web Push does not exist yet")
             }
-            return (.ok, .json(Array("{\"key\":\"".utf8) + key.publicText + Array("\"}".utf8)))
+            return (.ok, .json(JSONText(["key": JSONText(string: key.publicText)]).bytes))
         }
         let old = service.living(store.hook(id), &store)
         if case .put(let hook) = verb { return put(hook, replacing: old?.hook, service, &store) }
@@ -131,7 +131,7 @@ public struct HookOrder: Sendable {
                     expiry: .at(store.wallMs + old.hook.waitMs + Self.seenLifeMs))
             service.adopt(name.key, &store)
             return Self.refusal(status) ?? (.noContent, .json([]))
-        default: return (.ok, ReplyBody(json: text(old, service, &store)))
+        default: return (.ok, .json(text(old, service, &store).bytes))
         }
     }
 
@@ -177,9 +177,9 @@ public struct HookOrder: Sendable {
         var text = text(
             StoredHook(id: id, number: store.hookNumber(id), hook: hook), service, &store)
         if old == nil, !hook.isPush {
-            text = text.dropLast() + ",\"secret\":\"\(Delivery.text(ofSecret: hook.secret))\"}"
+            text = text.adding(JSONText(["secret": Delivery.text(ofSecret: hook.secret)]))
         }
-        return (old == nil ? .created : .ok, ReplyBody(json: text))
+        return (old == nil ? .created : .ok, .json(text.bytes))
     }
 
     /// Deletes the caller's oldest `seen` if there are too many. Its sender got the answer long ago.
@@ -236,7 +236,7 @@ public struct HookOrder: Sendable {
     private func list(
         _ after: [UInt8], limit: Int, owner: [UInt8]?, _ service: HookService, _ store: inout Store
     )
-        -> String
+        -> JSONText
     {
         let prefix = HookRecord.hook(id: id).key
         var place = after.isEmpty ? [] : prefix + after
@@ -269,8 +269,7 @@ public struct HookOrder: Sendable {
             page.mergeByName(later.compactMap { listed($0) }, limit: limit)
         }
         let texts = page.hooks.map { text($0, service, &store) }
-        let next = page.next.map { "\"\($0)\"" } ?? "null"
-        return "{\"hooks\":[\(texts.joined(separator: ","))],\"next\":\(next)}"
+        return JSONText(["hooks": texts, "next": JSONText(value: page.next)])
     }
 
     private func ownerName(ofHook id: [UInt8], _ service: HookService, _ store: inout Store)
@@ -279,11 +278,10 @@ public struct HookOrder: Sendable {
         service.legacyAdminHooks.ids.contains(id) ? Self.adminName : store.ownerName(ofHook: id)
     }
 
-    private func text(_ stored: StoredHook, _ service: HookService, _ store: inout Store) -> String
+    private func text(_ stored: StoredHook, _ service: HookService, _ store: inout Store)
+        -> JSONText
     {
-        func quoted(_ text: [UInt8]?) -> String {
-            text.map { String(decoding: LooseText.quoted($0), as: UTF8.self) } ?? "null"
-        }
+        func quoted(_ text: [UInt8]?) -> JSONText { text.map { JSONText(string: $0) } ?? .null }
         let hook = stored.hook
         let status = service.status(of: stored, &store)
         let owner = service.caller(of: hook, &store).map {
@@ -292,17 +290,16 @@ public struct HookOrder: Sendable {
         // The path of an endpoint is the browser's secret.
         let url = hook.isPush ? Destination(hook.url)?.origin : hook.url
         let wait = hook.waitMs % 1000 == 0 ? "\(hook.waitMs / 1000)s" : "\(hook.waitMs)ms"
-        let parallel = hook.parallel.map { "\"parallel\":\($0)," } ?? ""
-        return """
-            {\(isOfAll ? "\"id\":\(quoted(stored.id))," : "")"name":"\(HookService.name(stored.id))",\
-            "owner":\(quoted(owner)),"kind":"\(hook.isPush ? "push" : "webhook")",\
-            "topics":[\(hook.topics.map { quoted($0.text) }.joined(separator: ","))],\
-            "url":\(quoted(url)),"wait":"\(wait)","unless":\(quoted(hook.unless?.text)),\
-            \(parallel)"owed":\(status.owed),"last_error":\(quoted(status.lastError.map { Array($0.utf8) })),\
-            "last_error_at":\(status.lastError == nil ? "null" : "\(status.lastErrorMs)"),\
-            "stopped":\(status.isStopped(hook)),\
-            "expires_at":\(hook.isPush ? "\(hook.putMs + Hook.pushLifeMs)" : "null")}
-            """
+        return JSONText([
+            "id": isOfAll ? quoted(stored.id) : nil, "name": HookService.name(stored.id),
+            "owner": quoted(owner), "kind": hook.isPush ? "push" : "webhook",
+            "topics": hook.topics.map { quoted($0.text) }, "url": quoted(url), "wait": wait,
+            "unless": quoted(hook.unless?.text), "parallel": hook.parallel, "owed": status.owed,
+            "last_error": JSONText(value: status.lastError),
+            "last_error_at": status.lastError == nil ? JSONText.null : status.lastErrorMs,
+            "stopped": status.isStopped(hook),
+            "expires_at": hook.isPush ? hook.putMs + Hook.pushLifeMs : JSONText.null,
+        ])
     }
 
     public static func error(_ status: HTTPStatus, _ message: StaticString) -> HTTPReply {

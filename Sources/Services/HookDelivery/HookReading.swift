@@ -179,13 +179,14 @@ public struct HookReading: Sendable {
     /// The body, or the event without its value if the body is too long for a push.
     private func fitting(_ body: [UInt8]?, _ event: String, offset: LogOffset? = nil) -> [UInt8] {
         if let body, !hook.isPush || body.count <= WebPush.messageBytesMax { return body }
-        let names = subject.withParts { table, key in
-            "\"table\":\(Self.quoted(table)),\"key\":\(Self.quoted(key))"
+        let text = subject.withParts { table, key in
+            JSONText([
+                "event": event, "table": JSONText(string: Array(table)),
+                "key": JSONText(string: Array(key)), "offset": offset?.text,
+            ]).bytes
         }
-        let place = offset.map { ",\"offset\":\"\($0.text)\"" } ?? ""
-        let text = Array("{\"event\":\"\(event)\",\(names)\(place)}".utf8)
         // A key of a thousand control characters is too long by itself.
-        return text.count <= WebPush.messageBytesMax ? text : Array("{\"event\":\"\(event)\"}".utf8)
+        return text.count <= WebPush.messageBytesMax ? text : JSONText(["event": event]).bytes
     }
 
     private func text(_ kind: LogEventHead.Kind, _ entry: LogEntry?, _ log: Log) -> [UInt8] {
@@ -201,9 +202,4 @@ public struct HookReading: Sendable {
     private static func raw(_ object: [UInt8]) -> [UInt8]? {
         JSONText(object: object)?["value"]?.text
     }
-
-    private static func quoted(_ text: RawSpan) -> String {
-        String(decoding: LooseText.quoted(Array(text)), as: UTF8.self)
-    }
-
 }

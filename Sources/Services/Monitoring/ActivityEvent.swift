@@ -1,5 +1,5 @@
-import Machine
 public import Pools
+import Wire
 
 /// Something that went wrong for one client. It holds no token and no value.
 public struct ActivityEvent: Equatable, Sendable {
@@ -46,19 +46,18 @@ public struct ActivityEvent: Equatable, Sendable {
     /// About how much memory the event takes.
     var byteCount: Int {
         func bytes(_ text: String?) -> Int { text.map { 48 + $0.utf8.count } ?? 0 }
-        let ofClient = bytes(user) + bytes(address) + bytes(lists?.jsonFields)
+        let ofClient = bytes(user) + bytes(address) + bytes(lists?.json.description)
         let ofRequest = topics.reduce(bytes(request)) { $0 + bytes($1) }
         return MemoryLayout<Self>.stride + ofClient + ofRequest + bytes(reason)
     }
 
     /// One line of JSON. It begins with the time, so lines of several nodes can be sorted as text.
     func json(node: String, topic: String?) -> String {
-        func quoted(_ text: String?) -> String { text.map(Logger.quoted) ?? "null" }
-        return """
-            {"time":\(timeMs),"node":\(quoted(node)),"kind":"\(kind.rawValue)",\
-            "user":\(quoted(user)),"address":\(quoted(address)),"topic":\(quoted(topic)),\
-            "status":\(status.map(String.init) ?? "null"),"reason":\(quoted(reason)),\
-            "count":\(count),"request":\(quoted(request))\(lists?.jsonFields ?? "")}
-            """
+        JSONText([
+            "time": timeMs, "node": node, "kind": kind.rawValue, "user": JSONText(logged: user),
+            "address": address, "topic": JSONText(logged: topic), "status": JSONText(value: status),
+            "reason": JSONText(logged: reason), "count": count,
+            "request": JSONText(logged: request),
+        ]).adding(lists?.json).description
     }
 }

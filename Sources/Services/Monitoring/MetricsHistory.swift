@@ -1,3 +1,5 @@
+import Wire
+
 /// A few metrics over the last day, for the console's charts.
 ///
 /// Points are added only while the node works, so an idle node needs no timer for them.
@@ -61,11 +63,11 @@ public struct MetricsHistory: Sendable {
 
     public var json: String {
         let rows = points.map {
-            """
-            {"time":\($0.timeMs),"listeners":\($0.listeners),"keys":\($0.keys),\
-            "requests":\($0.requests),"events":\($0.events)}
-            """
+            JSONText([
+                "time": $0.timeMs, "listeners": $0.listeners, "keys": $0.keys,
+                "requests": $0.requests, "events": $0.events,
+            ])
         }
-        return "{\"points\":[\(rows.joined(separator: ","))]}"
+        return JSONText(["points": rows]).description
     }
 }

@@ -4,6 +4,7 @@ import Keyspace
 import Replication
 import Storage
 import Machine
+import Wire
 
 /// The JSON replies for operators and programs: `/metrics`, `/stats`, `/membership`.
 public struct OperationsJSON {
@@ -14,100 +15,141 @@ public struct OperationsJSON {
 
     public var metrics: String {
         let sum = snapshot.sum
-        var text = "{\"node_id\":\(quoted(facts.nodeID)),\"key_count\":\(sum(\.keys))"
-        text += ",\"wal_size\":\(snapshot.journalBytes),\"timestamp\":\(snapshot.nowMs)"
-        text += ",\"version\":\(quoted(facts.version)),\"io_driver\":\(quoted(facts.driver))"
-        text += ",\"uptime_seconds\":\(max(0, snapshot.nowMs - facts.startedMs) / 1000)"
-        text += ",\"tables\":\(snapshot.tables),\"keyspace_bytes\":\(sum(\.keyspaceBytes))"
-        text += ",\"memory\":{\"limit_bytes\":\(snapshot.memoryBytesMax)"
-        text += ",\"limit_reached\":\(sum(\.memoryLimitReached) > 0)"
-        text += ",\"writes_refused\":\(sum(\.refusedForMemory))"
-        text += ",\"unexplained_bytes\":\(snapshot.memory.unexplainedBytes)"
-        text += ",\"records_evicted\":\(sum(\.evicted))}"
-        text += ",\"tombstones\":\(sum(\.tombstones))"
-        text += ",\"requests\":{\"total\":\(sum(\.requests))"
-        text += ",\"1xx\":\(sum(\.answers1xx)),\"2xx\":\(sum(\.answers2xx))"
-        text += ",\"3xx\":\(sum(\.answers3xx)),\"4xx\":\(sum(\.answers4xx))"
-        text += ",\"5xx\":\(sum(\.answers5xx)),\"resp\":\(sum(\.commands))}"
-        text += ",\"latency_ms\":\(latency(snapshot.requests, snapshot.averageServiceNs))"
-        text += ",\"connections\":{\"open\":\(sum(\.connectionsOpen))"
-        text += ",\"accepted\":\(sum(\.connectionsAccepted))"
-        text += ",\"refused\":\(sum(\.connectionsRefused)),\"limit\":\(snapshot.connectionsMax)}"
-        text += ",\"received_bytes\":\(sum(\.receivedBytes)),\"sent_bytes\":\(sum(\.sentBytes))"
-        if let bandwidth = snapshot.bandwidth {
-            text += ",\"bandwidth\":{\"sent_bytes\":\(bandwidth.sentBytes)"
-            text += ",\"limit_bytes\":\(bandwidth.bytesPerS)}"
+        let problems = Problems.rows(snapshot.problems, node: facts.address)
+        let shards = snapshot.shards.map {
+            JSONText([
+                "key_count": $0.keys, "requests": $0.requests, "connections": $0.connectionsOpen,
+                "messages": $0.messages,
+            ])
         }
-        if let quota = snapshot.quota {
-            text += ",\"cpu_quota\":{\"cores\":\(quota.cores)"
-            text += ",\"used_seconds\":\(Decimals.seconds(ns: quota.usedNs))"
-            text += ",\"throttled\":\(quota.throttling.count)"
-            text += ",\"throttled_seconds\":\(Decimals.seconds(ns: quota.throttling.ns))}"
+        let turns: UInt64 = snapshot.turns.reduce(0, &+)
+        let rest = JSONText([
+            "over_limit": JSONText([
+                "quota": UserLimit.quota.refusals, "rate": UserLimit.rate.refusals,
+            ]),
+            "problems": JSONText(unchecked: "[\(problems.dropLast())]"), "turns": turns,
+            "shard_messages": sum(\.messages), "shard_wakeups": sum(\.wakeUps), "shards": shards,
+        ])
+        return node.adding(traffic).adding(storage).adding(replication).adding(rest).description
+    }
+
+    private var node: JSONText {
+        let sum = snapshot.sum
+        let uptimeS = max(0, snapshot.nowMs - facts.startedMs) / 1000
+        return JSONText([
+            "node_id": facts.nodeID, "key_count": sum(\.keys), "wal_size": snapshot.journalBytes,
+            "timestamp": snapshot.nowMs, "version": facts.version, "io_driver": facts.driver,
+            "uptime_seconds": uptimeS, "tables": snapshot.tables,
+            "keyspace_bytes": sum(\.keyspaceBytes),
+            "memory": JSONText([
+                "limit_bytes": snapshot.memoryBytesMax,
+                "limit_reached": sum(\.memoryLimitReached) > 0,
+                "writes_refused": sum(\.refusedForMemory),
+                "unexplained_bytes": snapshot.memory.unexplainedBytes,
+                "records_evicted": sum(\.evicted),
+            ]),
+            "tombstones": sum(\.tombstones),
+        ])
+    }
+
+    private var traffic: JSONText {
+        let sum = snapshot.sum
+        let quota = snapshot.quota.map {
+            JSONText([
+                "cores": JSONText(unchecked: $0.cores),
+                "used_seconds": JSONText(unchecked: Decimals.seconds(ns: $0.usedNs)),
+                "throttled": $0.throttling.count,
+                "throttled_seconds": JSONText(unchecked: Decimals.seconds(ns: $0.throttling.ns)),
+            ])
         }
-        text += ",\"logins\":{\"accepted\":\(sum(\.loginsAccepted))"
-        text += ",\"refused\":\(sum(\.loginsRefused)),\"throttled\":\(sum(\.loginsThrottled))"
-        text += ",\"turned_away\":\(sum(\.loginsTurnedAway))}"
-        text += ",\"streams\":{\"open\":\(sum(\.streamsOpen))"
-        text += ",\"opened\":\(sum(\.streamsOpened)),\"closed\":\(sum(\.streamsClosed))"
-        text += ",\"reset\":\(sum(\.streamsReset)),\"events\":\(sum(\.eventsPushed))"
-        text += ",\"conflated\":\(sum(\.eventsConflated)),\"bytes\":\(sum(\.streamBytes))}"
-        text += ",\"push_ms\":\(latency(snapshot.pushes, snapshot.averagePushNs))"
-        text += ",\"body_budget\":{\"used_bytes\":\(snapshot.bodyBytes)"
-        text += ",\"limit_bytes\":\(snapshot.bodyBytesMax)}"
-        text += ",\"client_memory\":{\"used_bytes\":\(snapshot.clientBytes)"
-        text += ",\"limit_bytes\":\(snapshot.clientBytesMax)}"
-        text += ",\"block_pool\":{\"used_bytes\":\(snapshot.blockPoolUsedBytes)"
-        text += ",\"limit_bytes\":\(snapshot.blockPoolBytes * snapshot.shards.count)}"
-        text += ",\"log\":{\"written_bytes\":\(sum(\.journalBytes)),\"syncs\":\(sum(\.syncs))"
-        text += ",\"trouble\":\(snapshot.diskTrouble.map { quoted("\($0)") } ?? "null")}"
-        text += ",\"snapshots\":{\"taken\":\(snapshot.snapshots.taken)"
-        text += ",\"failed\":\(snapshot.snapshots.failed),\"bytes\":\(snapshot.snapshots.bytes)"
-        text += ",\"records\":\(snapshot.snapshots.records)"
-        text += ",\"duration_ms\":\(snapshot.snapshots.durationMs)}"
-        text += ",\"files\":{\"stored_bytes\":\(snapshot.files.storedBytes)"
-        text +=
-            ",\"missing\":\(snapshot.files.missing),\"missing_bytes\":\(snapshot.files.missingBytes)"
-        text += ",\"to_hand_over\":\(snapshot.files.foreign)"
-        text += ",\"partial\":\(snapshot.files.partials)}"
-        if let disk = DiskUsage(of: facts.directory) {
-            text += ",\"disk\":{\"used_bytes\":\(disk.usedBytes),\"free_bytes\":\(disk.freeBytes)}"
+        return JSONText([
+            "requests": JSONText([
+                "total": sum(\.requests), "1xx": sum(\.answers1xx), "2xx": sum(\.answers2xx),
+                "3xx": sum(\.answers3xx), "4xx": sum(\.answers4xx), "5xx": sum(\.answers5xx),
+                "resp": sum(\.commands),
+            ]),
+            "latency_ms": latency(snapshot.requests, snapshot.averageServiceNs),
+            "connections": JSONText([
+                "open": sum(\.connectionsOpen), "accepted": sum(\.connectionsAccepted),
+                "refused": sum(\.connectionsRefused), "limit": snapshot.connectionsMax,
+            ]),
+            "received_bytes": sum(\.receivedBytes), "sent_bytes": sum(\.sentBytes),
+            "bandwidth": snapshot.bandwidth.map {
+                JSONText(["sent_bytes": $0.sentBytes, "limit_bytes": $0.bytesPerS])
+            },
+            "cpu_quota": quota,
+            "logins": JSONText([
+                "accepted": sum(\.loginsAccepted), "refused": sum(\.loginsRefused),
+                "throttled": sum(\.loginsThrottled), "turned_away": sum(\.loginsTurnedAway),
+            ]),
+            "streams": JSONText([
+                "open": sum(\.streamsOpen), "opened": sum(\.streamsOpened),
+                "closed": sum(\.streamsClosed), "reset": sum(\.streamsReset),
+                "events": sum(\.eventsPushed), "conflated": sum(\.eventsConflated),
+                "bytes": sum(\.streamBytes),
+            ]),
+            "push_ms": latency(snapshot.pushes, snapshot.averagePushNs),
+        ])
+    }
+
+    private var storage: JSONText {
+        func budget(used: some JSONWritable, limit: some JSONWritable) -> JSONText {
+            JSONText(["used_bytes": used, "limit_bytes": limit])
         }
-        if let cluster = snapshot.cluster {
-            text += ",\"total_replications\":\(cluster.sent),\"merged\":\(cluster.merged)"
-            text += ",\"queue_size\":\(cluster.unstored)"
-            text += ",\"successful_replicas\":\(cluster.nodes.filter(\.isAlive).count - 1)"
-            text += ",\"failed_replicas\":\(cluster.nodes.filter { !$0.isAlive }.count)"
-            text += ",\"average_ack_time_ms\":\(cluster.appends.averageMs)"
-            text += ",\"retries_in_progress\":\(cluster.appends.isRetrying ? 1 : 0)"
-            let lag = cluster.nodes.map(\.lagMs).max() ?? 0
-            text += ",\"max_replication_lag_ms\":\(lag)"
-        }
-        text += ",\"over_limit\":{\"quota\":\(UserLimit.quota.refusals)"
-        text += ",\"rate\":\(UserLimit.rate.refusals)}"
-        let rows = Problems.rows(snapshot.problems, node: facts.address)
-        text += ",\"problems\":[\(rows.dropLast())]"
-        text += ",\"turns\":\(snapshot.turns.reduce(0, &+))"
-        text += ",\"shard_messages\":\(sum(\.messages)),\"shard_wakeups\":\(sum(\.wakeUps))"
-        text += ",\"shards\":["
-        text += snapshot.shards.map {
-            "{\"key_count\":\($0.keys),\"requests\":\($0.requests)"
-                + ",\"connections\":\($0.connectionsOpen),\"messages\":\($0.messages)}"
-        }.joined(separator: ",")
-        return text + "]}"
+        let (snapshots, files) = (snapshot.snapshots, snapshot.files)
+        let poolBytes = snapshot.blockPoolBytes * snapshot.shards.count
+        return JSONText([
+            "body_budget": budget(used: snapshot.bodyBytes, limit: snapshot.bodyBytesMax),
+            "client_memory": budget(used: snapshot.clientBytes, limit: snapshot.clientBytesMax),
+            "block_pool": budget(used: snapshot.blockPoolUsedBytes, limit: poolBytes),
+            "log": JSONText([
+                "written_bytes": snapshot.sum(\.journalBytes), "syncs": snapshot.sum(\.syncs),
+                "trouble": JSONText(value: snapshot.diskTrouble.map { "\($0)" }),
+            ]),
+            "snapshots": JSONText([
+                "taken": snapshots.taken, "failed": snapshots.failed, "bytes": snapshots.bytes,
+                "records": snapshots.records, "duration_ms": snapshots.durationMs,
+            ]),
+            "files": JSONText([
+                "stored_bytes": files.storedBytes, "missing": files.missing,
+                "missing_bytes": files.missingBytes, "to_hand_over": files.foreign,
+                "partial": files.partials,
+            ]),
+            "disk": DiskUsage(of: facts.directory).map {
+                JSONText(["used_bytes": $0.usedBytes, "free_bytes": $0.freeBytes])
+            },
+        ])
+    }
+
+    private var replication: JSONText? {
+        guard let cluster = snapshot.cluster else { return nil }
+        let alive = cluster.nodes.count(where: \.isAlive)
+        let lagMs = cluster.nodes.map(\.lagMs).max() ?? 0
+        return JSONText([
+            "total_replications": cluster.sent, "merged": cluster.merged,
+            "queue_size": cluster.unstored, "successful_replicas": alive - 1,
+            "failed_replicas": cluster.nodes.count - alive,
+            "average_ack_time_ms": cluster.appends.averageMs,
+            "retries_in_progress": cluster.appends.isRetrying ? 1 : 0,
+            "max_replication_lag_ms": lagMs,
+        ])
     }
 
     public var stats: String {
         let nodes = snapshot.cluster?.nodes.count ?? 1
         let alive = snapshot.cluster?.nodes.filter(\.isAlive).count ?? 1
         let keys = snapshot.sum(\.keys)
-        let privateKeys = snapshot.sum(\.privateKeys)
-        var text = "{\"tables\":\(snapshot.tables),\"total_keys\":\(keys - min(keys, privateKeys))"
-        text += ",\"total_requests\":\(snapshot.sum(\.requests)),\"average_latency_ms\":"
-        text += Decimals.milliseconds(ns: snapshot.averageServiceNs)
-        text += ",\"active_sse_connections\":\(snapshot.sum(\.streamsOpen))"
-        text += ",\"cluster\":{\"nodes\":\(nodes),\"alive\":\(alive)"
-        text += ",\"node_id\":\(quoted(facts.nodeID)),\"address\":\(quoted(facts.address))"
-        return text + ",\"leader\":\(quoted(leader)),\"shards\":\(snapshot.shards.count)}}"
+        let sharedKeys = keys - min(keys, snapshot.sum(\.privateKeys))
+        return JSONText([
+            "tables": snapshot.tables, "total_keys": sharedKeys,
+            "total_requests": snapshot.sum(\.requests),
+            "average_latency_ms": milliseconds(ns: snapshot.averageServiceNs),
+            "active_sse_connections": snapshot.sum(\.streamsOpen),
+            "cluster": JSONText([
+                "nodes": nodes, "alive": alive, "node_id": facts.nodeID, "address": facts.address,
+                "leader": leader, "shards": snapshot.shards.count,
+            ]),
+        ]).description
     }
 
     /// Empty while the cluster has no leader.
@@ -117,102 +159,96 @@ public struct OperationsJSON {
     }
 
     /// A single node is its whole cluster, and the leader.
-    public var members: String {
-        let all = snapshot.cluster?.nodes.map(\.address) ?? [facts.address]
-        return "[" + all.map(quoted).joined(separator: ",") + "]"
-    }
+    private var addresses: [String] { snapshot.cluster?.nodes.map(\.address) ?? [facts.address] }
+
+    public var members: String { JSONText(value: addresses).description }
 
     public var membersInDetail: String {
         guard let cluster = snapshot.cluster else { return aloneInDetail }
+        let map = cluster.mapView?.map
         let members = cluster.nodes.map { node in
             let isMe = node.nodeID == facts.nodeID
             let health = node.isAlive ? "alive" : "dead"
             let status = isMe && snapshot.isDraining ? "draining" : health
-            var text = "\(quoted(node.address)):{\"status\":\"\(status)\""
-            text += ",\"last_heartbeat\":\(node.lastHeardMs),\"leader\":\(node.isLeader)"
-            text += ",\"node_id\":\(quoted(node.nodeID)),\"lag_ms\":\(node.lagMs)"
-            text += ",\"zone\":\(quoted(node.zone))"
-            text += ",\"weight\":\(cluster.mapView?.map.weight(of: node.origin) ?? 1)"
-            if let map = cluster.mapView?.map {
-                text += ",\"groups\":\(map.served(by: node.origin).count)"
-            }
-            if let rows = node.problems { text += ",\"problems\":[\(rows)]" }
-            if isMe, let mapView = cluster.mapView {
-                text +=
-                    ",\"map\":{\"number\":\(mapView.map.number),\"replicas\":\(mapView.map.replicas)"
-                text +=
-                    ",\"leaving\":\(mapView.map.groups.count { $0.roles[mapView.me] == .leaves })"
-                text +=
-                    ",\"moving\":\(mapView.map.unsettled),\"unreachable\":\(mapView.orphans.count)}"
-            }
-            if isMe {
-                let copies = cluster.copies
-                text += ",\"copies\":{\"short_groups\":\(copies.shortGroups.count)"
-                text += ",\"short_files\":\(copies.shortFiles)"
-                text += ",\"stale_engines\":\(copies.staleEngines)"
-                text += ",\"counted\":\(copies.isCounted)"
-                text += ",\"refusing_groups\":\(copies.refusingGroups.count)}"
-                text += ",\"shards\":\(snapshot.shards.count)"
-                text += ",\"version\":\(quoted(facts.version))"
-                text += ",\"engine\":\"\(cluster.hasEngine ? "connected" : "away")\""
-                text += ",\"caught_up\":\(cluster.isCaughtUp)"
-            }
-            return text + "}"
+            let weight = map?.weight(of: node.origin) ?? 1
+            let details = JSONText([
+                "status": status, "last_heartbeat": node.lastHeardMs, "leader": node.isLeader,
+                "node_id": node.nodeID, "lag_ms": node.lagMs, "zone": node.zone, "weight": weight,
+                "groups": map?.served(by: node.origin).count,
+                "problems": node.problems.map { JSONText(unchecked: "[\($0)]") },
+            ])
+            return (Array(node.address.utf8), details.adding(isMe ? ownDetails : nil))
         }
-        return "{" + members.joined(separator: ",") + "}"
+        return JSONText(fields: members).description
+    }
+
+    /// The fields that a node knows only about itself.
+    private var ownDetails: JSONText? {
+        guard let cluster = snapshot.cluster else { return nil }
+        let map = cluster.mapView.map { view in
+            let leaving = view.map.groups.count { $0.roles[view.me] == .leaves }
+            return JSONText([
+                "number": view.map.number, "replicas": view.map.replicas, "leaving": leaving,
+                "moving": view.map.unsettled, "unreachable": view.orphans.count,
+            ])
+        }
+        let copies = cluster.copies
+        return JSONText([
+            "map": map,
+            "copies": JSONText([
+                "short_groups": copies.shortGroups.count, "short_files": copies.shortFiles,
+                "stale_engines": copies.staleEngines, "counted": copies.isCounted,
+                "refusing_groups": copies.refusingGroups.count,
+            ]),
+            "shards": snapshot.shards.count, "version": facts.version,
+            "engine": cluster.hasEngine ? "connected" : "away", "caught_up": cluster.isCaughtUp,
+        ])
     }
 
     /// A cluster without a map shows the number 0, and all nodes in every group.
     public var map: String {
         guard let cluster = snapshot.cluster, let map = cluster.mapView?.map else {
-            let groups = Array(repeating: members, count: Slot.groups).joined(separator: ",")
-            return "{\"number\":0,\"replicas\":\(max(1, snapshot.cluster?.nodes.count ?? 1))"
-                + ",\"moving\":0,\"groups\":[\(groups)],\"moves\":[]}"
+            let groups = Array(repeating: JSONText(value: addresses), count: Slot.groups)
+            return JSONText([
+                "number": 0, "replicas": max(1, addresses.count), "moving": 0, "groups": groups,
+                "moves": [JSONText](),
+            ]).description
         }
-        let addresses = Dictionary(cluster.nodes.map { ($0.origin, quoted($0.address)) }) { $1 }
-        func list(_ origins: [Origin]) -> String {
-            "[" + origins.compactMap { addresses[$0] }.joined(separator: ",") + "]"
-        }
+        let addresses = Dictionary(cluster.nodes.map { ($0.origin, $0.address) }) { $1 }
+        func list(_ origins: [Origin]) -> [String] { origins.compactMap { addresses[$0] } }
         let groups = map.groups.indices.map { list(map.replicas(of: $0)) }
-        let moves = map.groups.enumerated().compactMap { number, group -> String? in
+        let moves = map.groups.enumerated().compactMap { number, group -> JSONText? in
             let gains = group.roles.filter { $0.value == .gains }.keys.sorted()
             let leaves = group.roles.filter { $0.value == .leaves }.keys.sorted()
             if gains.isEmpty, leaves.isEmpty { return nil }
-            return "{\"group\":\(number),\"gains\":\(list(gains)),\"leaves\":\(list(leaves))}"
+            return JSONText(["group": number, "gains": list(gains), "leaves": list(leaves)])
         }
-        return "{\"number\":\(map.number),\"replicas\":\(map.replicas),\"moving\":\(map.unsettled)"
-            + ",\"groups\":[\(groups.joined(separator: ","))]"
-            + ",\"moves\":[\(moves.joined(separator: ","))]}"
+        return JSONText([
+            "number": map.number, "replicas": map.replicas, "moving": map.unsettled,
+            "groups": groups, "moves": moves,
+        ]).description
     }
 
     private var aloneInDetail: String {
-        let status = snapshot.isDraining ? "draining" : "alive"
-        return "{\(quoted(facts.address)):{\"status\":\"\(status)\""
-            + ",\"last_heartbeat\":\(snapshot.nowMs),\"shards\":\(snapshot.shards.count)"
-            + ",\"leader\":true,\"node_id\":\(quoted(facts.nodeID))"
-            + ",\"version\":\(quoted(facts.version))}}"
+        let details = JSONText([
+            "status": snapshot.isDraining ? "draining" : "alive", "last_heartbeat": snapshot.nowMs,
+            "shards": snapshot.shards.count, "leader": true, "node_id": facts.nodeID,
+            "version": facts.version,
+        ])
+        return JSONText(fields: [(Array(facts.address.utf8), details)]).description
     }
 
-    private func latency(_ counts: [UInt64], _ averageNs: UInt64) -> String {
-        func quantile(_ part: Double) -> String {
-            Decimals.milliseconds(ns: DurationBuckets.quantileNs(part, of: counts))
+    private func latency(_ counts: [UInt64], _ averageNs: UInt64) -> JSONText {
+        func quantile(_ part: Double) -> JSONText {
+            milliseconds(ns: DurationBuckets.quantileNs(part, of: counts))
         }
-        return "{\"average\":\(Decimals.milliseconds(ns: averageNs))"
-            + ",\"p50\":\(quantile(0.5)),\"p90\":\(quantile(0.9)),\"p99\":\(quantile(0.99))"
-            + ",\"p999\":\(quantile(0.999))}"
+        return JSONText([
+            "average": milliseconds(ns: averageNs), "p50": quantile(0.5), "p90": quantile(0.9),
+            "p99": quantile(0.99), "p999": quantile(0.999),
+        ])
     }
 
-    private func quoted(_ value: String) -> String {
-        var text = "\""
-        for character in value.unicodeScalars {
-            switch character.value {
-            case 0x22, 0x5C:
-                text += "\\"
-                text.unicodeScalars.append(character)
-            case ..<0x20: text += " "
-            default: text.unicodeScalars.append(character)
-            }
-        }
-        return text + "\""
+    private func milliseconds(ns: UInt64) -> JSONText {
+        JSONText(unchecked: Decimals.milliseconds(ns: ns))
     }
 }

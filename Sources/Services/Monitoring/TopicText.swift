@@ -1,4 +1,5 @@
 import Machine
+public import Wire
 
 /// Topics as people read them: `table/key`, or `table/prefix*`.
 public enum TopicText {
@@ -50,15 +51,20 @@ public struct TokenLists: Equatable, Sendable {
     /// A longer list ends with `…`.
     private static let shownMax = 16
 
-    /// The fields `read` and `write`, each behind a comma.
-    public let jsonFields: String
+    /// An object with the fields `read` and `write`.
+    public let json: JSONText
 
     public init(read: [[UInt8]], write: [[UInt8]]) {
-        func json(_ list: [[UInt8]]) -> String {
+        func shown(_ list: [[UInt8]]) -> [JSONText] {
             var topics = list.prefix(Self.shownMax).map(TopicText.shown)
             if list.count > Self.shownMax { topics.append("…") }
-            return topics.map(Logger.quoted).joined(separator: ",")
+            return topics.map { JSONText(logged: $0) }
         }
-        jsonFields = ",\"read\":[\(json(read))],\"write\":[\(json(write))]"
+        json = JSONText(["read": shown(read), "write": shown(write)])
     }
+}
+
+extension JSONText {
+    /// A client's text with the escapes of the log, which include DEL. Nil becomes `null`.
+    public init(logged text: String?) { self.init(unchecked: text.map(Logger.quoted) ?? "null") }
 }

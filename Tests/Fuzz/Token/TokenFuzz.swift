@@ -52,8 +52,7 @@ private func fuzzToken(_ input: [UInt8]) {
 /// Claims that are accepted mean the same when written by us.
 private func fuzzClaims(_ input: [UInt8]) {
     if let claims = Claims(input.span.bytes) {
-        var written: [UInt8] = []
-        claims.append(to: &written)
+        let written = claims.payload
         invariant(Claims(written.span.bytes) == claims, "claims change when written")
         invariant(written.count <= max(input.count, 0), "claims grow when written")
     }
@@ -65,8 +64,7 @@ private func fuzzHeader(_ input: [UInt8]) {
     let claims = Claims(
         subject: .admin, name: .admin, expiresAtS: noonS + 60, issuedAtS: noonS, token: .admin,
         login: .admin, use: .access)
-    var payload: [UInt8] = []
-    claims.append(to: &payload)
+    let payload = claims.payload
     guard case .valid = verify(forged(input, payload)) else { return }
     let text = String(decoding: input, as: UTF8.self)
     invariant(text.contains("\"alg\"") && text.contains("\"HS256\""), "a header without HS256")

@@ -30,15 +30,4 @@ extension JSONText {
         else { return nil }
         return whole.reduce(0) { $0 * 10 + UInt64($1 - UInt8(ascii: "0")) }
     }
-
-    /// Writes texts as a JSON array. `member` is what precedes them, up to the opening bracket.
-    static func append(_ texts: [[UInt8]], as member: StaticString, to output: inout [UInt8]) {
-        output.append(ascii: member)
-        for (place, text) in texts.enumerated() {
-            if place > 0 { output.append(ascii: ",") }
-            JSONString.append(text, to: &output)
-        }
-        output.append(ascii: "]")
-    }
-
 }

@@ -23,21 +23,12 @@ extension ApplicationClaims {
         }
 
         var payload: [UInt8] {
-            var output: [UInt8] = []
-            output.append(ascii: #"{"sub":"#)
-            JSONString.append(subject, to: &output)
-            output.append(ascii: #","exp":"#)
-            output.append(decimal: expiresAtS)
-            if let issuedAtS {
-                output.append(ascii: #","iat":"#)
-                output.append(decimal: issuedAtS)
-            }
-            if let read { JSONText.append(read, as: #","read":["#, to: &output) }
-            if let write { JSONText.append(write, as: #","write":["#, to: &output) }
-            if isAdmin { output.append(ascii: #","needletail":"admin""#) }
-            if isBackend { output.append(ascii: #","needletail":"backend""#) }
-            output.append(ascii: "}")
-            return output
+            JSONText([
+                "sub": JSONText(string: subject), "exp": expiresAtS, "iat": issuedAtS,
+                "read": read?.map { JSONText(string: $0) },
+                "write": write?.map { JSONText(string: $0) },
+                "needletail": isAdmin ? "admin" : nil, "needletail": isBackend ? "backend" : nil,
+            ]).bytes
         }
     }
 }

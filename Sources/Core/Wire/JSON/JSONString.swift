@@ -100,11 +100,6 @@ public enum JSONString {
         invariant(fits, "a string longer than its reserved room")
     }
 
-    /// The same at the end of an array.
-    public static func append(_ text: [UInt8], to output: inout [UInt8]) {
-        output += [UInt8](capacity: encodedCount(text.bytes)) { write(text.bytes, into: &$0) }
-    }
-
     private static func writeIfItFits(_ text: RawSpan, into writer: inout ByteWriter) -> Bool {
         guard writer.hasRoom(text.count + 2) else { return false }
         writer.write(byte: 0x22)

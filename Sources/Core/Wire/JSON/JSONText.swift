@@ -1,7 +1,9 @@
 import Safety
 
 /// The text of one JSON value, for paths that may allocate. Hot paths use `JSONScanner`.
-public struct JSONText: Equatable, Sendable {
+///
+/// It is also the writer for those paths: `JSONText(["name": name, "count": 2]).bytes`.
+public struct JSONText: Equatable, Sendable, CustomStringConvertible {
     public let bytes: [UInt8]
     /// The decoded names and the values of an object, if `init(object:)` has read them.
     private var index: [(name: [UInt8], value: Range<Int>)]?
@@ -11,6 +13,8 @@ public struct JSONText: Equatable, Sendable {
 
     /// Does not check that the text is JSON.
     public init(unchecked text: [UInt8]) { bytes = text }
+
+    public init(unchecked text: String) { bytes = Array(text.utf8) }
 
     /// Nil if the text is not an object or repeats a name, because parsers disagree on which
     /// duplicate counts (RFC 7519 section 4). The duplicate check is quadratic, so set `membersMax`
@@ -40,10 +44,11 @@ public struct JSONText: Equatable, Sendable {
 
     public init(string: some Sequence<UInt8>) { bytes = LooseText.quoted(Array(string)) }
 
-    public init(_ number: Int) { bytes = Array("\(number)".utf8) }
-
-    public init(array: [JSONText]) {
-        bytes = [0x5B] + array.map(\.bytes).joined(separator: [0x2C]) + [0x5D]
+    /// Nil becomes `null`.
+    public init(value: (any JSONWritable)?) {
+        var text: [UInt8] = []
+        (value ?? Self.null).appendJSON(to: &text)
+        bytes = text
     }
 
     public init(fields: [(name: [UInt8], value: JSONText)]) {
@@ -58,10 +63,28 @@ public struct JSONText: Equatable, Sendable {
         bytes = text + [0x7D]
     }
 
-    /// An object. Fields that are nil are left out.
-    public init(_ fields: KeyValuePairs<String, JSONText?>) {
-        self.init(fields: fields.compactMap { name, value in value.map { (Array(name.utf8), $0) } })
+    /// An object. Fields that are nil are left out. Names are literals that need no escapes.
+    public init(_ fields: KeyValuePairs<StaticString, (any JSONWritable)?>) {
+        var text: [UInt8] = [0x7B]
+        for case (let name, let value?) in fields {
+            if text.count > 1 { text.append(0x2C) }
+            text += "\"\(name)\":".utf8
+            value.appendJSON(to: &text)
+        }
+        text.append(0x7D)
+        bytes = text
     }
+
+    /// This object with the fields of another one behind its own. Neither may have blanks.
+    public func adding(_ object: JSONText?) -> JSONText {
+        guard let object, object != .emptyObject else { return self }
+        guard self != .emptyObject else { return object }
+        var text = bytes
+        text[text.count - 1] = 0x2C
+        return JSONText(unchecked: text + object.bytes.dropFirst())
+    }
+
+    public var description: String { String(decoding: bytes, as: UTF8.self) }
 
     public static func == (one: JSONText, other: JSONText) -> Bool { one.bytes == other.bytes }
 

@@ -94,13 +94,8 @@ enum APIKeyRoutes {
     private static func listKeys(
         _ connection: Connection, _ shape: ReplyShape, of user: Identifier, on shard: inout Shard
     ) {
-        let keys = shard.accounts.keyRing.keys(of: user)
-        var text = Array("{\"api_keys\":[".utf8)
-        for (place, key) in keys.enumerated() {
-            if place > 0 { text.append(UInt8(ascii: ",")) }
-            text += key.shown()
-        }
-        text += Array("],\"count\":\(keys.count)}".utf8)
+        let keys = shard.accounts.keyRing.keys(of: user).map { JSONText(unchecked: $0.shown()) }
+        let text = JSONText(["api_keys": keys, "count": keys.count]).bytes
         connection.replyText(shape, .ok, LongText(text), on: &shard)
     }
 

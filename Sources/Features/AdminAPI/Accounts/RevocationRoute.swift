@@ -117,9 +117,11 @@ enum RevocationRoute {
             return shard.after(ms: UInt64(waitMs)) { confirm(revocation, ticket: ticket, on: &$0) }
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
-        let text = "{\"message\":\"Revoked\",\"known\":\(shard.store.owners.has(revocation.user))}"
+        let text = JSONText([
+            "message": "Revoked", "known": shard.store.owners.has(revocation.user),
+        ])
         shard.deliverInOrder(ticket) {
-            $1.replyBody($2, .ok, .none, ReplyBody(json: text), on: &$0)
+            $1.replyBody($2, .ok, .none, .json(text.bytes), on: &$0)
         }
     }
 }

@@ -43,8 +43,7 @@ enum RestoreRoute {
         }
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         let options = shard.configuration
-        let rules = RestoredOptions.required.map { "\"\($0.rule(options[$0]))\"" }.joined(
-            separator: ",")
+        let rules = RestoredOptions.required.map { $0.rule(options[$0]) }
         shard.runOnAllShards(SingleStep { $0.store.keyspace.count(of: ReservedTable.accounts) }) {
             shard, accounts in
             shard.findAnyRecord { shard, result in
@@ -55,7 +54,7 @@ enum RestoreRoute {
                     refusal = .error(
                         .conflict, "A restore needs a cluster without records and accounts")
                 case .success:
-                    let body = Array("{\"options\":[\(rules)]}".utf8)
+                    let body = JSONText(["options": rules]).bytes
                     return shard.sendAnswer(.ok, .none, .json(body), ticket: ticket)
                 }
                 unsafe shard.sendAnswer(refusal, to: shard.number, ticket: ticket)

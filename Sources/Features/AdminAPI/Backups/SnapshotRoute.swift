@@ -32,10 +32,10 @@ enum SnapshotRoute {
                         shape, .serviceUnavailable, "The snapshot failed: the node's log says why",
                         on: &shard)
                 }
-                let text =
-                    "{\"status\":\"done\",\"records\":\(metrics.records),\"bytes\":\(metrics.bytes),"
-                    + "\"ms\":\(metrics.durationMs)}"
-                let body = Array(text.utf8)
+                let body = JSONText([
+                    "status": "done", "records": metrics.records, "bytes": metrics.bytes,
+                    "ms": metrics.durationMs,
+                ]).bytes
                 connection.reply(
                     shape, .ok, contentType: "application/json", body.bytes, on: &shard)
             }

@@ -100,9 +100,7 @@ enum OperatorRoutes {
             let node = shard.ownAddress
             var rows = Array(Problems.rows(shard.currentProblems, node: node).utf8)
             for other in others { rows += answers[other.origin]?.text ?? [] }
-            var body = Array("{\"problems\":[".utf8)
-            body += rows.dropLast()
-            body += "]}".utf8
+            let body = JSONText(["problems": array(of: rows.dropLast())]).bytes
             shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
         }
         if others.isEmpty {
@@ -126,8 +124,7 @@ enum OperatorRoutes {
             let question = AdminQuestion.connections(ClientSearch(request, scratch: scratch))
             guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
             return reply(to: question, ofAll: all == "1", ticket: ticket, on: &shard) { rows in
-                Array("\"count\":\(rows.count),\"connections\":[".utf8) + rows.text.dropLast()
-                    + "]".utf8
+                JSONText(["count": rows.count, "connections": array(of: rows.text.dropLast())])
             }
         }
         let prefix = "/admin/connections/".utf8.count
@@ -179,26 +176,26 @@ enum OperatorRoutes {
         let question = AdminQuestion.activity(ClientSearch(request, scratch: scratch), limit: limit)
         guard let ticket = shard.awaitAnswerOrRefuse(connection, shape) else { return }
         reply(to: question, ofAll: true, ticket: ticket, on: &shard) { rows in
-            Array("\"events\":[".utf8) + Activity.merge(rows.text, limit: limit) + "]".utf8
+            JSONText(["events": array(of: Activity.merge(rows.text, limit: limit)[...])])
         }
+    }
+
+    /// Shards and nodes send their rows as JSON, with commas between them.
+    private static func array(of rows: ArraySlice<UInt8>) -> JSONText {
+        JSONText(unchecked: Array("[".utf8) + rows + "]".utf8)
     }
 
     /// Asks this node or all nodes. The reply has the `fields` of their rows, and the silent nodes.
     private static func reply(
         to question: AdminQuestion, ofAll: Bool, ticket: UInt64, on shard: inout Shard,
-        fields: @escaping (ConnectionRows) -> [UInt8]
+        fields: @escaping (ConnectionRows) -> JSONText
     ) {
         let others = ofAll ? shard.clusterNodes.filter { !$0.isMe } : []
         let finish = { (shard: inout Shard, answers: [Origin: ConnectionRows]) in
             shard.answer(question) { shard, own in
                 let rows = others.compactMap { answers[$0.origin] }.reduce(own, +)
                 let silent = others.filter { answers[$0.origin] == nil }
-                var body = Array("{".utf8) + fields(rows)
-                body += ",\"silent\":[".utf8
-                body += silent.map { LooseText.quoted(Array($0.address.utf8)) }.joined(separator: [
-                    0x2C
-                ])
-                body += "]}".utf8
+                let body = fields(rows).adding(JSONText(["silent": silent.map(\.address)])).bytes
                 shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
             }
         }

@@ -7,12 +7,11 @@ import Storage
 import Wire
 
 extension Store {
-    /// The names of tables need no escapes.
     fileprivate mutating func tableList(_ sizes: TableSizes, _ listeners: [TableNumber: Int])
-        -> String
+        -> JSONText
     {
         updateTables()
-        var rows: [(name: String, text: String)] = []
+        var rows: [(name: String, text: JSONText)] = []
         for table in ReservedTable.count..<TableNumber(tables.count) {
             let info = tables[table]
             guard info.space == .shared else { continue }
@@ -20,16 +19,16 @@ extension Store {
             let keys = size?.keys ?? 0
             guard keys > 0 || info.isConfigured else { continue }
             let name = unsafe String(decoding: tableName(table), as: UTF8.self)
-            let text = """
-                {"name":"\(name)","keys":\(keys),"bytes":\(size?.bytes ?? 0),\
-                "listeners":\(listeners[table] ?? 0),"read":"\(info.rules.shownRead.word)",\
-                "write":"\(info.rules.write.word)",\
-                "consistency":"\(TableSettingsBody.word(consistency(of: table)))"}
-                """
+            let text = JSONText([
+                "name": name, "keys": keys, "bytes": size?.bytes ?? 0,
+                "listeners": listeners[table] ?? 0, "read": info.rules.shownRead.word,
+                "write": info.rules.write.word,
+                "consistency": TableSettingsBody.word(consistency(of: table)),
+            ])
             rows.append((name, text))
         }
         rows.sort { $0.name < $1.name }
-        return "{\"tables\":[\(rows.map(\.text).joined(separator: ","))]}"
+        return JSONText(["tables": rows.map(\.text)])
     }
 }
 
@@ -48,7 +47,7 @@ enum TableListRoute {
                     for name in sizes.tables.keys {
                         _ = shard.table(name, in: .shared, adding: true)
                     }
-                    let body = Array(shard.store.tableList(sizes, listeners).utf8)
+                    let body = shard.store.tableList(sizes, listeners).bytes
                     shard.sendAnswer(.ok, .uncached, .json(body), ticket: ticket)
                 case .failure(let failure):
                     unsafe shard.sendAnswer(

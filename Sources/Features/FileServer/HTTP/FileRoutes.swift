@@ -87,19 +87,16 @@ enum FileRoutes {
         _ page: FolderPage, limit: Int, _ memory: TransferMemory, _ connection: Connection,
         _ exchange: FileExchange, on shard: inout Shard
     ) {
-        var json =
-            Array("{\"entries\":[".utf8) + page.entries.map(\.json).joined(separator: [0x2C]) + [
-                0x5D
-            ]
+        var listing = JSONText(["entries": page.entries.map { JSONText(unchecked: $0.json) }])
         var fields: [(StaticString, String)] = [("Cache-Control", "no-store")]
         if let next = page.next {
             var writer = shard.requestScratch
             Cursor.write(next.bytes, into: &writer)
             let cursor = String(decoding: writer.bytes())
-            json += ",\"cursor\":\"\(cursor)\"".utf8
+            listing = listing.adding(JSONText(["cursor": cursor]))
             fields.append(("Link", "<?limit=\(limit)&cursor=\(cursor)>; rel=\"next\""))
         }
-        json.append(0x7D)
+        let json = listing.bytes
         fields.append(("Content-Type", "application/json"))
         exchange.beginHead(connection, .ok, fields, length: json.count, on: &shard)
         let text = memory.makePiece(json.count)

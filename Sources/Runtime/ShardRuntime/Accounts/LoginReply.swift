@@ -28,11 +28,11 @@ public struct LoginReply {
             status = .ok
             self.token = token
             body = .json(
-                Array("{\"status\":\"User created\",\"token\":\"".utf8) + token + Array("\"}".utf8))
+                JSONText(["status": "User created", "token": JSONText(string: token)]).bytes)
         case .accepted(let token), .changed(let token):
             status = .ok
             self.token = token
-            body = .json(Array("{\"token\":\"".utf8) + token + Array("\"}".utf8))
+            body = .json(JSONText(["token": JSONText(string: token)]).bytes)
         case .signedUp(let account):
             status = .created
             body = .json(account.shownToUser)
@@ -45,13 +45,12 @@ public struct LoginReply {
                 "There is an account with this e-mail address: log in with POST /login")
         case .opened(let tokens):
             status = .ok
-            let text = """
-                {"access_token":"\(String(decoding: tokens.access, as: UTF8.self))",\
-                "refresh_token":"\(String(decoding: tokens.refresh, as: UTF8.self))",\
-                "token_type":"Bearer","expires_in":\(tokens.expiresInS),\
-                "user":\(String(decoding: tokens.user, as: UTF8.self))}
-                """
-            body = ReplyBody(json: text)
+            let text = JSONText([
+                "access_token": JSONText(string: tokens.access),
+                "refresh_token": JSONText(string: tokens.refresh), "token_type": "Bearer",
+                "expires_in": tokens.expiresInS, "user": JSONText(unchecked: tokens.user),
+            ])
+            body = .json(text.bytes)
         case .notRenewed:
             status = .unauthorized
             body = .error(

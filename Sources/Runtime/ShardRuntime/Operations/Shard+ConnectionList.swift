@@ -105,27 +105,29 @@ extension Shard {
     private mutating func row(_ connection: Connection, _ search: ClientSearch, node: String)
         -> [UInt8]
     {
-        var text =
-            "{\"address\":\"\(address(of: connection))\",\"protocol\":\"\(protocolName(of: connection) ?? "")\""
-        text += ",\"user\":\(userName(of: connection).map(Logger.quoted) ?? "null")"
-        text += ",\"node\":\(Logger.quoted(node))"
+        var text = JSONText([
+            "address": address(of: connection), "protocol": protocolName(of: connection) ?? "",
+            "user": JSONText(logged: userName(of: connection)), "node": node,
+        ])
         var topicCount = 0
         if case .events(let stream) = connection.stream {
             let subscriber = streamServer.summary(of: stream, on: &self)
             let expiresMs = subscriber.credential.endsAtMs
             topicCount = subscriber.subscriptionCount
-            text += ",\"age_ms\":\(1000 * (turn.nowMs / 1000 - subscriber.openedS))"
-            text +=
-                ",\"last_event\":\(subscriber.lastEventMs == 0 ? "null" : "\(subscriber.lastEventMs)")"
-            text += ",\"token_expires\":\(expiresMs == .max ? "null" : "\(expiresMs)")"
+            let ageMs = 1000 * (turn.nowMs / 1000 - subscriber.openedS)
+            let times = JSONText([
+                "age_ms": ageMs,
+                "last_event": subscriber.lastEventMs == 0 ? JSONText.null : subscriber.lastEventMs,
+                "token_expires": expiresMs == .max ? JSONText.null : expiresMs,
+            ])
+            text = text.adding(times)
             if !search.isEmpty {
-                text += lists(of: subscriber.credential.caller(atMs: turn.wallMs))?.jsonFields ?? ""
+                text = text.adding(lists(of: subscriber.credential.caller(atMs: turn.wallMs))?.json)
             }
         }
-        var row = Array("\(text),\"topic_count\":\(topicCount),\"topics\":[".utf8)
         let topics = topics(of: connection, foundBy: search).prefix(Self.shownTopicsMax)
-        row += topics.map { LooseText.quoted($0) }.joined(separator: ",".utf8)
-        return row + "]},".utf8
+        let shown = topics.map { JSONText(string: $0) }
+        return text.adding(JSONText(["topic_count": topicCount, "topics": shown])).bytes + ",".utf8
     }
 }
 
