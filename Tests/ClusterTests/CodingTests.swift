@@ -25,15 +25,15 @@ import Testing
         #expect(Batch(packed: [2] + packed.dropFirst()) == nil)
     }
 
-    @Test func `a splice arrives as one, and an older release finds no record in it`() {
+    @Test func `a splice arrives as one, and its stored form has the value first`() {
         var splice = Entry(key: [], value: [1, 2], stamp: Stamp(rawValue: 9))
         splice.isSplice = true
         var packer = Packer()
         packer.put([splice])
-        var (new, old) = (Unpacker(packer.bytes), Unpacker(packer.bytes))
+        var (new, raw) = (Unpacker(packer.bytes), Unpacker(packer.bytes))
         #expect(new.takeEntries() == [splice])
-        _ = (old.take(UInt32.self), old.takeStamp(), old.takeFlag(), old.takeBytes())
-        #expect(old.takeBytes().isEmpty && old.isWhole)
+        _ = (raw.take(UInt32.self), raw.takeStamp(), raw.takeFlag(), raw.takeBytes())
+        #expect(raw.takeBytes().isEmpty && raw.isWhole)
     }
 
     @Test func `a count that cannot be takes no memory`() {

@@ -68,14 +68,10 @@ private struct Obedient {
         }
     }
 
-    @Test func `is nobody else while a member that does not vote has the lowest origin`() {
-        let old = Ballot(isFit: false)
+    @Test func `needs the votes of a majority, and a member that has not voted gives none`() {
         let voter = Ballot(isFit: true, choice: 2, heardCount: 2)
-        #expect(!voter.elects(2, heard: [1: old, 3: voter], members: 3))
-        #expect(voter.elects(2, heard: [3: voter, 4: old], members: 3))
-        // The old member hears a lower one, so it does not plan.
-        let third = Ballot(isFit: true, choice: 3, heardCount: 2)
-        #expect(third.elects(3, heard: [1: third, 2: old], members: 3))
+        #expect(!voter.elects(2, heard: [3: Ballot(isFit: false)], members: 3))
+        #expect(voter.elects(2, heard: [1: Ballot(isFit: false), 3: voter], members: 3))
     }
 
     @Test func `makes no map while every member is to hold everything`() {

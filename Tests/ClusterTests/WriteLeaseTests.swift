@@ -180,7 +180,7 @@ import Testing
             .ask(Self.ask(1, without: [3], stampMs: 5)), .receipt(mark, bypass: 4),
             .grant(Grant(ticket: 1, marks: Self.start, askedMs: 2, afterMs: 3, bypass: 4)),
             .check(mark), .renewed(ticket: 1, askedMs: 2),
-            .health(.overdue, .init(systemMs: 1, usedMs: 2, stampMs: 3)),
+            .health(.overdue, .init(systemMs: 1, usedMs: 2, stampMs: 3), Ballot(isFit: true)),
             .farewell, .resend(after: mark), .askEnd(id: 4), .end(id: 4, mark),
             .askSubscribers(id: 4, table: [1], key: [2]), .subscribers(id: 4, 5),
             .askProblems(id: 4),

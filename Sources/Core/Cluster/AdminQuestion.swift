@@ -22,7 +22,6 @@ public struct ClientSearch: Equatable, Sendable {
 }
 
 extension Packer {
-    /// The first two forms are those that version 1.1 knows.
     mutating func put(_ question: AdminQuestion) {
         switch question {
         case .connections(let search) where search.isEmpty: put(UInt8(0))

@@ -6,13 +6,13 @@
 public struct Ballot: Equatable, Sendable {
     /// The member has caught up, is well, and hears a majority.
     public var isFit: Bool
-    /// These two are nil for version 1.0.0, which does not vote.
-    var choice: Origin?
-    var heardCount: UInt8?
+    /// 0: the member has not voted yet.
+    var choice: Origin
+    var heardCount: UInt8
     /// The silent members that `CLUSTER RESHARD` has given up on this member.
     public var givenUp: Set<Origin> = []
 
-    public init(isFit: Bool, choice: Origin? = nil, heardCount: UInt8? = nil) {
+    public init(isFit: Bool, choice: Origin = 0, heardCount: UInt8 = 0) {
         self.isFit = isFit
         self.choice = choice
         self.heardCount = heardCount
@@ -22,21 +22,19 @@ public struct Ballot: Equatable, Sendable {
     public init(of me: Origin, isFit: Bool, heard: [Origin: Ballot]) {
         let count = UInt8(clamping: heard.count)
         let ranks: [(Int, Int, Origin)] = heard.map {
-            ($1.isFit ? 0 : 1, -Int($1.heardCount ?? count), $0)
+            ($1.isFit ? 0 : 1, -Int($1.heardCount), $0)
         }
         let own = (isFit ? 0 : 1, -Int(count), me)
         self.init(
             isFit: isFit, choice: ranks.reduce(own) { $1 < $0 ? $1 : $0 }.2, heardCount: count)
     }
 
-    /// Whether the member with this ballot is the planner. One that does not vote agrees.
+    /// Whether the member with this ballot is the planner.
     public func elects(_ me: Origin, heard: [Origin: Ballot], members: Int, flaw: Flaw? = nil)
         -> Bool
     {
-        // Version 1.0.0 plans if it has the lowest origin, fit or not.
-        if let lowest = heard.keys.min(), lowest < me, heard[lowest]?.choice == nil { return false }
         let isChosen = flaw == .twoPlanners ? heard.keys.allSatisfy { $0 > me } : choice == me
-        let votes = heard.values.count { ($0.choice ?? me) == me || flaw == .twoPlanners }
+        let votes = heard.values.count { $0.choice == me || flaw == .twoPlanners }
         return isChosen && 2 * (votes + 1) > members
     }
 }

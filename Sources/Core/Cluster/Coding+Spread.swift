@@ -85,8 +85,7 @@ extension Report {
         self.init(number: from.take(UInt64.self), whole: from.takeGroupSet())
         (isNew, isSwept, isFull) = (from.takeFlag(), from.takeFlag(), from.takeFlag())
         marks = from.takeMarkList()
-        // A report of version 1.0.0 ends here.
-        if from.left > 0, from.takeFlag() { files = FileCounts(from: &from) }
+        if from.takeFlag() { files = FileCounts(from: &from) }
     }
 }
 

@@ -179,7 +179,7 @@ extension Packer {
         for entry in entries {
             put(entry.stamp)
             put(entry.form.rawValue)
-            // A splice swaps the two fields, so that an older release finds no record in it.
+            // A splice swaps the two fields. The engine's streams store this order.
             put(entry.isSplice ? entry.value : entry.key)
             put(entry.isSplice ? entry.key : entry.value)
         }

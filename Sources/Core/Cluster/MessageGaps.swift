@@ -127,9 +127,8 @@ extension Packer {
 }
 
 extension Unpacker {
-    /// nil: none follows, as after a message of version 1.1.0.
+    /// nil: the message is cut short.
     public mutating func takeSenderCounts() -> MessageGaps.SenderCounts? {
-        guard left > 0 else { return nil }
         let tally = MessageGaps.SenderCounts(
             origin: take(Origin.self), run: take(UInt64.self),
             counts: MessageCounts(topics: take(UInt64.self), channels: take(UInt64.self)),

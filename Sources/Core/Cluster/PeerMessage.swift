@@ -39,8 +39,8 @@ public enum PeerMessage: Equatable, Sendable {
     /// The sender wants the receiver's grant to last longer.
     case renew(Ask)
     case renewed(ticket: UInt64, askedMs: Int64)
-    /// Sent with each heartbeat. Version 1.0.0 has no ballot.
-    case health(Health, ClusterClock.Reading, Ballot? = nil)
+    /// Sent with each heartbeat.
+    case health(Health, ClusterClock.Reading, Ballot)
     /// The sender wants an acknowledgement of its chain up to this mark.
     case check(Mark)
     /// The sender has applied the receiver's chain up to this mark. For `bypass`, see `Promises`.
@@ -285,17 +285,13 @@ extension Packer {
         for tally in tallies { put(tally) }
     }
 
-    fileprivate mutating func put(health: Health, clocks: ClusterClock.Reading, ballot: Ballot?) {
+    fileprivate mutating func put(health: Health, clocks: ClusterClock.Reading, ballot: Ballot) {
         put(UInt8(18))
         put(health.rawValue)
         for time in [clocks.systemMs, clocks.usedMs, clocks.stampMs] { put(time) }
-        if let ballot { put(ballot) }
-    }
-
-    fileprivate mutating func put(_ ballot: Ballot) {
         put(ballot.isFit)
-        put(ballot.choice ?? 0)
-        put(ballot.heardCount ?? 0)
+        put(ballot.choice)
+        put(ballot.heardCount)
         put(ballot.givenUp.sorted())
     }
 
@@ -323,8 +319,7 @@ extension Unpacker {
         (0..<takeCount(bytesMin: 34)).compactMap { _ in takeSenderCounts() }
     }
 
-    fileprivate mutating func takeBallot() -> Ballot? {
-        guard left > 0 else { return nil }
+    fileprivate mutating func takeBallot() -> Ballot {
         var ballot = Ballot(
             isFit: takeFlag(), choice: take(Origin.self), heardCount: take(UInt8.self))
         ballot.givenUp = Set(takeBytes())

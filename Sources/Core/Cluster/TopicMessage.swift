@@ -1,7 +1,7 @@
 /// A message for the listeners of a key, which is not stored. It reaches each node at most once.
 public struct TopicMessage: Equatable, Sendable {
     /// The first byte between nodes. It differs from `Batch.format`, which begins the message of a
-    /// Redis channel, so a node of an earlier version ignores it.
+    /// Redis channel on the same subject.
     private static let format: UInt8 = 0x80
     /// Messages are never conflated, so each listener's shard may have to queue many.
     public static let valueBytesMax = 64 * 1024

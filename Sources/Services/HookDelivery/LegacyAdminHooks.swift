@@ -25,7 +25,7 @@ struct LegacyAdminHooks {
         return isScanned
     }
 
-    /// Follows a changed record. A restore, or a node of an older version, can add such a hook.
+    /// Follows a changed record. A restore, or a copy from another node, can add such a hook.
     mutating func update(key: [UInt8], _ store: inout Store) {
         guard isScanned || !lastScannedKey.isEmpty, case .hook(let id) = HookRecord(key),
             !id.starts(with: HookRecord.id(.admin, []))

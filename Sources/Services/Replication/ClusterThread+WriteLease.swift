@@ -130,7 +130,7 @@ extension ClusterThread {
         case .askRelay: relayForLease()
         case .serving(let report, let tallies): receive(report, tallies, from: sender)
         case .health(let reported, let clocks, let ballot):
-            fitness.ballots[sender] = ballot ?? Ballot(isFit: reported == .well)
+            fitness.ballots[sender] = ballot
             clock.note(clocks, of: sender, at: nowMs)
             health.clockCheckedMs = min(health.clockCheckedMs, nowMs + 1)
             self.note(reported, of: sender)

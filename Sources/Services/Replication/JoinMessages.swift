@@ -148,7 +148,7 @@ struct JoinRequest: Equatable {
         packer.put(member.engineName)
         packer.put(texts: rules)
         packer.put(texts: met)
-        // The node can work with a map. Version 1.0.0 refuses one that does not say so.
+        // The node can work with a map. A member refuses one that does not say so.
         packer.put(true)
         return packer.bytes
     }

@@ -233,8 +233,6 @@ enum PubSub {
     static func deliverPublished(
         _ channel: RawSpan, _ message: RawSpan, isSharded: Bool, on shard: inout Shard
     ) {
-        // A node of an earlier version has not checked the sender's rights.
-        guard isSharded || !TopicChannels.isTopicChannel(channel) else { return }
         if isSharded {
             _ = deliverSharded(channel, message, on: &shard)
         } else {
