@@ -152,8 +152,10 @@ let package = Package(
             small),
         module("Sources/Core/Options", [], small),
         module(
-            "Sources/Services/NodeAccess", ["Machine", "Options", "COpenSSL"], small, links: openSSL),
-        module("Sources/Services/Buffers", ["Pools", "Machine", "Wire", "Keyspace", "Compression"]),
+            "Sources/Services/NodeAccess", ["Machine", "Options", "COpenSSL"], small, links: openSSL
+        ),
+        module(
+            "Sources/Services/Buffers", ["Pools", "Machine", "Wire", "Keyspace", "Compression"]),
         module(
             "Sources/Services/Storage",
             ["Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster"]),
@@ -164,7 +166,7 @@ let package = Package(
             "Sources/Core/Hooks", ["Pools", "HTTPAPI", "Wire", "Keyspace", "Identity"], small),
         module(
             "Sources/Core/Pusher",
-            ["Pools", "Wire", "Identity", "Options", "Cluster", "COpenSSL"], small),
+            ["Pools", "Wire", "Keyspace", "Identity", "Options", "COpenSSL"], small),
         module(
             "Sources/Services/Files", ["Pools", "Machine", "Wire", "COpenSSL"], small,
             links: ["crypto"]),
@@ -172,7 +174,8 @@ let package = Package(
         module(
             "Sources/Services/Replication", ["Engine", "Journal", "Options", "NodeAccess"], small),
         module(
-            "Sources/Services/HookDelivery", ["Hooks", "Accounts", "Replication", "Pusher", "CCurl"],
+            "Sources/Services/HookDelivery",
+            ["Hooks", "Accounts", "Replication", "Pusher", "CCurl"],
             small),
         module("Sources/Services/Outbox", ["Accounts", "HTTPAPI"], small),
         module("Sources/Services/Monitoring", ["Storage", "Replication", "Files", "Hooks"], small),

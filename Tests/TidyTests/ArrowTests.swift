@@ -32,7 +32,7 @@ private let arrows: [String: Set<String>] = [
     ],
     "HTTPAPI": ["Wire", "Keyspace", "Identity", "Compression"],
     "Hooks": ["Pools", "HTTPAPI", "Wire", "Keyspace", "Identity"],
-    "Pusher": ["Pools", "Wire", "Identity", "Options", "Cluster", "COpenSSL"],
+    "Pusher": ["Pools", "Wire", "Keyspace", "Identity", "Options", "COpenSSL"],
     "Accounts": [
         "Pools", "Storage", "Machine", "Wire", "Keyspace", "Identity", "Options", "CPostgres",
         "Glibc",

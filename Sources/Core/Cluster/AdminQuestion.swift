@@ -1,3 +1,5 @@
+import Keyspace
+
 /// What the admin asks of each member about its clients.
 public enum AdminQuestion: Equatable, Sendable {
     case connections(ClientSearch)

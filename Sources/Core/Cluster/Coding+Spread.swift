@@ -1,4 +1,4 @@
-import Keyspace
+public import Keyspace
 
 /// The codecs of the map and of what exists only with it.
 extension Placement {

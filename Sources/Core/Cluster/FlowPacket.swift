@@ -1,3 +1,5 @@
+import Keyspace
+
 /// One step of a flow: an ordered, two-way sequence of messages between shards of two nodes.
 public struct FlowPacket: Equatable, Sendable {
     public enum Kind: UInt8, Sendable {

@@ -1,4 +1,4 @@
-import Keyspace
+public import Keyspace
 
 /// A message of the strong log, and with it the whole history before that message.
 ///

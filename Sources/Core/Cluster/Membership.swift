@@ -1,3 +1,5 @@
+public import Keyspace
+
 /// The cluster's member list: one document, which a node can change only after reading its latest
 /// state.
 public struct Membership: Equatable, Sendable {

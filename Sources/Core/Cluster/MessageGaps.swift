@@ -1,3 +1,5 @@
+public import Keyspace
+
 /// A number of published messages.
 public struct MessageCounts: Equatable, Sendable {
     public static let zero = MessageCounts()

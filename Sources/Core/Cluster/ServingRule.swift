@@ -1,3 +1,5 @@
+import Keyspace
+
 /// Why a node is not fit to serve, and lets its clients go.
 public enum Unfitness: UInt8, Sendable {
     case cutOff = 1

@@ -1,3 +1,5 @@
+public import Keyspace
+
 /// A message for the listeners of a key, which is not stored. It reaches each node at most once.
 public struct TopicMessage: Equatable, Sendable {
     /// The first byte between nodes. It differs from `Batch.format`, which begins the message of a

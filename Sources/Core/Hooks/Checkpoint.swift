@@ -53,20 +53,20 @@ public struct Checkpoint: Equatable, Sendable {
     }
 
     public var encoded: [UInt8] {
-        var packer = Packer()
-        packer.add(stamps.count { $0 != 0 })
+        var packer = Packer.hookRecord()
+        packer.put(varint: stamps.count { $0 != 0 })
         for (origin, stamp) in stamps.enumerated() where stamp != 0 {
-            packer.add(origin)
-            packer.add(stamp)
+            packer.put(varint: origin)
+            packer.put(varint: stamp)
         }
         return packer.bytes
     }
 
     /// What can't be read covers nothing.
     public init(encoded: [UInt8]) {
-        var read = Unpacker(encoded)
-        for _ in 0..<read.count() {
-            let (origin, stamp): (Int, UInt64) = (read.number(), read.number())
+        var read = Unpacker(hookRecord: encoded)
+        for _ in 0..<read.takeVarintCount() {
+            let (origin, stamp): (Int, UInt64) = (read.takeVarint(), read.takeVarint())
             if stamps.indices.contains(origin) { stamps[origin] = stamp }
         }
     }

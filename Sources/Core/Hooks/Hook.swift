@@ -76,25 +76,27 @@ public struct Hook: Equatable, Sendable {
     }
 
     public var encoded: [UInt8] {
-        var packer = Packer()
-        packer.add(topics.count)
-        for topic in topics { packer.add(topic.text) }
+        var packer = Packer.hookRecord()
+        packer.put(varint: topics.count)
+        for topic in topics { packer.put(field: topic.text) }
         for text in [url, secret, point, unless?.text ?? [], maker.grants ?? []] {
-            packer.add(text)
+            packer.put(field: text)
         }
-        for number in [waitMs, createdMs, sinceMs, putMs] { packer.add(number) }
+        for number in [waitMs, createdMs, sinceMs, putMs] { packer.put(varint: number) }
         let key = maker.apiKey ?? Identifier(high: 0, low: 0)
-        for word in [maker.user.high, maker.user.low, key.high, key.low] { packer.add(word) }
-        packer.add(maker.rights)
-        packer.add(maker.grants != nil)
-        packer.add(maker.era.password)
-        packer.add(maker.era.loggedOutS)
+        for word in [maker.user.high, maker.user.low, key.high, key.low] {
+            packer.put(varint: word)
+        }
+        packer.put(varint: maker.rights)
+        packer.put(maker.grants != nil)
+        packer.put(varint: maker.era.password)
+        packer.put(varint: maker.era.loggedOutS)
         // Later versions added these, so a hook without them stays readable for earlier ones.
         if maker.session != nil || parallel != nil {
-            packer.add(maker.session?.high ?? 0)
-            packer.add(maker.session?.low ?? 0)
+            packer.put(varint: maker.session?.high ?? 0)
+            packer.put(varint: maker.session?.low ?? 0)
         }
-        if let parallel { packer.add(Int64(parallel)) }
+        if let parallel { packer.put(varint: Int64(parallel)) }
         return packer.bytes
     }
 }
@@ -111,30 +113,30 @@ extension Hook {
     }
 
     public init?(encoded: [UInt8]) {
-        var read = Unpacker(encoded)
-        topics = (0..<read.count()).map { _ in Subject(read.text()) }
-        url = read.text()
-        secret = read.text()
-        point = read.text()
-        let held = read.text()
-        let grants = read.text()
+        var read = Unpacker(hookRecord: encoded)
+        topics = (0..<read.takeVarintCount()).map { _ in Subject(read.takeField()) }
+        url = read.takeField()
+        secret = read.takeField()
+        point = read.takeField()
+        let held = read.takeField()
+        let grants = read.takeField()
         unless = held.isEmpty ? nil : Subject(held)
-        waitMs = read.number()
-        createdMs = read.number()
-        sinceMs = read.number()
-        putMs = read.number()
-        let user = Identifier(high: read.number(), low: read.number())
-        let key = Identifier(high: read.number(), low: read.number())
+        waitMs = read.takeVarint()
+        createdMs = read.takeVarint()
+        sinceMs = read.takeVarint()
+        putMs = read.takeVarint()
+        let user = Identifier(high: read.takeVarint(), low: read.takeVarint())
+        let key = Identifier(high: read.takeVarint(), low: read.takeVarint())
         maker = Maker(
-            user: user, apiKey: key.high | key.low == 0 ? nil : key, rights: read.number(),
-            grants: read.flag() ? grants : nil,
-            era: EndedLogins.Era(password: read.number(), loggedOutS: read.number()))
-        if !read.isAtEnd {
-            let session = Identifier(high: read.number(), low: read.number())
+            user: user, apiKey: key.high | key.low == 0 ? nil : key, rights: read.takeVarint(),
+            grants: read.takeFlag() ? grants : nil,
+            era: EndedLogins.Era(password: read.takeVarint(), loggedOutS: read.takeVarint()))
+        if read.left > 0 {
+            let session = Identifier(high: read.takeVarint(), low: read.takeVarint())
             maker.session = session.high | session.low == 0 ? nil : session
         }
-        if !read.isAtEnd { parallel = Int(read.number() as Int64) }
-        guard read.isValid else { return nil }
+        if read.left > 0 { parallel = Int(read.takeVarint() as Int64) }
+        guard read.isWhole else { return nil }
     }
 }
 

@@ -1,3 +1,4 @@
+import Keyspace
 public import Pools
 
 /// Changes for which a queue had no room. Their records still have them, so a scan can find them.
@@ -18,15 +19,15 @@ public struct MissedChanges: Equatable, Sendable {
     }
 
     init(from read: inout Unpacker) {
-        sinceMs = read.number()
-        let stored = (0..<read.count()).map { _ in Payer(number: read.number()) }
+        sinceMs = read.takeVarint()
+        let stored = (0..<read.takeVarintCount()).map { _ in Payer(number: read.takeVarint()) }
         payers = stored.isEmpty ? nil : Set(stored)
     }
 
     func pack(into packer: inout Packer) {
-        packer.add(sinceMs)
-        packer.add(payers?.count ?? 0)
-        for payer in payers ?? [] { packer.add(payer.number) }
+        packer.put(varint: sinceMs)
+        packer.put(varint: payers?.count ?? 0)
+        for payer in payers ?? [] { packer.put(varint: payer.number) }
     }
 
     public var isEmpty: Bool { sinceMs == .max }

@@ -42,43 +42,44 @@ public final class PendingDelivery: Scheduled {
     var bytes: Int { 384 + subject.text.count }
 
     func encoded(createdMs: Int64) -> [UInt8] {
-        var packer = Packer()
-        packer.add(subject.text)
-        for number in [createdMs, firstDueMs, sinceMs] { packer.add(number) }
-        packer.add(event.kind.rawValue)
-        packer.add(event.revision)
-        packer.add(event.version)
-        packer.add(event.entries != nil)
+        var packer = Packer.hookRecord()
+        packer.put(field: subject.text)
+        for number in [createdMs, firstDueMs, sinceMs] { packer.put(varint: number) }
+        packer.put(varint: event.kind.rawValue)
+        packer.put(varint: event.revision)
+        packer.put(varint: event.version)
+        packer.put(event.entries != nil)
         if let entries = event.entries {
-            packer.add(entries.after)
-            packer.add(entries.end)
-            packer.add(entries.count)
-            packer.add(entries.closes)
+            packer.put(offset: entries.after)
+            packer.put(offset: entries.end)
+            packer.put(varint: entries.count)
+            packer.put(entries.closes)
         }
-        packer.add(payer.number)
+        packer.put(varint: payer.number)
         return packer.bytes
     }
 
     /// The key of a stored delivery.
     public static func subject(of encoded: [UInt8]) -> Subject {
-        var read = Unpacker(encoded)
-        return Subject(read.text())
+        var read = Unpacker(hookRecord: encoded)
+        return Subject(read.takeField())
     }
 
     /// nil also for a delivery of an earlier hook with the same name.
     convenience init?(encoded: [UInt8], createdMs: Int64) {
-        var read = Unpacker(encoded)
-        let subject = Subject(read.text())
-        guard read.number() == createdMs else { return nil }
-        let (dueMs, sinceMs): (Int64, Int64) = (read.number(), read.number())
-        guard let kind = Change.Kind(rawValue: read.number()) else { return nil }
-        var event = HookEvent(kind, revision: read.number(), version: read.number())
-        if read.flag() {
+        var read = Unpacker(hookRecord: encoded)
+        let subject = Subject(read.takeField())
+        guard read.takeVarint() == createdMs else { return nil }
+        let (dueMs, sinceMs): (Int64, Int64) = (read.takeVarint(), read.takeVarint())
+        guard let kind = Change.Kind(rawValue: read.takeVarint()) else { return nil }
+        var event = HookEvent(kind, revision: read.takeVarint(), version: read.takeVarint())
+        if read.takeFlag() {
             event.entries = HookEvent.Entries(
-                after: read.offset(), end: read.offset(), count: read.number(), closes: read.flag())
+                after: read.takeOffset(), end: read.takeOffset(), count: read.takeVarint(),
+                closes: read.takeFlag())
         }
-        let payer = read.isAtEnd ? nil : Payer(number: read.number())
-        guard read.isValid else { return nil }
+        let payer = read.left == 0 ? nil : Payer(number: read.takeVarint())
+        guard read.isWhole else { return nil }
         self.init(subject, event, dueMs: dueMs)
         self.sinceMs = sinceMs
         isRestored = true
@@ -114,25 +115,25 @@ public struct HookStatus: Equatable, Sendable {
     }
 
     func encoded(createdMs: Int64) -> [UInt8] {
-        var packer = Packer()
+        var packer = Packer.hookRecord()
         for number in [createdMs, Int64(owed), lastErrorMs, failingSinceMs, stoppedPutMs] {
-            packer.add(number)
+            packer.put(varint: number)
         }
-        packer.add(Array((lastError ?? "").utf8))
+        packer.put(field: Array((lastError ?? "").utf8))
         if !missed.isEmpty { missed.pack(into: &packer) }
         return packer.bytes
     }
 
     public init?(encoded: [UInt8], of hook: Hook) {
-        var read = Unpacker(encoded)
-        guard read.number() == hook.createdMs else { return nil }
-        owed = read.number()
-        lastErrorMs = read.number()
-        failingSinceMs = read.number()
-        stoppedPutMs = read.number()
-        let error = read.text()
+        var read = Unpacker(hookRecord: encoded)
+        guard read.takeVarint() == hook.createdMs else { return nil }
+        owed = read.takeVarint()
+        lastErrorMs = read.takeVarint()
+        failingSinceMs = read.takeVarint()
+        stoppedPutMs = read.takeVarint()
+        let error = read.takeField()
         lastError = error.isEmpty ? nil : String(decoding: error, as: UTF8.self)
-        if !read.isAtEnd { missed = MissedChanges(from: &read) }
-        guard read.isValid else { return nil }
+        if read.left > 0 { missed = MissedChanges(from: &read) }
+        guard read.isWhole else { return nil }
     }
 }

@@ -1,4 +1,4 @@
-public import Cluster
+public import Keyspace
 
 /// Who is in some channels. Nothing is stored about a subscription, so each shard of each node
 /// counts its own, and the parts are added up.

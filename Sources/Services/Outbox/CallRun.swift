@@ -1,3 +1,4 @@
+import Keyspace
 import Cluster
 
 /// Consecutive calls of one kind on one key. The key's shard carries them out in one step.

@@ -1,3 +1,4 @@
+import Keyspace
 import Cluster
 import Engine
 import Machine

@@ -1,3 +1,4 @@
+import Keyspace
 public import Cluster
 
 /// A node passes numbered requests about one key to two replicas. The engine drops and delays

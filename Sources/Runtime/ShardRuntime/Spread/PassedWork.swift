@@ -1,4 +1,4 @@
-public import Cluster
+import Cluster
 import Compression
 import HTTPAPI
 import Identity

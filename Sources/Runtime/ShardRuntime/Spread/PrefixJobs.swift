@@ -1,7 +1,7 @@
 package import Accounts
 package import Cluster
 import HTTPAPI
-import Keyspace
+package import Keyspace
 import Machine
 import Safety
 package import Storage

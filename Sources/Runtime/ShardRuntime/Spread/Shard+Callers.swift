@@ -1,4 +1,4 @@
-public import Cluster
+import Cluster
 import Identity
 public import Keyspace
 import Safety

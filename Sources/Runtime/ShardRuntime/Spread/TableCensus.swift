@@ -1,4 +1,4 @@
-package import Cluster
+import Cluster
 package import Keyspace
 import Safety
 public import Storage

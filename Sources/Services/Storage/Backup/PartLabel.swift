@@ -1,3 +1,4 @@
+import Keyspace
 public import Cluster
 
 /// Says which records of a backup's part count: those of spread tables in these groups. The first
