@@ -199,7 +199,8 @@ let package = Package(
         module("Sources/Tools/CLI", ["Wire", "NodeAccess", "COpenSSL"], links: openSSL),
         shipped("needletail-cli", ["CLI", "CGlibc"], path: "Sources/Tools/needletail-cli"),
         module(
-            "Sources/Tools/Bench", ["Safety", "Machine", "CMachine", "NodeAccess", "COpenSSL"],
+            "Sources/Tools/Bench",
+            ["Safety", "Machine", "CMachine", "NodeAccess", "Options", "COpenSSL"],
             links: openSSL
         ),
         shipped("needletail-bench", ["Bench", "CGlibc"], path: "Sources/Tools/needletail-bench"),

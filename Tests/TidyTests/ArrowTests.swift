@@ -102,7 +102,9 @@ private let arrows: [String: Set<String>] = [
     ],
     "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],
-    "Bench": ["Machine", "NodeAccess", "COpenSSL", "CMachine", "Glibc", "Synchronization"],
+    "Bench": [
+        "Machine", "NodeAccess", "Options", "COpenSSL", "CMachine", "Glibc", "Synchronization",
+    ],
     "needletail-bench": ["Bench", "Glibc"],
     "Simulation": ["Keyspace", "Journal", "Cluster", "Glibc"],
 ]

@@ -87,14 +87,12 @@ enum BackupCommand {
 
     private static func split(_ words: [String]) -> (places: [String], flags: [String]) {
         var (places, flags): ([String], [String]) = ([], [])
-        var rest = words[...]
-        while let word = rest.popFirst() {
-            if word == "--dir" {
-                flags = [word, rest.popFirst() ?? ""]
-            } else if word.hasPrefix("--dir=") {
-                flags = [word]
+        var scanner = ArgumentScanner(words)
+        while let argument = scanner.next() {
+            if argument.name == "--dir" {
+                flags = ["--dir", scanner.value(of: argument) ?? ""]
             } else {
-                places.append(word)
+                places.append(argument.text)
             }
         }
         return (places, flags)
@@ -104,7 +102,7 @@ enum BackupCommand {
         for source: BackupRequest.Source, _ flags: [String], _ command: String, _ usage: String,
         _ environment: (String) -> String?
     ) throws(OptionsError) -> BackupRequest {
-        guard flags.last != "", flags != ["--dir="] else {
+        guard flags.last != "" else {
             throw OptionsError("\(command): --dir needs a value; usage: \(usage)")
         }
         let token = try TokenCommand.request(

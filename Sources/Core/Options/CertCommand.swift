@@ -25,19 +25,17 @@ enum CertCommand {
 
     static func read(_ words: [String]) throws(OptionsError) -> Invocation {
         var request = CertRequest()
-        var rest = words[...]
-        while let word = rest.popFirst() {
-            let flag = word.prefix { $0 != "=" }
+        var scanner = ArgumentScanner(words)
+        while let argument = scanner.next() {
+            let word = argument.text
             if word == "--p12" {
                 request.withP12 = true
-            } else if flag == "--out" {
-                let value =
-                    flag == word ? rest.popFirst() ?? "" : String(word.dropFirst(flag.count + 1))
-                if value.isEmpty || flag == word && value.hasPrefix("--") {
+            } else if argument.name == "--out" {
+                guard let value = scanner.valueUnlessFlag(of: argument), !value.isEmpty else {
                     throw OptionsError("cert: --out needs a value: the path of a directory")
                 }
                 request.directory = value
-            } else if word.hasPrefix("-") {
+            } else if argument.isFlag {
                 throw OptionsError(
                     "cert: \(ValueText.quoted(word)): no such flag; usage: \(usage)")
             } else if isName(word) {

@@ -22,13 +22,17 @@ enum CheckCommand {
 
     static func read(_ words: [String]) throws(OptionsError) -> Invocation {
         var request = CheckRequest(directory: "")
-        var rest = words[...]
-        var flagsEnded = false
-        while let word = rest.popFirst() {
-            if word == "--", !flagsEnded {
-                flagsEnded = true
-            } else if word.hasPrefix("-"), !flagsEnded {
-                request.repairInto = try repairTarget(word, &rest)
+        var scanner = ArgumentScanner(words, dashesEndFlags: true)
+        while let argument = scanner.next() {
+            let word = argument.text
+            if argument.isFlag {
+                guard argument.name == "--repair" else {
+                    throw OptionsError("check: \(ValueText.quoted(word)): no such flag; \(remedy)")
+                }
+                guard let value = scanner.valueUnlessFlag(of: argument), !value.isEmpty else {
+                    throw OptionsError("check: --repair needs a value: the path of a new directory")
+                }
+                request.repairInto = value
             } else if request.directory.isEmpty, !word.isEmpty {
                 request.directory = word
             } else {
@@ -45,19 +49,4 @@ enum CheckCommand {
     }
 
     private static let remedy = "usage: \(usage)"
-
-    private static func repairTarget(
-        _ word: String, _ rest: inout ArraySlice<String>
-    ) throws(OptionsError) -> String {
-        let flag = word.prefix { $0 != "=" }
-        guard flag == "--repair" else {
-            throw OptionsError("check: \(ValueText.quoted(word)): no such flag; \(remedy)")
-        }
-        let value =
-            flag == word ? rest.popFirst() ?? "" : String(word.dropFirst(flag.count + 1))
-        if value.isEmpty || flag == word && value.hasPrefix("--") {
-            throw OptionsError("check: --repair needs a value: the path of a new directory")
-        }
-        return value
-    }
 }

@@ -151,40 +151,31 @@ private struct Arguments {
     private(set) var file: String?
 
     init(_ arguments: [String]) throws(OptionsError) {
-        var rest = arguments[...]
-        var flagsEnded = false
-        while let word = rest.popFirst() {
-            if word == "--", !flagsEnded {
-                flagsEnded = true
-            } else if word.hasPrefix("-"), !flagsEnded {
-                try takeFlag(word, &rest)
+        var scanner = ArgumentScanner(arguments, dashesEndFlags: true)
+        while let argument = scanner.next() {
+            if argument.isFlag {
+                try takeFlag(argument, &scanner)
             } else {
-                try takePosition(word)
+                try takePosition(argument.text)
             }
         }
     }
 
     private mutating func takeFlag(
-        _ word: String, _ rest: inout ArraySlice<String>
+        _ argument: ArgumentScanner.Argument, _ scanner: inout ArgumentScanner
     ) throws(OptionsError) {
-        let equals = word.firstIndex(of: "=")
-        let flag = String(word[..<(equals ?? word.endIndex)])
+        let flag = argument.name
         guard let option = Option.table.first(where: { $0.way == .flag && $0.spelling == flag })
         else { throw Arguments.unknown(flag) }
-        let attached = equals.map { String(word[word.index(after: $0)...]) }
         guard option.meaning.takesValue else {
-            if attached != nil { throw OptionsError("\(flag): takes no value") }
+            if argument.attachedValue != nil { throw OptionsError("\(flag): takes no value") }
             given.append((option, "1"))
             return
         }
-        if let attached {
-            given.append((option, attached))
-        } else if let next = rest.first, !next.hasPrefix("--") {
-            given.append((option, next))
-            rest.removeFirst()
-        } else {
+        guard let value = scanner.valueUnlessFlag(of: argument) else {
             throw OptionsError("\(flag): needs a value: \(option.meaning.expects)")
         }
+        given.append((option, value))
     }
 
     private mutating func takePosition(_ word: String) throws(OptionsError) {

@@ -60,9 +60,9 @@ enum TokenCommand {
             }
             request.secret = Secret(secret)
         }
-        var rest = words[...]
-        while let word = rest.popFirst() {
-            let flag = String(word.prefix { $0 != "=" })
+        var scanner = ArgumentScanner(words)
+        while let argument = scanner.next() {
+            let (word, flag) = (argument.text, argument.name)
             if word == "--admin" || word == "--backend" {
                 if word == "--admin" { request.isAdmin = true } else { request.isBackend = true }
                 continue
@@ -70,9 +70,7 @@ enum TokenCommand {
             guard ["--sub", "--read", "--write", "--for", "--dir"].contains(flag) else {
                 throw OptionsError("token: \(ValueText.quoted(word)): no such flag; \(remedy)")
             }
-            let value =
-                flag == word ? rest.popFirst() ?? "" : String(word.dropFirst(flag.count + 1))
-            guard !value.isEmpty else {
+            guard let value = scanner.value(of: argument), !value.isEmpty else {
                 throw OptionsError("token: \(flag) needs a value; \(remedy)")
             }
             switch flag {

@@ -3,7 +3,7 @@
 /// Reading is strict. A number that overflows, a unit nobody defined or a stray space is a bad
 /// value, never a guess: a timeout read as zero or a size read a thousand times too small would
 /// be found in production.
-enum ValueText {
+public enum ValueText {
     /// All units are binary, however they are spelled: 1GB is 1GiB, as in Redis. A user who meant
     /// powers of 1000 gets a little more.
     private static let sizeUnits: [(names: [String], shift: Int)] = [
@@ -22,14 +22,14 @@ enum ValueText {
     /// Further decimals would add less than a millisecond or a bit in every unit above.
     private static let fractionDigitsMax = 9
 
-    static func whole(_ text: some StringProtocol) -> Int? {
+    public static func whole(_ text: some StringProtocol) -> Int? {
         guard !text.isEmpty, text.utf8.allSatisfy({ (0x30...0x39).contains($0) }) else {
             return nil
         }
         return Int(text)
     }
 
-    static func bytes(_ text: String) -> Int? {
+    public static func bytes(_ text: String) -> Int? {
         let (digits, unit) = parted(text)
         guard let number = whole(digits),
             let shift = sizeUnits.first(where: { $0.names.contains(unit.lowercased()) })?.shift

@@ -1,4 +1,5 @@
 import NodeAccess
+import Options
 
 /// Why a run does not start: one line for stderr.
 struct UsageError: Error, Equatable, CustomStringConvertible {
@@ -29,10 +30,12 @@ enum Invocation {
         var settings = Settings()
         settings.command = command
         var given: Set<String> = []
-        var rest = arguments.dropFirst(namesCommand ? 1 : 0)
-        while let word = rest.popFirst() {
-            if word.hasPrefix("--") {
-                given.insert(try take(word, &rest, &settings))
+        var scanner = ArgumentScanner(
+            Array(arguments.dropFirst(namesCommand ? 1 : 0)), flagPrefix: "--")
+        while let argument = scanner.next() {
+            let word = argument.text
+            if argument.isFlag {
+                given.insert(try take(argument, &scanner, &settings))
                 continue
             }
             guard !settings.hasTarget, !settings.startsNode else {
@@ -60,13 +63,13 @@ enum Invocation {
     private static func readComparison(_ arguments: [String]) throws(UsageError) -> Invocation {
         var settings = Settings()
         var paths: [String] = []
-        var rest = arguments.filter { $0 != "--compare" }[...]
-        while let word = rest.popFirst() {
-            guard word.hasPrefix("--") else {
-                paths.append(word)
+        var scanner = ArgumentScanner(arguments.filter { $0 != "--compare" }, flagPrefix: "--")
+        while let argument = scanner.next() {
+            guard argument.isFlag else {
+                paths.append(argument.text)
                 continue
             }
-            let name = try take(word, &rest, &settings)
+            let name = try take(argument, &scanner, &settings)
             guard name == "html" else {
                 throw UsageError("--\(name): is not for --compare, which takes files and --html")
             }
@@ -82,25 +85,22 @@ enum Invocation {
 
     /// Reads one option and returns its name.
     private static func take(
-        _ word: String, _ rest: inout ArraySlice<String>, _ settings: inout Settings
+        _ flag: ArgumentScanner.Argument, _ scanner: inout ArgumentScanner,
+        _ settings: inout Settings
     ) throws(UsageError) -> String {
-        let equals = word.firstIndex(of: "=")
-        let spelling = String(word[..<(equals ?? word.endIndex)])
+        let spelling = flag.name
         guard let option = Option.table.first(where: { $0.spelling == spelling }) else {
             throw UsageError("\(Values.quoted(spelling)): no such option; see --help")
         }
-        var value = equals.map { String(word[word.index(after: $0)...]) }
-        if option.form.isEmpty {
-            guard value == nil else { throw UsageError("\(spelling): takes no value") }
-        } else if value == nil {
-            guard let next = rest.popFirst() else {
-                throw UsageError("\(spelling): needs a value: \(option.expects)")
-            }
-            value = next
+        if option.form.isEmpty, flag.attachedValue != nil {
+            throw UsageError("\(spelling): takes no value")
         }
-        guard option.read(value ?? "", &settings) else {
+        guard let value = option.form.isEmpty ? "" : scanner.value(of: flag) else {
+            throw UsageError("\(spelling): needs a value: \(option.expects)")
+        }
+        guard option.read(value, &settings) else {
             // A header may hold a token.
-            let shown = option.name == "header" ? "its value" : Values.quoted(value ?? "")
+            let shown = option.name == "header" ? "its value" : Values.quoted(value)
             throw UsageError(
                 "\(spelling): \(shown) is not \(option.expects)")
         }

@@ -1,4 +1,5 @@
 import NodeAccess
+import Options
 
 /// One option: how it is written, what it means and how its value is read. `--help` and parsing
 /// both read the table, so neither can know an option that the other doesn't.
@@ -44,7 +45,7 @@ struct Option: Sendable {
             name, section, "N", "a whole number from \(range.lowerBound) to \(range.upperBound)",
             doc
         ) { text, settings in
-            guard let value = Values.whole(text), range.contains(value) else { return false }
+            guard let value = ValueText.whole(text), range.contains(value) else { return false }
             set(value, &settings)
             return true
         }
@@ -319,7 +320,7 @@ struct Option: Sendable {
             "Pin the threads to these CPUs, in order."
         ) { text, settings in
             let pieces = text.split(separator: ",", omittingEmptySubsequences: false)
-            settings.cpus = pieces.compactMap { Values.whole(String($0)) }
+            settings.cpus = pieces.compactMap { ValueText.whole(String($0)) }
             return settings.cpus.count == pieces.count
         },
         Option(

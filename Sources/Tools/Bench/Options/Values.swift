@@ -1,15 +1,9 @@
 import NodeAccess
+import Options
 
 /// Parses option values. Parsing is strict: invalid text is refused, not guessed at.
 enum Values {
-    static func whole(_ text: some StringProtocol) -> Int? {
-        guard !text.isEmpty, text.utf8.allSatisfy({ (0x30...0x39).contains($0) }) else {
-            return nil
-        }
-        return Int(text)
-    }
-
-    /// `10` and `10s`, `1.5s`, `500ms`, `2m`, `1h`.
+    /// `10` and `10s`, `1.5s`, `500ms`, `2m`, `1h`. Unlike the server, it takes `.5` and rounds.
     static func milliseconds(_ text: String) -> Int? {
         let scales = [("ms", 1.0), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("", 1000)]
         for (unit, scale) in scales where text.hasSuffix(unit) {
@@ -24,16 +18,8 @@ enum Values {
 
     /// `100`, `4KiB`, `1MiB`, and the same with a bare letter.
     static func bytes(_ text: String) -> Int? {
-        let lower = text.lowercased()
-        for (units, shift) in [(["kib", "k"], 10), (["mib", "m"], 20), (["b", ""], 0)] {
-            for unit in units where lower.hasSuffix(unit) {
-                guard let value = whole(lower.dropLast(unit.count)), value < 1 << 40 else {
-                    continue
-                }
-                return value << shift
-            }
-        }
-        return nil
+        let unit = text.drop(while: \.isNumber).lowercased()
+        return ["", "b", "k", "kib", "m", "mib"].contains(unit) ? ValueText.bytes(text) : nil
     }
 
     /// Whether the text is valid in a request line or a header: printable, one line, not empty.
@@ -45,7 +31,7 @@ enum Values {
     static func headerName(_ line: String) -> String { line.prefix { $0 != ":" }.lowercased() }
 
     static func port(_ text: some StringProtocol) -> UInt16? {
-        guard let number = whole(text), number > 0 else { return nil }
+        guard let number = ValueText.whole(text), number > 0 else { return nil }
         return UInt16(exactly: number)
     }
 
