@@ -233,6 +233,8 @@ enum PubSub {
     static func deliverPublished(
         _ channel: RawSpan, _ message: RawSpan, isSharded: Bool, on shard: inout Shard
     ) {
+        // Nobody has checked the sender's right to a topic. Such messages come as a `TopicMessage`.
+        guard isSharded || !TopicChannels.isTopicChannel(channel) else { return }
         if isSharded {
             _ = deliverSharded(channel, message, on: &shard)
         } else {
