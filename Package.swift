@@ -96,7 +96,7 @@ let openSSL = ["ssl", "crypto"]
 let features = [
     module("Sources/Protocols/Live", ["ShardRuntime"]),
     module("Sources/Protocols/HTTPServer", ["Live"]),
-    module("Sources/Protocols/RedisServer", ["Live", "RedisCommands"]),
+    module("Sources/Protocols/RedisServer", ["ShardRuntime", "RedisCommands"]),
     module("Sources/Features/AdminAPI", ["HTTPServer", "CConsole"], small),
     module("Sources/Features/DurableStreams", ["HTTPServer"]),
     module("Sources/Features/FileServer", ["HTTPServer", "Files"]),

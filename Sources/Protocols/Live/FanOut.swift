@@ -211,7 +211,7 @@ enum FanOut {
         _ bytes: Int, of publisher: RecordOwner, in queue: TopicQueue, on shard: inout Shard
     ) {
         for change in queue.shares.add(bytes, of: publisher) {
-            let name = queue.name ?? FullTopics.Name(shard[.subscribers].topic(of: queue))
+            let name = queue.name ?? TopicScope(shard[.subscribers].topic(of: queue))
             queue.name = name
             announce(change, to: name, on: &shard)
         }
@@ -223,7 +223,7 @@ enum FanOut {
 
     /// Makes a topic full for a publisher, or ends that and wakes the messages that wait.
     static func announce(
-        _ change: MessageShares.Change, to name: FullTopics.Name, on shard: inout Shard
+        _ change: MessageShares.Change, to name: TopicScope, on shard: inout Shard
     ) {
         shard[.live].shared.fullTopics.apply(change, to: name)
         guard !change.isFull else { return }

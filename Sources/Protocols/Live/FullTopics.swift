@@ -1,4 +1,4 @@
-package import Keyspace
+import Keyspace
 import Machine
 import Pools
 import Safety
@@ -6,26 +6,14 @@ import ShardRuntime
 import Synchronization
 
 /// Who has to wait for which topic, because its `MessageShares` are full on some shard.
-package final class FullTopics: Sendable {
-    package enum Name: Hashable {
-        case key(hash: UInt64)
-        case prefix(TableNumber, [UInt8])
-        /// All topics of a shard together. Backends don't wait for this.
-        case all
-        /// A channel of Redis that is no topic; nil stands for all of them.
-        case channel([UInt8]?)
-
-        init(_ topic: Topic) {
-            self = topic.isKey ? .key(hash: topic.hash) : .prefix(topic.table, topic.key)
-        }
-    }
+final class FullTopics: Sendable {
 
     /// With the number of shards on which the topic is full.
     private struct Names {
-        var prefixes: [Name: Int] = [:]
-        var others: [Name: Int] = [:]
+        var prefixes: [TopicScope: Int] = [:]
+        var others: [TopicScope: Int] = [:]
 
-        mutating func add(_ step: Int, to name: Name) {
+        mutating func add(_ step: Int, to name: TopicScope) {
             let shards = (prefixes[name] ?? others[name] ?? 0) + step
             if case .prefix = name {
                 prefixes[name] = shards > 0 ? shards : nil
@@ -45,7 +33,7 @@ package final class FullTopics: Sendable {
 
     func takeWaitingShards() -> Set<Int> { waitingShards.withLock { exchange(&$0, with: []) } }
 
-    func apply(_ change: MessageShares.Change, to name: Name) {
+    func apply(_ change: MessageShares.Change, to name: TopicScope) {
         let step = change.isFull ? 1 : -1
         names.withLock { names in
             var own = names.removeValue(forKey: change.publisher) ?? Names()

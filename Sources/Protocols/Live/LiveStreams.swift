@@ -143,12 +143,41 @@ enum LiveStreams: StreamServer {
         message.head(as: Message.Ask.self).subscription
     }
 
-    @unsafe static func publish(_ work: TableWork, on shard: inout Shard) -> Outcome {
-        unsafe Messages.publish(work, isJSON: true, on: &shard)
+    // MARK: Publishers
+
+    static func publish(_ work: TableWork, isJSON: Bool, hasWaited: Bool, on shard: inout Shard)
+        -> Outcome
+    {
+        unsafe Messages.publish(work, isJSON: isJSON, hasWaited: hasWaited, on: &shard)
     }
 
     static func delay(_ message: MessageView, from sender: Int, on shard: inout Shard) {
         Messages.delayMessage(message, from: sender, on: &shard)
+    }
+
+    static func delay(
+        of work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
+    ) -> MessageDelay? {
+        unsafe Messages.messageDelay(work, by: owner, valueBytes: valueBytes, on: &shard)
+    }
+
+    static func countRefusal(of caller: Caller, after delay: MessageDelay, on shard: inout Shard) {
+        Messages.countRefusedMessage(of: caller, delay, on: shard)
+    }
+
+    static func watchTopics(on shard: inout Shard) {
+        shard[.live].shared.fullTopics.addWaitingShard(shard.number)
+    }
+
+    static func slow(
+        _ publisher: Principal, in scope: TopicScope, forBytes bytes: Int, on shard: inout Shard
+    ) {
+        SlowedPublishers.slowPublisher(publisher, of: scope, forBytes: bytes, on: &shard)
+    }
+
+    static func isSlowed(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard) -> Bool
+    {
+        shard[.live].shared.fullTopics.cover(channel: channel, of: publisher)
     }
 
     // MARK: The node and its cluster

@@ -1,35 +1,24 @@
 import Buffers
 import Cluster
 import Identity
-package import Keyspace
+import Keyspace
 import Machine
 import Pools
 import Replication
 import Safety
-package import ShardRuntime
-package import Storage
+import ShardRuntime
+import Storage
 import Synchronization
 import Wire
 
 /// Messages that are not stored. The key's shard checks the sender's rights, and puts the message
 /// among the key's events. Every shard delivers it to its own Redis subscribers.
-package enum Messages {
-    /// How long a publisher waits before it is refused.
-    package static var messageWaitMs: UInt64 { 1000 }
+enum Messages {
     /// The most bytes of one payer's waiting messages that are published in one turn.
     private static var resumedBytesMax: Int { 64 * 1024 }
 
-    /// Why a message can't be accepted now.
-    package enum MessageDelay {
-        case ownFlood
-        /// The messages of other users fill the topic.
-        case fullTopic
-        /// Memory, or the way to other shards or nodes, has no room.
-        case busyNode
-    }
-
     /// nil: the node can send one more message of `valueBytes` to the listeners of the work's key.
-    package static func messageDelay(
+    static func messageDelay(
         _ work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
     ) -> MessageDelay? {
         let fullTopics = shard[.live].shared.fullTopics
@@ -45,7 +34,7 @@ package enum Messages {
         return shard.store.hasRoomForMessage && maySpread(on: shard) ? nil : .busyNode
     }
 
-    package static func countRefusedMessage(
+    static func countRefusedMessage(
         of caller: Caller, _ delay: MessageDelay, on shard: borrowing Shard
     ) {
         shard[.live].waitingMessages.countRefusal(
@@ -54,9 +43,8 @@ package enum Messages {
 
     /// Publishes for a client that may write the key. The outcome is `later` if the message must
     /// wait, unless it `hasWaited` before it came here.
-    @inline(never)
-    package static func publish(
-        _ work: TableWork, isJSON: Bool, hasWaited: Bool = false, on shard: inout Shard
+    static func publish(
+        _ work: TableWork, isJSON: Bool, hasWaited: Bool, on shard: inout Shard
     ) -> Outcome {
         if let refusal = shard.publishRefusal { return refusal }
         // Pusher's HTTP API has applied its own limit.
@@ -135,11 +123,6 @@ package enum Messages {
         return unsafe work.count + (head.valueMemory == nil ? 0 : Int(head.valueCount))
     }
 
-    /// Wakes this shard when any topic next gets room.
-    package static func watchTopics(on shard: borrowing Shard) {
-        shard[.live].shared.fullTopics.addWaitingShard(shard.number)
-    }
-
     /// Lets the waiting messages try again in the next turn.
     static func scheduleWaitingMessages(on shard: inout Shard) {
         guard !shard[.live].waitingMessages.isScheduled else { return }
@@ -162,7 +145,7 @@ package enum Messages {
         guard !shard[.live].waitingMessages.hasTimer else { return }
         let arrivals = shard[.live].waitingMessages.turns.compactMap { $0.waiters.first?.sinceMs }
         guard let sinceMs = arrivals.min() else { return }
-        let dueMs = max(sinceMs + messageWaitMs, shard.turn.nowMs)
+        let dueMs = max(sinceMs + ShardSettings.messageWaitMs, shard.turn.nowMs)
         shard[.live].waitingMessages.hasTimer = true
         shard.after(ms: dueMs - shard.turn.nowMs) { shard in
             shard[.live].waitingMessages.hasTimer = false
@@ -175,7 +158,7 @@ package enum Messages {
         shard[.live].waitingMessages.isScheduled = false
         guard !shard[.live].waitingMessages.queues.isEmpty else { return }
         // Before the topics are looked at, so that none can get room unnoticed.
-        watchTopics(on: shard)
+        shard[.live].shared.fullTopics.addWaitingShard(shard.number)
         let turns = Swift.exchange(&shard[.live].waitingMessages.turns, with: [])
         let ofBackends = turns.filter { $0.name.payer == .backend }
         var sentBytes: [Payer: Int] = [:]
@@ -222,7 +205,7 @@ package enum Messages {
                 shard[.live].resumesMessage = true
                 shard.receive(work, from: waiter.from)
                 shard[.live].resumesMessage = false
-            } else if shard.turn.nowMs >= waiter.sinceMs + messageWaitMs {
+            } else if shard.turn.nowMs >= waiter.sinceMs + ShardSettings.messageWaitMs {
                 if let delay {
                     countRefusedMessage(
                         of: head.caller, queue.isFlood ? .ownFlood : delay, on: shard)

@@ -1,23 +1,21 @@
-package import Keyspace
-package import ShardRuntime
+import Keyspace
+import ShardRuntime
 
 struct SlowedPublisher: Hashable {
     let publisher: Principal
-    let topic: FullTopics.Name
+    let topic: TopicScope
 }
 
 /// Redis' subscribers have no rounds, so their messages wait for the link in their own output. The
 /// publisher then pauses for a time. If it waited instead, a busy subscriber could block it for ever.
-package enum SlowedPublishers {
+enum SlowedPublishers {
     /// A subscriber keeps up as long as it gets one eighth of the link.
     private static var linkShareDivisor: Int { 8 }
-    /// Publishers on other nodes do not pause, and must not add up for ever.
-    package static var pauseNsMax: UInt64 { 10_000_000_000 }
 
     /// Makes a topic full for a publisher, whose `bytes` wait for the link.
     @inline(never)
-    package static func slowPublisher(
-        _ publisher: Principal, of topic: FullTopics.Name, forBytes bytes: Int,
+    static func slowPublisher(
+        _ publisher: Principal, of topic: TopicScope, forBytes bytes: Int,
         on shard: inout Shard
     ) {
         let slowed = SlowedPublisher(publisher: publisher, topic: topic)
@@ -28,7 +26,8 @@ package enum SlowedPublishers {
             shard.transport.isPaced
             ? shard.transport.pacer.bandwidth.ns(of: weighedBytes) : UInt64(weighedBytes)
         shard[.live].slowedUntilNs[slowed] = min(
-            (known ?? shard.turn.startNs) + pauseNs, shard.turn.startNs + pauseNsMax)
+            (known ?? shard.turn.startNs) + pauseNs,
+            shard.turn.startNs + ShardSettings.publisherPauseNsMax)
         guard known == nil else { return }
         FanOut.announce(.init(publisher: publisher, isFull: true), to: topic, on: &shard)
         resumeInTime(slowed, on: &shard)
@@ -45,10 +44,4 @@ package enum SlowedPublishers {
             .init(publisher: slowed.publisher, isFull: false), to: slowed.topic, on: &shard)
     }
 
-    /// Whether a publisher must wait before its next message to a channel.
-    package static func isSlowed(
-        _ publisher: Principal, in channel: RawSpan, on shard: borrowing Shard
-    ) -> Bool {
-        shard[.live].shared.fullTopics.cover(channel: channel, of: publisher)
-    }
 }

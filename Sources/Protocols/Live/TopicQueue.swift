@@ -1,5 +1,6 @@
 import Keyspace
 import Safety
+import ShardRuntime
 import Storage
 
 /// The events that wait for the subscribers of one topic on this shard. An idle topic has no queue.
@@ -79,7 +80,7 @@ final class TopicQueue {
     var turnBytes = 0
     var shares = MessageShares(shareBytes: TopicQueue.shareBytes)
     /// Set once a publisher has waited for this queue, which may outlive its topic.
-    var name: FullTopics.Name?
+    var name: TopicScope?
     /// Set once the topic has been late, until it is idle.
     var streamShares: StreamShares?
 

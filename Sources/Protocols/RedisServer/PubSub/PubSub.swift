@@ -1,6 +1,5 @@
 import Buffers
 import Keyspace
-import Live
 import Machine
 import Pools
 import RedisCommands
@@ -269,8 +268,8 @@ enum PubSub {
         guard count > 0, !hasMemoryForBacklogs(on: shard) else { return }
         let bytes = count * Bandwidth.wireBytes(words[1].count + words[2].count)
         let channel = broadcast.hasLaggingPattern ? nil : Array(words[1])
-        SlowedPublishers.slowPublisher(
-            caller.author, of: .channel(channel), forBytes: bytes, on: &shard)
+        shard.streamServer.slow(
+            caller.author, in: .channel(channel), forBytes: bytes, on: &shard)
     }
 
     private static func deliverSharded(

@@ -1,7 +1,6 @@
 import Cluster
 import HTTPAPI
 import Keyspace
-import Live
 import RedisCommands
 import Safety
 import ShardRuntime
@@ -32,15 +31,17 @@ enum TopicChannels {
         let caller = shard[.sessions][session].context.caller
         let delay =
             facts.command == .publish ? messageDelay(of: words, by: caller, on: &shard) : nil
-        let isSlowed = SlowedPublishers.isSlowed(caller.author, in: words[1], on: shard)
-        let waitMs = delay == nil ? SlowedPublishers.pauseNsMax / 1_000_000 : Messages.messageWaitMs
+        let isSlowed = shard.streamServer.isSlowed(caller.author, in: words[1], on: &shard)
+        let waitMs =
+            delay == nil
+            ? ShardSettings.publisherPauseNsMax / 1_000_000 : ShardSettings.messageWaitMs
         let sinceMs = shard[.sessions][session].publishWaitsSinceMs.take() ?? shard.turn.nowMs
         if delay != nil || isSlowed, shard.turn.nowMs < sinceMs + waitMs {
             shard[.sessions][session].publishWaitsSinceMs = sinceMs
             if shard[.sessions][session].isPaused { return false }
             shard[.sessions][session].isPaused = true
             let id = shard[.sessions][session].id
-            Messages.watchTopics(on: shard)
+            shard.streamServer.watchTopics(on: &shard)
             shard.retry { shard in
                 guard let session = Sessions.session(of: connection, withClientID: id, on: shard)
                 else {
@@ -52,7 +53,7 @@ enum TopicChannels {
             return false
         }
         if let delay {
-            Messages.countRefusedMessage(of: caller, delay, on: shard)
+            shard.streamServer.countRefusal(of: caller, after: delay, on: &shard)
             shard[.redis].out.error(topicIsFull)
             return true
         }
@@ -66,7 +67,7 @@ enum TopicChannels {
     }
 
     private static func messageDelay(of words: RESPWords, by caller: Caller, on shard: inout Shard)
-        -> Messages.MessageDelay?
+        -> MessageDelay?
     {
         guard !shard.isLoading, let path = topic(ofChannel: words[1]),
             let table = shard.store.table(path.table.bytes, for: caller, writes: true)
@@ -75,8 +76,8 @@ enum TopicChannels {
             let work = unsafe TableWork(
                 kind: .publish, caller: caller, table: table,
                 hash: shard.store.keyspace.hashing.hash(table, key.bytes), key: key)
-            return unsafe Messages.messageDelay(
-                work, by: caller.author, valueBytes: words[2].count, on: &shard)
+            return unsafe shard.streamServer.delay(
+                of: work, by: caller.author, valueBytes: words[2].count, on: &shard)
         }
     }
 
@@ -114,7 +115,7 @@ enum TopicChannels {
             var outcome = unsafe shard.runWork(work)
             unsafe work.value = words[2].unsafeBuffer
             if outcome.status == .ok {
-                outcome = unsafe Messages.publish(
+                outcome = unsafe shard.streamServer.publish(
                     work, isJSON: false, hasWaited: context.hasWaited, on: &shard)
             }
             switch outcome.status {
@@ -142,8 +143,8 @@ enum TopicChannels {
             shard.transport.isPaced || !PubSub.hasMemoryForBacklogs(on: shard)
         else { return }
         let hash = shard.store.keyspace.hashing.hash(table, key.bytes)
-        SlowedPublishers.slowPublisher(
-            owner, of: broadcast.hasLaggingPattern ? .prefix(table, []) : .key(hash: hash),
+        shard.streamServer.slow(
+            owner, in: broadcast.hasLaggingPattern ? .prefix(table, []) : .key(hash: hash),
             forBytes: broadcast.laggingCount
                 * Bandwidth.wireBytes(channel.count + message.value.count), on: &shard)
     }

@@ -5,6 +5,7 @@ package import HTTP2
 package import Keyspace
 package import Pools
 public import Safety
+package import Storage
 
 /// What the runtime asks of the server of event streams, which is `Live`. A connection that has a
 /// stream sends that stream's events, instead of blocks of its own.
@@ -53,10 +54,28 @@ package protocol StreamServer {
     static func payer(of message: MessageView) -> Payer?
     /// The subscription that has sent a message of the kind `ask`.
     static func subscription(of message: MessageView) -> SubscriptionID
-    /// Runs work of the kind `publish`, whose sender may write the key.
-    @unsafe static func publish(_ work: TableWork, on shard: inout Shard) -> Outcome
+
+    // MARK: Publishers
+
+    /// Runs work of the kind `publish`, whose sender may write the key. The outcome is `later` if the
+    /// message must wait, unless it `hasWaited` already.
+    @unsafe static func publish(
+        _ work: TableWork, isJSON: Bool, hasWaited: Bool, on shard: inout Shard
+    ) -> Outcome
     /// Keeps such work until its topic has room.
     static func delay(_ message: MessageView, from sender: Int, on shard: inout Shard)
+    /// Why such work would have to wait; nil: it would not.
+    @unsafe static func delay(
+        of work: TableWork, by owner: RecordOwner, valueBytes: Int, on shard: inout Shard
+    ) -> MessageDelay?
+    /// Counts a message that has waited in vain.
+    static func countRefusal(of caller: Caller, after delay: MessageDelay, on shard: inout Shard)
+    /// Wakes this shard when any topic next gets room.
+    static func watchTopics(on shard: inout Shard)
+    /// Makes a publisher pause, because these bytes of its messages wait for the link.
+    static func slow(
+        _ publisher: Principal, in scope: TopicScope, forBytes bytes: Int, on shard: inout Shard)
+    static func isSlowed(_ publisher: Principal, in channel: RawSpan, on shard: inout Shard) -> Bool
 
     // MARK: The node and its cluster
 
@@ -132,4 +151,27 @@ package struct StreamSummary {
 package protocol PacedTopic: AnyObject {
     /// Delivers events, with at most so much work and so many bytes. Returns how much it has used.
     func advance(share: Int, wireBytes: Int, on shard: inout Shard) -> (work: Int, wireBytes: Int)
+}
+
+/// Why a message can't be accepted now.
+package enum MessageDelay {
+    case ownFlood
+    /// The messages of other users fill the topic.
+    case fullTopic
+    /// Memory, or the way to other shards or nodes, has no room.
+    case busyNode
+}
+
+/// The messages for which a publisher may have to wait.
+package enum TopicScope: Hashable {
+    case key(hash: UInt64)
+    case prefix(TableNumber, [UInt8])
+    /// All topics of a shard together. Backends don't wait for this.
+    case all
+    /// A channel of Redis that is no topic; nil stands for all of them.
+    case channel([UInt8]?)
+
+    package init(_ topic: Topic) {
+        self = topic.isKey ? .key(hash: topic.hash) : .prefix(topic.table, topic.key)
+    }
 }

@@ -120,4 +120,9 @@ public import Wire
     package static var walkStepsMax: Int { 512 }
     /// The time between two steps of a long drain.
     package static var sheddingStepMs: UInt64 { 50 }
+
+    /// How long a publisher waits for room in a topic before it is refused.
+    package static var messageWaitMs: UInt64 { 1000 }
+    /// The longest pause of a slowed publisher. Those on other nodes do not pause, and must not add up for ever.
+    package static var publisherPauseNsMax: UInt64 { 10_000_000_000 }
 }

@@ -86,7 +86,8 @@ extension Shard {
         store.keyspace.sparesReserve = work.caller.rights.contains(.sparesReserve)
         defer { store.keyspace.sparesReserve = false }
         switch work.kind {
-        case .publish: return unsafe streamServer.publish(work, on: &self)
+        case .publish:
+            return unsafe streamServer.publish(work, isJSON: true, hasWaited: false, on: &self)
         case .check: return Outcome(status: .ok, body: .none)
         case .get, .put, .logStep, .listeners, .deleteEntry: break
         case .addUse: return unsafe addUse(work, command)
