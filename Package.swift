@@ -27,12 +27,16 @@ let testing: [SwiftSetting] = [
     checked,
 ]
 
-/// For test code, which would take longer to optimise than it runs. A separate job for the module's
-/// interface would expand every macro a second time.
+/// For code that would take longer to optimise than it runs, such as tests. A separate job for the module's
+/// interface would check every declaration, and expand every macro, a second time.
 let unoptimised = SwiftSetting.unsafeFlags(
     ["-Onone", "-no-emit-module-separately-wmo"], .when(configuration: .release))
 
-/// For modules that run at start, or do work that takes far longer than its own code: small is better.
+/// For modules that nobody waits for: they run once, or at the pace of a person. They compile in a third of
+/// the time. See docs/internals/decisions/0059-the-first-build.md.
+let cold = strict + [unoptimised]
+
+/// For modules whose work takes far longer than their own code: small is better.
 let small = strict + [.unsafeFlags(["-Osize"], .when(configuration: .release))]
 
 /// For modules that touch every byte of a request. Unoptimised, they take much of the tests' time.
@@ -85,7 +89,7 @@ func tests(_ name: String, _ uses: [Target.Dependency], exclude: [String] = []) 
 
 /// Tests of the real binary over real sockets. There are four such targets, because the compiler reads
 /// all files of a target for each file that it compiles. They don't depend on the executable, so they
-/// compile while Node does.
+/// compile while the runtime does.
 func serverTests(_ name: String, also: [Target.Dependency] = []) -> Target {
     tests(name, ["TestClient", "Wire", "leash"] + also)
 }
@@ -97,7 +101,7 @@ let features = [
     module("Sources/Protocols/Live", ["ShardRuntime"]),
     module("Sources/Protocols/HTTPServer", ["Live"]),
     module("Sources/Protocols/RedisServer", ["ShardRuntime", "RedisCommands"]),
-    module("Sources/Features/AdminAPI", ["HTTPServer", "CConsole"], small),
+    module("Sources/Features/AdminAPI", ["HTTPServer", "CConsole"], cold),
     module("Sources/Features/DurableStreams", ["HTTPServer"]),
     module("Sources/Features/FileServer", ["HTTPServer", "Files"]),
     module("Sources/Features/OutboxRunner", ["ShardRuntime", "Outbox"], small),
@@ -150,9 +154,9 @@ let package = Package(
             "Sources/Services/Engine",
             ["Cluster", "Identity", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
             small),
-        module("Sources/Core/Options", [], small),
+        module("Sources/Core/Options", [], cold),
         module(
-            "Sources/Services/NodeAccess", ["Machine", "Options", "COpenSSL"], small, links: openSSL
+            "Sources/Services/NodeAccess", ["Machine", "Options", "COpenSSL"], cold, links: openSSL
         ),
         module(
             "Sources/Services/Buffers", ["Pools", "Machine", "Wire", "Keyspace", "Compression"]),
@@ -185,10 +189,10 @@ let package = Package(
                 "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "HookDelivery", "Files",
                 "Monitoring",
             ]),
-        module("Sources/Server/Node", ["ShardRuntime", "Pusher"], small),
+        module("Sources/Server/Node", ["ShardRuntime", "Pusher"], cold),
         module(
             "Sources/Server/Subcommands",
-            ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
+            ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], cold),
         shipped(
             "needletail",
             ["Node", "Subcommands", "Machine", "Options", "CGlibc", "CConsoleFiles"]
@@ -196,7 +200,7 @@ let package = Package(
             path: "Sources/Server/needletail"),
 
         // The other two programs.
-        module("Sources/Tools/CLI", ["Wire", "NodeAccess", "COpenSSL"], links: openSSL),
+        module("Sources/Tools/CLI", ["Wire", "NodeAccess", "COpenSSL"], cold, links: openSSL),
         shipped("needletail-cli", ["CLI", "CGlibc"], path: "Sources/Tools/needletail-cli"),
         module(
             "Sources/Tools/Bench",
@@ -266,21 +270,35 @@ let package = Package(
     ]
 )
 
-@MainActor func uses(of name: String) -> [String] {
-    let dependencies = package.targets.first { $0.name == name }?.dependencies ?? []
-    return dependencies.compactMap { if case .byNameItem(let used, _) = $0 { used } else { nil } }
+/// The targets that a target uses, also through others.
+@MainActor func uses(of name: String) -> Set<String> {
+    var found = Set<String>()
+    var left = [name]
+    while let next = left.popLast() {
+        for case .byNameItem(let used, _) in directUses[next] ?? []
+        where found.insert(used).inserted {
+            left.append(used)
+        }
+    }
+    return found
+}
+
+let directUses = Dictionary(
+    uniqueKeysWithValues: package.targets.map { ($0.name, $0.dependencies) })
+
+// A module's code depends on the layout of types that it reaches through other modules. But SwiftPM compiles it
+// again only when a direct dependency has changed.
+for target in package.targets where target.type != .system {
+    target.dependencies = uses(of: target.name).sorted().map { .byName(name: $0) }
 }
 
 // SwiftPM builds either one product or everything. `./dev` names the targets that it needs, so just
-// these are built, side by side. `tests` means all test targets, and `below-Node` what Node uses.
+// these are built, side by side. `tests` means all test targets, and `below-runtime` what ShardRuntime uses.
 if let names = Context.environment["NEEDLETAIL_TARGETS"]?.split(separator: " ").map(String.init) {
-    var left = names
-    if names.contains("tests") { left += package.targets.filter(\.isTest).map(\.name) }
-    if names.contains("below-Node") { left += uses(of: "ShardRuntime") }
-    var needed = Set<String>()
-    while let name = left.popLast() {
-        if needed.insert(name).inserted { left += uses(of: name) }
-    }
+    var needed = Set(names)
+    if names.contains("tests") { needed.formUnion(package.targets.filter(\.isTest).map(\.name)) }
+    if names.contains("below-runtime") { needed.formUnion(uses(of: "ShardRuntime")) }
+    needed.formUnion(needed.flatMap { uses(of: $0) })
     package.targets.removeAll { !needed.contains($0.name) }
     package.products.removeAll { !needed.contains($0.name) }
 }

@@ -4,7 +4,7 @@ import Options
 import Subcommands
 import Testing
 
-@testable import Node
+@testable import ShardRuntime
 
 @Suite("The node's certificate") struct CertificateTests {
     @Test func `ticket keys are replaced also while the files are unusable`() throws {

@@ -1,6 +1,6 @@
 import Testing
 
-@testable import Node
+@testable import ShardRuntime
 
 @Suite struct `A connection's slot` {
     /// Who waited for the node to load was once taken for a client of the RESP listener.

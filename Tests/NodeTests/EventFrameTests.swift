@@ -1,7 +1,8 @@
 import Safety
 import Testing
 
-@testable import Node
+@testable import Live
+@testable import ShardRuntime
 
 @Suite struct `Frames` {
     @Test func `what a crowd needed is freed once it was not needed for a while`() {

@@ -1,6 +1,6 @@
 import Testing
 
-@testable import Node
+@testable import ShardRuntime
 
 @Suite struct `Keys that are held` {
     /// What holds keys or waits for them, and in which order it came.

@@ -3,7 +3,8 @@ import Keyspace
 import Testing
 import Wire
 
-@testable import Node
+@testable import HTTPServer
+@testable import ShardRuntime
 
 @Suite("A request about many keys pauses") struct ManyKeysItemsTests {
     @Test func `both walks of the body take at most 1,024 keys in a step`() {

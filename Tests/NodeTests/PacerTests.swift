@@ -1,7 +1,7 @@
 import Pools
 import Testing
 
-@testable import Node
+@testable import ShardRuntime
 
 @Suite("Pacing") struct PacerTests {
     /// A connection that always has more to send.

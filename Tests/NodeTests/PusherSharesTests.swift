@@ -4,7 +4,8 @@ import Pusher
 import Safety
 import Testing
 
-@testable import Node
+@testable import Live
+@testable import ShardRuntime
 @testable import Storage
 
 @Suite("Shares of a Pusher channel") struct PusherSharesTests {

@@ -1,6 +1,6 @@
 import Testing
 
-@testable import Node
+@testable import ShardRuntime
 
 @Suite("Slots for pending replies") struct SlotBudgetTests {
     /// Uses reservations until there is none, and returns their number.

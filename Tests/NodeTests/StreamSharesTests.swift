@@ -1,7 +1,8 @@
 import Pools
 import Testing
 
-@testable import Node
+@testable import Live
+@testable import ShardRuntime
 
 @Suite("Streams share a late topic") struct StreamSharesTests {
     /// A topic whose oldest event came at time 0.

@@ -1,11 +1,11 @@
 import Testing
 
 /// Who may import whom. Arrows point one way: protocols know nothing of the store, the store
-/// nothing of protocols, and both nothing of the kernel; only the node knows all of them. Any module may
+/// nothing of protocols, and both nothing of the kernel; the runtime knows no server above it. Any module may
 /// import `Safety`.
 private let arrows: [String: Set<String>] = [
     "Machine": ["CLiburing", "CMachine", "Glibc", "Synchronization"],
-    "Safety": ["Glibc"],
+    "Safety": ["Glibc", "Synchronization"],
     "Pools": ["Synchronization"],
     "Wire": ["CBytes", "Glibc"],
     "Keyspace": ["CBytes", "Glibc"],
@@ -57,38 +57,53 @@ private let arrows: [String: Set<String>] = [
         "Machine",
         "Wire", "Glibc", "Synchronization",
     ],
-    "Node": [
-        "Pools", "Replication", "Files", "Monitoring",
-        "RedisCommands",
-        "Storage",
-        "Buffers",
-        "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster",
-        "Options", "Compression", "HTTPAPI", "Accounts", "CScripts", "Hooks",
-        "HookDelivery", "Pusher",
-        "Glibc", "Synchronization",
+    "ShardRuntime": [
+        "Accounts", "Buffers", "Cluster", "Compression", "Files", "Glibc", "HTTP2", "HTTPAPI",
+        "HookDelivery", "Hooks", "Identity", "Journal", "Keyspace", "Machine", "Monitoring",
+        "Options", "Pools", "Replication", "Storage", "Synchronization", "TLS", "Wire",
+    ],
+    "Live": [
+        "Accounts", "Buffers", "Cluster", "HTTP2", "HTTPAPI", "HookDelivery", "Identity",
+        "Keyspace", "Machine", "Monitoring", "Options", "Pools", "Replication", "ShardRuntime",
+        "Storage", "Synchronization", "Wire",
+    ],
+    "HTTPServer": [
+        "Accounts", "Buffers", "Cluster", "Compression", "Glibc", "HTTP2", "HTTPAPI",
+        "HookDelivery", "Identity", "Keyspace", "Live", "Machine", "Monitoring", "Options", "Pools",
+        "Replication", "ShardRuntime", "Storage", "Synchronization", "Wire",
+    ],
+    "RedisServer": [
+        "Accounts", "Buffers", "Cluster", "Glibc", "HTTPAPI", "Identity", "Journal", "Keyspace",
+        "Machine", "Monitoring", "Options", "Pools", "RedisCommands", "Replication", "ShardRuntime",
+        "Storage", "Synchronization", "Wire",
     ],
     "OutboxRunner": [
-        "Cluster", "HTTPAPI", "Keyspace", "Machine", "Monitoring", "Node", "Options", "Outbox",
-        "Replication", "Storage", "Wire",
+        "Cluster", "HTTPAPI", "Keyspace", "Machine", "Monitoring", "Options", "Outbox",
+        "Replication", "ShardRuntime", "Storage", "Wire",
     ],
     "FileServer": [
-        "Accounts", "Buffers", "Cluster", "Files", "Glibc", "HTTPAPI", "Identity", "Keyspace",
-        "Machine", "Monitoring", "Node", "Options", "Pools", "Replication", "Storage", "TLS",
-        "Wire",
+        "Accounts", "Buffers", "Cluster", "Files", "Glibc", "HTTPAPI", "HTTPServer", "Identity",
+        "Keyspace", "Machine", "Monitoring", "Options", "Pools", "Replication", "ShardRuntime",
+        "Storage", "TLS", "Wire",
     ],
     "DurableStreams": [
-        "Accounts", "Buffers", "Cluster", "HTTPAPI", "Keyspace", "Machine", "Monitoring", "Node",
-        "Options", "Pools", "Storage", "Wire",
+        "Accounts", "Buffers", "Cluster", "HTTPAPI", "HTTPServer", "Keyspace", "Live", "Machine",
+        "Monitoring", "Options", "Pools", "ShardRuntime", "Storage", "Wire",
     ],
     "Sockets": [
-        "Accounts", "Buffers", "Cluster", "HTTPAPI", "HookDelivery", "Identity", "Keyspace",
-        "Machine", "Monitoring", "Node", "Options", "Pools", "Pusher", "Replication", "Storage",
-        "Wire",
+        "Accounts", "Buffers", "Cluster", "HTTPAPI", "HTTPServer", "HookDelivery", "Identity",
+        "Keyspace", "Live", "Machine", "Monitoring", "Options", "Pools", "Pusher", "Replication",
+        "ShardRuntime", "Storage", "Wire",
     ],
     "AdminAPI": [
-        "Accounts", "Buffers", "CConsole", "Cluster", "Files", "Glibc", "HTTPAPI", "HookDelivery",
-        "Hooks", "Identity", "Journal", "Keyspace", "Machine", "Monitoring", "Node", "Options",
-        "Replication", "Storage", "Synchronization", "Wire",
+        "Accounts", "Buffers", "CConsole", "Cluster", "Files", "Glibc", "HTTPAPI", "HTTPServer",
+        "HookDelivery", "Hooks", "Identity", "Journal", "Keyspace", "Live", "Machine", "Monitoring",
+        "Options", "Replication", "ShardRuntime", "Storage", "Synchronization", "Wire",
+    ],
+    "Node": [
+        "Accounts", "Buffers", "Files", "Glibc", "HTTP2", "HTTPAPI", "HookDelivery", "Keyspace",
+        "Machine", "Monitoring", "Options", "Pusher", "Replication", "ShardRuntime", "Storage",
+        "Synchronization", "Wire",
     ],
     "Subcommands": [
         "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
@@ -97,7 +112,8 @@ private let arrows: [String: Set<String>] = [
     "needletail": [
         "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
         "CScripts", "CZlib",
-        "CZstd", "NodeAccess", "AdminAPI", "Sockets", "DurableStreams", "FileServer",
+        "CZstd", "NodeAccess", "ShardRuntime", "Live", "HTTPServer", "RedisServer", "AdminAPI",
+        "Sockets", "DurableStreams", "FileServer",
         "OutboxRunner",
     ],
     "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
@@ -111,7 +127,7 @@ private let arrows: [String: Set<String>] = [
 
 /// Modules that are values in, verdict out. They import Glibc for memory and text, so what would
 /// be a clock, randomness, the environment or a socket is looked for by name.
-private let pure = Tree.names(in: "Sources/Core") + ["HTTPAPI", "Hooks", "Pusher", "Simulation"]
+private let pure = Tree.names(in: "Sources/Core") + ["Simulation"]
 
 private let impure = [
     "clock_gettime(", "gettimeofday(", "getrandom(", "getentropy(", "arc4random", "getenv(",

@@ -3,16 +3,14 @@ import Testing
 /// The files that count a buffer without asking: its work was admitted before, or a connection refers
 /// to it. **This list may only shrink.** New code names a payer, with `HeldBytes` or `SharedBytes.make`.
 private let filesWithBuffers = """
-    CodedPart EventPage Flow KeyLocks ListingPage Shard Shard+Commit Shard+Feeds Shard+GuestLinks
-    Shard+Input Shard+LongOutput Shard+LongReplies Shard+Mail Shard+Payers Shard+PendingReplies
-    Shard+Publish Shard+StreamForms Shard+StrongWork TransferMemory
+    CodedPart EventPage Flow KeyLocks ListingPage LiveStreams Shard+Commit FeedSources GuestLinks
+    Shard+Input Shard+LongOutput LongReplies Shard+Mail Shard+Payers Shard+PendingReplies
+    Publishing StreamForms Shard+StrongWork TransferMemory
     """
 
 @Suite("Who pays") struct PayerTests {
     @Test func `only the listed files count client memory without naming a payer`() {
-        let sources = ["Sources/Server", "Sources/Features"].flatMap {
-            Tree.files(below: $0, endingIn: [".swift"])
-        }
+        let sources = Tree.files(below: "Sources", endingIn: [".swift"])
         let paths = sources.filter { path in
             !path.hasPrefix("Sources/Services/Buffers/")
                 && Tree.lines(path).contains {

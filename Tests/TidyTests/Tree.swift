@@ -11,7 +11,9 @@ struct Tree {
 
     /// The folder of each module that is shipped, and of the two large ones that only tests use.
     static let modules: [String: String] = {
-        let groups = ["Server", "Features", "Core", "Platform", "Tools"].map { "Sources/\($0)" }
+        let groups = names(in: "Sources").filter { $0 != "Console" && $0 != "README.md" }.map {
+            "Sources/\($0)"
+        }
         var folders = groups.flatMap { group in names(in: group).map { ($0, "\(group)/\($0)") } }
         folders += ["Simulation", "Reference"].map { ($0, "Tests/Support/\($0)") }
         return Dictionary(uniqueKeysWithValues: folders)

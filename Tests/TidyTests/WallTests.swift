@@ -1,6 +1,6 @@
 import Testing
 
-/// Rules about the modules around `Node` that the compiler can't check.
+/// Rules about the modules around `ShardRuntime` that the compiler can't check.
 @Suite("Walls between modules") struct WallTests {
     private static let connectionTypes: Set<Substring> = ["Connection", "ConnectionSlot", "Shard"]
 
@@ -17,7 +17,8 @@ import Testing
 
     @Test func `the store and the commands name no connection and no shard`() {
         let files = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
-            $0.hasPrefix("Sources/Services/Storage/") || $0.hasPrefix("Sources/Protocols/RedisCommands/")
+            $0.hasPrefix("Sources/Services/Storage/")
+                || $0.hasPrefix("Sources/Protocols/RedisCommands/")
         }
         #expect(!files.isEmpty)
         for path in files {
@@ -41,8 +42,10 @@ import Testing
         #expect(running == [importing, "Sources/Services/Storage/Store+Changes.swift"])
     }
 
-    @Test func `no feature extends the shard`() {
-        let files = Tree.files(below: "Sources/Features", endingIn: [".swift"])
+    @Test func `only the runtime extends the shard`() {
+        let files = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
+            !$0.hasPrefix("Sources/Runtime/")
+        }
         #expect(!files.isEmpty)
         for path in files {
             let extensions = Tree.lines(path).filter {
@@ -54,9 +57,17 @@ import Testing
         }
     }
 
+    /// Two keys with one slot would read each other's state as their own type.
+    @Test func `each slot for a module's state has one key`() {
+        let lines = Tree.files(below: "Sources", endingIn: [".swift"]).flatMap { Tree.lines($0) }
+        let slots = lines.compactMap { $0.firstMatch(of: /unsafe Self\(\.(\w+)\)/)?.1 }
+        #expect(slots.sorted() == ["http", "live", "redis", "routes", "sessions", "subscribers"])
+    }
+
     /// They are all that the author of a feature can use.
-    @Test func `each public member of the node has a comment`() {
-        for path in Tree.files(below: "Sources/Server/Node", endingIn: [".swift"]) {
+    @Test func `each public member of the runtime and the servers has a comment`() {
+        let folders = ["Runtime", "Protocols/HTTPServer", "Protocols/Live"].map { "Sources/\($0)" }
+        for path in folders.flatMap({ Tree.files(below: $0, endingIn: [".swift"]) }) {
             #expect(Self.undocumented(in: Tree.lines(path)) == [], "\(path)")
         }
         let planted = "/// A.\n@inline(never)\npublic func a()\n@safe public var b\npublic import C"
