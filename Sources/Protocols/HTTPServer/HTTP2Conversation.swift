@@ -8,11 +8,7 @@ enum HTTP2Conversation: Conversation {
     /// between requests.
     private static let stepBytesMax = 4096
 
-    static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
-        shard.serveEach(in: bytes, from: connection, step: takeFrames)
-    }
-
-    private static func takeFrames(
+    static func takeNext(
         _ connection: Connection, _ bytes: RawSpan, on shard: inout Shard
     ) -> Int {
         guard case .http2(let session) = connection.session else { return 0 }

@@ -17,12 +17,8 @@ enum HTTPConversation: RequestServer {
     /// Longer keys are not prefetched. They are served correctly, only without the head start.
     private static var prefetchedKeyBytesMax: Int { 64 }
 
-    static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
-        shard.serveEach(in: bytes, from: connection, step: takeNext)
-    }
-
     @inline(always)
-    private static func takeNext(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
+    static func takeNext(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
         -> Int
     {
         // What follows an upgrade belongs to the new protocol.
@@ -113,12 +109,8 @@ enum HTTPConversation: RequestServer {
 
     // MARK: Connections
 
-    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard) {
-        shard.addKeys(in: batch, count: &count, hash: hashOfFirstKey)
-    }
-
     @inline(always)
-    private static func hashOfFirstKey(
+    static func hashOfFirstKey(
         from connection: Connection, in bytes: RawSpan, on shard: borrowing Shard
     ) -> UInt64? {
         guard !connection.sendsCommands, let input = unsafe bytes.unsafeBuffer.baseAddress else {

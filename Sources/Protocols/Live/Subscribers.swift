@@ -212,7 +212,7 @@ struct FanOutQueue {
     private var back: [Item] = []
     private(set) var count = 0
 
-    mutating func append(_ item: Item) {
+    mutating func append(_ item: consuming Item) {
         back.append(item)
         count += 1
     }

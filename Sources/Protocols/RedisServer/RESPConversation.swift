@@ -10,11 +10,10 @@ import Wire
 
 /// RESP, the protocol of Redis. It takes the runtime's calls, and passes each to the type whose work it is.
 enum RESPConversation: CommandServer {
-    static func receive(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+    @inline(always)
+    static func takeNext(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
         guard let session = connection.resp else { return 0 }
-        return shard.serveEach(in: bytes, from: connection) {
-            Sessions.takeCommands($0, session, $1, on: &$2)
-        }
+        return Sessions.takeCommands(connection, session, bytes, on: &shard)
     }
 
     static func rest(_ connection: Connection, on shard: inout Shard) {
@@ -52,13 +51,10 @@ enum RESPConversation: CommandServer {
         return true
     }
 
-    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard) {
-        guard shard[.sessions].count > 0 else { return }
-        shard.addKeys(in: batch, count: &count, hash: hashOfFirstKey)
-    }
+    static func hasClients(on shard: borrowing Shard) -> Bool { shard[.sessions].count > 0 }
 
     @inline(always)
-    private static func hashOfFirstKey(
+    static func hashOfFirstKey(
         from connection: Connection, in bytes: RawSpan, on shard: borrowing Shard
     ) -> UInt64? {
         guard let session = connection.resp,

@@ -1,7 +1,7 @@
 public import Accounts
 public import Identity
 public import Pools
-package import Safety
+public import Safety
 
 /// A feature's protocol on a connection. One handler may serve several connections.
 ///
@@ -72,10 +72,10 @@ public struct ClientDescription {
     }
 }
 
-package typealias HandlerID = SlotID<HandlerSlot>
+@usableFromInline package typealias HandlerID = SlotID<HandlerSlot>
 
 /// What the shard keeps for a connection that has a handler. The connection has only its number.
-package struct HandlerSlot {
+@usableFromInline package struct HandlerSlot {
     let handler: any ConnectionHandler
     package var translator: (any StreamTranslator)? = nil
     /// A page of keys that is being collected.
@@ -105,15 +105,6 @@ extension Shard {
         return handlers[id].listing
     }
 
-    /// Kept apart, so that the other protocols count no reference.
-    @inline(never)
-    mutating func passToHandler(_ id: HandlerID, _ bytes: RawSpan, from connection: Connection)
-        -> Int
-    {
-        let handler = handlers[id].handler
-        return serveEach(in: bytes, from: connection) { handler.receive($1, from: $0, on: &$2) }
-    }
-
     @inline(never)
     mutating func restHandler(_ id: HandlerID, of connection: Connection) {
         let handler = handlers[id].handler
@@ -126,5 +117,14 @@ extension Shard {
         let slot = handlers.remove(id)
         countSpareSlots()
         slot.handler.didClose(connection, on: &self)
+    }
+}
+
+/// Passes a connection's input to its handler.
+enum HandlerInput: InputReader {
+    /// Kept apart, so that the other protocols count no reference.
+    @inline(never)
+    static func takeNext(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard) -> Int {
+        shard.handler(of: connection)?.receive(bytes, from: connection, on: &shard) ?? 0
     }
 }

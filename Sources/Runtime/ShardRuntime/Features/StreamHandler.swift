@@ -39,7 +39,7 @@ public protocol StreamTranslator: AnyObject {
 }
 
 /// An operation whose answer is pending. The slot of its reply has only its number.
-package struct PendingOperation {
+@usableFromInline package struct PendingOperation {
     let id: [UInt8]
     let handler: any StreamHandler
     let connection: UInt32

@@ -2,7 +2,7 @@ import Buffers
 public import HTTPAPI
 public import Keyspace
 import Machine
-package import Safety
+public import Safety
 public import Wire
 
 /// A slot in the order of a connection's replies. It is reserved for a reply that has not arrived
@@ -12,7 +12,7 @@ public import Wire
 /// requests are answered in order, whichever shards they went to.
 ///
 /// It is safe because it cannot be copied, and only this file can change its buffer.
-@safe package struct PendingReply: ~Copyable {
+@usableFromInline @safe package struct PendingReply: ~Copyable {
     /// The connection that gets the reply; `ConnectionSlot.noBlock` if it is gone.
     var connection: UInt32
     var next: UInt32
@@ -23,7 +23,7 @@ public import Wire
     /// The slot is reserved for an answer that arrives later, not for replies made directly on this
     /// shard.
     var isRemote: Bool
-    var recipient = Recipient.connection
+    @usableFromInline var recipient = Recipient.connection
     /// CLIENT REPLY: the reply is dropped.
     package var isMuted = false
     /// The connection's later requests wait for this reply.
@@ -60,7 +60,7 @@ public import Wire
 }
 
 /// The receiver of an answer.
-package enum Recipient {
+@usableFromInline package enum Recipient {
     /// The connection that asked, in the order of its requests.
     case connection
     /// Like `connection`, but for a login, which is cancelled if its client disconnects.
@@ -98,7 +98,7 @@ package enum Recipient {
 
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a
 /// connection's next request waits.
-package struct PendingReplies: ~Copyable {
+@usableFromInline package struct PendingReplies: ~Copyable {
     package static var none: UInt32 { .max }
     /// Buffers up to this size stay with their slot for reuse. The worst case, with every regular
     /// slot in use at once, is 32 MiB a shard.
@@ -112,7 +112,7 @@ package struct PendingReplies: ~Copyable {
 
     let budget: SlotBudget
     private let clientMemory: ClientMemory
-    private let places: ImmortalArray<PendingReply>
+    @usableFromInline let places: ImmortalArray<PendingReply>
     private let free: ImmortalArray<UInt32>
     /// These belong to the slot of the same number. They are kept apart, so that slots are plain data.
     private let closures: ImmortalArray<Closure?>
@@ -146,7 +146,7 @@ package struct PendingReplies: ~Copyable {
         self.longParts = longParts
     }
 
-    package subscript(place: UInt32) -> PendingReply {
+    @inlinable package subscript(place: UInt32) -> PendingReply {
         @inline(__always) _read { yield places[Int(place)] }
         @inline(__always) nonmutating _modify { yield &places[Int(place)] }
     }
@@ -215,7 +215,7 @@ package struct PendingReplies: ~Copyable {
         }
     }
 
-    package func recipient(_ place: UInt32) -> Recipient { places[Int(place)].recipient }
+    @inlinable package func recipient(_ place: UInt32) -> Recipient { places[Int(place)].recipient }
 
     /// Takes a slot that is in no connection's reply order, and returns its ticket.
     package mutating func ticket(in slot: consuming SlotReservation, for recipient: Recipient)

@@ -1,4 +1,4 @@
-import Safety
+public import Safety
 
 /// The right to one slot of `PendingReplies`. Whatever takes a slot consumes one of these, so it
 /// cannot find the pool full. A reservation that is not used frees its slot by itself.
@@ -28,8 +28,8 @@ public struct SlotReservation: ~Copyable {
 ///
 /// Work that has begun can neither wait nor be refused. It has as many spare slots again, so
 /// that it takes none from the transactions.
-package struct SlotBudget: ~Copyable {
-    package enum Purpose {
+@usableFromInline package struct SlotBudget: ~Copyable {
+    @usableFromInline package enum Purpose {
         /// A request that may wait for other nodes, and so for seconds.
         case clusterRequest
         case request
@@ -39,10 +39,10 @@ package struct SlotBudget: ~Copyable {
         case lockOwner
     }
 
-    private let capacity: Int
-    private let requestsMax: Int
-    private let lockRequestsMax: Int
-    private let usedCount = Immortal(0)
+    @usableFromInline let capacity: Int
+    @usableFromInline let requestsMax: Int
+    @usableFromInline let lockRequestsMax: Int
+    @usableFromInline let usedCount = Immortal(0)
     private let usedSpareCount = Immortal(0)
 
     init(capacity: Int, shardCount: Int) {
@@ -64,7 +64,7 @@ package struct SlotBudget: ~Copyable {
 
     var isShort: Bool { usedCount.value > limit(for: .clusterRequest) / 8 * 7 }
 
-    @inline(always)
+    @inlinable @inline(always)
     func limit(for purpose: Purpose) -> Int {
         switch purpose {
         case .clusterRequest: capacity / 4 * 3

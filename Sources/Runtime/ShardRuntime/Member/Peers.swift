@@ -101,6 +101,7 @@ import Storage
     /// A restart forgets what these hold, so it has to get their entries again.
     var holdsSyncs: Bool { lackingHeads.holdsSyncs || !logConflicts.isEmpty }
 
+    @inline(always)
     var isSendingWhole: Bool { transfers.contains { $0.step == .sendWhole } }
 
     func isDone(_ flush: Flush) -> Bool {

@@ -27,8 +27,11 @@ extension Shard {
             if !peers.parcels.isEmpty, peers.retryMs != .max {
                 return max(peers.retryMs, turn.nowMs)
             }
-            if peers.isSendingWhole, !store.pendingChanges.isBacklogged { return turn.nowMs }
-            if peers.isSendingWhole || !peers.leaseWaiters.barriers.isEmpty { retryInLaterTurn() }
+            if peers.isSendingWhole {
+                guard store.pendingChanges.isBacklogged else { return turn.nowMs }
+                retryInLaterTurn()
+            }
+            if !peers.leaseWaiters.barriers.isEmpty { retryInLaterTurn() }
             if !store.pendingChanges.late.isEmpty { return store.pendingChanges.lateDueMs }
             return peers.requests.isEmpty ? nil : peers.requests[0].endMs
         }

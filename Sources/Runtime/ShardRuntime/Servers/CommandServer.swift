@@ -1,16 +1,13 @@
 package import Accounts
 package import Cluster
 package import Keyspace
-package import Machine
+import Machine
 package import Pools
 package import Storage
 
 /// What the runtime asks of the server of commands, which is `RedisServer`. A node may lack one.
-package protocol CommandServer: Conversation {
+package protocol CommandServer: Conversation, KeyFinder {
     // MARK: Connections
-
-    /// Tells the shard which records to prefetch, with `Shard.addKeys`.
-    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard)
 
     /// Gives a connection its session. False: it has got a refusal, and ends.
     static func beginSession(of connection: Connection, allowsInline: Bool, on shard: inout Shard)

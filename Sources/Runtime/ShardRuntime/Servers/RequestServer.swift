@@ -2,17 +2,14 @@ package import Accounts
 package import Buffers
 package import HTTP2
 package import HTTPAPI
-package import Machine
+import Machine
 package import Pools
 package import Wire
 
 /// What the runtime asks of the server of requests, which is `HTTPServer`. It serves each connection
 /// that no other protocol has taken.
-package protocol RequestServer: Conversation {
+package protocol RequestServer: Conversation, KeyFinder {
     // MARK: Connections
-
-    /// Tells the shard which records to prefetch, with `Shard.addKeys`.
-    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard)
 
     /// Who gets the long reply that is in progress, if a revocation must end it.
     static func credential(of connection: Connection, on shard: inout Shard) -> Credential?

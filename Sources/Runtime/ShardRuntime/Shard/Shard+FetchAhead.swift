@@ -16,27 +16,45 @@ extension Shard {
     mutating func fetchAhead(_ batch: Span<Completion>) {
         guard batch.count > 1, shardCount == 1 else { return }
         var count = 0
-        requestServer.findKeys(in: batch, count: &count, on: &self)
         commandServer?.findKeys(in: batch, count: &count, on: &self)
+        if count < batch.count { requestServer.findKeys(in: batch, count: &count, on: &self) }
         for index in 0..<count { store.keyspace.fetch(aheadHashes[index]) }
     }
 
-    /// Adds the first key of each buffer to the `count` of `aheadHashes`. `hash` returns nil for another
-    /// protocol's connection, and for a key that is not cheap to find.
+}
+
+/// Finds the keys to prefetch. A type implements `hashOfFirstKey`, as an `InputReader` does `takeNext`.
+@usableFromInline package protocol KeyFinder {
+    /// False spares the loop over a batch.
+    static func hasClients(on shard: borrowing Shard) -> Bool
+
+    /// nil: the connection has another protocol, or the key is not cheap to find.
+    static func hashOfFirstKey(
+        from connection: Connection, in bytes: RawSpan, on shard: borrowing Shard
+    ) -> UInt64?
+
+    /// Adds the first key of each buffer to the `count` of `Shard.aheadHashes`.
+    static func findKeys(in batch: Span<Completion>, count: inout Int, on shard: inout Shard)
+}
+
+extension KeyFinder {
+    @inlinable package static func hasClients(on shard: borrowing Shard) -> Bool { true }
+
     @inlinable @inline(always)
-    package mutating func addKeys(
-        in batch: Span<Completion>, count: inout Int,
-        hash: (Connection, RawSpan, borrowing Shard) -> UInt64?
+    package static func findKeys(
+        in batch: Span<Completion>, count: inout Int, on shard: inout Shard
     ) {
-        for index in 0..<batch.count where count < Self.fetchedAheadMax {
+        guard hasClients(on: shard) else { return }
+        for index in 0..<batch.count where count < Shard.fetchedAheadMax {
             let completion = batch[index]
             guard completion.kind == .received else { continue }
-            let start = unsafe transport.driver.bytes(ofBuffer: completion.buffer)
+            let connection = shard.transport.connection(completion.index)
+            let start = unsafe shard.transport.driver.bytes(ofBuffer: completion.buffer)
             let bytes = unsafe UnsafeRawBufferPointer(start: start, count: Int(completion.result))
-            guard let key = unsafe hash(transport.connection(completion.index), bytes.bytes, self)
+            guard let hash = unsafe hashOfFirstKey(from: connection, in: bytes.bytes, on: shard)
             else { continue }
-            store.keyspace.prepare(key)
-            aheadHashes[count] = key
+            shard.store.keyspace.prepare(hash)
+            shard.aheadHashes[count] = hash
             count &+= 1
         }
     }

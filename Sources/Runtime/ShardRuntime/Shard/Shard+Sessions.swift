@@ -1,6 +1,6 @@
-public import Buffers
+import Buffers
 import HTTPAPI
-public import Safety
+import Safety
 import Wire
 
 /// Detects a connection's protocol, and passes its input and its events to the server of that protocol.
@@ -43,28 +43,9 @@ extension Shard {
             case .handler: 0
             }
         // A request may have installed the handler just now.
-        guard let id = connection.handlerID else { return used }
-        return used + passToHandler(id, input.extracting(droppingFirst: used), from: connection)
-    }
-
-    /// Lets `step` consume one request after another, as far as the connection may go on. `step` returns
-    /// how many bytes it has used, or 0 if it needs more. So does this. The compiler inlines
-    /// a function that is marked so, but not a closure.
-    @inlinable @inline(always)
-    package mutating func serveEach(
-        in input: RawSpan, from connection: Connection,
-        step: (Connection, RawSpan, inout Shard) -> Int
-    ) -> Int {
-        var used = 0
-        while used < input.count, admitsRequest(from: connection) {
-            let count = step(connection, input.extracting(droppingFirst: used), &self)
-            // Once a turn has worked on a long value, the clock is read after every request.
-            if replyMemory.bytesMade > 0 { watchShare(connection) }
-            connection.turnBytes &-= Int32(truncatingIfNeeded: count)
-            used += count
-            if count == 0 { break }
-        }
+        guard connection.handlerID != nil else { return used }
         return used
+            + HandlerInput.receive(connection, input.extracting(droppingFirst: used), on: &self)
     }
 
     /// Whether the connection's next request may begin. If it has to wait, it gets a later turn.

@@ -10,14 +10,14 @@ public struct Connection: BitwiseCopyable {
     public let number: UInt32
     @usableFromInline let slot: ImmortalArray<ConnectionSlot>.Entry
 
-    @inline(__always)
+    @inlinable @inline(__always)
     init(_ slots: ImmortalArray<ConnectionSlot>, _ number: UInt32) {
         self.number = number
         slot = slots.entry(Int(number))
     }
 
     /// Whether the `CommandServer` serves the connection.
-    package var sendsCommands: Bool {
+    @inlinable package var sendsCommands: Bool {
         if case .resp = session { true } else { false }
     }
 
@@ -59,21 +59,21 @@ public struct Connection: BitwiseCopyable {
         self.flags = flags
     }
 
-    package var state: ConnectionSlot.State {
+    @inlinable package var state: ConnectionSlot.State {
         @inline(__always) get { slot.value.state }
         @inline(__always) nonmutating set { slot.value.state = newValue }
     }
     /// No input is served while it is `streaming`.
-    public var phase: ConnectionSlot.Phase {
+    @inlinable public var phase: ConnectionSlot.Phase {
         @inline(__always) get { slot.value.phase }
         @inline(__always) nonmutating set { slot.value.phase = newValue }
     }
-    package var session: ConnectionSlot.Session {
+    @inlinable package var session: ConnectionSlot.Session {
         @inline(__always) get { slot.value.session }
         @inline(__always) nonmutating set { slot.value.session = newValue }
     }
     /// What the present deadline is for.
-    public var deadlineMeaning: ConnectionSlot.Deadline {
+    @inlinable public var deadlineMeaning: ConnectionSlot.Deadline {
         @inline(__always) get { slot.value.deadlineMeaning }
         @inline(__always) nonmutating set { slot.value.deadlineMeaning = newValue }
     }
@@ -93,15 +93,15 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.timerMs }
         @inline(__always) nonmutating set { slot.value.timerMs = newValue }
     }
-    package var input: Input {
+    @inlinable package var input: Input {
         @inline(__always) get { slot.value.input }
         @inline(__always) nonmutating set { slot.value.input = newValue }
     }
-    package var arrivingNumber: UInt32? {
+    @inlinable package var arrivingNumber: UInt32? {
         @inline(__always) get { slot.value.arriving }
         @inline(__always) nonmutating set { slot.value.arriving = newValue }
     }
-    package var firstBlock: UInt32 {
+    @inlinable package var firstBlock: UInt32 {
         @inline(__always) get { slot.value.firstBlock }
         @inline(__always) nonmutating set { slot.value.firstBlock = newValue }
     }
@@ -109,11 +109,11 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.lastBlock }
         @inline(__always) nonmutating set { slot.value.lastBlock = newValue }
     }
-    package var blockCount: UInt32 {
+    @inlinable package var blockCount: UInt32 {
         @inline(__always) get { slot.value.blockCount }
         @inline(__always) nonmutating set { slot.value.blockCount = newValue }
     }
-    package var sendCount: UInt32 {
+    @inlinable package var sendCount: UInt32 {
         @inline(__always) get { slot.value.sendCount }
         @inline(__always) nonmutating set { slot.value.sendCount = newValue }
     }
@@ -121,23 +121,23 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.firstPending }
         @inline(__always) nonmutating set { slot.value.firstPending = newValue }
     }
-    package var lastPending: UInt32 {
+    @inlinable package var lastPending: UInt32 {
         @inline(__always) get { slot.value.lastPending }
         @inline(__always) nonmutating set { slot.value.lastPending = newValue }
     }
-    package var pendingCount: UInt32 {
+    @inlinable package var pendingCount: UInt32 {
         @inline(__always) get { slot.value.pendingCount }
         @inline(__always) nonmutating set { slot.value.pendingCount = newValue }
     }
-    package var deferredBytes: UInt32 {
+    @inlinable package var deferredBytes: UInt32 {
         @inline(__always) get { slot.value.deferredBytes }
         @inline(__always) nonmutating set { slot.value.deferredBytes = newValue }
     }
-    package var stream: AnswerStream {
+    @inlinable package var stream: AnswerStream {
         @inline(__always) get { slot.value.stream }
         @inline(__always) nonmutating set { slot.value.stream = newValue }
     }
-    package var turnRequests: Int32 {
+    @inlinable package var turnRequests: Int32 {
         @inline(__always) get { slot.value.turnRequests }
         @inline(__always) nonmutating set { slot.value.turnRequests = newValue }
     }
@@ -149,7 +149,7 @@ public struct Connection: BitwiseCopyable {
         @inline(__always) get { slot.value.turn }
         @inline(__always) nonmutating set { slot.value.turn = newValue }
     }
-    package var revealedTurn: UInt32 {
+    @inlinable package var revealedTurn: UInt32 {
         @inline(__always) get { slot.value.revealedTurn }
         @inline(__always) nonmutating set { slot.value.revealedTurn = newValue }
     }
@@ -157,6 +157,6 @@ public struct Connection: BitwiseCopyable {
 
 extension Transport {
     /// The connection that has this number now.
-    @inline(__always)
+    @inlinable @inline(__always)
     public func connection(_ number: UInt32) -> Connection { Connection(connections, number) }
 }

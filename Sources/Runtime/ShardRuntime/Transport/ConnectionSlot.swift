@@ -1,12 +1,12 @@
-package import HTTP2
-package import Safety
+public import HTTP2
+public import Safety
 
 /// One client of a shard: a slot of plain data in a slab, named by its index.
 ///
 /// An idle connection is this slot and nothing else: input, output and body memory are borrowed
 /// while something is in flight and given back after.
 public struct ConnectionSlot {
-    package enum State: UInt8 {
+    @usableFromInline package enum State: UInt8 {
         case free
         case open
         /// All replies are sent and the sending direction is closed. What the peer still sends is
@@ -28,7 +28,7 @@ public struct ConnectionSlot {
     /// The connection's protocol, and the state of a protocol other than HTTP.
     ///
     /// It is safe because only code marked `unsafe` can use a session of HTTP/2.
-    @safe package enum Session {
+    @usableFromInline @safe package enum Session {
         /// Nothing has arrived yet.
         case unknown
         case http
@@ -121,24 +121,24 @@ public struct ConnectionSlot {
 
     // The order of the fields leaves no gaps: a slot takes 128 bytes.
 
-    var session = Session.unknown
-    var state = State.free
-    var phase = Phase.head
-    var deadlineMeaning = Deadline.idle
+    @usableFromInline var session = Session.unknown
+    @usableFromInline var state = State.free
+    @usableFromInline var phase = Phase.head
+    @usableFromInline var deadlineMeaning = Deadline.idle
     @usableFromInline var flags: Flags = []
 
     /// The kind of reply that is being produced, and how much of it is left.
-    var stream = AnswerStream.none
+    @usableFromInline var stream = AnswerStream.none
 
     /// The lower half of the last turn's number in which it was served. Where two turns have the
     /// same, the connection gets its new share one turn later.
     var turn: UInt16 = 0
     /// The requests and bytes that the connection may still use in this turn. Bytes that are
     /// discarded, while it lingers or on an event stream, count too.
-    var turnRequests: Int32 = 1
+    @usableFromInline var turnRequests: Int32 = 1
     @usableFromInline var turnBytes: Int32 = 1
     /// The last turn in which a reply revealed a write.
-    var revealedTurn: UInt32 = 0
+    @usableFromInline var revealedTurn: UInt32 = 0
 
     @usableFromInline var deadlineMs: UInt64 = 0
     /// When the timer wheel will check the connection; never later than the deadline.
@@ -148,30 +148,30 @@ public struct ConnectionSlot {
     var layer: LayerID? = nil
 
     /// Bytes that were received and not yet parsed.
-    var input = Input()
+    @usableFromInline var input = Input()
     /// A request whose body is still arriving.
-    var arriving: UInt32? = nil
+    @usableFromInline var arriving: UInt32? = nil
 
     /// A chain of blocks. Sending continues at the first one, and replies are added to the last
     /// one.
-    var firstBlock = ConnectionSlot.noBlock
+    @usableFromInline var firstBlock = ConnectionSlot.noBlock
     @usableFromInline var lastBlock = ConnectionSlot.noBlock
-    var blockCount: UInt32 = 0
+    @usableFromInline var blockCount: UInt32 = 0
     /// How many bytes the send in flight covers.
-    var sendCount: UInt32 = 0
+    @usableFromInline var sendCount: UInt32 = 0
 
     /// Slots of replies that can't be sent yet, because they or earlier ones have not arrived.
     var firstPending = PendingReplies.none
-    var lastPending = PendingReplies.none
-    var pendingCount: UInt32 = 0
-    var deferredBytes: UInt32 = 0
+    @usableFromInline var lastPending = PendingReplies.none
+    @usableFromInline var pendingCount: UInt32 = 0
+    @usableFromInline var deferredBytes: UInt32 = 0
 
     /// The connection has used up its share of a turn, and will probably do so again.
     @inline(__always) var isGreedy: Bool { turnRequests <= 0 || turnBytes <= 0 }
 }
 
 /// A reply that is produced piece by piece while the peer reads it.
-package enum AnswerStream {
+@usableFromInline package enum AnswerStream {
     case none
     /// Test only: this many bytes of filler, in chunks.
     case filler(UInt64)
@@ -188,7 +188,7 @@ package enum AnswerStream {
 /// sent more than a block before it could be parsed.
 ///
 /// It is safe because only code marked `unsafe` can reach the bytes.
-@safe package struct Input {
+@usableFromInline @safe package struct Input {
     var base: UnsafeMutablePointer<UInt8>? = nil
     var start: UInt32 = 0
     var end: UInt32 = 0

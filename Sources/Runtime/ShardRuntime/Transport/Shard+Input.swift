@@ -122,6 +122,7 @@ extension Shard {
     }
 
     /// Lets the connection go on later: with its input, and with a response that is being produced.
+    @inline(never)
     public mutating func makeRunnable(_ connection: Connection) {
         guard !connection.flags.contains(.runnable) else { return }
         connection.flags.insert(.runnable)

@@ -17,6 +17,7 @@ public import Wire
 extension Shard {
     /// Whether a reply would find a block, or needs none yet. Work that can wait does not begin
     /// otherwise. That bounds the replies without a block to the work that is in progress.
+    @inline(__always)
     public mutating func hasReplyRoom(_ connection: Connection) -> Bool {
         connection.flags.contains(.defersReplies) || hasBlockRoom(connection)
     }

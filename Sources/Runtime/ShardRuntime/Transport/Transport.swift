@@ -2,7 +2,7 @@ package import Buffers
 import Compression
 package import HTTP2
 public import Machine
-import Safety
+public import Safety
 import Synchronization
 package import Wire
 
@@ -17,7 +17,7 @@ package import Wire
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     @usableFromInline package let driver: Driver
-    let connections: ImmortalArray<ConnectionSlot>
+    @usableFromInline let connections: ImmortalArray<ConnectionSlot>
     package let slotCount: Int
     /// Numbers of slots that were used and are free again. Slots from `untouchedSlots` on were never used.
     let freeSlots: ImmortalArray<UInt32>
