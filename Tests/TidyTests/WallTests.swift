@@ -60,7 +60,9 @@ import Testing
     /// Two keys with one slot would read each other's state as their own type.
     @Test func `each slot for a module's state has one key`() {
         let lines = Tree.files(below: "Sources", endingIn: [".swift"]).flatMap { Tree.lines($0) }
-        let slots = lines.compactMap { $0.firstMatch(of: /unsafe Self\(\.(\w+)\)/)?.1 }
+        let slots = lines.filter { Tree.has($0, "unsafe Self(.") }.compactMap {
+            $0.firstMatch(of: /unsafe Self\(\.(\w+)\)/)?.1
+        }
         #expect(slots.sorted() == ["http", "live", "redis", "routes", "sessions", "subscribers"])
     }
 

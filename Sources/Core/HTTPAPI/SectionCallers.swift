@@ -11,7 +11,7 @@ public struct SectionCallers: ~Copyable {
         @usableFromInline var endsAtMs: Int64 = 0
         /// The number of revocations at the time when the token was checked.
         @usableFromInline var ends = 0
-        /// See `Shard.hasLocalHead`. Only forwarded reads need it, so it is false with a single shard.
+        /// See `Authorization.hasLocalHead`. Only forwarded reads need it, so it is false with a single shard.
         @usableFromInline var hasLocalHead = false
     }
 

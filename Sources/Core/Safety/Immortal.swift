@@ -1,7 +1,7 @@
 /// A reference to a value that lives until the process ends. Unlike a class it has no reference
 /// count, which shards would otherwise write for each request.
 ///
-/// Reading is safe, because the memory is never freed. Changing is not: see `unsafeValue`.
+/// It is safe because the memory is never freed, and `value` only reads. To change it, see `unsafeValue`.
 @safe
 public struct Immortal<Value: ~Copyable>: BitwiseCopyable {
     /// For an accessor that is used too often to inline `value` at each use.

@@ -41,6 +41,7 @@ extension ErrorText {
     }
 }
 
+/// Finds out who has sent a request, and says why a token was refused.
 public enum Authorization {
     /// Why the request is not authenticated. Computed only after a refusal. `token` is the value of
     /// `?access_token=`, on routes that accept it.

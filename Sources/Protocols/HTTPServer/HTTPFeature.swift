@@ -5,8 +5,10 @@ public import ShardRuntime
 
 /// HTTP/1.1 with the routes of tables. It must come before the features that add routes.
 public struct HTTPFeature: Feature {
+    /// It has no options of its own.
     public init(_ configuration: Configuration, shardCount: Int, log: Logger) {}
 
+    /// Makes this the shard's `RequestServer`.
     public func attach(to shard: inout Shard) {
         let health = shard.nodeState.facts.health(queueSize: 0)
         shard.install(HTTPState(health: health, date: shard.turn.date), as: .http)

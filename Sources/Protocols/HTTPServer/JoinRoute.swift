@@ -5,6 +5,7 @@ import Safety
 import ShardRuntime
 import Wire
 
+/// The route by which a node joins a cluster.
 enum JoinRoute {
     /// `POST /cluster/join`. The cluster's thread answers; a node that was alone starts it now.
     static func routeJoin(

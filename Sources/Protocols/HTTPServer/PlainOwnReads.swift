@@ -11,7 +11,7 @@ import Wire
 /// cached. A whole pipeline is counted at once for the rate limit and for usage, because both
 /// counts are behind locks.
 ///
-/// Every other request takes the general path (`Shard+OwnRecords`), which gives the same reply.
+/// Every other request takes the general path (`OwnRecordRoutes`), which gives the same reply.
 enum PlainOwnReads {
     /// The length of `GET /v1/kv/`.
     private static var ownKeyPlace: Int { 11 }

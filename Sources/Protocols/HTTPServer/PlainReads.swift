@@ -31,7 +31,7 @@ import Wire
 /// Plain reads, the fast path: a GET of an existing key in the last used table, by a client that
 /// may read it. Nearly all reads are like this. Consecutive ones are answered together, directly
 /// from the bytes of the requests. Reads of another shard's keys are forwarded
-/// (`Shard+AskedReads`).
+/// (`AskedReads`).
 ///
 /// Every other request takes the general path, which gives the same reply (`HTTPServerTests`
 /// compares the two) at three times the cost.

@@ -102,8 +102,6 @@ public enum Requests {
     /// Whether the request must wait until all earlier requests of the connection are answered. A
     /// list or a stream is produced while the client reads it, so it can't be kept as a finished
     /// reply.
-    ///
-    /// Mutating so that the shard is passed by address: see docs/internals/compiler-workarounds.md.
     private static func mustWait(_ connection: Connection, _ bytes: RawSpan, on shard: inout Shard)
         -> Bool
     {

@@ -16,7 +16,7 @@ final class EntryRun {
         /// The log's name in the ids. nil: the entries have no ids.
         let logName: UInt32?
 
-        /// Writes the same bytes as `Shard.sendEvent`. The text has `count` bytes.
+        /// Writes the same bytes as `StreamOutput.sendEvent`. The text has `count` bytes.
         @unsafe func write(_ text: LogEventText, count: Int, into writer: inout ByteWriter) {
             // The head needs the id's length.
             let start = writer.count

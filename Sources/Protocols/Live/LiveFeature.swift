@@ -8,10 +8,12 @@ public struct LiveFeature: Feature {
     /// Identifies the node and this run of it in event ids.
     private let origin = UInt64.random(in: .min ... .max)
 
+    /// Makes what the shards share.
     public init(_ configuration: Configuration, shardCount: Int, log: Logger) {
         shared = SharedLiveState(shardCount: shardCount)
     }
 
+    /// Makes this the shard's `StreamServer`.
     public func attach(to shard: inout Shard) {
         shard.install(LiveState(shared, for: shard), as: .live)
         shard.install(Subscribers(origin: origin, for: shard), as: .subscribers)

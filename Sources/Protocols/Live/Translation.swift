@@ -7,6 +7,7 @@ extension Subscriber {
     var isTranslated: Bool { format == .webSocket && flags.contains(.hasForm) }
 }
 
+/// Streams whose events a `StreamTranslator` writes.
 public enum Translation {
     /// Opens a stream without topics on a connection that has a handler. False: there are too many.
     public static func openStream(

@@ -196,6 +196,14 @@ enum CommandMail {
         {
             return LongCommands.beginLong(head, words, from: sender, on: &shard)
         }
+        run(head, words, from: sender, on: &shard)
+    }
+
+    /// Runs a command that need not wait and is not long, and sends its reply.
+    @inline(always)
+    private static func run(
+        _ head: Message.Command, _ words: RESPWords, from sender: Int, on shard: inout Shard
+    ) {
         let state = unsafe shard.address(of: .redis)
         let start = shard[.redis].out.count
         let revealedBefore = shard.store.revealedWrite

@@ -7,6 +7,7 @@ import Storage
 import Synchronization
 import Wire
 
+/// Redis' databases, which are tables here.
 enum Databases {
     enum Selection {
         case table(TableNumber)

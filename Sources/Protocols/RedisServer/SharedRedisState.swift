@@ -39,7 +39,7 @@ struct SharedRedisState: ~Copyable {
     /// The connections that CLIENT TRACKING may redirect to, by id.
     let clients = Guarded([UInt64: ClientPlace]())
     let subscribedNames = SubscribedNames()
-    /// A client has selected a table by name. See `Shard.mayBeCached`.
+    /// A client has selected a table by name. See `Databases.mayBeCached`.
     let hasSelectedByName = Atomic<Bool>(false)
     let tunables = Guarded(Tunables())
     let slowLog = Guarded(SlowLog())

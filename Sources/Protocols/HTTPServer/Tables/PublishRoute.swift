@@ -4,6 +4,7 @@ import ShardRuntime
 import Storage
 import Wire
 
+/// The route of messages that are not stored.
 enum PublishRoute {
     /// `POST /{t}/publish/{k}`. Nothing is stored, so the cluster has nothing to agree on.
     @inline(never)
