@@ -65,10 +65,15 @@ public struct JSONText: Equatable, Sendable, CustomStringConvertible {
 
     /// An object. Fields that are nil are left out. Names are literals that need no escapes.
     public init(_ fields: KeyValuePairs<StaticString, (any JSONWritable)?>) {
-        var text: [UInt8] = [0x7B]
+        var text: [UInt8] = []
+        text.reserveCapacity(32 * fields.count)
+        text.append(0x7B)
         for case (let name, let value?) in fields {
             if text.count > 1 { text.append(0x2C) }
-            text += "\"\(name)\":".utf8
+            text.append(0x22)
+            text.append(bytes: name.bytes)
+            text.append(0x22)
+            text.append(0x3A)
             value.appendJSON(to: &text)
         }
         text.append(0x7D)
