@@ -192,10 +192,10 @@ let package = Package(
         module("Sources/Server/Node", ["ShardRuntime", "Pusher"], cold),
         module(
             "Sources/Server/Subcommands",
-            ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], cold),
+            ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
         shipped(
             "needletail",
-            ["Node", "Subcommands", "Machine", "Options", "CGlibc", "CConsoleFiles"]
+            ["Node", "Subcommands", "Machine", "Options", "CGlibc", "CConsoleFiles", "CScripts"]
                 + features.map { .byName(name: $0.name) },
             path: "Sources/Server/needletail"),
 
