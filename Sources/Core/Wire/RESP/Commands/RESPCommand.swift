@@ -208,7 +208,7 @@ public struct CommandRow: Sendable {
     public let flags: CommandFlags
     public let keys: CommandKeys
     public let group: CommandGroup
-    /// The Redis version that introduced the command.
+    /// The Redis version that introduced the command. If Redis lacks it, the version that INFO reports.
     public let since: String
     /// The syntax of the arguments, for people: `key value [NX|XX]`.
     public let syntax: String
