@@ -7,8 +7,8 @@ import Testing
     private func retries(of list: inout WaitList<String>, count: Int) -> [UInt64] {
         (0..<count).map { _ in
             let nowMs = list.dueMs
-            #expect(list.takeDue(atMs: nowMs - 1) == [])
-            #expect(list.takeDue(atMs: nowMs) == ["step"])
+            #expect(list.takeRetries(atMs: nowMs - 1) == [])
+            #expect(list.takeRetries(atMs: nowMs) == ["step"])
             list.add(retry: "step")
             return nowMs
         }
@@ -17,7 +17,7 @@ import Testing
     private func waitingSince(_ nowMs: UInt64) -> WaitList<String> {
         var list = WaitList<String>()
         list.add(retry: "step")
-        #expect(list.takeDue(atMs: nowMs) == ["step"])
+        #expect(list.takeRetries(atMs: nowMs) == ["step"])
         list.add(retry: "step")
         return list
     }
@@ -38,10 +38,10 @@ import Testing
     @Test func `a new wait does not inherit the pause of an old one`() {
         var list = waitingSince(1000)
         _ = retries(of: &list, count: 8)
-        _ = list.takeDue(atMs: list.dueMs)
+        _ = list.takeRetries(atMs: list.dueMs)
         #expect(list.dueMs == .max)
         list.add(retry: "step")
-        #expect(list.takeDue(atMs: 9000) == ["step"])
+        #expect(list.takeRetries(atMs: 9000) == ["step"])
         list.add(retry: "step")
         #expect(list.dueMs == 9001)
     }
@@ -51,8 +51,8 @@ import Testing
         list.add("late", atMs: 30)
         list.add("early", atMs: 20)
         list.noteEvent()
-        #expect(list.takeDue(atMs: 19) == [])
-        #expect(list.takeDue(atMs: 20) == ["early"])
+        #expect(list.takeTimers(atMs: 19) == [])
+        #expect(list.takeTimers(atMs: 20) == ["early"])
         #expect(list.dueMs == 30)
     }
 }

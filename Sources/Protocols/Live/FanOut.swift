@@ -43,6 +43,7 @@ enum FanOut {
     // MARK: Receiving
 
     /// Queues a change of any shard for this shard's subscribers.
+    @inline(never)
     static func enqueue(
         _ change: RecentChanges.Entry, key: RawSpan, text: RawSpan, from sender: Int,
         on shard: inout Shard
@@ -228,7 +229,11 @@ enum FanOut {
         shard[.live].shared.fullTopics.apply(change, to: name)
         guard !change.isFull else { return }
         for index in shard[.live].shared.fullTopics.takeWaitingShards() {
-            shard.run(on: index) { Messages.scheduleWaitingMessages(on: &$0) }
+            shard.run(on: index) { shard in
+                Messages.scheduleWaitingMessages(on: &shard)
+                // Publishers of Redis wait in the wait list.
+                shard.noteEvent()
+            }
         }
     }
 

@@ -89,7 +89,7 @@ enum LiveStreams: StreamServer {
             shard.clientMemory.holdBuffer(storeBytes - shard[.live].countedStoreBytes)
             shard[.live].countedStoreBytes = storeBytes
         }
-        return shard[.subscribers].frames.value.mayGiveBack
+        return hasSpareMemory(on: &shard)
     }
 
     static func nextWorkMs(on shard: inout Shard) -> UInt64 {
@@ -251,6 +251,10 @@ enum LiveStreams: StreamServer {
 
     static func excessOfSubscriptions(on shard: inout Shard) -> Pool.Excess? {
         shard[.subscribers].furtherTopics.excess
+    }
+
+    static func hasSpareMemory(on shard: inout Shard) -> Bool {
+        shard[.subscribers].frames.value.mayGiveBack
     }
 
     static func releaseMemory(most: Int, on shard: inout Shard) -> Bool {

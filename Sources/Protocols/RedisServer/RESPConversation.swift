@@ -201,7 +201,7 @@ enum RESPConversation: CommandServer {
         Guests.adoptForRedis(replacing: former, on: &shard)
     }
 
-    static func retry(_ tickets: [UInt64], on shard: inout Shard) {
+    static func retryBlocked(_ tickets: [UInt64], on shard: inout Shard) {
         shard[.redis].called += tickets
     }
 

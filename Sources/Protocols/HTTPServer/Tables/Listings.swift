@@ -153,7 +153,7 @@ public enum Listings {
                 listing.isAsked[part] = false
                 continueListing(connection, listing, on: &shard)
             }
-            return shard.retry { again(&$0, .success(())) }
+            return shard.after(ms: 20) { again(&$0, .success(())) }
         }
         let job = PageJob(
             table: listing.table, caller: listing.credential.caller(atMs: shard.turn.wallMs),

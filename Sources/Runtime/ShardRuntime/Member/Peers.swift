@@ -80,7 +80,7 @@ import Storage
     var merged = 0
     /// The lock that the next record to merge waits for, or holds.
     var mergeLock: UInt64?
-    /// When to retry a merge that found the journal full or a key locked.
+    /// The parcels wait until this time; `.max` while the wait list retries them.
     var retryMs: UInt64 = 0
     /// The last cut that this shard has asked the cluster thread for, and its deadline.
     var cut: (snapshot: UInt64, endMs: UInt64)?

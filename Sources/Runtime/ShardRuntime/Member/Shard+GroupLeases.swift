@@ -138,7 +138,7 @@ extension Shard {
         resumeWaiters(of: GroupSet { refusal(of: $0) != nil })
         // A plain write goes on without a slow lease, and a command may belong to another node now.
         wakeConnections { connection, _ in connection.sendsCommands }
-        commandServer?.retry(peers.leaseWaiters.woken, on: &self)
+        commandServer?.retryBlocked(peers.leaseWaiters.woken, on: &self)
         peers.leaseWaiters.woken = []
     }
 

@@ -193,7 +193,7 @@ extension Shard {
         if peers.leaseWaiters.refusal != nil {
             runSteps(hasMajority: false)
         } else {
-            commandServer?.retry(peers.leaseWaiters.woken, on: &self)
+            commandServer?.retryBlocked(peers.leaseWaiters.woken, on: &self)
             peers.leaseWaiters.woken = []
         }
         wakeConnections()

@@ -71,7 +71,7 @@ package protocol CommandServer: Conversation, KeyFinder {
     static func membershipDidChange(on shard: inout Shard)
     static func mapDidChange(from former: MapView?, on shard: inout Shard)
     /// Lets the blocked commands of these tickets ask for their leases again.
-    static func retry(_ tickets: [UInt64], on shard: inout Shard)
+    static func retryBlocked(_ tickets: [UInt64], on shard: inout Shard)
     /// Whether a command that began before this time is still writing.
     static func hasLongWrite(since sinceMs: UInt64, on shard: inout Shard) -> Bool
     /// Another node has taken the leases of these groups, or with nil the common one. So their recent writes may be lost.

@@ -32,7 +32,7 @@ package protocol StreamServer {
 
     /// Publishes the turn's changes and delivers events. Called after the commit point.
     static func didCommit(on shard: inout Shard)
-    /// Called when the turn's output has left. True: `releaseMemory` has something to release.
+    /// Called when the turn's output has left. Returns `hasSpareMemory`, which spares each turn a call.
     static func endTurn(on shard: inout Shard) -> Bool
     /// When the server needs a turn, even without input; `.max` if it needs none.
     static func nextWorkMs(on shard: inout Shard) -> UInt64
@@ -108,6 +108,8 @@ package protocol StreamServer {
     static func frameBytes(on shard: inout Shard) -> Int
     /// Who holds too many subscriptions.
     static func excessOfSubscriptions(on shard: inout Shard) -> Pool.Excess?
+    /// Whether `releaseMemory` has something to release.
+    static func hasSpareMemory(on shard: inout Shard) -> Bool
     /// Frees at most so many unused frames. True: there are more.
     static func releaseMemory(most: Int, on shard: inout Shard) -> Bool
     /// What is left at the end of a drain.

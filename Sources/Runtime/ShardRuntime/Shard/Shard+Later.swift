@@ -16,10 +16,13 @@ extension Shard {
         mail.waits.add(retry: step)
     }
 
-    /// The same for work that each turn tries by itself, and that only needs the turn.
+    /// The same for work that each turn tries by itself. It needs only the turn, so its step is empty.
     package mutating func retryInLaterTurn() {
         if !mail.waits.hasRetries { retry { _ in } }
     }
+
+    /// Ends the pause of the steps that wait: something has happened that `watchEvents` can't see.
+    package mutating func noteEvent() { mail.waits.noteEvent() }
 
     /// Looks for events in the turn so far. Input, output, a write and a wake-up are events.
     @inline(never)
@@ -31,10 +34,17 @@ extension Shard {
         nodeState.isWaiting[number].store(true, ordering: .relaxed)
     }
 
+    /// Thousands may wait. So they share the time of postponed work, and what is left goes on in the next turn.
     @inline(never)
-    mutating func runWaitingSteps() {
-        for step in mail.waits.takeDue(atMs: turn.nowMs) { step(&self) }
-        if !mail.waits.hasRetries { nodeState.isWaiting[number].store(false, ordering: .relaxed) }
+    mutating func postponeDueRetries() {
+        watchEvents()
+        mail.postponed += mail.waits.takeRetries(atMs: turn.nowMs)
+        nodeState.isWaiting[number].store(mail.waits.hasRetries, ordering: .relaxed)
+    }
+
+    @inline(never)
+    mutating func runTimers() {
+        for step in mail.waits.takeTimers(atMs: turn.nowMs) { step(&self) }
     }
 
     /// Calls `step` whenever another thread has woken the shard, for as long as it returns true.

@@ -209,9 +209,9 @@ public import Wire
             if transport.runnable.count > 0 { resumeRunnable() }
             if turn.isBusy { resumeScheduled() }
             replyMemory.payer = .backend
+            if mail.waits.hasRetries { postponeDueRetries() }
             resumePostponed()
-            if mail.waits.hasRetries { watchEvents() }
-            if mail.waits.dueMs <= turn.nowMs { runWaitingSteps() }
+            if mail.waits.dueMs <= turn.nowMs { runTimers() }
             if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
             commandServer?.continueCommands(on: &self)
             expireTimers()
@@ -387,7 +387,7 @@ public import Wire
             return
         }
         // The next turn may be far away, so the next check is scheduled now.
-        let hasMore = mayGiveBack || streamServer.endTurn(on: &self)
+        let hasMore = mayGiveBack || streamServer.hasSpareMemory(on: &self)
         transport.giveBackDueMs = hasMore ? turn.nowMs + Self.giveBackAfterMs : nil
         guard transport.freedFrames > 0 else { return }
         transport.freedFrames = 0

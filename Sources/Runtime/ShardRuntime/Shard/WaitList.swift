@@ -14,7 +14,7 @@ struct WaitList<Step> {
     private var pauseMs: UInt64 = 1
     private var hasEvent = false
 
-    /// When `takeDue` has the next step; `.max` if none waits.
+    /// When the next step is due; `.max` if none waits.
     private(set) var dueMs = UInt64.max
 
     var hasRetries: Bool { !retries.isEmpty }
@@ -36,21 +36,25 @@ struct WaitList<Step> {
         updateDueMs()
     }
 
-    /// Removes the steps whose time has come. A step that still has to wait adds itself again.
-    mutating func takeDue(atMs nowMs: UInt64) -> [Step] {
+    /// Removes the timers whose time has come.
+    mutating func takeTimers(atMs nowMs: UInt64) -> [Step] {
+        guard timersDueMs <= nowMs else { return [] }
+        let due = timers.filter { $0.dueMs <= nowMs }.map(\.step)
+        timers.removeAll { $0.dueMs <= nowMs }
+        timersDueMs = timers.reduce(.max) { min($0, $1.dueMs) }
+        updateDueMs()
+        return due
+    }
+
+    /// Removes the retries, if their pause is over. A step that still has to wait adds itself again.
+    mutating func takeRetries(atMs nowMs: UInt64) -> [Step] {
+        guard hasRetries, retriedMs + pauseMs <= nowMs else { return [] }
         defer { updateDueMs() }
-        var due: [Step] = []
-        if timersDueMs <= nowMs {
-            due = timers.filter { $0.dueMs <= nowMs }.map(\.step)
-            timers.removeAll { $0.dueMs <= nowMs }
-            timersDueMs = timers.reduce(.max) { min($0, $1.dueMs) }
-        }
-        guard hasRetries, retriedMs + pauseMs <= nowMs else { return due }
         let isNewWait = nowMs > retriedMs + 2 * Self.pauseMsMax
         pauseMs = hasEvent || isNewWait ? 1 : min(2 * pauseMs, Self.pauseMsMax)
         retriedMs = nowMs
         hasEvent = false
-        return due + exchange(&retries, with: [])
+        return exchange(&retries, with: [])
     }
 
     private mutating func updateDueMs() {

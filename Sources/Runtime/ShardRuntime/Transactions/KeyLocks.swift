@@ -291,7 +291,7 @@ extension Shard {
 
     package mutating func releaseLocks(_ transaction: UInt64) {
         transactions.locks.release(transaction)
-        mail.waits.noteEvent()
+        noteEvent()
         store.releaseJournalRoom(for: transaction)
         store.uncommitted.removeAll { $0.id == transaction }
         transactions.unlockedKeys[transaction] = nil
