@@ -248,7 +248,7 @@ def test_the_listeners_of_one_user_at_many_addresses(scene):
 def test_a_hundred_listeners_come_at_once_after_one_address(scene):
     scene.fill(lambda: listen(scene.mallory), 500, batch=10)
     with scene.bystander.pause:
-        scene.node.process.send_signal(signal.SIGSTOP)
+        scene.node.freeze()
         links = [Client(scene).say(request("GET", "/t/subscribe/k")) for _ in range(100)]
         scene.node.process.send_signal(signal.SIGCONT)
     assert {(answer.status, answer.headers.get("connection")) for answer in (link.head() for link in links)} == {
@@ -525,7 +525,7 @@ SHORT_STEP = request("GET", "/_test/compute?ms=4")
 
 def compute_at_once(scene, links):
     """The node finds all requests at once, however slow this program is."""
-    scene.node.process.send_signal(signal.SIGSTOP)
+    scene.node.freeze()
     for link in links:
         link.send(SHORT_STEP)
     scene.node.process.send_signal(signal.SIGCONT)
@@ -564,7 +564,7 @@ def test_a_flood_to_many_listeners(scene):
     def flood():
         """The node finds all messages at once, however fast it is."""
         with scene.bystander.pause:
-            scene.node.process.send_signal(signal.SIGSTOP)
+            scene.node.freeze()
             for publisher in publishers:
                 refusal_of(lambda: publisher.send(messages))
             scene.node.process.send_signal(signal.SIGCONT)

@@ -19,7 +19,7 @@ from harness.file_damage import Backup, cut, files_of, flip, used_bytes
 from harness.machine import engine, need
 from harness.members import ADMIN, PATIENCE_S, Member, eventually, log_in, settle, together
 from harness.network import has_network
-from harness.node import Node, binary
+from harness.node import Node, binary, freeze
 from harness.pauses import Writers
 from harness.producers import read_entries
 from harness.raft import RaftGroup
@@ -292,7 +292,7 @@ def test_force_beside_a_majority_also_makes_logs_eventual_and_says_so(home):
 
 
 def copy_engine(node):
-    node.signal_engine(signal.SIGSTOP)
+    freeze(node.engine_pid())
     try:
         return Backup(node.directory + "/engine", node.directory + ".engine")
     finally:

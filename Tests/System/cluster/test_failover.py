@@ -14,7 +14,6 @@ import signal
 import subprocess
 import time
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 from statistics import median
 
 import pytest
@@ -27,7 +26,7 @@ from harness.limits import limited
 from harness.machine import engine, need
 from harness.members import Member, eventually
 from harness.network import has_network
-from harness.node import binary
+from harness.node import binary, freeze
 from harness.pauses import FAULTS, StrongCluster, Writers
 from harness.small_disk import StallingDisk
 from harness.strong import Strong
@@ -139,15 +138,10 @@ def test_strong_writes_go_on_after_an_early_election(scene):
         check_at_most(pause_s, 1.3, "the median failover")
 
 
-def is_stopped(pid):
-    return all("(stopped)" in file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/status"))
-
-
 def elect_by_hand(raft, leader, followers):
     old = raft.state(leader)
     term = old["term"] + 1
-    leader.signal_engine(signal.SIGSTOP)
-    eventually(lambda: is_stopped(leader.engine_pid()), "the engine does not stop")
+    freeze(leader.engine_pid())
     votes = raft.request_votes(followers[0], term, old["id"], count=2)
     assert {vote.voter: vote.is_granted for vote in votes} == dict.fromkeys(old["peers"], False)
     for state in map(raft.state, followers):
@@ -166,7 +160,7 @@ def test_the_pinned_engine_refuses_the_vote_and_campaigns_early(scene):
         writers.await_more(1)
     # Only the engines go on, so that no node sends a vote request of its own.
     for node in scene.nodes:
-        node.process.send_signal(signal.SIGSTOP)
+        node.freeze()
     # A split vote or a busy machine can spoil a try. An engine that does not campaign early fails all of them.
     for _ in range(5):
         leader, *followers = cluster.raft.settle()

@@ -67,7 +67,7 @@ def test_a_write_of_another_node_waits_for_a_running_script(nodes):
 def test_a_frozen_home_does_not_count_on_from_its_old_value(nodes):
     frozen = Redis(nodes[0])
     assert frozen.pipeline(("INCR", "frozen"), ("WAIT", 2, 0)) == [1, 2]
-    nodes[0].signal(signal.SIGSTOP)
+    nodes[0].freeze_machine()
     assert nodes[1].redis("INCR", "frozen") == 2
     frozen.post(("INCR", "frozen"))
     nodes[0].signal(signal.SIGCONT)

@@ -316,7 +316,7 @@ def test_a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(home):
         set_clock(3600)
         wrong.start().ends_with("clock far from the other members")
         # Nobody answers at this start, so the node learns of its error later.
-        together(lambda node: node.signal(signal.SIGSTOP), [one, two])
+        together(lambda node: node.freeze_machine(), [one, two])
         await_warning(wrong.start(), "no majority", wrong.run_start)
         together(lambda node: node.signal(signal.SIGCONT), [one, two])
         await_warning(wrong, "clock far from the other members", wrong.run_start)

@@ -429,7 +429,7 @@ def test_the_admin_sees_and_closes_connections_of_other_nodes_and_learns_which_a
         except ConnectionError:
             pass
     eventually(lambda: listed()["silent"] == [], "a node stays silent")
-    frozen.signal(signal.SIGSTOP)
+    frozen.freeze_machine()
     try:
         assert frozen.address in listed()["silent"]
         here.expect(503, "DELETE", f"/admin/connections/127.0.0.1:1?node={frozen.address}", token=admin)

@@ -253,7 +253,7 @@ def test_a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(
 def test_a_wiped_node_serves_only_its_operator(scene):
     wiped, other = scene.start(2)
     wiped.wipe()
-    other.signal(signal.SIGSTOP)
+    other.freeze_machine()
     wiped.start(None, "--ftp", f"{wiped.host}:0").wait_ready()
     wiped.expect(200, "PUT", "/chat", {"read": "public"}, ADMIN)
     wiped.expect(201, "PUT", "/chat/key/early", {"value": 1}, ADMIN)

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
 from . import resp, until
-from .node import Server, test_settings
+from .node import Server, freeze, test_settings
 from .ports import free_port
 from .small_disk import Mount
 
@@ -127,6 +127,12 @@ class Member(Server):
         engine = self.signal_engine(number)
         self.process.send_signal(number)
         return engine
+
+    def freeze_machine(self):
+        """Returns when neither the node nor its engine can answer any more. `signal(SIGCONT)` wakes both."""
+        if engine := self.engine_pid():
+            freeze(engine)
+        self.freeze()
 
     def signal_engine(self, number):
         """Returns the engine's pid, or None if it does not run."""

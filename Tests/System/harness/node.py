@@ -32,6 +32,18 @@ def kill_launched():
             server.kill()
 
 
+def freeze(pid):
+    """Returns when all threads have stopped. Until one of them has taken the signal, the others go on."""
+
+    def has_stopped():
+        # A short thread may end between the listing and the reading.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            return all("State:\tT" in path.read_text() for path in pathlib.Path(f"/proc/{pid}/task").glob("*/status"))
+
+    os.kill(pid, signal.SIGSTOP)
+    until(has_stopped, f"the process {pid} does not stop")
+
+
 class Server:
     """A program that listens on `port`. Without a port, it is read from the node's log."""
 
@@ -84,10 +96,7 @@ class Server:
             return connection.ask(*request, **more)
 
     def freeze(self):
-        """Returns when all threads have stopped. Until one of them has taken the signal, the others go on."""
-        self.process.send_signal(signal.SIGSTOP)
-        threads = pathlib.Path(f"/proc/{self.process.pid}/task")
-        until(lambda: all("State:\tT" in path.read_text() for path in threads.glob("*/status")), "it is frozen", self)
+        freeze(self.process.pid)
 
     def kill(self):
         self.process.kill()

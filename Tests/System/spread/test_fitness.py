@@ -126,7 +126,7 @@ def test_no_key_is_missing_while_a_restarted_node_catches_up(home):
 
 
 def test_no_key_is_missing_while_a_node_that_was_frozen_catches_up(home):
-    miss_writes(home, lambda node: node.signal(signal.SIGSTOP), lambda node: node.signal(signal.SIGCONT))
+    miss_writes(home, lambda node: node.freeze_machine(), lambda node: node.signal(signal.SIGCONT))
 
 
 def test_the_map_rests_and_reshard_works_while_one_link_is_cut(home):

@@ -246,7 +246,7 @@ def test_a_node_that_stalls_during_a_burst_ends_at_the_true_state(cluster):
     cluster.fill("burst", truth)
     mirror, writer = Mirror(node, "/burst/subscribe"), Connection(holder)
     mirror.ends_at(truth)
-    node.process.send_signal(signal.SIGSTOP)
+    node.freeze()
     try:
         for value in range(1, 400):
             writer.send(

@@ -6,7 +6,6 @@ All tests share four nodes with two copies, and the last ones stop some of them.
 
 import itertools
 import random
-import signal
 import statistics
 import threading
 import time
@@ -304,7 +303,7 @@ def test_when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluste
         writer.expect(201, "PUT", "/quiet/key/k", {"value": 1}, cluster.token)
         other = cluster.holders("k", "quiet")[1]
         until(lambda: other.ask("GET", "/quiet/key/k").status == 200, "the copy is missing")
-        holder.signal(signal.SIGSTOP)
+        holder.freeze_machine()
         try:
             # A passed request waits for 10 s. The holder must count as dead in the middle of that time.
             time.sleep(TTL_S / 2)

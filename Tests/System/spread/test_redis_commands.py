@@ -513,8 +513,7 @@ def test_a_write_to_a_silent_holder_is_unconfirmed_and_a_read_goes_on(cluster):
     node, silent = cluster.nodes[0], cluster.nodes[1]
     redis, key = connect(node), led_by(cluster, silent, node)
     assert redis.pipeline(("SET", key, "kept"), ("WAIT", 3, 2000))[0] == "OK"
-    silent.process.send_signal(signal.SIGSTOP)
-    os.waitid(os.P_PID, silent.process.pid, os.WSTOPPED)
+    silent.freeze()
     try:
         redis.post(("INCR", key + "n"), ("GET", key))
         refused("UNCONFIRMED", redis.reply)
@@ -543,7 +542,7 @@ def test_a_reader_that_waits_at_a_streams_end_gets_the_entry_that_came_while_its
     await_blocked(cluster, len(reads))
     # The reply to a later request shows that the node has all that the holder sent before the readers blocked.
     connect(node)("EXISTS", tag)
-    node.process.send_signal(signal.SIGSTOP)
+    node.freeze()
     try:
         until(
             lambda: "blocked_clients:0" in holder.redis("INFO", "clients"),
