@@ -15,7 +15,7 @@ enum PubSub {
     /// The blocks of output that may wait for one subscriber: 4 MiB. Past that, one that does not
     /// read loses its connection, as in Redis.
     private static var waitingBlocksMax: UInt32 { 256 }
-    /// A subscriber lags when so many blocks or messages wait for the node to send them.
+    /// A subscriber lags when its unsent blocks or messages reach these counts.
     private static var laggingBlocks: UInt32 { 64 }
     private static var laggingMessages: Int { 64 }
     /// The most channels and patterns that one connection may subscribe to.

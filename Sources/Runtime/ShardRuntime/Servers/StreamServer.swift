@@ -110,7 +110,7 @@ package protocol StreamServer {
     static func excessOfSubscriptions(on shard: inout Shard) -> Pool.Excess?
     /// Whether `releaseMemory` has something to release.
     static func hasSpareMemory(on shard: inout Shard) -> Bool
-    /// Frees at most so many unused frames. True: there are more.
+    /// Frees up to `most` unused frames. Returns whether more remain.
     static func releaseMemory(most: Int, on shard: inout Shard) -> Bool
     /// What is left at the end of a drain.
     static func leftovers(on shard: inout Shard) -> Leftovers
@@ -151,7 +151,7 @@ package struct StreamSummary {
 
 /// A topic that waits for its turn on the link. See `Pacer`.
 package protocol PacedTopic: AnyObject {
-    /// Delivers events, with at most so much work and so many bytes. Returns how much it has used.
+    /// Delivers events. `share` limits the work, and `wireBytes` the bytes. Returns what it used of each.
     func advance(share: Int, wireBytes: Int, on shard: inout Shard) -> (work: Int, wireBytes: Int)
 }
 
